@@ -34,7 +34,9 @@ main() {
         fail "$url/$file is damaged or was changed: its checksum is wrong. Nothing was installed."
     install_package "$folder/$file"
     echo "installed: $(scrimp --version)"
-    [ "$format" = gz ] || echo "Examples for /etc/scrimp/scrimp.toml are in /usr/share/doc/scrimp."
+    if [ ! -e /etc/scrimp/cluster.key ]; then
+        echo "Next step, as root: 'scrimp init' on the first machine. On others, the line that 'scrimp invite' prints there."
+    fi
 }
 
 # Prints deb, rpm, apk or, for other distributions, gz: the program alone.

@@ -1,16 +1,7 @@
 # A site on AWS, on cheap spot instances: two balancers that share an Elastic IP, and a group that runs your application.
 # AWS takes spot instances back with a notice of two minutes. scrimp then moves the requests, or the address, to the others.
 #
-# First choose a name for a new bucket. Store a new cluster key for the balancers, and a reusable line for the backends:
-#   scrimp keygen cluster.key
-#   aws ssm put-parameter --type SecureString --name /scrimp/cluster.key --value file://cluster.key
-#   scrimp invite --reusable web --domain example.com --key cluster.key --seed 's3://BUCKET?region=REGION' |
-#     aws ssm put-parameter --type SecureString --name /scrimp/invitation --value file:///dev/stdin
-#   rm cluster.key
-# Then create the stack:
-#   aws cloudformation deploy --stack-name shop --template-file aws.yaml --capabilities CAPABILITY_IAM --parameter-overrides \
-#     Install=https://…/install.sh Domain=example.com Bucket=BUCKET Vpc=vpc-… Subnets=subnet-…,subnet-… Start='dnf install -y …'
-# Then let your domain's DNS point to the Address that the stack shows. The balancers get a certificate by themselves.
+# The guide docs/guides/aws-spot.md has the commands that store the cluster key and the reusable line, and create the stack.
 #
 # Only the balancers' role can fetch the cluster key. A backend's role can fetch the line, with which a machine can join and
 # offer the domain. So on a backend only root and scrimp reach the metadata service, which has the role's credentials. Run

@@ -1,5 +1,6 @@
 # The content of the deb, rpm and apk packages. `deploy/packages/build` calls nfpm with it, once for each format and
-# architecture, in a folder that has the program, its completions and man pages. The variables come from there.
+# architecture, in a folder that has the program, its completions, man pages and documentation. The variables come
+# from there.
 name: scrimp
 arch: ${ARCH}
 version: ${VERSION}
@@ -21,11 +22,7 @@ contents:
   - { src: "man/*.1.gz", dst: /usr/share/man/man1/, file_info: { mode: 0644 } }
 
   # There is no file in /etc/scrimp: nothing to merge at an upgrade, and nothing of yours is lost at a removal.
-  - { src: deploy/changelog.md, dst: /usr/share/doc/scrimp/changelog.md, file_info: { mode: 0644 } }
-  - { src: "deploy/docs/*.md", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
-  - { src: "deploy/examples/*.toml", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
-  - { src: "deploy/systemd/*.conf", dst: /usr/share/doc/scrimp/, file_info: { mode: 0644 } }
-  - { src: deploy/grafana.json, dst: /usr/share/doc/scrimp/grafana.json, file_info: { mode: 0644 } }
+  - { src: doc, dst: /usr/share/doc/scrimp, type: tree }
   # Minimal systems leave out /usr/share/doc, except for files named copyright.
   - { src: licenses.txt, dst: /usr/share/doc/scrimp/copyright, file_info: { mode: 0644 } }
 

@@ -68,6 +68,11 @@ impl Finding {
         self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Silent(_)))
     }
 
+    /// Whether an address answers, but not as a balancer of this cluster.
+    pub(super) fn has_other(&self) -> bool {
+        self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Other(_)))
+    }
+
     /// Returns a sentence about the first address that does not point to this cluster, or about the missing addresses.
     pub(super) fn problem(&self, name: &CertificateName) -> Option<String> {
         if let Some(error) = &self.dns_error {

@@ -513,6 +513,7 @@ impl Https {
         }
         rotation.explain(&mut report, &sources.roster.get(), Instant::now());
         serving.explain(&mut report, Instant::now());
+        report.extend(names::left_out(&pools, &files, &report, needs_public));
         self.report.send_if_modified(|old| {
             let is_new = **old != report;
             if is_new {

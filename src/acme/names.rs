@@ -41,6 +41,9 @@ const PRIVATE_ENDINGS: [&str; 15] = [
 /// Second-level domains that are reserved for documentation.
 const RESERVED: [&str; 3] = ["example.com", "example.net", "example.org"];
 
+/// Why a public CA is not asked for a name.
+const NOT_PUBLIC: &str = "this balancer's CA (lb.https.authority) issues no certificates for private or reserved names";
+
 /// The port at which CAs validate IP addresses (HTTP-01).
 const CHALLENGE_PORT: u16 = 80;
 
@@ -92,6 +95,27 @@ pub(super) fn why_unwanted(name: &str, pools: &Pools, files: &[CertificateReport
     }
 }
 
+/// Returns one report for all domains that have no certificate because they are not public, or `None` without such domains.
+/// `reports` are those of the automatic certificates. The report has no problem, because HTTPS is optional for a private site.
+pub(super) fn left_out(
+    pools: &Pools,
+    files: &[CertificateReport],
+    reports: &[CertificateReport],
+    needs_public: bool,
+) -> Option<CertificateReport> {
+    let refused = sites(pools).filter(|(domain, _)| obstacle(domain, files, needs_public) == Some(NOT_PUBLIC));
+    let mut names: BTreeSet<String> = refused.map(|(domain, _)| domain.to_string()).collect();
+    for name in reports.iter().flat_map(|report| &report.names) {
+        names.remove(name);
+    }
+    (!names.is_empty()).then(|| CertificateReport {
+        names: names.into_iter().collect(),
+        waits: Some(format!("{NOT_PUBLIC}. For HTTPS, use a domain that you own, or add [[lb.certificate]]")),
+        is_left_out: true,
+        ..CertificateReport::default()
+    })
+}
+
 /// Returns the routes that browsers reach by a domain, each with that domain.
 fn sites(pools: &Pools) -> impl Iterator<Item = (&DomainPattern, &Route)> {
     let is_web = |route: &&Route| route.transport == Transport::Http && WEB_PORTS.contains(&route.listen.get());
@@ -104,8 +128,7 @@ fn obstacle(domain: &DomainPattern, files: &[CertificateReport], needs_public: b
     if files.iter().flat_map(|file| &file.names).any(|own| covers(own, &domain.to_string())) {
         return Some("a certificate in a file covers this domain");
     }
-    (needs_public && !is_public(name))
-        .then_some("this balancer's CA (lb.https.authority) issues no certificates for private names")
+    (needs_public && !is_public(name)).then_some(NOT_PUBLIC)
 }
 
 /// Whether an address is valid only together with an interface, so that no certificate can name it.
@@ -233,6 +256,18 @@ mod tests {
         ] {
             assert!(why_unwanted(name, &pools, &files, true).contains(reason), "{name}");
         }
+    }
+
+    #[test]
+    fn names_that_the_ca_refuses_are_reported_without_a_problem() {
+        let apps = ["example.com", "wiki.internal", "shop.de", "file.test", "held.test"];
+        let pools = pools(apps.map(|domain| app(domain, AppState::Ready)).to_vec(), Allow::default());
+        let [files, held] = ["file.test", "held.test"]
+            .map(|name| [CertificateReport { names: vec![name.to_owned()], ..CertificateReport::default() }]);
+        let report = left_out(&pools, &files, &held, true).unwrap();
+        assert_eq!(report.names, ["example.com", "wiki.internal"]);
+        assert!(report.waits.unwrap().contains("reserved names") && report.problem.is_none());
+        assert_eq!(left_out(&pools, &files, &held, false), None);
     }
 
     #[test]

@@ -95,12 +95,12 @@ impl Serving {
         Self { port: Port443::Closed, redirects: Redirects::default(), without_https: None, free_until, asks_first }
     }
 
-    /// Sets the owner of port 443. Returns whether nginx may use the port from now on. Until then nginx has passed
-    /// challenges on to the applications, so earlier domain checks do not count.
+    /// Sets the owner of port 443. Returns whether this balancer has the port from now on. Until then the proxy or nginx
+    /// has passed challenges on to the applications, so earlier domain checks do not count.
     pub(super) fn set_port(&mut self, port: Port443) -> bool {
         let is_new = self.port != port;
         self.port = port;
-        is_new && self.asks_first && self.port == Port443::Ours
+        is_new && self.port == Port443::Ours
     }
 
     /// Sets which balancer cannot serve HTTPS although others can, and the reason. When none is left, redirects are checked
@@ -174,6 +174,15 @@ impl Serving {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn opening_port_443_restarts_the_domain_checks_in_each_mode() {
+        for asks_first in [false, true] {
+            let mut serving = Serving::new(true, asks_first, Instant::now());
+            let restarts = [Port443::Closed, Port443::Ours, Port443::Ours].map(|port| serving.set_port(port));
+            assert_eq!(restarts, [false, true, false], "{asks_first}");
+        }
+    }
 
     #[test]
     fn port_443_must_be_open_wherever_port_80_is() {

@@ -17,6 +17,18 @@ pub fn read_regular(path: &Path) -> Option<Vec<u8>> {
     fs::metadata(path).ok().filter(fs::Metadata::is_file).and_then(|_| fs::read(path).ok())
 }
 
+/// Returns whether two versions of a configuration file have the same settings outside of `[program]`.
+#[must_use]
+pub fn same_except_program(old: &[u8], new: &[u8]) -> bool {
+    let rest = |bytes: &[u8]| {
+        let text = str::from_utf8(bytes).ok()?;
+        let mut root: serde_json::Value = toml::from_str(text).ok().or_else(|| serde_json::from_str(text).ok())?;
+        root.as_object_mut()?.remove("program");
+        Some(root)
+    };
+    rest(old).is_some_and(|old| Some(old) == rest(new))
+}
+
 /// Returns the problem of the files on disk, if they are not in use.
 pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
     if let Some((at, reason)) = report.refused_at.zip(report.error.as_ref()) {
@@ -28,7 +40,8 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
         let problem = Problem::new("reload", text + ". A restart would fail");
         return Some(problem.with_remedy("correct this, then run `scrimp reload`"));
     }
-    let changed = report.files.iter().find(|(file, content)| read_regular(file).as_ref() != Some(content));
+    let is_same = |old: &[u8], new: &[u8]| old == new || report.ignores_program && same_except_program(old, new);
+    let changed = report.files.iter().find(|(file, old)| !read_regular(file).is_some_and(|new| is_same(old, &new)));
     if let Some((file, _)) = changed {
         let file = file.display();
         let problem = Problem::new(&file, format!("{file} has changed, but this node has not read it again"));
@@ -39,17 +52,18 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
     (!changed.is_empty()).then(|| Problem::new("restart", text))
 }
 
-/// Returns a problem for each application with port `auto` that only the configuration of this balancer has.
+/// Returns a problem for each application with port `auto` or `files` that only the configuration of this balancer has.
 pub(super) fn ignored_apps(report: &ConfigReport, roster: &Roster) -> Vec<Problem> {
     let members = roster.members.iter().filter(|member| member.state != MemberState::Left);
     let offered: Vec<_> = members.flat_map(|member| &member.offer).flat_map(|offer| &offer.apps).collect();
     let ignored = report.ignored_apps.iter().filter(|name| offered.iter().all(|(app, _)| app.name != **name));
     let problem = |name| {
         let text = format!(
-            "application {name} has port auto in the configuration of this balancer, which starts no program, and no \
-             backend offers it"
+            "application {name} has port auto or files in the configuration of this balancer, which starts no program \
+             and serves no files, and no backend offers it"
         );
-        Problem::new(name, text).with_remedy("write its port, or run `scrimp backend ... -- ./server`")
+        Problem::new(name, text)
+            .with_remedy("start `scrimp backend` beside it: `systemctl enable --now scrimp-backend`")
     };
     ignored.map(problem).collect()
 }

@@ -210,7 +210,14 @@ fn backends(apps: &[AppView], pools: &Pools, target: &Target, pool: &Arc<Pool>) 
     let is_copy =
         |route: &Route| route.listen == target.port && Arc::ptr_eq(&route.pool, pool) && route.https == AutoHttps::Copy;
     let listen = if pools.routes.iter().any(is_copy) { CLEAR } else { target.port };
-    let mine = apps.iter().filter(|app| app.name == pool.app.as_str() && app.listen == listen.get());
+    // Applications of one name may have different domains, and then have different pools.
+    let has_route = |app: &&AppView| {
+        let mut routes = pools.routes.iter().filter(|route| Arc::ptr_eq(&route.pool, pool));
+        routes.any(|route| {
+            route.domain.as_ref().map_or(app.domains.is_empty(), |domain| app.domains.contains(&domain.to_string()))
+        })
+    };
+    let mine = apps.iter().filter(|app| app.name == pool.app.as_str() && app.listen == listen.get()).filter(has_route);
     let mut all: Vec<_> = mine.flat_map(|app| app.backends.clone()).collect();
     all.sort_by(|a, b| (&a.node, &a.address).cmp(&(&b.node, &b.address)));
     all.dedup_by(|a, b| (&a.node, &a.address) == (&b.node, &b.address));
@@ -331,8 +338,9 @@ fn covering<'a>(certificates: &'a [CertificateReport], host: &str) -> Option<&'a
 
 fn certificate(certificates: &[CertificateReport], host: &str) -> String {
     let found = covering(certificates, host);
-    if let Some(reason) = found.and_then(|one| one.waits.as_ref()) {
-        return format!("{host} has no certificate yet, so browsers refuse it: {reason}");
+    if let Some(CertificateReport { waits: Some(reason), is_left_out, .. }) = found {
+        let yet = if *is_left_out { "" } else { " yet" };
+        return format!("{host} has no certificate{yet}, so browsers refuse it: {reason}");
     }
     match found.map(|one| (one, one.expires)) {
         Some((one, Some(expires))) => {

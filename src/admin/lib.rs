@@ -30,7 +30,7 @@ use std::time::{Duration, SystemTime};
 
 pub use address::{AdminAddr, AdminAddrError};
 pub use bind::AdminError;
-pub use config_files::read_regular;
+pub use config_files::{read_regular, same_except_program};
 pub use history::History;
 pub use invitations::InvitationRequest;
 pub use recorder::Recorder;

@@ -23,8 +23,8 @@ use scrimp_model::member::{MemberState, Reach, Role};
 use scrimp_report::{
     CertificateReport, Counter, GenerateCounters, GossipCounters, ProxyCounters, RuleStep, SeedCounters, log,
 };
-use scrimp_sys::procfs;
 use scrimp_sys::watch::Watched;
+use scrimp_sys::{heartbeat, procfs};
 
 use super::request_totals::RequestTotals;
 use super::view::{AppsView, BackendView, KeyView};
@@ -240,12 +240,13 @@ fn process() -> Vec<Family> {
         .map(|bytes| gauge("scrimp_process_resident_bytes", "Memory of the process that is in RAM", bytes as f64));
     let fds =
         procfs::open_descriptors().map(|fds| gauge("scrimp_process_open_fds", "Open file descriptors", count(fds)));
+    let tasks = gauge("scrimp_process_tasks", "Async tasks, such as connections", count(heartbeat::task_count()));
     let lost = Family {
         name: "scrimp_log_lines_lost",
         help: "Lines of the log that could not be written",
         samples: Samples::Counters(vec![(Labels::new(), log::lost_lines())]),
     };
-    resident.into_iter().chain(fds).chain([lost]).collect()
+    resident.into_iter().chain(fds).chain([tasks, lost]).collect()
 }
 
 fn members(sources: &Sources) -> Family {
@@ -574,7 +575,7 @@ fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
         (None, None) => "waiting",
     };
     let states = ["held", "overdue", "failed", "waiting"].map(|word| {
-        let found = reports.iter().filter(|one| state(one) == word).count();
+        let found = reports.iter().filter(|one| !one.is_left_out && state(one) == word).count();
         (vec![("state", word.to_owned())], count(found))
     });
     let orders = [("issued", &own.issued), ("failed", &own.failed)];

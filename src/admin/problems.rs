@@ -344,6 +344,7 @@ fn failing(pools: &Pools, now: Instant) -> Vec<Problem> {
 
 /// Returns a problem for each application that clients cannot reach over HTTPS for want of a certificate.
 fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec<Problem> {
+    let certificates: Vec<_> = certificates.iter().filter(|one| !one.is_left_out).collect();
     let has_files = certificates.iter().any(|one| !one.file.is_empty());
     let uses_tls = |port: u16| port == 443 || port != 80 && has_files;
     let is_covered = |domain: &DomainPattern| {

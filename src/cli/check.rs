@@ -1,16 +1,18 @@
 //! `scrimp check`: validates the configuration. In generate mode, nginx also checks the file that would be written. If
 //! root runs it, it also checks that the user of the systemd unit can use the files.
 //!
-//! A balancer serves all applications in its configuration, except those with port `auto`: only a backend starts programs.
+//! A balancer serves all applications in its configuration, except those with port `auto` or `files`, which need a backend.
 //! Both can share one file if they run on one machine. So a file with `[lb]` and such an application is accepted if this
 //! machine has a backend, or with `--role`, which also serves to check a file for another machine.
 
 use std::sync::Arc;
 
-use scrimp_config::{AppConfig, Config, LbConfig, Mode, Purpose, Sources, args};
+use scrimp_config::{AppConfig, Config, LbConfig, Mode, ProgramConfig, Purpose, Sources, args};
 use scrimp_generate::Generator;
 use scrimp_generate::workers::Program;
 use scrimp_model::member::Role;
+use scrimp_offer::process;
+use scrimp_sys::users;
 
 use super::service::Unit;
 use super::{End, environment, print, read_seed};
@@ -33,10 +35,12 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
     if let (None, Some(Role::Balancer)) = (args.role, config.role)
         && (offered().next().is_some() || config.engine.is_some())
     {
-        if has_backend().await {
+        if config.program.is_some() || has_backend().await {
             roles.push(Role::Backend);
         } else if let Some(engine) = &config.engine {
             return Err(End::Invalid(format!("{engine}: {BALANCER_HAS_NO_CONTAINERS}")));
+        } else if let Some(app) = offered().find(|app| app.files.is_some()) {
+            return Err(End::Invalid(format!("{}: {BALANCER_SERVES_NO_FILES}", app.app.name)));
         } else if let Some(app) = offered().find(|app| app.has_auto_port) {
             return Err(End::Invalid(format!("{}: {BALANCER_STARTS_NOTHING}", app.app.name)));
         }
@@ -46,16 +50,35 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
             return Err(End::Invalid(closed));
         }
     }
+    let program = config.program.as_ref().filter(|_| roles.contains(&Role::Backend));
+    let program = program.map(|program| check_program(program, args.role.is_none())).transpose()?.unwrap_or_default();
     let backend = Unit::of(Role::Backend).filter(|_| Unit::is_chosen(Role::Backend));
     let notes = backend.iter().flat_map(|unit| unit.readable_keys(&config)).map(|note| format!("note: {note}\n"));
-    print(&(summary(&config, &roles, generator.as_ref()) + &notes.collect::<String>()))
+    print(&(summary(&config, &roles, generator.as_ref()) + &program + &notes.collect::<String>()))
 }
 
 const BALANCER_HAS_NO_CONTAINERS: &str = "only a backend offers the applications in containers: run `scrimp backend` on their \
     machine. To check a file for another machine, use --role";
+const BALANCER_SERVES_NO_FILES: &str = "a balancer serves no files: start `scrimp backend` beside it, with `systemctl \
+    enable --now scrimp-backend`. To check a file for another machine, use --role";
 const BALANCER_STARTS_NOTHING: &str = "a balancer starts no program, so it cannot choose the port of an application: write \
     the port, or let a backend start the program: `scrimp backend ... -- ./server`. To check a file for another machine, \
     use --role";
+
+/// Describes the program. If it could not start here, that is an error for a file of this machine, and else a note.
+fn check_program(program: &ProgramConfig, is_for_this_machine: bool) -> Result<String, End> {
+    let user = program.user.as_ref().map_or_else(String::new, |user| format!(", as the user {user}"));
+    let place = program.directory.as_ref().map_or_else(String::new, |path| format!(", in {}", path.display()));
+    let text = format!("program: {}{user}{place}\n", program.name().display());
+    if program.user.is_some() && !users::can_change_user() {
+        return Ok(text + "note: only root can check whether that user can start the program\n");
+    }
+    match process::check(program, scrimp_sys::program::inherited_variables()) {
+        Ok(()) => Ok(text),
+        Err(error) if is_for_this_machine => Err(End::Invalid(error.to_string())),
+        Err(error) => Ok(format!("{text}note: on this machine: {error}\n")),
+    }
+}
 
 /// Returns whether a backend runs on this machine or is a service that starts with it.
 async fn has_backend() -> bool {
@@ -83,8 +106,8 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
         "read: {read}\nvalid for {role} {} of cluster {}; seeds: {seeds}\n",
         config.node.name, config.cluster.name
     );
-    for one @ AppConfig { app, backends, has_auto_port, socket, .. } in &config.apps {
-        let is_ignored = roles == [Role::Balancer] && backends.is_empty() && *has_auto_port;
+    for one @ AppConfig { app, has_auto_port, socket, .. } in &config.apps {
+        let is_ignored = roles == [Role::Balancer] && one.needs_backend();
         let ignored = if is_ignored { "; a balancer ignores it" } else { "" };
         let place = match socket {
             Some(path) => format!("socket {}", path.display()),
@@ -114,6 +137,10 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
         for note in app.tls_note().into_iter().chain(one.ignored_keys()).chain(of_template) {
             text += &format!("note: {}: {note}\n", app.name);
         }
+    }
+    // Not an error, because the backend can start with it.
+    if let Err(reason) = scrimp_config::check_invited(&[], config) {
+        text += &format!("note: {reason}\n");
     }
     if let Some(engine) = &config.engine {
         let ignored = if roles == [Role::Balancer] { "; a balancer ignores them" } else { "" };

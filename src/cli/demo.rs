@@ -1,135 +1,215 @@
 //! `scrimp demo`: runs a cluster on this machine. A balancer and some backends run as processes on loopback, with
-//! encrypted gossip and a temporary directory as seed store. While requests run, the demo kills one backend and starts
-//! another.
+//! encrypted gossip and a temporary directory as seed store. While requests run, the demo replaces a killed backend,
+//! deploys a good version, and deploys a bad one that scrimp rolls back.
 
 pub mod app;
 mod load;
+mod nginx;
 mod output;
 mod processes;
 
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use app::{Fault, Release};
 use load::Load;
-use output::{Outcome, OutputClosed, Printer};
+use nginx::Nginx;
+use output::{Outcome, OutputClosed, Printer, Start, Steps};
 use processes::Processes;
 use scrimp_config::args;
+use tokio_util::task::AbortOnDropHandle;
 
+use crate::client::ClientError;
+use crate::drain::{Signals, post_restart};
+use crate::ui::forwarder::Forwarder;
 use crate::write_out;
 
-/// Timeout for the nodes to find each other.
-const START_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time until the backend is killed, without `--for`.
-const KILL_AFTER: Duration = Duration::from_secs(5);
-/// Timeout for the new backend to answer a request.
-const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for each thing that the demo waits for. It is only reached if something is broken.
+const TIMEOUT: Duration = Duration::from_mins(1);
+/// Pause before each step, so that the user can follow. With `--for`, it is at most a tenth of that time.
+const PAUSE: Duration = Duration::from_secs(2);
+/// `--watch` for the good version. It is short, because each backend takes that long.
+const GOOD_WATCH: Duration = Duration::from_secs(1);
+/// `--watch` for the bad version. The rollback ends it early.
+const BAD_WATCH: Duration = Duration::from_secs(30);
 /// Interval between lines with the counts, without `--for`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Runs the demo. Returns whether it succeeded: no request failed, and the new backend answered requests.
+const FIRST: Release = Release { version: 1, fault: None };
+const GOOD: Release = Release { version: 2, fault: None };
+const BAD_VERSION: u8 = 3;
+
+/// Runs the demo. Returns whether no request failed, apart from those that the bad version answered before its rollback.
 ///
 /// # Errors
-/// If a node does not start. The error contains the last lines of all logs.
+/// If a signal comes before the last step has ended. Or if a node does not start or a step fails: then the error
+/// contains the last lines of all logs.
 pub async fn run(args: &args::Demo) -> anyhow::Result<bool> {
-    let mut processes = Processes::prepare()?;
-    let outcome = tokio::select! {
-        outcome = run_steps(args, &mut processes) => outcome,
-        () = interrupted(), if args.duration.is_some() => Err(anyhow::anyhow!("interrupted")),
-    };
-    let outcome = match outcome {
-        Ok(outcome) => outcome,
-        // The reader has closed the pipe, as in `scrimp demo | head -3`.
-        Err(error) if error.is::<OutputClosed>() => {
-            processes.stop().await;
-            return Ok(true);
-        }
-        Err(error) => {
-            let logs = processes.logs();
-            processes.stop().await;
-            return Err(error.context(logs));
-        }
-    };
+    let mut signals = Signals::new().context("cannot wait for signals")?;
+    let mut processes = Processes::prepare(args.nginx.then(Nginx::find).transpose()?)?;
+    let outcome = show(args, &mut processes, &mut signals).await.map_err(|error| match error.is::<Interrupted>() {
+        true => error,
+        false => error.context(processes.logs()),
+    });
     processes.stop().await;
+    let outcome = match outcome {
+        // The reader has closed the pipe, as in `scrimp demo | head -3`.
+        Err(error) if error.is::<OutputClosed>() => return Ok(true),
+        outcome => outcome?,
+    };
     let text = if args.json { outcome.to_json() } else { outcome.to_text() };
     write_out(&text).context("cannot write the result to standard output")?;
     Ok(outcome.is_good())
 }
 
-async fn run_steps(args: &args::Demo, processes: &mut Processes) -> anyhow::Result<Outcome> {
-    let printer = Printer::new(args.json);
-    let began = Instant::now();
-    processes.start_balancer()?;
-    for _ in 0..args.backends {
-        processes.start_backend()?;
-    }
-    printer.print(&format!("started a balancer and {} backends; they share only this directory:", args.backends))?;
-    printer.print(&format!("  {}", processes.seed_url()))?;
-    let target = processes.target();
-    load::first_answer(target, START_TIMEOUT).await.context("the balancer does not route to any backend")?;
-    let first_request = began.elapsed();
-    printer.print(&format!("first request answered after {} ms", first_request.as_millis()))?;
-    load::answers_from(target, args.backends.into(), START_TIMEOUT).await.context("not every backend serves")?;
-    let all_backends = began.elapsed();
-    printer.print(&format!(
-        "all {} backends serve, found by gossip, after {} ms",
-        args.backends,
-        all_backends.as_millis()
-    ))?;
-    let memory = processes.memory();
-    printer.print("open while it runs:")?;
-    printer.print(&format!("  http://{target}/"))?;
-    printer.print(&format!("  {}", processes.status_command()))?;
+/// A signal has ended the demo early.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted before the end of the demo")]
+struct Interrupted;
 
-    let load = Load::start(target);
-    let kill_after = args.duration.map_or(KILL_AFTER, |duration| duration.mul_f64(0.3));
-    tokio::time::sleep(kill_after).await;
-    let (killed, replacement) = replace_backend(processes, &printer, &load).await?;
-    match args.duration {
-        Some(duration) => tokio::time::sleep_until((began + duration).into()).await,
-        None => run_until_interrupted(&printer, &load).await?,
-    }
-    let counts = load.stop().await;
-    Ok(Outcome { first_request, all_backends, memory, killed, replacement, counts, backends: args.backends })
-}
-
-/// Kills a backend without warning, starts another one and waits until that answers requests. Returns the names of
-/// both.
-async fn replace_backend(
-    processes: &mut Processes,
-    printer: &Printer,
-    load: &Load,
-) -> anyhow::Result<(String, String)> {
-    let killed = processes.kill_oldest_backend().context("there is no backend to kill")?;
-    printer.print(&format!("killed {killed} without warning (kill -9), requests go on"))?;
-    let replacement = processes.start_backend()?;
-    let began = Instant::now();
-    load.answered_by(&replacement, REPLACE_TIMEOUT)
-        .await
-        .with_context(|| format!("{replacement}, started in place of {killed}, does not serve"))?;
-    printer.print(&format!("started {replacement}; it serves after {} ms", began.elapsed().as_millis()))?;
-    Ok((killed, replacement))
-}
-
-async fn run_until_interrupted(printer: &Printer, load: &Load) -> anyhow::Result<()> {
-    printer.print("press Ctrl-C to stop")?;
-    let mut ticks = tokio::time::interval(REPORT_INTERVAL);
-    ticks.tick().await;
-    loop {
-        tokio::select! {
-            _ = ticks.tick() => printer.print(&load.counts().to_text())?,
-            () = interrupted() => return Ok(()),
+/// Starts the cluster, takes the steps, and waits for the end of the demo.
+async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signals) -> anyhow::Result<Outcome> {
+    let (printer, began) = (Printer::new(args.json), Instant::now());
+    let page = Forwarder::bind((Ipv4Addr::LOCALHOST, 0).into()).await.context("cannot listen for the status page")?;
+    let page_url = page.url();
+    let _page = AbortOnDropHandle::new(tokio::spawn(page.serve(processes.balancer())));
+    let addresses = format!(
+        "open while it runs:\n  the site:         http://{}/\n  the status page:  {page_url}\n  in a terminal:    {}",
+        processes.target(),
+        processes.status_command()
+    );
+    let work = async {
+        let start = start(args, processes, &printer).await?;
+        printer.print(&addresses)?;
+        let load = Load::start(processes.target(), !args.nginx);
+        let pause = args.duration.map_or(PAUSE, |duration| PAUSE.min(duration / 10));
+        let steps = Tour { processes, printer: &printer, load: &load, pause }.run(args.nginx).await?;
+        if let Some(duration) = args.duration {
+            tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
+        }
+        anyhow::Ok((start, load, steps))
+    };
+    let (start, load, steps) = tokio::select! {
+        done = work => done?,
+        () = signals.next() => return Err(Interrupted.into()),
+    };
+    if args.duration.is_none() {
+        printer.print(&format!("the status page shows all of this: {page_url}\npress Ctrl-C to stop"))?;
+        while tokio::time::timeout(REPORT_INTERVAL, signals.next()).await.is_err() {
+            printer.print(&load.counts().to_text())?;
         }
     }
+    Ok(Outcome { backends: args.backends, start, steps, counts: load.stop().await })
 }
 
-async fn interrupted() {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (Ok(mut terminate), Ok(mut interrupt)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
-        return std::future::pending().await;
-    };
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = interrupt.recv() => {}
+/// Starts the cluster, and waits until each backend has answered a request.
+async fn start(args: &args::Demo, processes: &mut Processes, printer: &Printer) -> anyhow::Result<Start> {
+    let (began, backends, target) = (Instant::now(), args.backends, processes.target());
+    if let Some(file) = processes.start_nginx().await? {
+        printer.print(&format!(
+            "started nginx; it serves only this machine, and the balancer writes its file\n  {file}"
+        ))?;
+    }
+    processes.start_balancer()?;
+    for _ in 0..backends {
+        processes.start_backend(FIRST)?;
+    }
+    let seeds = processes.seed_url();
+    printer
+        .print(&format!("started a balancer and {backends} backends; they share only this directory:\n  {seeds}"))?;
+    load::answers_from(target, 1).await.context("the balancer does not route to any backend")?;
+    let first_request = began.elapsed();
+    printer.print(&format!("first request answered after {} ms", first_request.as_millis()))?;
+    load::answers_from(target, backends.into()).await.context("not every backend serves")?;
+    let all_backends = began.elapsed();
+    printer.print(&format!("all {backends} backends serve, found by gossip, after {} ms", all_backends.as_millis()))?;
+    Ok(Start { first_request, all_backends, memory: processes.memory() })
+}
+
+/// The steps that the demo takes while requests run.
+struct Tour<'a> {
+    processes: &'a mut Processes,
+    printer: &'a Printer,
+    load: &'a Load,
+    pause: Duration,
+}
+
+impl Tour<'_> {
+    async fn run(mut self, has_nginx: bool) -> anyhow::Result<Steps> {
+        self.begin("1. Failover: a machine dies").await?;
+        let (killed, replacement) = self.replace_backend().await?;
+        self.begin("2. Zero-downtime deploy: version 2 goes to one backend after the other").await?;
+        let deployed = self.deploy().await?;
+        // A balancer in generate mode sees no responses. Only the health check can find the bad version there.
+        let (fault, how) = match has_nginx {
+            true => (Fault::PagesThenHealth, "answers with 500, and then fails its health check"),
+            false => (Fault::Pages, "passes its health check, but answers with 500"),
+        };
+        self.begin(&format!("3. Automatic rollback: version {BAD_VERSION} {how}")).await?;
+        let rolled_back = self.deploy_bad(fault).await?;
+        Ok(Steps { killed, replacement, deployed, rolled_back })
+    }
+
+    async fn begin(&self, title: &str) -> anyhow::Result<()> {
+        tokio::time::sleep(self.pause).await;
+        self.printer.heading(title)
+    }
+
+    fn print_counts(&self) -> anyhow::Result<()> {
+        self.printer.print(&format!("so far {}", self.load.counts().to_text()))
+    }
+
+    /// Kills a backend without warning, starts another one and waits until that answers requests. Returns the names of
+    /// both.
+    async fn replace_backend(&mut self) -> anyhow::Result<(String, String)> {
+        self.load.served_by(&self.oldest_backend()?, FIRST.version).await?;
+        let killed = self.processes.kill_oldest_backend().context("there is no backend to kill")?;
+        self.printer.print(&format!("killed {killed} without warning (kill -9), requests go on"))?;
+        let replacement = self.processes.start_backend(FIRST)?;
+        let began = Instant::now();
+        self.load.served_by(&replacement, FIRST.version).await?;
+        self.printer.print(&format!("started {replacement}; it serves after {} ms", began.elapsed().as_millis()))?;
+        self.print_counts()?;
+        Ok((killed, replacement))
+    }
+
+    /// Deploys the good version to all backends, and returns their names.
+    async fn deploy(&self) -> anyhow::Result<Vec<String>> {
+        let backends = self.processes.backend_names();
+        for name in &backends {
+            self.processes.install(name, GOOD)?;
+            let restart = post_restart(&self.processes.node(name), Some(GOOD_WATCH), TIMEOUT).await;
+            restart.with_context(|| format!("the deploy to {name} has failed"))?;
+            self.load.served_by(name, GOOD.version).await?;
+            self.printer.print(&format!("{name}: scrimp restart --watch {GOOD_WATCH:?}: version 2 serves"))?;
+        }
+        self.print_counts()?;
+        Ok(backends)
+    }
+
+    /// Deploys the bad version to one backend, and waits until the good one serves there again. Returns its name.
+    async fn deploy_bad(&self, fault: Fault) -> anyhow::Result<String> {
+        let name = self.oldest_backend()?;
+        self.processes.install(&name, Release { version: BAD_VERSION, fault: Some(fault) })?;
+        self.printer.print(&format!("{name}: scrimp restart --watch {BAD_WATCH:?}"))?;
+        self.load.expect_bad_version();
+        let reason = match post_restart(&self.processes.node(&name), Some(BAD_WATCH), TIMEOUT).await {
+            Ok(text) => anyhow::bail!("{name} has kept the bad version: {text}"),
+            Err(ClientError::Refused { message, .. }) if self.load.counts().bad_version > 0 => message,
+            Err(error) => return Err(error).context(format!("the bad version got no request on {name}")),
+        };
+        self.processes.install(&name, GOOD)?;
+        self.load.served_by(&name, GOOD.version).await?;
+        self.load.wait_for_end_of_bad_version().await?;
+        let reason = reason.lines().next().unwrap_or_default();
+        self.printer
+            .print(&format!("{name}: rolled back to version 2; no other backend got the bad one\n  {reason}"))?;
+        self.print_counts()?;
+        Ok(name)
+    }
+
+    fn oldest_backend(&self) -> anyhow::Result<String> {
+        self.processes.backend_names().into_iter().next().context("no backend runs")
     }
 }

@@ -118,10 +118,10 @@ pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>
 }
 
 /// The signals that would end this process. Those that `nohup` ignores stay ignored, for the command too.
-struct Signals(Vec<Signal>);
+pub(super) struct Signals(Vec<Signal>);
 
 impl Signals {
-    fn new() -> anyhow::Result<Self> {
+    pub(super) fn new() -> anyhow::Result<Self> {
         let process = procfs::Process::current();
         let is_ignored =
             |kind: &SignalKind| process.as_ref().is_some_and(|own| own.ignores_signal(kind.as_raw_value()));
@@ -130,7 +130,7 @@ impl Signals {
         Ok(Self(streams.collect::<std::io::Result<_>>()?))
     }
 
-    async fn next(&mut self) {
+    pub(super) async fn next(&mut self) {
         poll_fn(|cx| match self.0.iter_mut().any(|signal| signal.poll_recv(cx).is_ready()) {
             true => Poll::Ready(()),
             false => Poll::Pending,
@@ -152,15 +152,22 @@ pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
 /// Restarts the program of the backend.
 pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     let (_, node) = machine(&args.client).await?;
-    // First the new program may take that long to answer, then the balancers to finish with the old one.
-    let limit = args.deadline.saturating_mul(2).saturating_add(EXIT_TIMEOUT);
-    let limit = limit.saturating_add(args.watch.unwrap_or_default());
-    let action =
-        args.watch.map_or_else(|| "restart?".to_owned(), |watch| format!("restart?watch={}ms&", watch.as_millis()));
     tokio::select! {
-        answer = post_within(&node, &action, args.deadline, limit) => print(&answer.map_err(anyhow::Error::new)?),
+        answer = post_restart(&node, args.watch, args.deadline) => print(&answer.map_err(anyhow::Error::new)?),
         never = show_progress(&node) => match never {},
     }
+}
+
+/// Asks a backend to restart its program, and returns its answer when the restart has ended.
+pub(super) async fn post_restart(
+    node: &Client,
+    watch: Option<Duration>,
+    deadline: Duration,
+) -> Result<String, ClientError> {
+    // First the new program may take that long to answer, then the balancers to finish with the old one.
+    let limit = deadline.saturating_mul(2).saturating_add(EXIT_TIMEOUT).saturating_add(watch.unwrap_or_default());
+    let action = watch.map_or_else(|| "restart?".to_owned(), |watch| format!("restart?watch={}ms&", watch.as_millis()));
+    post_within(node, &action, deadline, limit).await
 }
 
 /// Prints each step of the restart in progress to standard error.

@@ -124,7 +124,10 @@ fn instructions(invitation: &Invitation, args: &args::Invite) -> String {
         InvitationKind::Once { addresses, role, .. } => {
             let (flags, gives) = match role {
                 Role::Balancer => (format!("--lb, and {APP} if an application runs there"), "the cluster key"),
-                Role::Backend => (format!("{APP} for each application"), "the key of one backend"),
+                Role::Backend => (
+                    format!("{APP} for each application, and -- COMMAND if scrimp shall start its program"),
+                    "the key of one backend",
+                ),
             };
             let shown: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let is_local = addresses.iter().all(|address| address.ip().is_loopback());

@@ -1,7 +1,7 @@
 //! The subcommands of `scrimp` that do not run a node, such as `scrimp check` and `scrimp status`.
 //!
 //! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload`, `remove` and
-//! `healthcheck`.
+//! `healthcheck`. `setup` has the steps that `init` and `join` share.
 //! [`client`] calls the admin API, and [`table`] formats its responses. The flags are defined in `scrimp_config::args`.
 
 mod alert;
@@ -12,6 +12,7 @@ mod colour;
 pub mod demo;
 mod drain;
 mod explain;
+mod init;
 mod invite;
 mod join;
 mod keygen;
@@ -20,6 +21,7 @@ mod password;
 mod render;
 mod seeds;
 mod service;
+mod setup;
 pub mod table;
 mod top;
 mod ui;
@@ -78,7 +80,11 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Explain(args) => explain::explain(&args).await,
         Command::Events(args) => explain::events(&args).await,
         Command::Alert(args) => alert::run(&args).await,
-        Command::Reload(args) => ask::reload(&args).await,
+        Command::Reload(args) => {
+            // As `ExecReload=`, this gets the capabilities of the backend's unit.
+            scrimp_sys::users::drop_capabilities().map_err(anyhow::Error::from)?;
+            ask::reload(&args).await
+        }
         Command::Drain(args) => drain::drain(args).await,
         Command::Undrain(args) => drain::undrain(&args).await,
         Command::Restart(args) => drain::restart(args).await,
@@ -88,13 +94,14 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Seeds(args) => seeds::run(&args).await,
         Command::Keygen(args) => keygen::run(&args),
         Command::Password(args) => password::run(&args),
+        Command::Init(args) => init::run(&args).await,
         Command::Invite(args) => invite::run(&args).await,
         Command::Join(args) => join::run(&args).await,
         Command::Remove(args) => ask::remove(&args).await,
         Command::Addresses => addresses().await,
         Command::Completions { shell } => completions(shell),
         Command::ManPages { directory } => man_pages(&directory),
-        Command::Demo(_) | Command::DemoApp(_) | Command::Lb(_) | Command::Backend(_) => {
+        Command::Demo(_) | Command::DemoApp(_) | Command::Lb(_) | Command::Backend(_) | Command::Launcher(_) => {
             Err(anyhow::anyhow!("this command does not belong here").into())
         }
     }

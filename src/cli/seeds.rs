@@ -1,4 +1,5 @@
-//! `scrimp seeds`: lists the content of the seed stores, and removes dead balancers with `--prune`.
+//! `scrimp seeds`: lists the content of the seed stores, removes dead balancers with `--prune`, and tests the
+//! permissions with `--test`.
 
 use std::time::{Duration, SystemTime};
 
@@ -25,6 +26,9 @@ pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
         let message = "no seed store is configured: use --seed URL, or set cluster.seeds in the configuration file";
         return Err(anyhow::anyhow!(message).into());
     }
+    if args.test {
+        return test(&urls, &config.cluster.name).await;
+    }
     let now = SystemTime::now();
     let (mut text, mut failed) = (String::new(), false);
     if args.prune {
@@ -37,6 +41,31 @@ pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
         text += &describe(&content, now);
     }
     print(&text)?;
+    if failed { Err(End::Silent) } else { Ok(()) }
+}
+
+/// Tests that each store allows what a balancer does, and prints a line for each.
+async fn test(urls: &[SeedUrl], cluster: &scrimp_model::name::ClusterName) -> Result<(), End> {
+    let node: NodeName = format!("access-test-{:08x}", rand::random::<u32>()).parse().map_err(anyhow::Error::new)?;
+    let mut failed = false;
+    for url in urls {
+        let store = SeedStore::open(url, cluster);
+        if !store.keeps_objects() {
+            continue;
+        }
+        match store.test_access(&node).await {
+            Ok(others) if others.is_empty() => print(&format!("{url}: write, list, read and delete work"))?,
+            Ok(others) => print(&format!(
+                "{url}: write, list, read and delete work. It has the balancers {} already: only machines with their key \
+                 can join them",
+                others.iter().take(5).map(NodeName::as_str).collect::<Vec<_>>().join(", ")
+            ))?,
+            Err(error) => {
+                failed = true;
+                scrimp_report::log::complain(format_args!("{url}: {error}"));
+            }
+        }
+    }
     if failed { Err(End::Silent) } else { Ok(()) }
 }
 

@@ -1,12 +1,10 @@
 //! Reads scrimp's systemd units on this machine, and checks the file permissions of a unit's user.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, thread};
 
 use rustix::fs::{Access, access};
-use rustix::process::{Gid, Uid};
-use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 use scrimp_config::{Config, Mode};
 use scrimp_generate::TemplateSource;
 use scrimp_model::member::Role;
@@ -76,7 +74,7 @@ impl Unit {
         let keys = keys.map(PathBuf::as_path).chain(config.lb.failover.token_files());
         let note = |key: &Path| {
             let (unit, key) = (self.name, key.display());
-            format!("the program of {unit} can read {key}, which only the balancer needs: see operations.md, systemd")
+            format!("{unit} can read {key}, which only the balancer needs: see operations.md, systemd")
         };
         account.run(|| keys.filter(|key| access(*key, Access::READ_OK).is_ok()).map(note).collect()).unwrap_or_default()
     }
@@ -101,13 +99,7 @@ struct Account<'a> {
 impl Account<'_> {
     /// Runs `work` on a thread with the permissions of this user. Returns `None` if this process is not root.
     fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Option<T> {
-        let become_user = || {
-            // These calls change only this thread.
-            set_thread_groups(&self.groups.iter().map(|id| Gid::from_raw(*id)).collect::<Vec<_>>())?;
-            set_thread_gid(Gid::from_raw(self.user.group))?;
-            set_thread_uid(Uid::from_raw(self.user.id))
-        };
-        thread::scope(|scope| scope.spawn(|| become_user().map(|()| work())).join()).ok()?.ok()
+        users::run_as(&self.user, &self.groups, work).ok()
     }
 }
 

@@ -28,7 +28,9 @@ pub const FULL: usize = usize::MAX;
 #[must_use]
 pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     let node = &view.node;
-    let mut text = format!("{}: {} of cluster {}, {}\n", node.name, node.role, view.cluster, view.state);
+    // The state `ready` says only that the node has started. Below, that word means that clients can be served.
+    let state = if view.state == "ready" { "running" } else { &view.state };
+    let mut text = format!("{}: {} of cluster {}, {state}\n", node.name, node.role, view.cluster);
     let mut fact = |label: &str, value: &str| text.push_str(&wrap(&format!("  {label:<13}"), value, width));
     fact("address", node.address.as_deref().unwrap_or("not known yet"));
     fact("id", &node.id);
@@ -340,7 +342,8 @@ fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usi
     let names = shorten(&certificate.names, width.saturating_sub(50), "no names");
     let left = |end: Time| end.get().duration_since(now).map(|left| number(left.as_secs() as usize / 86_400, "day"));
     if let Some(reason) = &certificate.waits {
-        return format!("{names}: none yet: {reason}");
+        let none = if certificate.is_left_out { "none" } else { "none yet" };
+        return format!("{names}: {none}: {reason}");
     }
     let end = certificate.expires.map_or_else(
         || "may be read only by nginx".to_owned(),

@@ -19,7 +19,6 @@ use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
     App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Rule, Transport,
 };
-use scrimp_model::member::Role;
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 use scrimp_model::tunnel::SOCKET_PORT;
 pub(super) use spec::spec_table;
@@ -56,6 +55,12 @@ pub struct AppConfig {
 }
 
 impl AppConfig {
+    /// Returns whether only a backend can offer the application, because it has port `auto` or `files`.
+    #[must_use]
+    pub fn needs_backend(&self) -> bool {
+        self.backends.is_empty() && (self.has_auto_port || self.files.is_some())
+    }
+
     /// Returns a sentence for each key that is set and has no effect on this kind of application.
     #[must_use]
     pub fn ignored_keys(&self) -> Vec<String> {
@@ -289,17 +294,8 @@ pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, config_errors: 
         |app: &AppConfig| app.has_auto_port && app.files.is_none() && (!may_start || !app.backends.is_empty());
     for (place, _) in apps.iter().filter(|(_, app)| is_wrong(app)) {
         let message = "scrimp starts no program here, so it cannot choose the port: write the port, or name the program \
-                       after --, as in `scrimp backend ... -- ./server`";
+                       under [program] or after --, as in `-- ./server`";
         config_errors.add(place.key("port"), message);
-    }
-}
-
-/// Records an error for each application with `files` if the node is a balancer.
-pub(super) fn check_files(apps: &[Placed], role: Role, config_errors: &ErrorCollector) {
-    for (place, _) in apps.iter().filter(|(_, app)| role == Role::Balancer && app.files.is_some()) {
-        let message = "a balancer serves no files: give this application to `scrimp backend`, which may run on the same \
-                       machine, with --app or in a file of its own";
-        config_errors.add(place.key("files"), message);
     }
 }
 

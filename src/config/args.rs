@@ -34,12 +34,11 @@ Start here:
   scrimp demo                                  run a test cluster on this machine
 
 Then, on the machine that receives the requests:
-  scrimp keygen /etc/scrimp/cluster.key        create the key of the cluster
-  scrimp lb                                    run the balancer
+  scrimp init                                  create the cluster, and start the balancer
   scrimp invite                                print the line for the next machine
 
 And on each machine that runs the application, with that line:
-  scrimp join scrimp1-... --app web:8080,domain=example.com
+  scrimp join scrimp1-... --app web:auto,domain=example.com -- ./server
   scrimp status                                members, applications and problems
 
 Exit status: 0 success, 1 error at run time, 2 wrong usage, 3 `scrimp status` shows a problem,
@@ -48,13 +47,31 @@ Exit status: 0 success, 1 error at run time, 2 wrong usage, 3 `scrimp status` sh
 /// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
-    /// Run a test cluster on this machine: a balancer and backends, one of which is killed and replaced
+    /// Run a test cluster on this machine, and show a failover, a deploy and a rollback
     #[command(after_help = "\
 Examples:
-  scrimp demo                    until Ctrl-C
-  scrimp demo --for 20s          stops after 20 s; exit status 0 if no request failed
-  scrimp demo --backends 5 --for 20s --json")]
+  scrimp demo              until Ctrl-C
+  scrimp demo --for 20s    stops after 20 s
+  scrimp demo --nginx      the same cluster drives a real nginx
+
+Exit status: 0 if no request failed, apart from those that the bad version answers before its
+rollback. The demo counts these separately.")]
     Demo(Demo),
+    /// Make this machine the first balancer: create the key and the configuration, and start the service
+    #[command(after_help = "\
+Examples:
+  scrimp init
+  scrimp init --seed 's3://bucket/prefix?region=eu-west-1'      tests the access to the bucket first
+  scrimp init --app web:auto,domain=example.com -- ./server     a whole site on one machine
+  scrimp init --app site:auto,domain=example.com,files=/srv/site
+
+It needs ports 80, 443 and 7377, and writes /etc/scrimp/cluster.key and /etc/scrimp/scrimp.toml.
+It never changes one of these files: if they exist, it only starts the services that do not run.
+SPEC is described in `scrimp backend --help`. Add more machines with `scrimp invite`.
+
+Exit status: 0 if the balancer runs, 1 if not or if the existing file lacks one of the arguments,
+78 for a wrong setting.")]
+    Init(Init),
     /// Run a balancer in the foreground
     #[command(after_help = "\
 Examples:
@@ -226,7 +243,7 @@ The applications stay drained until `scrimp undrain`, or until the backend is st
     /// Replace the program that the backend runs by a new one, without a failed request
     #[command(after_help = "\
 Examples:
-  scrimp restart                   after `scrimp backend --app web:auto -- ./server`
+  scrimp restart                   also reads [program] and its environment file again
   scrimp restart --watch 30s       goes back to the old program if the new one answers with errors
   scrimp restart --deadline 2m     for a program that starts slowly, or for long downloads
 
@@ -271,7 +288,7 @@ Examples:
   scrimp keygen /etc/scrimp/cluster.key        a new file that other users cannot read
   scrimp keygen >> /etc/scrimp/cluster.key     adds a key, to replace the old one
 
-Only balancers need this file. To replace the key, put a new one first on each balancer and reload,
+`scrimp init` creates the first key. To replace it, put a new one first on each balancer and reload,
 run `scrimp join --renew` on each backend, then delete the old line and reload.")]
     Keygen(Keygen),
     /// Ask for a password, and print its line for the file in an application's `users`
@@ -299,7 +316,10 @@ Examples:
     /// Join a cluster with a line from `scrimp invite`: get a key, write /etc/scrimp and start
     #[command(after_help = "\
 Examples:
+  scrimp join scrimp1-... --app web:auto,domain=example.com -- ./server
+      scrimp starts ./server in this directory, with its port in the variable PORT
   scrimp join scrimp1-... --app web:8080,domain=example.com,health=/up
+      for an application that runs already
   scrimp join scrimp1-... --lb                    with a line from `scrimp invite --lb`
   scrimp join scrimp1-... --lb --app web:8080     a balancer that also runs an application
   scrimp join scrimp1-... --renew                 a new key for a backend that has joined before
@@ -342,6 +362,9 @@ check. A balancer without any backend passes it.")]
         #[arg(value_hint = ValueHint::DirPath)]
         directory: PathBuf,
     },
+    /// Start the program of `scrimp backend` as another user
+    #[command(hide = true)]
+    Launcher(Backend),
     /// Serve a small page, as the application of `scrimp demo`
     #[command(hide = true)]
     DemoApp(DemoApp),
@@ -353,9 +376,12 @@ pub struct Demo {
     /// Number of backends
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=50))]
     pub backends: u8,
-    /// Stop after this time, for example 10s
+    /// Stop after this time, for example 20s, but not before the last step
     #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub duration: Option<Duration>,
+    /// Let nginx take the requests, with a configuration that scrimp writes
+    #[arg(long)]
+    pub nginx: bool,
     /// Print the result as JSON
     #[arg(long)]
     pub json: bool,
@@ -364,12 +390,35 @@ pub struct Demo {
 /// Arguments of the hidden `demo-app`.
 #[derive(Debug, Clone, Args)]
 pub struct DemoApp {
-    /// The address to listen at
+    /// The address to listen at. The default is the port in the variable `PORT`, on 127.0.0.1
     #[arg(long, value_name = "ADDR")]
-    pub listen: SocketAddr,
+    pub listen: Option<SocketAddr>,
+    /// The file that says which version this is
+    #[arg(long, value_name = "FILE")]
+    pub release: Option<PathBuf>,
     /// The name in the answers
     #[arg(long)]
     pub name: String,
+}
+
+/// Arguments of `init`.
+#[derive(Debug, Clone, Args)]
+pub struct Init {
+    /// An application that runs on this machine; repeatable
+    #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
+    pub apps: Vec<String>,
+    /// A store in which machines find the balancers: s3://BUCKET/PREFIX or file:///DIR; repeatable [default: none]
+    #[arg(long = "seed", value_name = "URL", value_hint = ValueHint::Other)]
+    pub seeds: Vec<String>,
+    /// Name of this node [default: the host's name]
+    #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
+    pub name: Option<String>,
+    /// Address at which others reach this machine, such as its public IP address behind NAT [default: auto]
+    #[arg(long, value_name = "ADDR", value_parser = Suggest(&["auto", "ipv6", "ec2"]), hide_possible_values = true)]
+    pub advertise: Option<String>,
+    /// The program that this machine runs.
+    #[command(flatten)]
+    pub program: ProgramOptions,
 }
 
 /// Arguments of `lb`.
@@ -389,8 +438,8 @@ pub struct Backend {
     /// An application to offer; repeatable; see below [SCRIMP_APP, separated by spaces]
     #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
     pub apps: Vec<String>,
-    /// Start the program again after it has failed: never or on-failure [SCRIMP_RESTART] [default: never]
-    #[arg(long, value_name = "WHEN", value_parser = Suggest(&["never", "on-failure"]), hide_possible_values = true)]
+    /// Start the program again after it has exited: never, on-failure or always [SCRIMP_RESTART] [default: never]
+    #[arg(long, value_name = "WHEN", value_parser = Suggest(&["never", "on-failure", "always"]), hide_possible_values = true)]
     pub restart: Option<String>,
     /// The application's program, which scrimp starts and stops
     #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
@@ -398,6 +447,23 @@ pub struct Backend {
     /// The arguments that all nodes have.
     #[command(flatten)]
     pub common: Common,
+}
+
+/// The flags for the settings of `[program]`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ProgramOptions {
+    /// The user that runs the program [default: scrimp-program]
+    #[arg(long, value_name = "NAME", value_hint = ValueHint::Username)]
+    pub user: Option<String>,
+    /// The program's working directory [default: the current one]
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    pub directory: Option<PathBuf>,
+    /// A file with the program's variables, as NAME=value lines
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub environment_file: Option<PathBuf>,
+    /// The application's program, which scrimp starts and stops
+    #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
+    pub command: Vec<OsString>,
 }
 
 /// Arguments of `drain`.
@@ -566,7 +632,7 @@ pub struct Join {
     #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
     pub name: Option<String>,
     /// Replace only the key of this backend: drain, reload and serve again under the same name
-    #[arg(long, conflicts_with_all = ["apps", "lb"])]
+    #[arg(long, conflicts_with_all = ["apps", "lb", "command", "user", "directory", "environment_file"])]
     pub renew: bool,
     /// With --renew: the backend's configuration file [SCRIMP_CONFIG]
     #[arg(short, long, value_name = "FILE", conflicts_with_all = ["apps", "lb"], value_hint = ValueHint::FilePath)]
@@ -577,6 +643,9 @@ pub struct Join {
     /// With --renew: the backend's admin address [SCRIMP_ADMIN]
     #[arg(long, value_name = "ADDR", conflicts_with_all = ["apps", "lb"], value_hint = ValueHint::Other)]
     pub admin: Vec<String>,
+    /// The program that this machine runs.
+    #[command(flatten)]
+    pub program: ProgramOptions,
 }
 
 impl std::fmt::Debug for Join {
@@ -592,6 +661,9 @@ pub struct Seeds {
     /// Remove the objects of dead balancers
     #[arg(long)]
     pub prune: bool,
+    /// Test the permissions that a balancer needs: write, list, read and delete an object
+    #[arg(long, conflicts_with = "prune")]
+    pub test: bool,
     /// The arguments that all nodes have.
     #[command(flatten)]
     pub common: Common,
@@ -827,6 +899,9 @@ mod tests {
             "scrimp join - --renew",
             "scrimp join scrimp1-a --app web:8080 --app db:5432/tcp",
             "scrimp join - --lb",
+            "scrimp join - --lb --app web:auto --user shop -- node server.js",
+            "scrimp init",
+            "scrimp init --app web:auto --seed s3://b/p --directory /srv --environment-file f -- ./server",
             "scrimp join - --lb --app web:8080",
             "scrimp healthcheck",
             "scrimp addresses",
@@ -849,7 +924,7 @@ mod tests {
     #[test]
     fn help_has_examples() {
         let help = Cli::command().render_help().to_string();
-        assert!(help.contains("scrimp demo ") && help.contains("keygen"), "{help}");
+        assert!(help.contains("scrimp demo ") && help.contains("scrimp init "), "{help}");
         assert!(!help.contains("demo-app"), "{help}");
         let mut cli = Cli::command();
         let backend = cli.find_subcommand_mut("backend").unwrap().render_help().to_string();

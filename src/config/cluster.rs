@@ -156,7 +156,7 @@ fn check_without_key(section: &Section<'_>, node: &NodeConfig, file: &Path) {
             section.place("key"),
             format!(
                 "the key is missing, and a node without one must not be reachable from other machines (at {address}): \
-                 scrimp keygen {file} on the first balancer, `scrimp join` on other machines, or bind to 127.0.0.1"
+                 `scrimp init` creates {file} on the first balancer, and `scrimp join` on other machines; or bind to 127.0.0.1"
             ),
         );
     }

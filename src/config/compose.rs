@@ -1,49 +1,77 @@
-//! Writes the configuration file of a machine that joins a cluster.
+//! Writes the configuration file of a machine that begins or joins a cluster.
 
+use std::ffi::OsStr;
 use std::fmt::Write as _;
 
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
-use scrimp_model::name::ClusterName;
+use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::redact;
 use scrimp_model::shared_settings::SharedSetting;
 
 use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
 use super::section::Section;
 use super::tree::{Entry, Node, Value};
-use super::{app, shared};
+use super::{ProgramConfig, app, shared};
 
-/// Returns the text of a configuration file. `apps` are applications in the format of `--app`. Reading the file gives the
-/// same settings as these arguments. Only a balancer gets `settings`, except for those that are
-/// [not copied](crate::not_copied).
+/// The settings that `scrimp init` and `scrimp join` write.
+#[derive(Clone, Copy)]
+pub struct Machine<'a> {
+    /// The role. A balancer's file also serves for a backend on its machine.
+    pub role: Role,
+    /// The name of the cluster.
+    pub cluster: &'a ClusterName,
+    /// The seeds.
+    pub seeds: &'a [String],
+    /// The name of the node, if it is not the host's name.
+    pub name: Option<&'a NodeName>,
+    /// The value of `node.advertise`, if it is not the default.
+    pub advertise: Option<&'a str>,
+    /// The settings of another balancer. A new balancer gets all but the [excluded ones](crate::not_copied).
+    pub settings: &'a [SharedSetting],
+    /// The applications, in the format of `--app`.
+    pub apps: &'a [String],
+    /// The program that the backend starts.
+    pub program: Option<&'a ProgramConfig>,
+}
+
+impl<'a> Machine<'a> {
+    /// Returns a machine whose other settings have their defaults.
+    #[must_use]
+    pub fn new(role: Role, cluster: &'a ClusterName) -> Self {
+        Self { role, cluster, seeds: &[], name: None, advertise: None, settings: &[], apps: &[], program: None }
+    }
+}
+
+/// Returns the text of a configuration file. Reading the file gives the settings of `machine`.
 ///
 /// # Errors
-/// If an application has errors.
-pub fn compose(
-    role: Role,
-    cluster: &ClusterName,
-    seeds: &[String],
-    settings: &[SharedSetting],
-    apps: &[String],
-) -> Result<String, ConfigErrors> {
+/// If an application or the program has errors.
+pub fn compose(machine: &Machine<'_>) -> Result<String, ConfigErrors> {
+    let Machine { role, cluster, seeds, name, advertise, settings, apps, program } = *machine;
     let config_errors = ErrorCollector::default();
     let seeds: Vec<String> = seeds.iter().map(|seed| quote(seed)).collect();
     let mut text = format!(
-        "# Written by `scrimp join`. Every setting that is not here has its default.\n\n\
+        "# Every setting that is not here has its default. After a change, run `scrimp check` and `scrimp reload`.\n\n\
          [cluster]\nname = {}\nseeds = [{}]\n",
         quote(cluster.as_str()),
         seeds.join(", ")
     );
+    if name.is_some() || advertise.is_some() {
+        text += "\n[node]\n";
+        text.extend(name.map(|name| format!("name = {}\n", quote(name.as_str()))));
+        text.extend(advertise.map(|address| format!("advertise = {}\n", quote(address))));
+    }
     if role == Role::Balancer {
+        text += "\n# This section makes the machine a balancer, even without a setting in it.";
         text += &shared::tables(settings);
+    }
+    if let Some(program) = program {
+        write_program(&mut text, program, &config_errors);
     }
     let mut read = Vec::new();
     for spec in apps {
         if spec.parse::<Engine>().is_ok() {
-            if role == Role::Balancer {
-                let message = "only a backend offers the applications in containers: join without --lb";
-                config_errors.add(SourcePosition::flag("--app"), message);
-            }
             let _ = write!(text, "\n[[app]]\nbackends = {}\n", quote(spec));
             continue;
         }
@@ -55,10 +83,29 @@ pub fn compose(
         write_table(&mut text, "app", &table);
         read.extend(app::read(Section::new(table, &config_errors)));
     }
-    app::check_auto_ports(&read, false, &config_errors);
-    app::check_files(&read, role, &config_errors);
+    if program.is_some() && apps.is_empty() {
+        let message = "the program needs an application that leads to it: add for example --app web:auto";
+        config_errors.add(SourcePosition::nowhere(), message);
+    }
+    app::check_auto_ports(&read, program.is_some(), &config_errors);
     app::check_conflicts(&read, &config_errors);
     config_errors.into_result(text)
+}
+
+/// Appends `[program]`.
+fn write_program(text: &mut String, program: &ProgramConfig, config_errors: &ErrorCollector) {
+    let word = |word: &OsStr| {
+        if word.to_str().is_none() {
+            config_errors.add(SourcePosition::nowhere(), format!("{} is not UTF-8: rename it", word.display()));
+        }
+        quote(&word.to_string_lossy())
+    };
+    let command: Vec<String> = program.command.iter().map(|argument| word(argument)).collect();
+    let _ = write!(text, "\n[program]\ncommand = [{}]\n", command.join(", "));
+    for (key, path) in [("directory", &program.directory), ("environment-file", &program.environment_file)] {
+        text.extend(path.as_ref().map(|path| format!("{key} = {}\n", word(path.as_os_str()))));
+    }
+    text.extend(program.user.as_ref().map(|user| format!("user = {}\n", quote(user))));
 }
 
 /// Appends `[[name]]` with its keys, and then its rules.
@@ -129,7 +176,22 @@ mod tests {
         ]
         .map(str::to_owned);
         let seeds = ["10.0.0.1:7377".to_owned(), "s3://bucket/a?region=\"x\"".to_owned()];
-        let text = compose(Role::Backend, &"shop".parse().unwrap(), &seeds, &[], &specs).unwrap();
+        let (cluster, name) = ("shop".parse().unwrap(), "web-1".parse().unwrap());
+        let program = ProgramConfig {
+            command: ["sh", "-c", "echo \"$PORT\"\n\\"].map(Into::into).into(),
+            directory: Some("/srv/a shop".into()),
+            environment_file: Some("/etc/shop.env".into()),
+            user: Some("shop".to_owned()),
+        };
+        let text = compose(&Machine {
+            seeds: &seeds,
+            name: Some(&name),
+            advertise: Some("192.0.2.7"),
+            apps: &specs,
+            program: Some(&program),
+            ..Machine::new(Role::Balancer, &cluster)
+        })
+        .unwrap();
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("scrimp.toml"), text).unwrap();
         let none = |_: &str| None;
@@ -139,7 +201,9 @@ mod tests {
         let given = crate::load(&Sources { apps: &specs, ..sources }, Purpose::Inspect).unwrap();
         assert_eq!((written.apps.len(), written.apps), (4, given.apps));
         assert!(written.engine.is_some() && written.engine == given.engine);
-        assert_eq!(written.cluster.name.as_str(), "shop");
+        assert_eq!((&written.cluster.name, &written.node.name), (&cluster, &name));
+        assert_eq!((written.role, written.program), (Some(Role::Balancer), Some(program)));
+        assert_eq!(written.node.advertise, "192.0.2.7".parse().unwrap());
         assert!(written.cluster.seed_urls().eq(seeds.iter().map(String::as_str)));
     }
 
@@ -151,8 +215,9 @@ mod tests {
             ("web:auto", "scrimp starts no program here"),
             ("web:80\n80", "port"),
         ] {
+            let (cluster, apps) = ("a".parse().unwrap(), [spec.to_owned()]);
             let error =
-                compose(Role::Backend, &"a".parse().unwrap(), &[], &[], &[spec.to_owned()]).unwrap_err().to_string();
+                compose(&Machine { apps: &apps, ..Machine::new(Role::Backend, &cluster) }).unwrap_err().to_string();
             assert!(error.contains(config_error), "{spec}: {error}");
         }
     }

@@ -9,7 +9,7 @@
 //!
 //! `args` defines the command line, and `source` finds the files. `tree` parses TOML and JSON, `section` and `value`
 //! read tables and values from that tree, and `config_error` collects the errors. `admin`, `app`, `cluster`, `https`, `lb`,
-//! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp join`.
+//! `log` and `node` read one section each. `key` reads key files, and `compose` writes the file for `scrimp init` and `scrimp join`.
 
 mod admin;
 mod alerts;
@@ -26,6 +26,7 @@ mod key;
 mod lb;
 mod log;
 mod node;
+mod program;
 mod reload;
 mod section;
 mod shared;
@@ -34,6 +35,7 @@ mod state;
 mod tree;
 mod value;
 
+use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -42,14 +44,15 @@ use app::Given;
 pub use app::{AppConfig, FilesConfig, container_app};
 use cluster::KeysFor;
 pub use cluster::{ClusterConfig, Seed};
-pub use compose::compose;
+pub use compose::{Machine, compose};
 use error::ErrorCollector;
 pub use error::{ConfigError, ConfigErrors, SourcePosition};
 pub use key::{KeyFile, backend_key_text, key_line, keygen, read_key_file};
 pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
-pub use node::{GOSSIP_PORT, NodeConfig, host_name};
-pub use reload::{check_reload, restart_needed};
+pub use node::{GOSSIP_PORT, NodeConfig, RestartPolicy, host_name};
+pub use program::ProgramConfig;
+pub use reload::{check_invited, check_reload, restart_needed};
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::pass::Credentials;
@@ -79,6 +82,8 @@ pub struct Config {
     pub lb: LbConfig,
     /// The applications of a backend, in the order of the configuration.
     pub apps: Vec<AppConfig>,
+    /// The settings of `[program]`, if there is a command.
+    pub program: Option<ProgramConfig>,
     /// The container engine. A backend offers the applications in its containers.
     pub engine: Option<Engine>,
     /// The settings of `[log]`.
@@ -112,7 +117,9 @@ pub struct Sources<'a> {
     pub apps: &'a [String],
     /// The value of `--restart`.
     pub restart: Option<&'a str>,
-    /// Whether the backend starts a program, as in `scrimp backend -- COMMAND`. `true` if that is not known.
+    /// The words after `--`, which replace `program.command`.
+    pub command: &'a [OsString],
+    /// Whether to assume a program although no source names one: the backend may get it after `--` at its start.
     pub has_program: bool,
     /// Returns the value of an environment variable. An empty value counts as not set.
     pub env: &'a dyn Fn(&str) -> Option<String>,
@@ -126,7 +133,7 @@ impl<'a> Sources<'a> {
     /// Returns sources without `--app`, with the default files in [`ETC`]. Seeds are not checked.
     pub fn new(flags: &'a args::Common, env: &'a dyn Fn(&str) -> Option<String>) -> Self {
         let read_seed = |url: &str| Ok(url.to_owned());
-        Self { flags, apps: &[], restart: None, has_program: true, env, etc: Path::new(ETC), read_seed }
+        Self { flags, apps: &[], restart: None, command: &[], has_program: true, env, etc: Path::new(ETC), read_seed }
     }
 
     /// Returns the path in `--config` or else in `SCRIMP_CONFIG`, with its source position.
@@ -163,17 +170,33 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
         _ if has_lb || apps.iter().any(|(_, app)| !app.backends.is_empty()) => Some(Role::Balancer),
         _ => has_apps.then_some(Role::Backend),
     };
+    let has_section = root.has("program");
+    let program = root.section("program");
+    let (user_place, has_user, has_command) = (program.place("user"), program.has("user"), program.has("command"));
+    let program = program::read(program, sources.command, has_section && !sources.has_program);
+    // A wrong command is reported once, and not again by each setting that needs a program.
+    let has_program = sources.has_program || has_section || program.is_some() || !is_whole;
+    let sources = &Sources { has_program, ..*sources };
     let mut node = root.section("node");
     let obsolete = node.take_obsolete("state-dir").into_iter().collect();
     let advertise_place = node.place("advertise");
-    let (mut node, has_addresses) = node::read(node, sources, role);
+    let restart = if has_command && sources.command.is_empty() { RestartPolicy::Always } else { RestartPolicy::Never };
+    let (mut node, has_addresses) = node::read(node, sources, role, restart);
     let keys_for = match purpose {
         Purpose::Inspect => KeysFor::None,
         _ if has_addresses && is_whole => KeysFor::Node(&node),
         _ => KeysFor::Unknown,
     };
-    let cluster = cluster::read(root.section("cluster"), sources, keys_for, role);
+    let mut cluster = cluster::read(root.section("cluster"), sources, keys_for, role);
+    // A backend that shares its file with a balancer needs no seed to find it.
+    if purpose == Purpose::Run(Role::Backend) && has_lb && node.is_default_bind && cluster.seeds.is_empty() {
+        cluster.seeds.push(Seed { url: format!("127.0.0.1:{GOSSIP_PORT}"), place: SourcePosition::nowhere() });
+    }
     cluster.invited.iter().for_each(|invited| node.take_name(&invited.pass.node.name));
+    let starts_program = program.is_some() && purpose != Purpose::Run(Role::Balancer);
+    if starts_program && has_lb && !has_user && !cluster.keys.is_empty() {
+        config_errors.add(user_place, program::NEEDS_USER);
+    }
     let admin = admin::read(root.section("admin"), sources.flags, env, role, purpose != Purpose::Inspect);
     let lb = LbConfig::read(root.section("lb"), role != Some(Role::Backend) && purpose != Purpose::Inspect);
     if let Some(floating) = lb.failover.floating_address().filter(|floating| node.fixed_address() == Some(*floating)) {
@@ -190,9 +213,6 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     root.finish();
     app::check_auto_ports(&apps, role != Some(Role::Backend) || sources.has_program, &config_errors);
     app::check_conflicts(&apps, &config_errors);
-    if let Some(role) = role.filter(|_| purpose != Purpose::Inspect) {
-        app::check_files(&apps, role, &config_errors);
-    }
     for file in apps.iter().flat_map(|(_, app)| &app.users_files) {
         if !read.contains(file) {
             read.push(file.clone());
@@ -209,6 +229,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
         admin,
         lb,
         apps,
+        program,
         engine,
         log,
         state,

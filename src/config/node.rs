@@ -31,8 +31,31 @@ pub struct NodeConfig {
     pub advertise: Advertise,
     /// The source of termination notices, which announce that this machine stops.
     pub notices: Setting,
-    /// Whether a backend restarts its program after a failure.
-    pub restarts_program: bool,
+    /// When a backend restarts its program.
+    pub restart: RestartPolicy,
+}
+
+/// The value of `node.restart`. The words are those of systemd's `Restart=`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RestartPolicy {
+    /// scrimp ends with the program.
+    Never,
+    /// scrimp restarts a program that has failed. After exit status 0, scrimp ends too.
+    OnFailure,
+    /// scrimp restarts a program that has exited, with any status.
+    Always,
+}
+
+impl RestartPolicy {
+    /// Whether a program that has exited with `status` is started again.
+    #[must_use]
+    pub fn restarts_after(self, status: u8) -> bool {
+        match self {
+            Self::Never => false,
+            Self::OnFailure => status != 0,
+            Self::Always => true,
+        }
+    }
 }
 
 impl NodeConfig {
@@ -61,7 +84,13 @@ impl NodeConfig {
 }
 
 /// Reads `[node]`. Also returns whether its addresses are valid: wrong ones are replaced by defaults.
-pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>, role: Option<Role>) -> (NodeConfig, bool) {
+/// `default_restart` is the default of `node.restart`.
+pub(super) fn read(
+    mut section: Section<'_>,
+    sources: &Sources<'_>,
+    role: Option<Role>,
+    default_restart: RestartPolicy,
+) -> (NodeConfig, bool) {
     let (flags, env) = (sources.flags, sources.env);
     let name = from_flag_or_env(flags.name.as_deref(), "--name", "SCRIMP_NAME", env);
     let bind = from_flag_or_env(flags.bind.as_deref(), "--bind", "SCRIMP_BIND", env);
@@ -70,11 +99,12 @@ pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>, role: Option
     let advertise = section.take_or_override("advertise", advertise.as_ref(), parse_advertise);
     let restart = from_flag_or_env(sources.restart, "--restart", "SCRIMP_RESTART", env);
     let restart = section.take_or_override("restart", restart.as_ref(), |node| {
-        value::choice(node, &[("never", false), ("on-failure", true)])
+        use RestartPolicy::{Always, Never, OnFailure};
+        value::choice(node, &[("never", Never), ("on-failure", OnFailure), ("always", Always)])
     });
-    if restart == Some(true) && role == Some(Role::Backend) && !sources.has_program {
-        let message = "scrimp starts no program here: name it after --, as in `scrimp backend ... -- ./server`, or \
-                       remove this setting";
+    let restarts = restart.is_some_and(|policy| policy != RestartPolicy::Never);
+    if restarts && role == Some(Role::Backend) && !sources.has_program {
+        let message = "scrimp starts no program here: name it under [program] or after --, or remove this setting";
         section.note(section.place("restart"), message);
     }
     let has_addresses = !section.is_wrong("bind") && !section.is_wrong("advertise");
@@ -85,7 +115,7 @@ pub(super) fn read(mut section: Section<'_>, sources: &Sources<'_>, role: Option
         bind: bind.unwrap_or_else(|| SocketAddr::from((Ipv6Addr::UNSPECIFIED, GOSSIP_PORT))),
         advertise: advertise.unwrap_or(Advertise::Auto),
         notices: read_notices(&mut section, env),
-        restarts_program: restart.unwrap_or(false),
+        restart: restart.unwrap_or(default_restart),
     };
     section.finish();
     (config, has_addresses)

@@ -2,7 +2,9 @@
 //!
 //! This module does no I/O.
 
-use crate::{Config, LbConfig};
+use scrimp_model::member::Role;
+
+use crate::{AppConfig, Config, LbConfig};
 
 const NO_KEY_LEFT: &str = "cluster.key: this node runs with a key, and the new configuration has none: restore the key file, \
                            or restart the node to run without a key";
@@ -22,16 +24,44 @@ pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
     }
 }
 
+/// Checks that the pass in `new` allows what its applications add to the `running` ones. What they offer already does not
+/// count, so that a backend can always take a new key.
+///
+/// # Errors
+/// The first application that balancers would refuse, its domains that are not allowed, and the remedy.
+pub fn check_invited(running: &[AppConfig], new: &Config) -> Result<(), String> {
+    let Some(pass) = new.cluster.invited.as_ref().map(|invited| &invited.pass) else { return Ok(()) };
+    for AppConfig { app, .. } in &new.apps {
+        let old = running.iter().filter(|old| old.app.name == app.name);
+        let known: Vec<String> = old.flat_map(|old| pass.forbidden(&old.app)).collect();
+        let added: Vec<String> = pass.forbidden(app).into_iter().filter(|part| !known.contains(part)).collect();
+        if !added.is_empty() {
+            let allowed: Vec<String> = pass.domains.iter().flatten().map(ToString::to_string).collect();
+            return Err(format!(
+                "{}: this backend was invited only for {}, not for {}, so balancers would refuse the whole application: \
+                 change its domains, or run `scrimp invite --domain DOMAIN` on a balancer, with --domain for each old and \
+                 new domain, and then `scrimp join --renew` with the printed invitation here",
+                app.name,
+                allowed.join(", "),
+                added.join(", ")
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the names of the changed settings that need a restart.
 #[must_use]
 pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
+    let is_backend = new.role != Some(Role::Balancer);
     [
         ("node.name", old.node.name != new.node.name),
         ("node.bind", old.node.bind != new.node.bind),
         ("node.advertise", old.node.advertise != new.node.advertise),
         ("node.notices", old.node.notices != new.node.notices),
         ("app.backends", old.engine != new.engine),
-        ("node.restart", old.node.restarts_program != new.node.restarts_program),
+        ("node.restart", old.node.restart != new.node.restart && is_backend),
+        ("program", old.program.is_some() != new.program.is_some() && is_backend),
         ("cluster.name", old.cluster.name != new.cluster.name),
         ("cluster.seeds", old.cluster.seed_urls().ne(new.cluster.seed_urls())),
         ("admin.listen", old.admin.listen != new.admin.listen),

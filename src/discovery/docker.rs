@@ -96,7 +96,11 @@ impl Docker {
         let request = Request::get(format!("http://docker{path}")).body(Bytes::new());
         let response = self.client.send_idempotent(&request.map_err(|error| error.to_string())?).await;
         response.map_err(|error| match error {
-            ExchangeError::Connect(cause) => format!("cannot connect to {}: {cause}", self.engine.socket.display()),
+            ExchangeError::Connect(cause) => format!(
+                "cannot connect to {}: {cause}: start Docker or podman.socket, and let scrimp's user use that socket, see \
+                 guides/containers.md",
+                self.engine.socket.display()
+            ),
             error => error.to_string(),
         })
     }

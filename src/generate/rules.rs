@@ -70,7 +70,7 @@ pub struct RateModel {
     pub burst: u32,
     /// The time between two requests in nanoseconds, at least 1000.
     pub interval_ns: u128,
-    /// The same in seconds, rounded up.
+    /// The interval in seconds, rounded up.
     pub pause: u128,
     /// The rate in nginx's notation, which has no hours.
     pub nginx: String,

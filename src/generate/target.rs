@@ -239,7 +239,8 @@ impl Target {
             ErrorKind::StorageFull => format!("free some space on the disk of {directory}"),
             ErrorKind::ReadOnlyFilesystem => {
                 format!(
-                    "mount the disk of {directory} writable (Linux makes a disk read-only after an error: see dmesg)"
+                    "if scrimp runs as a service, install its drop-in scrimp-lb-nginx.conf or scrimp-lb-haproxy.conf; \
+                     otherwise mount the disk of {directory} writable (Linux makes a disk read-only after an error: see dmesg)"
                 )
             }
             _ => format!("check the permissions of {directory} and its disk"),

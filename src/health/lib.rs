@@ -55,6 +55,8 @@ pub use crate::options::{CheckOptions, StatusRange};
 pub struct Target {
     /// The application. Probes go to its `port`.
     pub app: App,
+    /// Whether the node has chosen that port, and gives it to the program in a variable.
+    pub has_auto_port: bool,
     /// The address for the probes. With `None`, the loopback addresses and the node's own address are tried.
     pub address: Option<IpAddr>,
     /// The Unix socket for the probes, in place of the address and the port.
@@ -613,6 +615,7 @@ mod tests {
             ..App::new(name.parse().unwrap(), Protocol::Http, Port::new(port).unwrap(), Port::new(80).unwrap())
         };
         Target {
+            has_auto_port: false,
             app,
             address: None,
             socket: None,

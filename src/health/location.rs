@@ -57,7 +57,7 @@ pub(super) async fn find(
         // A container's port may have no socket on this machine, and UDP has no connect test.
         return if last.is_none() { Ok(at(own.unwrap_or(LOOPBACKS[0]))) } else { Err(udp::not_bound(port)) };
     }
-    let search = Search { port, is_udp, sockets, own, limit };
+    let search = Search { port, has_auto_port: target.has_auto_port, is_udp, sockets, own, limit };
     let listener = *last.insert(search.listener(*last).await?);
     // The tunnel also uses the own address if it can, so that both paths reach the same socket.
     let Some(own) = own.filter(|own| *own != listener.ip && search.user(*own) == listener.user) else {
@@ -94,6 +94,7 @@ enum Test {
 /// One search for the application at `port`.
 struct Search {
     port: u16,
+    has_auto_port: bool,
     is_udp: bool,
     /// All sockets that listen at the port.
     sockets: Vec<Socket>,
@@ -127,7 +128,13 @@ impl Search {
                 let names_both = last.is_none() && !LOOPBACKS.contains(&address.ip());
                 let tried =
                     if names_both { format!("{}:{port} or {address}", LOOPBACKS[0]) } else { address.to_string() };
-                format!("cannot connect to {tried}: connection refused: does it run, and is its port {port}?")
+                let hint = if self.has_auto_port {
+                    "the program must listen at the port in the variable PORT (with several applications: PORT_NAME)"
+                        .to_owned()
+                } else {
+                    format!("does it run, and is its port {port}?")
+                };
+                format!("cannot connect to {tried}: connection refused: {hint}")
             }
         }))
     }
@@ -165,7 +172,7 @@ mod tests {
         let socket =
             |&(ip, user): &(&str, u32)| Socket { address: SocketAddr::new(ip.parse().unwrap(), 53), inode: 1, user };
         let sockets = bound.iter().map(socket).collect();
-        Search { port: 53, is_udp: true, sockets, own: OWN.parse().ok(), limit: Duration::ZERO }
+        Search { port: 53, has_auto_port: false, is_udp: true, sockets, own: OWN.parse().ok(), limit: Duration::ZERO }
     }
 
     #[tokio::test]

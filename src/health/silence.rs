@@ -2,9 +2,9 @@
 //!
 //! Silence comes from echo requests, because the gossip can need 20 s to declare a member down. A balancer that has
 //! announced its stop does not count, nor one that runs again under the same name. The problem ends when that balancer
-//! or a new one is ready, or after an hour. This module does no I/O.
+//! or a new one is ready, when its cluster key is deleted, or after an hour. This module does no I/O.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::{MemberState, NodeId, Reach};
@@ -26,6 +26,8 @@ pub enum Ending {
     Returned,
     /// This new balancer is ready.
     Replaced(NodeName),
+    /// The user has deleted its cluster key, so it cannot return.
+    Expelled,
     /// An hour has passed. Nothing has recovered.
     Expired,
 }
@@ -47,11 +49,21 @@ impl SilenceCheck {
     }
 
     /// Takes the present view of the other balancers, and returns the silences that have ended. Call it after each
-    /// change, and at [`SilenceCheck::due`]. `wall` is the time of the wall clock at `now`.
-    pub fn update(&mut self, others: &[OtherBalancer], now: Instant, wall: SystemTime) -> Vec<(NodeName, Ending)> {
+    /// change, and at [`SilenceCheck::due`]. `expelled` are the runs whose keys are no longer accepted. `wall` is the
+    /// time of the wall clock at `now`.
+    pub fn update(
+        &mut self,
+        others: &[OtherBalancer],
+        expelled: &BTreeSet<NodeId>,
+        now: Instant,
+        wall: SystemTime,
+    ) -> Vec<(NodeName, Ending)> {
         self.note_names(others, wall);
         self.raise(others, now, wall);
-        let ending = |(name, silence): (&NodeName, _)| Some((name.clone(), self.ending(name, silence, others, wall)?));
+        let ending = |(name, silence): (&NodeName, &Silence)| {
+            let if_expelled = expelled.contains(&silence.id).then_some(Ending::Expelled);
+            Some((name.clone(), self.ending(name, silence, others, wall).or(if_expelled)?))
+        };
         let ended: Vec<_> = self.silences.silent.iter().filter_map(ending).collect();
         for (name, _) in &ended {
             self.silences.silent.remove(name);
@@ -112,7 +124,9 @@ impl SilenceCheck {
             let is_confirmed = confirmed_at.take_if(|at| now >= *at).is_some();
             if is_confirmed && has_vanished(other, others) && self.silences.silent.len() < NAMES_MAX {
                 let since = wall.checked_sub(CONFIRMATION).unwrap_or(wall);
-                self.silences.silent.insert(other.name.clone(), Silence { address: other.address, since });
+                self.silences
+                    .silent
+                    .insert(other.name.clone(), Silence { id: other.id, address: other.address, since });
             }
         }
     }
@@ -168,7 +182,7 @@ mod tests {
         fn see(&mut self, others: &[OtherBalancer], seconds: u64) -> String {
             let end = self.now + Duration::from_secs(seconds);
             loop {
-                let ended = self.check.update(others, self.now, self.wall);
+                let ended = self.check.update(others, &BTreeSet::new(), self.now, self.wall);
                 self.endings.extend(ended.into_iter().map(|(_, ending)| ending));
                 let due = self.check.due(self.now, self.wall).filter(|due| *due <= end);
                 self.wall += due.unwrap_or(end) - self.now;

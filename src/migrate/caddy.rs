@@ -39,9 +39,9 @@ pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
     for (key, value) in root.entries() {
         match key.as_str() {
             "apps" => {}
-            "admin" | "storage" => plan.notes.skip(key, "scrimp has its own admin address, see operations.md"),
+            "admin" | "storage" => plan.notes.skip(key, "scrimp has its own admin address, see monitoring.md"),
             "logging" => {
-                let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see operations.md";
+                let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see monitoring.md";
                 list(plan, value, message);
             }
             _ => list(plan, value, UNKNOWN),
@@ -126,7 +126,7 @@ fn server(
                 plan.set(&value.place, &value.path, "lb", "trusted-proxies", ranges);
             }
             "logs" => {
-                let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see operations.md";
+                let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see monitoring.md";
                 list(plan, value, message);
             }
             "protocols"

@@ -60,7 +60,7 @@ impl fmt::Display for Plan {
 struct Machine {
     /// The `--app` arguments.
     specs: String,
-    /// The names of those that need a file, because a value has a comma.
+    /// The names of the applications that need a file, because a value has a comma.
     copied: Vec<String>,
 }
 
@@ -84,7 +84,8 @@ impl Plan {
             writeln!(f, "#   scp root@BALANCER:/etc/scrimp/cluster.key /etc/scrimp/")?;
         }
         writeln!(f, "#   scrimp check")?;
-        writeln!(f, "# Stop {from} and start `scrimp {role}`.")?;
+        let start = if role == "lb" { "scrimp init" } else { "systemctl enable --now scrimp-backend" };
+        writeln!(f, "# Stop {from}, and start the service with `{start}`.")?;
         let machines = self.machines();
         if machines.is_empty() {
             return Ok(());
@@ -92,19 +93,22 @@ impl Plan {
         writeln!(
             f,
             "#\n# That serves the same machines as before, and nothing has to be installed on them. If you can install scrimp on\n\
-             # them, they can also be drained, and new ones are found by themselves. For that, copy /etc/scrimp/cluster.key to\n\
-             # each, and run its command. Write the balancer's address for BALANCER. Then remove the machine's address from\n\
+             # them, they can also be drained, and new ones are found by themselves. For that, run `scrimp invite` on the\n\
+             # balancer for each, and run the machine's command with that invitation as LINE. Then remove its address from\n\
              # `backends` below, and an [[app]] that has none left."
         )?;
         for (ip, Machine { specs, copied }) in machines {
             writeln!(f, "#\n# On {ip}:")?;
+            if !specs.is_empty() {
+                writeln!(f, "#   scrimp join LINE{specs}")?;
+            }
             for name in copied {
                 writeln!(
                     f,
-                    "#   copy the [[app]] {name} to /etc/scrimp/scrimp.toml, with its port there and without `backends`"
+                    "#   {name} has a value with a comma, which --app cannot have. Leave it in `backends`, or copy the [[app]] {name}\n\
+                     #   to the scrimp.toml of a machine that has joined, with its port there and without `backends`"
                 )?;
             }
-            writeln!(f, "#   scrimp backend --seed BALANCER:7377{specs}")?;
         }
         Ok(())
     }

@@ -132,7 +132,8 @@ impl<'p> Protection<'p> {
         Self { sites, redirects }
     }
 
-    /// Returns the routes of a site that open nothing at this port, and a guard for each other one that has a backend.
+    /// Returns the routes of a site that expose no protected path at this port. Also returns a guard for each dropped route
+    /// that has a backend.
     pub(super) fn open_routes<'s>(
         &self,
         site: &'s Site,

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::app::App;
 use crate::document::digest_of;
 use crate::key::{ClusterKey, derive};
 use crate::name::{DomainPattern, NodeName};
@@ -52,6 +53,20 @@ pub struct IssuedName {
 }
 
 impl Pass {
+    /// Names each part of `app` that this pass does not allow: a domain, or "an application without a domain". With any
+    /// of them, balancers refuse the whole application.
+    #[must_use]
+    pub fn forbidden(&self, app: &App) -> Vec<String> {
+        let Some(allowed) = &self.domains else { return Vec::new() };
+        let foreign = app.domains.iter().filter(|domain| !allowed.iter().any(|allowed| allowed.covers(domain)));
+        let mut parts: Vec<String> = foreign.map(ToString::to_string).collect();
+        // It would get the clients of any domain.
+        if app.domains.is_empty() || !app.has_domains() {
+            parts.push("an application without a domain".to_owned());
+        }
+        parts
+    }
+
     /// Encodes the pass for the network and the key file.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

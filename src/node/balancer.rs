@@ -230,7 +230,8 @@ impl Balancer {
             losses: failover.losses.subscribe(),
         };
         node.spawn_until_closed(readiness::publish(node.balancers.clone(), facts));
-        node.spawn_until_closed(readiness::report_silences(node.balancers.clone(), failover.settings.subscribe()));
+        let (balancers, keys) = (node.balancers.clone(), node.gossip.keys.clone());
+        node.spawn_until_closed(readiness::report_silences(balancers, keys, failover.settings.subscribe()));
         sources.certificates = Some(certificate_reports);
         node.watch(output.name(), output.stopped());
         if let Some((mut old, _)) = node.old.take() {
@@ -370,10 +371,9 @@ fn with_lists(config: &Config) -> Vec<AppConfig> {
     config.apps.iter().filter(|app| !app.backends.is_empty()).cloned().collect()
 }
 
-/// Returns the applications that run on the balancer's own machine. A balancer starts no program, so it cannot know the
-/// port `auto`.
+/// Returns the applications of its own machine that the balancer can offer. It starts no program and serves no files.
 fn of_this_machine(config: &Config) -> Vec<AppConfig> {
-    config.apps.iter().filter(|app| app.backends.is_empty() && !app.has_auto_port).cloned().collect()
+    config.apps.iter().filter(|app| app.backends.is_empty() && !app.needs_backend()).cloned().collect()
 }
 
 /// Starts service discovery for backends that run no scrimp. Returns the applications with lists, which may change, and

@@ -33,13 +33,14 @@ use anyhow::Context as _;
 pub use backend::run as run_backend;
 pub use balancer::run as run_balancer;
 use scrimp_admin::{Admin, Lifecycle, NodeInfo, Recorder, ReloadAnswer, Sources};
-use scrimp_config::{AppConfig, Config, ConfigErrors};
+use scrimp_config::{AppConfig, Config};
 use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::Role;
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_offer::offering::{Offering, OpenHere};
+pub use scrimp_offer::process::ReadConfig;
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
 use scrimp_report::balancers::Balancers;
 use scrimp_report::events::EventLog;
@@ -60,9 +61,6 @@ use crate::signals::Signals;
 use crate::upgrade::sockets;
 use crate::upgrade::takeover::{OldNode, Takeover};
 pub use crate::upgrade::takeover::{connect as connect_old_process, detach, report_failure};
-
-/// Reads the configuration again, from the same sources as at the start.
-pub type ReadConfig = Box<dyn Fn() -> Result<Config, ConfigErrors> + Send>;
 
 /// How many reload requests can wait. Further ones get the answer that a reload is in progress.
 const RELOADS_MAX: usize = 1;

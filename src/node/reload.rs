@@ -24,6 +24,13 @@ pub(super) struct Refusal {
     blocks_start: bool,
 }
 
+impl Refusal {
+    /// Refuses a configuration with which the node could start.
+    pub(super) fn only_of_reload(reason: String) -> Self {
+        Self { reason, blocks_start: false }
+    }
+}
+
 impl From<String> for Refusal {
     fn from(reason: String) -> Self {
         Self { reason, blocks_start: true }
@@ -32,10 +39,11 @@ impl From<String> for Refusal {
 
 /// Returns the report for a configuration that was just applied.
 pub(super) fn files_in_use(config: &Config, role: Role) -> ConfigReport {
-    let is_ignored = |app: &&AppConfig| role == Role::Balancer && app.backends.is_empty() && app.has_auto_port;
+    let is_ignored = |app: &&AppConfig| role == Role::Balancer && app.needs_backend();
     let ignored = config.apps.iter().filter(is_ignored);
     ConfigReport {
         files: config.files.iter().filter_map(|file| Some((file.clone(), scrimp_admin::read_regular(file)?))).collect(),
+        ignores_program: role == Role::Balancer,
         ignored_apps: ignored.map(|app| app.app.name.clone()).collect(),
         ..ConfigReport::default()
     }
@@ -50,7 +58,7 @@ pub(super) fn read_again(
 ) -> Result<(Config, String, ConfigReport), Refusal> {
     let new = read_config().map_err(|config_errors| config_errors.to_string())?;
     // A restart can apply such a change.
-    check_reload(old, &new).map_err(|reason| Refusal { reason: reason.to_owned(), blocks_start: false })?;
+    check_reload(old, &new).map_err(|reason| Refusal::only_of_reload(reason.to_owned()))?;
     let changed = restart_needed(old, &new);
     let note = match changed.as_slice() {
         [] => String::new(),

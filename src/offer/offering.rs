@@ -34,7 +34,7 @@ use tokio_util::sync::CancellationToken;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The answer to `scrimp restart` without a program.
 const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
-    the command that restarts yours, or start it with `scrimp backend ... -- ./server`";
+    the command that restarts yours, or let scrimp start it, with [program] in its configuration";
 /// Capacity of the channel for drain and restart requests.
 pub const REQUESTS_MAX: usize = 1;
 
@@ -436,6 +436,7 @@ impl Offering {
 pub fn target(app: &AppConfig) -> Target {
     Target {
         app: app.app.clone(),
+        has_auto_port: app.has_auto_port && app.files.is_none(),
         address: crate::files::address(app).map(|address| address.ip()).or(app.address),
         socket: app.socket.clone(),
         directory: app.files.as_ref().map(|files| files.directory.clone()),

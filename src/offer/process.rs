@@ -1,33 +1,46 @@
-//! Starts, signals and stops the child process of a backend: `scrimp backend -- COMMAND ARG...`.
+//! Starts, signals and stops the program of a backend: `[program]`, or `scrimp backend -- COMMAND ARG...`.
 //!
 //! The program runs in its own process group, for two reasons. Ctrl-C on a terminal then reaches only scrimp, which
 //! drains before it stops the program. And signals to the group also reach the program's child processes.
 //!
-//! The program inherits scrimp's output, or writes to it through an [`Output`]. It also inherits its input, unless that
-//! is a terminal: the kernel would suspend a program outside the terminal's foreground group at its first read.
+//! The program gets none of scrimp's own variables, and cannot read them or scrimp's memory in `/proc`. If it has a user
+//! of its own, `launcher` starts it, and it can neither read the key file nor use the admin socket.
 //!
-//! The program gets none of scrimp's own variables, and cannot read them or scrimp's memory in `/proc`. It has scrimp's
-//! user, so it can still read the key file and use the admin socket.
-//!
-//! If scrimp is killed with SIGKILL, the program keeps running. Under systemd, the service's control group ends it.
+//! A program with scrimp's user is a child of the node. It inherits scrimp's input, unless that is a terminal: the kernel
+//! would suspend a program outside the terminal's foreground group at its first read. If scrimp is killed with SIGKILL,
+//! such a program keeps running. Under systemd, the service's control group ends it.
 
+mod account;
+mod environment;
+mod launcher;
 mod output;
 mod port;
+mod spec;
+mod starter;
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal};
+use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
+pub use environment::parse as parse_variables;
+use launcher::Launched;
+pub use launcher::serve as serve_launcher;
 pub use output::Output;
 pub use port::{free_port, is_free};
-use rustix::process::{DumpableBehavior, Pid, Signal, kill_process_group, set_dumpable_behavior};
+use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
+use scrimp_config::args::EXIT_CONFIG;
 use scrimp_model::name::Port;
+pub use spec::{check, find_program};
+pub use starter::{ReadConfig, Starter};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+/// How errors call the user of this process.
+const OWN_USER: &str = "the user that scrimp runs as";
 /// How long to wait for a program to end after SIGKILL. It ends at once unless it hangs in the kernel.
 const KILLED_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,9 +56,32 @@ pub enum CommandError {
     /// The program is a script whose interpreter does not exist.
     #[error("cannot start {0}: the interpreter in its first line (#!) does not exist; correct that line or install it")]
     NoInterpreter(String),
-    /// The user that scrimp runs as may not execute the program.
-    #[error("cannot start {0}: permission denied; make it executable (chmod +x) for the user that scrimp runs as")]
-    NotAllowed(String),
+    /// The program's user, which the second field describes, may not execute it.
+    #[error(
+        "cannot start {0}: permission denied; make it executable (chmod +x) for {1}, in a directory that this user can enter"
+    )]
+    NotAllowed(String, String),
+    /// The configuration has errors.
+    #[error("{0}")]
+    Config(String),
+    /// The node and the launcher have read different settings.
+    #[error("[program] was edited while scrimp read it: try again when the file is complete")]
+    Edited,
+    /// The program's user cannot be used.
+    #[error("program.user: {0}")]
+    User(String),
+    /// The program's user cannot enter its directory.
+    #[error("program.directory: {0}")]
+    Directory(String),
+    /// The environment file cannot be read, or is malformed.
+    #[error("program.environment-file: {0}")]
+    Variables(String),
+    /// One of the other errors, as the launcher reports it: exit status and text.
+    #[error("{1}")]
+    FromLauncher(u8, String),
+    /// The launcher has ended, or does not answer.
+    #[error("the process `scrimp launcher`, which starts the program, has ended or hangs: start the backend again")]
+    LauncherLost,
     /// Any other error.
     #[error("cannot start {0}: {1}")]
     Other(String, io::Error),
@@ -53,14 +89,26 @@ pub enum CommandError {
 
 impl CommandError {
     /// Returns scrimp's exit status for this error. As in a shell, it is 127 if the program does not exist and 126 if
-    /// it cannot be started. A command line without a program is wrong usage: 2.
+    /// it cannot be started. A command line without a program is wrong usage: 2. A wrong setting is 78.
     #[must_use]
     pub fn exit_status(&self) -> u8 {
         match self {
             Self::Empty => 2,
             Self::NotFound(_) => 127,
-            Self::NoInterpreter(_) | Self::NotAllowed(_) | Self::Other(..) => 126,
+            Self::NoInterpreter(_) | Self::NotAllowed(..) | Self::Other(..) => 126,
+            // A deploy or a mount can bring these files, so a supervisor should try again.
+            Self::Directory(_) | Self::Variables(_) => 126,
+            Self::Config(_) | Self::User(_) => EXIT_CONFIG,
+            Self::FromLauncher(status, _) => *status,
+            Self::Edited | Self::LauncherLost => 1,
         }
+    }
+
+    fn cannot_become(user: &str) -> Self {
+        Self::User(format!(
+            "this process cannot start a program as the user {user}: start the backend anew, as root or with \
+             `systemctl restart scrimp-backend`"
+        ))
     }
 }
 
@@ -70,57 +118,38 @@ impl CommandError {
 /// If `words` is empty, or the program cannot be started.
 pub async fn run(words: &[OsString]) -> Result<u8, CommandError> {
     let (name, arguments) = words.split_first().ok_or(CommandError::Empty)?;
-    let status = Command::new(name).args(arguments).status().await;
-    status.map(exit_status).map_err(|error| explain(Path::new(name), error))
+    let status = async { with_huge_pages(|| Command::new(name).args(arguments).spawn())?.wait().await }.await;
+    status.map(exit_status).map_err(|error| explain(Path::new(name), Path::new(""), OWN_USER, error))
+}
+
+/// Lets the program that `spawn` starts use transparent huge pages. The allocator turns them off for scrimp, to save
+/// memory, and a child process inherits that setting.
+fn with_huge_pages<T>(spawn: impl FnOnce() -> T) -> T {
+    let were_disabled = transparent_huge_pages_are_disabled().unwrap_or(false);
+    let _ = disable_transparent_huge_pages(false);
+    let child = spawn();
+    let _ = disable_transparent_huge_pages(were_disabled);
+    child
 }
 
 /// A running program. Dropping it kills its whole process group.
 #[derive(Debug)]
 pub struct Program {
-    child: Child,
-    /// Its process group.
-    group: Option<Pid>,
+    handle: Handle,
     output: Output,
 }
 
+#[derive(Debug)]
+enum Handle {
+    /// A child of this process, with its process group.
+    Child {
+        child: Child,
+        group: Option<Pid>,
+    },
+    Launched(Launched),
+}
+
 impl Program {
-    /// Spawns a program without a shell. `words` are its name and its arguments, and `variables` are added to its
-    /// environment. Must be called in a tokio runtime.
-    ///
-    /// # Errors
-    /// If `words` is empty, or the program cannot be started.
-    pub fn start(words: &[OsString], variables: &[(String, String)]) -> Result<Self, CommandError> {
-        Self::spawn(words, variables, false)
-    }
-
-    /// Like [`Program::start`], but keeps the end of the program's output: see [`Program::output`].
-    ///
-    /// # Errors
-    /// If `words` is empty, or the program cannot be started.
-    pub fn start_captured(words: &[OsString], variables: &[(String, String)]) -> Result<Self, CommandError> {
-        Self::spawn(words, variables, true)
-    }
-
-    fn spawn(words: &[OsString], variables: &[(String, String)], is_captured: bool) -> Result<Self, CommandError> {
-        let (name, arguments) = words.split_first().ok_or(CommandError::Empty)?;
-        let input = if io::stdin().is_terminal() { Stdio::null() } else { Stdio::inherit() };
-        // Otherwise each process of the same user can read this one's environment and memory. This also ends core dumps.
-        set_dumpable_behavior(DumpableBehavior::NotDumpable).map_err(|error| explain(Path::new(name), error.into()))?;
-        let mut command = Command::new(name);
-        for private in scrimp_sys::program::private_variables() {
-            command.env_remove(private);
-        }
-        let variables = variables.iter().map(|(name, value)| (name, value));
-        command.args(arguments).envs(variables).stdin(input).process_group(0).kill_on_drop(true);
-        let output = Output::default();
-        if is_captured {
-            output.capture(&mut command).map_err(|error| explain(Path::new(name), error))?;
-        }
-        let child = command.spawn().map_err(|error| explain(Path::new(name), error))?;
-        let group = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
-        Ok(Self { child, group, output })
-    }
-
     /// Returns the end of the program's output. It is empty unless it is captured.
     #[must_use]
     pub fn output(&self) -> &Output {
@@ -129,26 +158,38 @@ impl Program {
 
     /// Returns whether the program has ended. Like [`Program::wait`], this frees its process id.
     pub fn has_ended(&mut self) -> bool {
-        !matches!(self.child.try_wait(), Ok(None))
+        match &mut self.handle {
+            Handle::Child { child, .. } => !matches!(child.try_wait(), Ok(None)),
+            Handle::Launched(launched) => launched.has_ended(),
+        }
     }
 
     /// Returns the process id, or `None` if the program has ended.
     #[must_use]
     pub fn id(&self) -> Option<u32> {
-        self.child.id()
+        match &self.handle {
+            Handle::Child { child, .. } => child.id(),
+            Handle::Launched(launched) => launched.id(),
+        }
     }
 
     /// Returns whether the program, or a process that it has started, has a socket at the port.
     #[must_use]
     pub fn has_port(&self, port: Port) -> bool {
-        self.group.is_some_and(|group| port::has_socket(group, port))
+        match &self.handle {
+            Handle::Child { group, .. } => group.is_some_and(|group| port::has_socket(group, port)),
+            Handle::Launched(launched) => launched.has_port(port),
+        }
     }
 
     /// Waits until the program ends. Returns its exit status, or 128 plus the number of the signal that ended it. Can
     /// be cancelled and called again.
     pub async fn wait(&mut self) -> u8 {
-        // The wait fails only for a process that is not a child of this one.
-        self.child.wait().await.map_or(1, exit_status)
+        match &mut self.handle {
+            // The wait fails only for a process that is not a child of this one.
+            Handle::Child { child, .. } => child.wait().await.map_or(1, exit_status),
+            Handle::Launched(launched) => launched.wait().await,
+        }
     }
 
     /// Stops the program's process group with SIGTERM, and with SIGKILL if the program still runs after `limit`.
@@ -167,17 +208,24 @@ impl Program {
     /// Kills the processes that the program has left behind, which may still have its port. Call this only at once after
     /// [`Program::wait`]: later, the id of the group may belong to another process.
     pub fn kill_rest(self) {
-        if let Some(group) = self.group {
-            let _ = kill_process_group(group, Signal::KILL);
-        }
+        self.signal_group(Signal::KILL);
     }
 
     /// Sends a signal to the process group. Does nothing after the program has ended, because its id may then belong to
     /// another process.
     fn signal(&self, signal: Signal) {
-        if let Some(group) = self.group.filter(|_| self.child.id().is_some()) {
+        if self.id().is_some() {
+            self.signal_group(signal);
+        }
+    }
+
+    fn signal_group(&self, signal: Signal) {
+        match &self.handle {
             // This fails only if the group has ended, which is fine.
-            let _ = kill_process_group(group, signal);
+            Handle::Child { group, .. } => {
+                let _ = group.map(|group| kill_process_group(group, signal));
+            }
+            Handle::Launched(launched) => launched.signal(signal),
         }
     }
 }
@@ -189,16 +237,21 @@ impl Drop for Program {
 }
 
 fn exit_status(status: ExitStatus) -> u8 {
-    let number = status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap_or(1);
-    u8::try_from(number).unwrap_or(1)
+    status_number(status.code(), status.signal())
 }
 
-fn explain(name: &Path, error: io::Error) -> CommandError {
+fn status_number(code: Option<i32>, signal: Option<i32>) -> u8 {
+    code.or_else(|| signal.map(|signal| 128 + signal)).and_then(|number| u8::try_from(number).ok()).unwrap_or(1)
+}
+
+/// Describes why `user` could not start the program `name` in `directory`.
+fn explain(name: &Path, directory: &Path, user: &str, error: io::Error) -> CommandError {
     let shown = name.display().to_string();
+    let exists = || name.components().count() > 1 && directory.join(name).exists();
     match error.kind() {
-        io::ErrorKind::NotFound if name.components().count() > 1 && name.exists() => CommandError::NoInterpreter(shown),
+        io::ErrorKind::NotFound if exists() => CommandError::NoInterpreter(shown),
         io::ErrorKind::NotFound => CommandError::NotFound(shown),
-        io::ErrorKind::PermissionDenied => CommandError::NotAllowed(shown),
+        io::ErrorKind::PermissionDenied => CommandError::NotAllowed(shown, user.to_owned()),
         _ => CommandError::Other(shown, error),
     }
 }
@@ -213,8 +266,15 @@ mod tests {
 
     use super::*;
 
+    fn start(command: Vec<OsString>) -> Result<Program, CommandError> {
+        let spec = spec::ProcessSpec::new(scrimp_config::ProgramConfig { command, ..Default::default() }, Vec::new())?;
+        let output = Output::default();
+        let handle = starter::spawn(&spec, &[], output.streams(Path::new("test"), false).unwrap())?;
+        Ok(Program { handle, output })
+    }
+
     fn shell(script: &str) -> Program {
-        Program::start(&["sh".into(), "-c".into(), script.into()], &[]).unwrap()
+        start(vec!["sh".into(), "-c".into(), script.into()]).unwrap()
     }
 
     /// Waits until `condition` holds, for at most 20 s.
@@ -289,7 +349,7 @@ mod tests {
             path.into_os_string()
         };
         let error = |word: OsString| {
-            let error = Program::start(&[word], &[]).unwrap_err();
+            let error = start(vec![word]).unwrap_err();
             (error.exit_status(), error.to_string())
         };
         let (status, text) = error("no-such-program-here".into());
@@ -298,6 +358,6 @@ mod tests {
         assert!(status == 126 && text.contains("#!"), "{status} {text}");
         let (status, text) = error(file("plain", 0o644));
         assert!(status == 126 && text.contains("chmod"), "{status} {text}");
-        assert_eq!(Program::start(&[], &[]).unwrap_err().exit_status(), 2);
+        assert_eq!(run(&[]).await.unwrap_err().exit_status(), 2);
     }
 }

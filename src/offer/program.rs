@@ -1,16 +1,16 @@
-//! Supervises the program of a backend (`scrimp backend -- COMMAND`): gives it free ports, restarts it with backoff,
+//! Supervises the program of a backend (`[program]`): gives it free ports, restarts it with backoff,
 //! and replaces it without downtime.
 
 mod restart;
 mod verdict;
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use scrimp_admin::BackendRequest;
-use scrimp_config::AppConfig;
+use scrimp_config::{AppConfig, ProgramConfig, RestartPolicy};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::Port;
 use scrimp_report::ProgramReport;
@@ -21,24 +21,26 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::{error, info, warn};
 
 use super::DRAIN_TIMEOUT;
 use crate::offering::Offering;
 use crate::process;
-use crate::process::{CommandError, Program};
+use crate::process::{CommandError, Program, Starter};
 
-/// Backoff before a program that has failed is started again.
+/// Backoff before a program that has exited is started again.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Time after which a program runs well. Its next failure is then followed by the shortest pause again.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Supervises the program of a backend.
 pub struct ProgramSupervisor {
-    /// The program and its arguments. Empty if there is none.
-    words: Vec<OsString>,
-    /// Whether the program is started again after a failure.
-    restarts: bool,
+    /// `None` if there is no program.
+    starter: Option<Starter>,
+    /// The settings in use. Each successful restart sends them.
+    config: watch::Sender<Option<ProgramConfig>>,
+    /// When the program is started again after it has exited.
+    policy: RestartPolicy,
     offering: Offering,
     /// `None` while the program does not run.
     program: Option<Program>,
@@ -56,20 +58,22 @@ pub struct ProgramSupervisor {
 }
 
 impl ProgramSupervisor {
-    /// Starts the program, if `words` name one.
+    /// Starts the program, if there is one.
     ///
     /// # Errors
     /// If the program cannot be started.
     pub fn start(
-        words: &[OsString],
-        restarts: bool,
+        starter: Option<Starter>,
+        policy: RestartPolicy,
         offering: Offering,
         events: Arc<EventLog>,
     ) -> Result<Self, CommandError> {
-        let name = words.first().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        let config = starter.as_ref().and_then(|starter| starter.config(false)).cloned();
+        let name = config.as_ref().map(|config| config.name().display().to_string()).unwrap_or_default();
         let mut keeper = Self {
-            words: words.to_vec(),
-            restarts,
+            starter,
+            config: watch::Sender::new(config),
+            policy,
             offering,
             program: None,
             due: None,
@@ -79,11 +83,14 @@ impl ProgramSupervisor {
             old: JoinSet::new(),
             end_old: CancellationToken::new(),
         };
-        if !words.is_empty() {
+        if keeper.starter.is_some() {
             let private = scrimp_sys::program::private_variables();
             if !private.is_empty() {
                 let names = private.join(OsStr::new(", "));
-                info!("the program does not get {}: set its own variables in its command", names.display());
+                info!(
+                    "the program does not get {}: set its own variables in program.environment-file",
+                    names.display()
+                );
             }
             keeper.start_program()?;
         }
@@ -92,7 +99,12 @@ impl ProgramSupervisor {
 
     /// Returns the state of the program, or `None` without one.
     pub fn report(&self) -> Option<watch::Receiver<ProgramReport>> {
-        (!self.words.is_empty()).then(|| self.report.subscribe())
+        self.starter.is_some().then(|| self.report.subscribe())
+    }
+
+    /// Returns the settings of the program. They change after each successful restart, which has read them again.
+    pub fn config(&self) -> watch::Receiver<Option<ProgramConfig>> {
+        self.config.subscribe()
     }
 
     /// Runs the program until it ends for good, and returns its exit status. Replaces it when `requests` ask for that.
@@ -108,13 +120,18 @@ impl ProgramSupervisor {
         let status = loop {
             tokio::select! {
                 status = exit_status(&mut self.program) => {
-                    if let Some(program) = self.program.take_if(|_| status != 0 && self.restarts && !stopping.is_cancelled()) {
+                    let restarts = self.policy.restarts_after(status) && !stopping.is_cancelled();
+                    if let Some(program) = self.program.take_if(|_| restarts) {
                         program.kill_rest();
                         last_status = status;
                         self.fail(format!("{} exited with {}", self.name(), describe(status)));
                     } else {
                         break status;
                     }
+                }
+                () = wait_until_broken(self.starter.as_ref()) => {
+                    error!("{}", CommandError::LauncherLost);
+                    break CommandError::LauncherLost.exit_status();
                 }
                 () = sleep_until(self.due) => self.handle_due(),
                 Some(request) = requests.recv(), if !stopping.is_cancelled() => {
@@ -152,8 +169,12 @@ impl ProgramSupervisor {
     }
 
     fn start_program(&mut self) -> Result<(), CommandError> {
-        self.set_program(Program::start(&self.words, &variables(&self.apps()))?);
+        self.set_program(self.starter()?.start(&variables(&self.apps()), false)?);
         Ok(())
+    }
+
+    fn starter(&self) -> Result<&Starter, CommandError> {
+        self.starter.as_ref().ok_or(CommandError::Empty)
     }
 
     /// Replaces the program by a new one. Returns the old one.
@@ -216,6 +237,13 @@ impl ProgramSupervisor {
 async fn exit_status(program: &mut Option<Program>) -> u8 {
     match program {
         Some(program) => program.wait().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn wait_until_broken(starter: Option<&Starter>) {
+    match starter {
+        Some(starter) => starter.wait_until_broken().await,
         None => std::future::pending().await,
     }
 }

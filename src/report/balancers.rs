@@ -125,6 +125,8 @@ pub struct Silences {
 /// A balancer that fell silent without leaving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Silence {
+    /// Its node id at that time.
+    pub id: NodeId,
     /// Its address for gossip.
     pub address: SocketAddr,
     /// When its silence was noticed.

@@ -10,7 +10,7 @@ pub mod failover;
 pub mod log;
 pub mod problem;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -478,6 +478,8 @@ pub struct KeyReport {
     pub own: Vec<KeyId>,
     /// The keys of other members, as far as their last datagrams told them.
     pub members: BTreeMap<NodeId, MemberKeys>,
+    /// The former members whose keys this node no longer accepts.
+    pub expelled: BTreeSet<NodeId>,
 }
 
 /// The cluster keys of another node.
@@ -533,6 +535,9 @@ pub struct ConfigReport {
     /// The files, with their content when they were last in use.
     #[serde(skip)]
     pub files: Vec<(PathBuf, Vec<u8>)>,
+    /// Whether a change of `[program]` does not concern this node, which is a balancer.
+    #[serde(skip)]
+    pub ignores_program: bool,
     /// The applications in the configuration of a balancer. Only a backend can offer them.
     #[serde(skip)]
     pub ignored_apps: Vec<AppName>,
@@ -574,6 +579,9 @@ pub struct CertificateReport {
     /// The reason why the certificate is still missing, if this balancer gets it by itself.
     #[serde(default)]
     pub waits: Option<String>,
+    /// Whether this balancer orders no certificate for these names, because its CA would refuse them. `waits` says so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_left_out: bool,
     /// Why port 80 does not redirect to HTTPS although there is a certificate, if this balancer gets it by itself.
     #[serde(default)]
     pub no_redirect: Option<String>,

@@ -220,7 +220,8 @@ impl Look {
 
 /// Returns whether standard error leads to the journal. Child processes of a service inherit `JOURNAL_STREAM` even if
 /// their output goes elsewhere, so compare the device and the inode in it.
-fn is_journal() -> bool {
+#[must_use]
+pub fn is_journal() -> bool {
     let Some(stream) = env::var_os("JOURNAL_STREAM") else {
         return false;
     };

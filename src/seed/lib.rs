@@ -178,6 +178,28 @@ impl SeedStore {
         Ok(removed)
     }
 
+    /// Writes an object for `node`, finds it in a listing, reads it and removes it. No balancer may have that name. Returns
+    /// the names of the other objects.
+    ///
+    /// # Errors
+    /// If one of these steps fails.
+    pub async fn test_access(&self, node: &NodeName) -> Result<Vec<NodeName>, SeedError> {
+        // A node that reads the object meanwhile sends to the discard port of its own machine.
+        let addresses = vec![SocketAddr::from(([127, 0, 0, 1], 9))];
+        let object = SeedObject { node: node.clone(), addresses, epoch: 0, written_at: SystemTime::now() };
+        self.publish(&object).await?;
+        let listing = self.list().await;
+        let removed = timeout(WRITE_TIMEOUT, self.remove(node)).await;
+        let (own, others): (Vec<_>, Vec<_>) =
+            listing?.objects.into_iter().map(|stored| stored.object.node).partition(|name| name == node);
+        removed.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))?;
+        if own.is_empty() {
+            let message = "the store has accepted an object, but does not return it: allow listing and reading too";
+            return Err(SeedError::new(SeedErrorKind::Failing, message));
+        }
+        Ok(others)
+    }
+
     /// Returns the raw objects of a collection, at most 8, the newest first.
     ///
     /// # Errors

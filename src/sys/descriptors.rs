@@ -1,4 +1,7 @@
-//! The limit of open files.
+//! The open files of this process, and their limit.
+
+use std::os::fd::RawFd;
+use std::{fs, io};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -8,4 +11,18 @@ pub fn raise_limit() -> u64 {
     let most = Rlimit { current: now.maximum, maximum: now.maximum };
     let limit = if now.current != now.maximum && setrlimit(Resource::Nofile, most).is_ok() { most } else { now };
     limit.current.unwrap_or(u64::MAX)
+}
+
+/// Closes all file descriptors except standard input, output and error. Call this before this process opens a file.
+///
+/// # Errors
+/// If `/proc` cannot be read.
+pub fn close_inherited() -> io::Result<()> {
+    let entries = fs::read_dir("/proc/self/fd")?;
+    let numbers: Vec<RawFd> = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok()).collect();
+    for number in numbers.into_iter().filter(|number| *number > 2) {
+        // One of them was that of the directory, and is closed already.
+        let _ = nix::unistd::close(number);
+    }
+    Ok(())
 }

@@ -1,9 +1,10 @@
-//! Thread heartbeats, with which the watchdog detects a thread that hangs.
+//! Thread heartbeats, with which the watchdog detects a thread that hangs. The same list of threads counts their tasks.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
+use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::time::sleep;
 
 /// Interval between heartbeats.
@@ -16,6 +17,7 @@ struct Thread {
     id: ThreadId,
     name: String,
     last_beat: Instant,
+    runtime: RuntimeMetrics,
 }
 
 /// Unregisters a thread when it exits.
@@ -35,7 +37,7 @@ fn threads() -> MutexGuard<'static, Vec<Thread>> {
 /// the runtime runs tasks.
 pub async fn beat() {
     let (me, name) = (thread::current().id(), thread::current().name().unwrap_or_default().to_owned());
-    threads().push(Thread { id: me, name, last_beat: Instant::now() });
+    threads().push(Thread { id: me, name, last_beat: Instant::now(), runtime: Handle::current().metrics() });
     let _guard = Guard(me);
     loop {
         sleep(PAUSE).await;
@@ -49,6 +51,18 @@ pub async fn beat() {
 #[must_use]
 pub fn hanging_thread(limit: Duration) -> Option<String> {
     threads().iter().find(|thread| thread.last_beat.elapsed() > limit).map(|thread| thread.name.clone())
+}
+
+/// Returns the number of async tasks on the calling thread and on all threads that have a heartbeat.
+#[must_use]
+pub fn task_count() -> usize {
+    let own = Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
+    let me = thread::current().id();
+    own + threads()
+        .iter()
+        .filter(|thread| thread.id != me)
+        .map(|thread| thread.runtime.num_alive_tasks())
+        .sum::<usize>()
 }
 
 #[cfg(test)]

@@ -20,6 +20,33 @@ pub fn private_variables() -> Vec<OsString> {
     names.filter(|name| ["SCRIMP_", "AWS_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))).collect()
 }
 
+/// Returns the environment for a backend's program: that of this process, without the [`private_variables`] and those
+/// that systemd has set for scrimp. See systemd.exec(5).
+#[must_use]
+pub fn inherited_variables() -> Vec<(OsString, OsString)> {
+    const OF_SYSTEMD: [&str; 16] = [
+        "CACHE_DIRECTORY",
+        "CONFIGURATION_DIRECTORY",
+        "CREDENTIALS_DIRECTORY",
+        "INVOCATION_ID",
+        "JOURNAL_STREAM",
+        "LISTEN_FDNAMES",
+        "LISTEN_FDS",
+        "LISTEN_PID",
+        "LOGS_DIRECTORY",
+        "MEMORY_PRESSURE_WATCH",
+        "NOTIFY_SOCKET",
+        "RUNTIME_DIRECTORY",
+        "STATE_DIRECTORY",
+        "SYSTEMD_EXEC_PID",
+        "WATCHDOG_PID",
+        "WATCHDOG_USEC",
+    ];
+    let private = private_variables();
+    let is_for_scrimp = |name: &OsString| private.contains(name) || OF_SYSTEMD.iter().any(|known| name == known);
+    std::env::vars_os().filter(|(name, _)| !is_for_scrimp(name)).collect()
+}
+
 /// Runs a command without input, and keeps the first `kept_bytes` of each of its two outputs. Returns `None` if it has
 /// not ended within `limit`. It is then killed with its child processes, and so it is if the future is dropped.
 ///

@@ -3,13 +3,21 @@
 
 use std::ffi::CString;
 use std::fs::{self, Permissions};
+use std::io;
 use std::os::unix::fs::{PermissionsExt as _, chown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::thread;
 
 use nix::unistd::{self, Gid, Group};
+use rustix::process::{self, DumpableBehavior, Uid};
+use rustix::thread::{
+    CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_thread_gid, set_thread_groups, set_thread_uid,
+};
 
 /// The group whose members may use the admin socket and read the cluster key. The service's user belongs to it.
 pub const GROUP: &str = "scrimp";
+/// The default user of a backend's program. The packages create it.
+pub const PROGRAM_USER: &str = "scrimp-program";
 
 /// A user of this machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +33,58 @@ pub struct User {
 pub fn user(name: &str) -> Option<User> {
     let user = unistd::User::from_name(name).ok()??;
     Some(User { id: user.uid.as_raw(), group: user.gid.as_raw() })
+}
+
+/// Returns the home directory of a user, or `None` if the user does not exist.
+#[must_use]
+pub fn home(name: &str) -> Option<PathBuf> {
+    Some(unistd::User::from_name(name).ok()??.dir)
+}
+
+/// Returns whether this thread has the capabilities that [`run_as`] needs.
+#[must_use]
+pub fn can_change_user() -> bool {
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SETUID | CapabilitySet::SETGID))
+}
+
+/// Runs `work` on a thread that has this user, these groups and no capabilities. A process that `work` starts has the same.
+///
+/// # Errors
+/// If this thread cannot change users.
+pub fn run_as<T: Send>(user: &User, groups: &[u32], work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let run = || -> io::Result<T> {
+        // These calls change only this thread.
+        set_thread_groups(&groups.iter().map(|id| process::Gid::from_raw(*id)).collect::<Vec<_>>())?;
+        set_thread_gid(process::Gid::from_raw(user.group))?;
+        set_thread_uid(Uid::from_raw(user.id))?;
+        // A change of the user resets this. That user must not attach a debugger to this thread.
+        process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+        clear_capabilities()?;
+        Ok(work())
+    };
+    thread::scope(|scope| {
+        thread::Builder::new()
+            .spawn_scoped(scope, run)?
+            .join()
+            .map_err(|_| io::Error::other("a thread has panicked"))?
+    })
+}
+
+/// Drops all capabilities of this thread and of the threads and processes that it starts. Root keeps them: it would get
+/// them back with any program that it runs.
+///
+/// # Errors
+/// If the kernel refuses.
+pub fn drop_capabilities() -> io::Result<()> {
+    // A filter for system calls may forbid `capset`.
+    let has_none = capabilities(None).is_ok_and(|sets| sets.permitted.is_empty());
+    if has_none || process::geteuid().is_root() { Ok(()) } else { clear_capabilities() }
+}
+
+/// Clears the sets of this thread. The kernel then clears its ambient set too.
+fn clear_capabilities() -> io::Result<()> {
+    let none = CapabilitySet::empty();
+    Ok(set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?)
 }
 
 /// Returns the id of a group, or `None` if it does not exist.

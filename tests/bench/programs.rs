@@ -2,10 +2,15 @@
 
 use std::path::{Path, PathBuf};
 
+/// Returns the directory of the tools that are no Debian packages.
+pub fn tools() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools")
+}
+
 /// Finds a program. The error says how to install it.
 pub fn find(program: &str) -> Result<PathBuf, String> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tools");
+    let tools = tools();
     let directories = std::env::split_paths(&path).chain([
         "/usr/sbin".into(),
         tools.join("caddy/bin"),

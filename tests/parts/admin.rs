@@ -304,7 +304,8 @@ async fn status_names_the_members_that_need_a_key() {
         let member = |(id, sealed_with, opens): &(u64, KeyId, &[KeyId])| {
             (NodeId(*id), MemberKeys { sealed_with: *sealed_with, opens: opens.to_vec() })
         };
-        let report = KeyReport { own: own.to_vec(), members: members.iter().map(member).collect() };
+        let report =
+            KeyReport { own: own.to_vec(), members: members.iter().map(member).collect(), ..KeyReport::default() };
         server.reports.keys.send_replace(Arc::new(report));
     };
     let lines = async || {
@@ -465,7 +466,7 @@ async fn status_of_a_healthy_node_lists_only_missing_backends() {
     assert_eq!(status.problems[..2], ["application new on port 80 has no ready backend", lost]);
     assert!(status.problems[2].starts_with("backend node-4 (10.0.0.4) has vanished") && status.problem_count == 3);
     let text = table::status(&status, SystemTime::now(), 100);
-    assert!(text.starts_with("node-1: balancer of cluster default, ready\n"), "{text}");
+    assert!(text.starts_with("node-1: balancer of cluster default, running\n"), "{text}");
     assert!(text.lines().all(|line| line.len() <= 120), "{text}");
 }
 

@@ -618,7 +618,10 @@ fn node_without_key_must_use_loopback() {
         [("0.0.0.0", "auto"), ("192.0.2.1", "auto"), ("::", "auto"), ("127.0.0.1", "192.0.2.1"), ("127.0.0.1", "ec2")]
     {
         let text = load(bind, advertise).unwrap_err().to_string();
-        assert!(text.contains("scrimp keygen /") && text.contains("bind to 127.0.0.1"), "{bind} {advertise}: {text}");
+        assert!(
+            text.contains("`scrimp init` creates /") && text.contains("bind to 127.0.0.1"),
+            "{bind} {advertise}: {text}"
+        );
     }
     let inspected = etc.load(&Arguments::default(), Purpose::Inspect).unwrap();
     assert!(inspected.cluster.keys.is_empty());
@@ -686,14 +689,47 @@ fn automatic_port_and_restarts_need_a_program() {
             scrimp_config::load(&sources, Purpose::Run(Role::Backend)).map_err(|mistakes| mistakes.to_string())
         })
     };
-    assert!(!load(None, true).unwrap().node.restarts_program);
-    assert!(load(Some("on-failure"), true).unwrap().node.restarts_program);
-    let text = load(Some("always"), true).unwrap_err();
-    assert!(text.contains("--restart: \"always\" is not known here: use never or on-failure"), "{text}");
-    let text = load(Some("on-failure"), false).unwrap_err();
+    let policies = [None, Some("on-failure"), Some("always")].map(|word| load(word, true).unwrap().node.restart);
+    let after_0_and_3 = policies.map(|policy| [0, 3].map(|status| policy.restarts_after(status)));
+    assert_eq!(after_0_and_3, [[false, false], [false, true], [true, true]]);
+    let text = load(Some("often"), true).unwrap_err();
+    assert!(text.contains("--restart: \"often\" is not known here: use never, on-failure or always"), "{text}");
+    let text = load(Some("always"), false).unwrap_err();
     let starts_none = "scrimp starts no program here";
     assert!(text.contains(&format!("--restart: {starts_none}")), "{text}");
     assert!(text.contains(&format!("--app \"web:auto\": port: {starts_none}")), "{text}");
+}
+
+#[test]
+fn program_comes_from_the_file_and_its_command_also_from_the_flag() {
+    let etc = Etc::new();
+    let load = |text: &str, command: &[&str]| {
+        etc.write("scrimp.toml", text);
+        let command: Vec<std::ffi::OsString> = command.iter().map(Into::into).collect();
+        Arguments::apps(&["web:auto"]).with(etc.0.path(), |sources| {
+            let sources = Sources { command: &command, has_program: false, ..*sources };
+            scrimp_config::load(&sources, Purpose::Run(Role::Backend)).map_err(|mistakes| mistakes.to_string())
+        })
+    };
+    let file = "[program]\ncommand = [\"node\", \"a b\"]\ndirectory = \"/srv\"\nenvironment-file = \"env\"\n";
+    let config = load(file, &[]).unwrap();
+    let program = config.program.unwrap();
+    assert_eq!(program.command, ["node", "a b"]);
+    assert_eq!((program.directory, program.environment_file), (Some("/srv".into()), Some(etc.path("env"))));
+    assert_eq!(config.node.restart, scrimp_config::RestartPolicy::Always);
+    let config = load(file, &["./server"]).unwrap();
+    assert_eq!(config.node.restart, scrimp_config::RestartPolicy::Never);
+    assert_eq!(config.program.unwrap().command, ["./server"]);
+    assert!(load(&format!("[lb]\n{file}user = \"shop\""), &[]).is_ok());
+    for (text, expected) in [
+        ("[program]\ncommand = \"node server.js\"", "program.command: expected a list"),
+        ("[program]\ncommand = []", "program.command: expected a list"),
+        ("[program]\nuser = \"shop\"", "command is missing"),
+        (format!("[lb]\n{file}").as_str(), "program.user: this machine is a balancer"),
+    ] {
+        let error = load(text, &[]).unwrap_err();
+        assert!(error.contains(expected) && error.ends_with("1 error in the configuration"), "{error}");
+    }
 }
 
 #[test]

@@ -23,7 +23,7 @@ const IO_NAMES: &[&str] = &[
 ];
 
 /// Returns the path below `src` and the code of each file of the program, without its tests.
-fn sources() -> Vec<(String, String)> {
+pub(crate) fn sources() -> Vec<(String, String)> {
     fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
@@ -92,16 +92,6 @@ fn crates_use_only_lower_layers_of_the_map() {
 }
 
 #[test]
-fn map_links_to_files_that_exist() {
-    let map = fs::read_to_string(support::repository("src/ARCHITECTURE.md")).unwrap();
-    let links: Vec<_> = map.split("](").skip(1).filter_map(|rest| rest.split(')').next()).collect();
-    assert!(links.len() > 20, "only {} links were recognised", links.len());
-    for link in links {
-        assert!(support::repository("src").join(link).exists(), "src/ARCHITECTURE.md links to {link}");
-    }
-}
-
-#[test]
 fn modules_without_io_keep_their_promise() {
     let mut sources = sources();
     sources.retain(|(file, code)| file.starts_with("model/") || file.starts_with("migrate/") || code.contains(NO_IO));
@@ -127,15 +117,6 @@ fn only_configuration_and_commands_read_the_environment() {
     let mut sources = sources();
     sources.retain(|(file, _)| !allowed.iter().any(|start| file.starts_with(start)));
     assert_absent(&sources, &["env::var"]);
-}
-
-#[test]
-fn one_block_is_unsafe() {
-    let sources = sources();
-    let names = sources.iter().filter(|(_, code)| code.contains("unsafe_code")).map(|(file, _)| file.as_str());
-    assert_eq!(names.collect::<Vec<_>>(), ["proxy/server/pressure.rs"]);
-    let blocks = |code: &str| code.matches("unsafe {").count();
-    assert_eq!(sources.iter().map(|(_, code)| blocks(code)).sum::<usize>(), 1);
 }
 
 /// These macros panic when the disk is full or the reader has gone. `log::complain` and `write_out` do not.

@@ -44,6 +44,7 @@ pub mod s3;
 pub mod site;
 mod sockets;
 pub mod stub_s3;
+pub mod systemd;
 pub mod tls;
 pub mod traffic;
 mod wait;
@@ -63,7 +64,7 @@ pub use wait::{
 };
 pub use wire::{Message, Wire, ok};
 
-/// Returns the absolute path of a file in the repository, such as `tests/tools/systemd`.
+/// Returns the absolute path of a file in the repository, such as `tests/tools/machines`.
 pub fn repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().join(path)
 }

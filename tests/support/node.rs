@@ -431,13 +431,34 @@ pub struct Successor(Pid);
 impl Successor {
     /// Upgrades a balancer, and waits until its old process has ended.
     pub fn of(node: &mut Node) -> Self {
-        node.signal(Signal::USR2);
-        crate::eventually("the upgrade", || node.log().contains(" has replaced this one"));
-        let log = node.log();
-        let pid = log.split(" has replaced this one").next().unwrap().rsplit(' ').next().unwrap();
-        let successor = Self(Pid::from_raw(pid.parse().unwrap()).unwrap());
+        let successor = Self(Self::replace(node, Pid::from_child(&node.child)));
         node.wait_end();
         successor
+    }
+
+    /// Upgrades the balancer again, and waits until the replaced process has ended.
+    pub fn upgrade(&mut self, node: &Node) {
+        let stat = format!("/proc/{}/stat", self.id());
+        self.0 = Self::replace(node, self.0);
+        // It is the child of another process, which may leave it as a zombie.
+        let has_ended = || fs::read_to_string(&stat).ok().is_none_or(|text| text.contains(") Z "));
+        crate::until_within("the replaced process ends", 2 * PATIENCE, has_ended);
+    }
+
+    /// Returns the id of the process.
+    pub fn id(&self) -> u32 {
+        self.0.as_raw_pid().cast_unsigned()
+    }
+
+    /// Tells `process` to upgrade, and returns the process that has replaced it.
+    fn replace(node: &Node, process: Pid) -> Pid {
+        const REPLACED: &str = " has replaced this one";
+        let earlier = node.log().matches(REPLACED).count();
+        kill_process(process, Signal::USR2).unwrap();
+        crate::eventually("the upgrade", || node.log().matches(REPLACED).count() > earlier);
+        let log = node.log();
+        let pid = log.split(REPLACED).nth(earlier).unwrap().rsplit(' ').next().unwrap();
+        Pid::from_raw(pid.parse().unwrap()).unwrap()
     }
 }
 

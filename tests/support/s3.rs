@@ -15,6 +15,8 @@ pub const BUCKET: &str = "seed";
 /// An S3 server. Dropping it ends the server and deletes its data.
 pub struct S3 {
     directory: tempfile::TempDir,
+    /// In memory, because `weed mini` stores nothing on a disk that is 99 % full, and has no option to change that.
+    data: tempfile::TempDir,
     /// Other servers have other loopback addresses, so that no test can take a port while this server is stopped.
     ip: Ipv4Addr,
     /// The ports of SeaweedFS's services, in the order in which `arguments` names them.
@@ -27,7 +29,7 @@ impl S3 {
     /// Starts a server with an empty bucket, and waits until it is ready.
     pub fn start() -> Self {
         let directory = tempfile::tempdir().expect("a directory for the S3 server");
-        fs::create_dir(directory.path().join("data")).expect("data directory");
+        let data = tempfile::tempdir_in("/dev/shm").expect("a directory in /dev/shm for the S3 server's data");
         fs::write(directory.path().join("s3.json"), IDENTITIES).expect("identities");
         for (name, (key, secret)) in [("admin", ADMIN), ("reader", READER), ("wrong", (ADMIN.0, "wrong"))] {
             let profile = format!("[default]\naws_access_key_id = {key}\naws_secret_access_key = {secret}\n");
@@ -35,7 +37,7 @@ impl S3 {
         }
         let ip = Ipv4Addr::new(127, fastrand::u8(1..100), fastrand::u8(..), fastrand::u8(1..255));
         let (ports, _ports_lock) = reserve_ports();
-        let mut server = Self { directory, ip, ports, _ports_lock, server: None };
+        let mut server = Self { directory, data, ip, ports, _ports_lock, server: None };
         server.restart();
         server
     }
@@ -91,7 +93,7 @@ impl S3 {
         let [s3, s3_grpc, master, master_grpc, volume, volume_grpc, filer, filer_grpc, admin, admin_grpc] = self.ports;
         vec![
             "mini".to_owned(),
-            format!("-dir={}", path("data")),
+            format!("-dir={}", self.data.path().display()),
             format!("-ip={}", self.ip),
             format!("-ip.bind={}", self.ip),
             "-master.telemetry=false".to_owned(),

@@ -1,4 +1,4 @@
-// Opens the status page of a node in Chromium, for tests/support/browser.rs.
+// Opens the status page of a node in Chromium, for tests/support/browser.rs and tests/tools/pictures.
 //
 // Each line of the standard input is a JSON list: the name of one of the `commands` below, and its arguments. Each
 // result is one line of JSON. The browser closes at the end of the input.
@@ -58,6 +58,13 @@ const commands = {
       const all = Array.from({ length: pixels.byteLength / 4 }, (_, at) => pixels.getUint32(at * 4));
       return all.filter((pixel) => pixel === Number.parseInt(wanted.slice(1), 16)).length;
     }, color),
+
+  /** Saves the top left `width` by `height` pixels of the page as a PNG file. */
+  async screenshot(path, width, height) {
+    await page.setViewportSize({ width, height });
+    await page.evaluate(() => new Promise((done) => requestAnimationFrame(() => requestAnimationFrame(done))));
+    await page.screenshot({ path });
+  },
 
   async audit(name, widths) {
     const findings = [];

@@ -15,6 +15,10 @@ use crate::finding::Finding;
 use crate::order::{ManualStep, OrderError};
 use crate::quota::Claimant;
 
+/// Number of domain checks from which a wrong answer is reported. They take at least 3.1 s. Before that, the answer may
+/// come from a balancer of this cluster that has not learned the name or the new cluster key yet.
+const LOOKS_UNTIL_BLAME: u32 = 6;
+
 /// A task in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Task {
@@ -233,7 +237,8 @@ impl Name {
     pub(super) fn reason(&self, name: &CertificateName) -> Option<String> {
         let reason = self.provider_failure.as_ref().map(|failure| &failure.reason);
         let reason = reason.or_else(|| Some(&self.failure.as_ref()?.reason)).cloned();
-        reason.or_else(|| self.finding.as_ref()?.problem(name))
+        let finding = self.finding.as_ref().filter(|last| !last.has_other() || self.looks >= LOOKS_UNTIL_BLAME);
+        reason.or_else(|| finding?.problem(name))
     }
 
     /// Describes the certificate. `elsewhere` is the problem of the balancer that orders it.

@@ -169,6 +169,25 @@ fn name_that_leads_elsewhere_is_never_ordered() {
 }
 
 #[test]
+fn dns_is_blamed_only_3_s_after_a_start_or_a_new_key() {
+    let mut world = World::new(&offers(&["shop.de"]));
+    let check = |world: &mut World| {
+        world.leads_here = false;
+        for (seconds, is_blamed) in [(0, false), (3, false), (1, true)] {
+            world.run(Duration::from_secs(seconds));
+            let shown = format!("{:?} {:?}", world.core.report(world.now), world.core.index());
+            assert_eq!(shown.contains("change the DNS"), is_blamed, "{shown}");
+        }
+    };
+    check(&mut world);
+    world.leads_here = true;
+    world.run(DAY);
+    let with_old_key = world.certificates.iter().map(|(name, (from, until))| (name, *from, *until, true));
+    world.core.set_certificates(with_old_key, world.now);
+    check(&mut world);
+}
+
+#[test]
 fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     let directory = serde_json::json!({ "meta": { "caaIdentities": ["ca.example"] } });
     let record = Record::new(&"shop.de".parse().unwrap(), &directory, "https://ca.example/1", std::iter::empty());

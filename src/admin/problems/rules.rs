@@ -58,7 +58,7 @@ fn unknown(((app, _), endpoint): (&EndpointKey, &Endpoint)) -> Option<(String, P
     })
 }
 
-/// Returns one problem for each application that relies on the client's address, if this balancer believes everybody.
+/// Returns one problem for each application that relies on the client's address, if each client counts as a trusted proxy.
 fn forgeable(pools: &Pools) -> Vec<Problem> {
     let needs_address = |values: &PathValues| values.clients.is_some() || values.rate.is_some();
     let is_affected = |route: &&Route| {

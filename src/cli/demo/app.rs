@@ -1,35 +1,79 @@
-//! The application that the demo's backends run. It answers every request with its name.
+//! The application that the demo's backends run. It answers every request with its name, unless it is a bad version.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
+use scrimp_config::args;
+use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
+
+/// Path of the health check.
+pub(super) const HEALTH_PATH: &str = "/up";
+/// Response header with the application's name.
+pub(super) const NAME_HEADER: &str = "x-served-by";
+/// Response header with [`Release::version`].
+pub(super) const VERSION_HEADER: &str = "x-version";
+
+/// A version of the application. It is read once from a JSON file, as a real program reads its code at the start.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Release {
+    pub(super) version: u8,
+    pub(super) fault: Option<Fault>,
+}
+
+/// The defect of a bad version.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) enum Fault {
+    /// Each page but the health check has status 500.
+    Pages,
+    /// After the first such page, the health check has status 500 too.
+    PagesThenHealth,
+}
+
+impl Release {
+    fn read(path: &Path) -> anyhow::Result<Self> {
+        let read = || anyhow::Ok(serde_json::from_slice(&std::fs::read(path)?)?);
+        read().with_context(|| format!("cannot read the release in {}", path.display()))
+    }
+}
+
+struct App {
+    name: String,
+    release: Option<Release>,
+    has_failed: AtomicBool,
+}
 
 /// Serves requests until this process or its parent is killed.
 ///
 /// # Errors
-/// If it cannot listen on the address.
-pub async fn run(listen: SocketAddr, name: &str) -> anyhow::Result<()> {
+/// If it cannot read its release, or has no address at which it can listen.
+pub async fn run(args: args::DemoApp) -> anyhow::Result<()> {
     end_with_parent()?;
+    let from_variable =
+        || Some(SocketAddr::from((Ipv4Addr::LOCALHOST, crate::environment("PORT")?.parse::<u16>().ok()?)));
+    let listen = args.listen.or_else(from_variable).context("there is no address: give --listen, or a port in PORT")?;
+    let release = args.release.as_deref().map(Release::read).transpose()?;
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
-    let name: Arc<str> = name.into();
+    let app = Arc::new(App { name: args.name, release, has_failed: AtomicBool::new(false) });
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             continue;
         };
-        let name = Arc::clone(&name);
+        let app = Arc::clone(&app);
         tokio::spawn(async move {
-            let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(answer(&request, &name))));
+            let service = service_fn(move |request| std::future::ready(Ok::<_, Infallible>(app.answer(&request))));
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }
@@ -46,11 +90,30 @@ fn end_with_parent() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn answer(request: &Request<Incoming>, name: &str) -> Response<Full<Bytes>> {
-    let text = format!("{} {} answered by {name}\n", request.method(), request.uri().path());
-    let mut response = Response::new(Full::new(Bytes::from(text)));
-    if let Ok(value) = name.parse() {
-        response.headers_mut().insert("x-served-by", value);
+impl App {
+    fn answer(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+        let (name, path) = (&self.name, request.uri().path());
+        let version = self.release.map(|release| format!(", version {}", release.version)).unwrap_or_default();
+        let text = format!("{} {path} answered by {name}{version}\n", request.method());
+        let mut response = Response::new(Full::new(Bytes::from(text)));
+        if let Ok(value) = name.parse() {
+            response.headers_mut().insert(NAME_HEADER, value);
+        }
+        if let Some(release) = self.release {
+            response.headers_mut().insert(VERSION_HEADER, u16::from(release.version).into());
+            if release.fault.is_some_and(|fault| self.fails(fault, path)) {
+                *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
+            }
+        }
+        response
     }
-    response
+
+    /// Returns whether a version with this `fault` fails a request for `path`.
+    fn fails(&self, fault: Fault, path: &str) -> bool {
+        if path == HEALTH_PATH {
+            return matches!(fault, Fault::PagesThenHealth) && self.has_failed.load(Ordering::Relaxed);
+        }
+        self.has_failed.store(true, Ordering::Relaxed);
+        true
+    }
 }

@@ -1,19 +1,23 @@
 //! The demo's load generator: sends requests continuously and counts the responses of each backend.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use http::Request;
+use http::header::CONNECTION;
+use http::{Request, StatusCode};
 use scrimp_sys::http_client::{Client, Route};
 use scrimp_sys::tls_client::Trust;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
-/// Number of clients. Each keeps one connection open.
+use super::app::{NAME_HEADER, VERSION_HEADER};
+use super::{BAD_VERSION, TIMEOUT};
+
+/// Number of clients. Each sends one request at a time.
 const CLIENTS: usize = 4;
 /// Pause of a client between two requests. All clients together send at most 400 requests per second.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -21,13 +25,19 @@ const PAUSE: Duration = Duration::from_millis(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a response body. The demo's application sends much less.
 const BODY_BYTES_MAX: usize = 64 * 1024;
+/// Time without a response after which the bad version counts as gone. nginx's old and new workers overlap for 0.1 s.
+const QUIET: Duration = Duration::from_secs(1);
 /// Pause between two checks while waiting for an answer.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The results of all requests so far.
+/// The results of all requests so far. Each request is in one of `by_backend`, `bad_version` and `failed`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Counts {
     pub(super) by_backend: BTreeMap<String, u64>,
+    /// The requests of `by_backend` again, by the version that answered.
+    pub(super) by_version: BTreeMap<u8, u64>,
+    /// Requests that the bad version answered with status 500 before its rollback.
+    pub(super) bad_version: u64,
     pub(super) failed: u64,
     /// The error message of the first failed request.
     pub(super) first_failure: Option<String>,
@@ -35,37 +45,106 @@ pub(super) struct Counts {
 
 impl Counts {
     pub(super) fn requests(&self) -> u64 {
-        self.by_backend.values().sum::<u64>() + self.failed
+        self.by_backend.values().sum::<u64>() + self.bad_version + self.failed
     }
 
     pub(super) fn to_text(&self) -> String {
-        let counts: Vec<String> = self.by_backend.iter().map(|(name, count)| format!("{name} {count}")).collect();
-        format!("{} requests, {} failed ({})", self.requests(), self.failed, counts.join(", "))
+        let (requests, failed) = (self.requests(), self.failed);
+        match self.bad_version {
+            0 => format!("{requests} requests, {failed} failed"),
+            bad => format!("{requests} requests, {bad} got the bad version's 500, {failed} failed otherwise"),
+        }
     }
+}
+
+/// A response of the demo's application.
+struct Answer {
+    status: StatusCode,
+    backend: String,
+    version: u8,
+}
+
+/// The state that all clients share.
+#[derive(Default)]
+struct Tally {
+    counts: Counts,
+    /// The version in the latest response of each backend.
+    versions: BTreeMap<String, u8>,
+    is_bad_version_deployed: bool,
+}
+
+impl Tally {
+    /// Counts a request. `began_in_bad_deploy` says whether it was sent while the bad version was deployed.
+    fn add(&mut self, answer: anyhow::Result<Answer>, began_in_bad_deploy: bool) {
+        let may_be_bad = began_in_bad_deploy || self.is_bad_version_deployed;
+        if let Ok(answer) = &answer {
+            self.versions.insert(answer.backend.clone(), answer.version);
+        }
+        let failure = match answer {
+            Ok(Answer { status: StatusCode::OK, backend, version }) => {
+                *self.counts.by_backend.entry(backend).or_default() += 1;
+                *self.counts.by_version.entry(version).or_default() += 1;
+                return;
+            }
+            Ok(Answer { status: StatusCode::INTERNAL_SERVER_ERROR, version: BAD_VERSION, .. }) if may_be_bad => {
+                self.counts.bad_version += 1;
+                return;
+            }
+            Ok(Answer { status, backend, version }) => format!("version {version} on {backend} answered {status}"),
+            Err(error) => format!("{error:#}"),
+        };
+        self.counts.failed += 1;
+        self.counts.first_failure.get_or_insert(failure);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The running clients.
 pub(super) struct Load {
-    counts: Arc<Mutex<Counts>>,
+    tally: Arc<Mutex<Tally>>,
     stop: CancellationToken,
-    clients: Vec<JoinHandle<()>>,
+    clients: Vec<AbortOnDropHandle<()>>,
 }
 
 impl Load {
-    pub(super) fn start(target: SocketAddr) -> Self {
-        let counts = Arc::new(Mutex::new(Counts::default()));
-        let stop = CancellationToken::new();
-        let clients = (0..CLIENTS).map(|_| tokio::spawn(client(target, Arc::clone(&counts), stop.clone()))).collect();
-        Self { counts, stop, clients }
+    /// Starts the clients. Without `keep_alive`, each request has its own connection. nginx needs that: it closes idle
+    /// connections at each reload, and these clients, unlike browsers, do not repeat a request that was under way.
+    pub(super) fn start(target: SocketAddr, keep_alive: bool) -> Self {
+        let (tally, stop) = (Arc::default(), CancellationToken::new());
+        let spawn =
+            |_| AbortOnDropHandle::new(tokio::spawn(client(target, keep_alive, Arc::clone(&tally), stop.clone())));
+        let clients = (0..CLIENTS).map(spawn).collect();
+        Self { tally, stop, clients }
     }
 
     pub(super) fn counts(&self) -> Counts {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.tally).counts.clone()
     }
 
-    /// Waits until `backend` has answered a request.
-    pub(super) async fn answered_by(&self, backend: &str, limit: Duration) -> anyhow::Result<()> {
-        poll(limit, || std::future::ready(self.counts().by_backend.contains_key(backend))).await
+    /// Waits until the latest response of `backend` is from this `version`.
+    pub(super) async fn served_by(&self, backend: &str, version: u8) -> anyhow::Result<()> {
+        let served = poll(|| std::future::ready(lock(&self.tally).versions.get(backend) == Some(&version))).await;
+        served.with_context(|| format!("{backend} does not serve version {version}"))
+    }
+
+    /// Counts the errors of the bad version separately, until [`Self::wait_for_end_of_bad_version`] returns.
+    pub(super) fn expect_bad_version(&self) {
+        lock(&self.tally).is_bad_version_deployed = true;
+    }
+
+    /// Waits until the bad version has answered nothing for [`QUIET`]. Its later errors count as failed requests.
+    pub(super) async fn wait_for_end_of_bad_version(&self) -> anyhow::Result<()> {
+        let is_quiet = || async {
+            let before = self.counts().bad_version;
+            tokio::time::sleep(QUIET).await;
+            self.counts().bad_version == before
+        };
+        poll(is_quiet).await.context("the bad version still answers after its rollback")?;
+        lock(&self.tally).is_bad_version_deployed = false;
+        Ok(())
     }
 
     pub(super) async fn stop(self) -> Counts {
@@ -73,71 +152,81 @@ impl Load {
         for client in self.clients {
             let _ = client.await;
         }
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.tally).counts.clone()
     }
 }
 
-/// Sends requests to `target` until one is answered.
-pub(super) async fn first_answer(target: SocketAddr, limit: Duration) -> anyhow::Result<()> {
-    poll(limit, || async { ask_once(target).await.is_ok() }).await
-}
-
 /// Sends requests to `target` until this number of different backends has answered.
-pub(super) async fn answers_from(target: SocketAddr, backends: usize, limit: Duration) -> anyhow::Result<()> {
-    let seen = Mutex::new(std::collections::BTreeSet::new());
-    let ask = || async {
-        let Ok(name) = ask_once(target).await else {
-            return false;
-        };
-        let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-        seen.insert(name);
+pub(super) async fn answers_from(target: SocketAddr, backends: usize) -> anyhow::Result<()> {
+    let (seen, client) = (Mutex::new(BTreeSet::new()), http_client());
+    let has_all = || async {
+        let answer = ask(target, false, &client).await;
+        let mut seen = lock(&seen);
+        seen.extend(answer.ok().map(|answer| answer.backend));
         seen.len() >= backends
     };
-    poll(limit, ask).await
+    poll(has_all).await
 }
 
-/// Waits until `condition` holds, at most for `limit`.
-async fn poll<F: Future<Output = bool>>(limit: Duration, mut condition: impl FnMut() -> F) -> anyhow::Result<()> {
+/// Waits until `condition` holds, at most for [`TIMEOUT`].
+pub(super) async fn poll<F: Future<Output = bool>>(mut condition: impl FnMut() -> F) -> anyhow::Result<()> {
     let attempts = async {
         while !condition().await {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    tokio::time::timeout(limit, attempts).await.with_context(|| format!("this did not happen within {limit:?}"))
+    tokio::time::timeout(TIMEOUT, attempts).await.with_context(|| format!("this did not happen within {TIMEOUT:?}"))
 }
 
-async fn client(target: SocketAddr, counts: Arc<Mutex<Counts>>, stop: CancellationToken) {
+async fn client(target: SocketAddr, keep_alive: bool, tally: Arc<Mutex<Tally>>, stop: CancellationToken) {
     let client = http_client();
     while !stop.is_cancelled() {
-        let answer = ask(target, &client).await;
-        {
-            let mut counts = counts.lock().unwrap_or_else(PoisonError::into_inner);
-            match answer {
-                Ok(name) => *counts.by_backend.entry(name).or_default() += 1,
-                Err(error) => {
-                    counts.failed += 1;
-                    counts.first_failure.get_or_insert_with(|| format!("{error:#}"));
-                }
-            }
-        }
+        let began_in_bad_deploy = lock(&tally).is_bad_version_deployed;
+        let answer = ask(target, keep_alive, &client).await;
+        lock(&tally).add(answer, began_in_bad_deploy);
         tokio::time::sleep(PAUSE).await;
     }
-}
-
-async fn ask_once(target: SocketAddr) -> anyhow::Result<String> {
-    ask(target, &http_client()).await
 }
 
 fn http_client() -> Client {
     Client::new(&Route::Direct, &Trust::default(), Some(REQUEST_TIMEOUT))
 }
 
-/// Sends one request and returns the name of the backend that answered. There is no retry, so that each failure counts.
-async fn ask(target: SocketAddr, client: &Client) -> anyhow::Result<String> {
-    let request = Request::get(format!("http://{target}/")).body(Bytes::new())?;
+/// Sends one request. There is no retry, so that each failure counts. A response of the balancer itself is an error.
+async fn ask(target: SocketAddr, keep_alive: bool, client: &Client) -> anyhow::Result<Answer> {
+    let request = Request::get(format!("http://{target}/"));
+    let request = if keep_alive { request } else { request.header(CONNECTION, "close") }.body(Bytes::new())?;
     let (head, body) = client.send(&request).await?.into_parts();
     body.read(BODY_BYTES_MAX).await.context("the connection broke in the middle of the answer")?;
-    anyhow::ensure!(head.status.is_success(), "the answer has status {}", head.status);
-    let name = head.headers.get("x-served-by").and_then(|name| name.to_str().ok());
-    name.map(str::to_owned).context("the answer has no x-served-by header")
+    let header = |name: &str| {
+        let value = head.headers.get(name).and_then(|value| value.to_str().ok());
+        value.with_context(|| format!("the answer has status {} and is not from the application", head.status))
+    };
+    Ok(Answer {
+        status: head.status,
+        backend: header(NAME_HEADER)?.to_owned(),
+        version: header(VERSION_HEADER)?.parse()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_of_the_bad_version_in_its_deploy_count_apart() {
+        let count = |status: u16, version, is_deployed, began_in_bad_deploy| {
+            let mut tally = Tally { is_bad_version_deployed: is_deployed, ..Tally::default() };
+            let answer = Answer { status: StatusCode::from_u16(status).unwrap(), backend: "web-1".into(), version };
+            tally.add(Ok(answer), began_in_bad_deploy);
+            assert_eq!(tally.counts.requests(), 1);
+            (tally.counts.bad_version, tally.counts.failed)
+        };
+        assert_eq!(count(200, 2, true, true), (0, 0));
+        assert_eq!(count(500, BAD_VERSION, true, false), (1, 0));
+        assert_eq!(count(500, BAD_VERSION, false, true), (1, 0));
+        assert_eq!(count(500, BAD_VERSION, false, false), (0, 1), "sent after the rollback");
+        assert_eq!(count(500, 2, true, true), (0, 1), "from a good version");
+        assert_eq!(count(502, BAD_VERSION, true, true), (0, 1));
+    }
 }

@@ -24,12 +24,23 @@ impl Printer {
         Self { started: Instant::now(), is_silent }
     }
 
-    /// Prints a line. Fails with [`OutputClosed`] if the reader has closed the pipe.
-    pub(super) fn print(&self, line: &str) -> anyhow::Result<()> {
+    /// Prints lines, the first one with the time. Fails with [`OutputClosed`] if the reader has closed the pipe.
+    pub(super) fn print(&self, lines: &str) -> anyhow::Result<()> {
+        let time = format!("{:6.2} s  ", self.started.elapsed().as_secs_f64());
+        let indented = lines.replace('\n', &format!("\n{}", " ".repeat(time.len())));
+        self.write(&format!("{time}{indented}"))
+    }
+
+    /// Prints the title of a step.
+    pub(super) fn heading(&self, title: &str) -> anyhow::Result<()> {
+        self.write(&format!("\n{title}"))
+    }
+
+    fn write(&self, text: &str) -> anyhow::Result<()> {
         if self.is_silent {
             return Ok(());
         }
-        match write_out(&format!("{:6.2} s  {line}", self.started.elapsed().as_secs_f64())) {
+        match write_out(text) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Err(OutputClosed.into()),
             outcome => outcome.context("cannot write to standard output"),
         }
@@ -43,49 +54,72 @@ pub(super) struct Memory {
     pub(super) backend: u64,
 }
 
-/// The results of the demo.
+/// The figures of the cluster's start.
 #[derive(Debug)]
-pub(super) struct Outcome {
-    pub(super) backends: u8,
+pub(super) struct Start {
     pub(super) first_request: Duration,
     pub(super) all_backends: Duration,
     pub(super) memory: Memory,
+}
+
+/// The names of the backends in each step.
+#[derive(Debug)]
+pub(super) struct Steps {
     pub(super) killed: String,
     pub(super) replacement: String,
+    pub(super) deployed: Vec<String>,
+    pub(super) rolled_back: String,
+}
+
+/// The results of a demo that has taken all steps.
+#[derive(Debug)]
+pub(super) struct Outcome {
+    pub(super) backends: u8,
+    pub(super) start: Start,
+    pub(super) steps: Steps,
     pub(super) counts: Counts,
 }
 
 impl Outcome {
     pub(super) fn is_good(&self) -> bool {
-        self.counts.failed == 0 && self.counts.by_backend.get(&self.replacement).is_some_and(|count| *count > 0)
+        self.counts.failed == 0
     }
 
     pub(super) fn to_json(&self) -> String {
+        let Self { backends, start, steps, counts } = self;
         let value = serde_json::json!({
             "ok": self.is_good(),
-            "backends": self.backends,
-            "first_request_ms": self.first_request.as_millis() as u64,
-            "all_backends_ms": self.all_backends.as_millis() as u64,
-            "idle_memory_bytes": { "balancer": self.memory.balancer, "backend": self.memory.backend },
-            "killed": self.killed,
-            "replacement": self.replacement,
-            "requests": self.counts.requests(),
-            "failed": self.counts.failed,
-            "first_failure": self.counts.first_failure,
-            "by_backend": self.counts.by_backend,
+            "backends": backends,
+            "first_request_ms": start.first_request.as_millis() as u64,
+            "all_backends_ms": start.all_backends.as_millis() as u64,
+            "idle_memory_bytes": { "balancer": start.memory.balancer, "backend": start.memory.backend },
+            "killed": steps.killed,
+            "replacement": steps.replacement,
+            "deployed": steps.deployed,
+            "rolled_back": steps.rolled_back,
+            "requests": counts.requests(),
+            "bad_version_errors": counts.bad_version,
+            "failed": counts.failed,
+            "first_failure": counts.first_failure,
+            "by_backend": counts.by_backend,
+            "by_version": counts.by_version,
         });
         format!("{value:#}")
     }
 
     pub(super) fn to_text(&self) -> String {
+        let Self { start, counts, .. } = self;
         let megabytes = |bytes: u64| bytes as f64 / 1e6;
-        let memory = format!(
-            "idle memory: balancer {:.1} MB, backend {:.1} MB",
-            megabytes(self.memory.balancer),
-            megabytes(self.memory.backend)
-        );
-        let failure = self.counts.first_failure.as_ref().map(|text| format!("\nfirst failure: {text}"));
-        let verdict = if self.is_good() { "No request failed." } else { "The demo did not succeed." };
-        format!("\n{}\n{memory}{}\n{verdict}", self.counts.to_text(), failure.unwrap_or_default())
+        let (balancer, backend) = (megabytes(start.memory.balancer), megabytes(start.memory.backend));
+        let served: Vec<String> = counts.by_backend.iter().map(|(name, count)| format!("{name} {count}")).collect();
+        let verdict = match &counts.first_failure {
+            Some(failure) => format!("first failure: {failure}\nThe demo did not succeed."),
+            None => format!("No request failed, apart from the {} that the bad version answered.", counts.bad_version),
+        };
+        format!(
+            "\n{}\nserved by {}\nidle memory: balancer {balancer:.1} MB, backend {backend:.1} MB\n{verdict}",
+            counts.to_text(),
+            served.join(", ")
+        )
     }
 }

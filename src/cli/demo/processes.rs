@@ -10,17 +10,23 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
+use rustix::thread::{CapabilitySet, remove_capability_from_bounding_set};
+use scrimp_admin::AdminAddr;
 use scrimp_sys::procfs;
 use tokio::process::{Child, Command};
 
+use super::app::{HEALTH_PATH, Release};
+use super::load::poll;
+use super::nginx::{self, Nginx};
 use super::output::Memory;
+use crate::client::Client;
 
 /// How long to wait for a process to end after SIGTERM, before it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of lines of each log that are shown if a process does not start.
 const LOG_LINES: usize = 15;
 
-/// The balancer, the backends and their directory.
+/// The balancer, the backends, nginx and their directory.
 pub(super) struct Processes {
     directory: PathBuf,
     /// The path of the running `scrimp` binary.
@@ -29,6 +35,8 @@ pub(super) struct Processes {
     listen: SocketAddr,
     /// Keeps another demo from choosing the same listen port: see [`reserve`].
     _reservation: UdpSocket,
+    nginx: Option<Nginx>,
+    nginx_master: Option<Child>,
     balancer: Option<Child>,
     /// The running backends with their names, oldest first.
     backends: Vec<(String, Child)>,
@@ -38,7 +46,10 @@ pub(super) struct Processes {
 
 impl Processes {
     /// Creates the directory with the configuration. Starts no process yet.
-    pub(super) fn prepare() -> anyhow::Result<Self> {
+    pub(super) fn prepare(nginx: Option<Nginx>) -> anyhow::Result<Self> {
+        // Root's backends would give the application to the packages' user, which cannot enter the demo's directory.
+        // For other users this call fails, and is not needed.
+        let _ = remove_capability_from_bounding_set(CapabilitySet::SETUID);
         let program = std::env::current_exe().context("cannot find the path of the running program")?;
         let directory =
             std::env::temp_dir().join(format!("scrimp-demo-{}-{:08x}", std::process::id(), rand::random::<u32>()));
@@ -52,20 +63,25 @@ impl Processes {
             _reservation: reservation,
             directory,
             program,
+            nginx,
+            nginx_master: None,
             balancer: None,
             backends: Vec::new(),
             started: 0,
         };
         fs::create_dir(processes.directory.join("seeds")).context("cannot create the seed store")?;
         processes.write("key", &scrimp_config::keygen())?;
-        processes.write("lb.toml", "[lb]\nbind = [\"127.0.0.1\"]\n")?;
+        let generate = processes.nginx.as_ref().map(|nginx| nginx.balancer_settings(&processes.directory));
+        processes.write("lb.toml", &format!("[lb]\n{}", generate.as_deref().unwrap_or("bind = [\"127.0.0.1\"]")))?;
+        // An empty file, so that this machine's own configuration in /etc/scrimp is not read.
+        processes.write("backend.toml", "")?;
         Ok(processes)
     }
 
     fn write(&self, name: &str, content: &str) -> anyhow::Result<()> {
         use std::io::Write as _;
         let path = self.directory.join(name);
-        let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+        let file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path);
         file.and_then(|mut file| writeln!(file, "{content}"))
             .with_context(|| format!("cannot write {}", path.display()))
     }
@@ -87,6 +103,37 @@ impl Processes {
         self.directory.join(format!("{name}.sock"))
     }
 
+    /// Returns a client for the admin socket of the node `name`.
+    pub(super) fn node(&self, name: &str) -> Client {
+        Client::new(AdminAddr::Unix(self.socket(name)), None)
+    }
+
+    pub(super) fn balancer(&self) -> Client {
+        self.node("lb")
+    }
+
+    /// Returns the names of the running backends, oldest first.
+    pub(super) fn backend_names(&self) -> Vec<String> {
+        self.backends.iter().map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Starts nginx, and returns the path of the file that the balancer writes for it. `None`: the demo has no nginx.
+    pub(super) async fn start_nginx(&mut self) -> anyhow::Result<Option<String>> {
+        let words = self.nginx.as_ref().map(|nginx| nginx.command(&self.directory, &[])).unwrap_or_default();
+        let Some((program, arguments)) = words.split_first() else { return Ok(None) };
+        fs::create_dir(self.directory.join(nginx::INCLUDED_DIRECTORY)).context("cannot create nginx's directory")?;
+        self.write(nginx::MAIN_FILE, &nginx::main_file())?;
+        let master = self.command(program.as_ref(), "nginx")?.args(arguments).spawn();
+        let master = self.nginx_master.insert(master.with_context(|| format!("cannot start {program}"))?);
+        let pid_file = self.directory.join(nginx::PID_FILE);
+        let has_pid = || std::future::ready(fs::metadata(&pid_file).is_ok_and(|file| file.len() > 0));
+        tokio::select! {
+            started = poll(has_pid) => started.context("nginx does not start")?,
+            _ = master.wait() => anyhow::bail!("nginx has ended at its start"),
+        }
+        Ok(Some(nginx::target(&self.directory).display().to_string()))
+    }
+
     pub(super) fn start_balancer(&mut self) -> anyhow::Result<()> {
         let config = self.directory.join("lb.toml");
         let mut command = self.scrimp("lb", "lb")?;
@@ -95,33 +142,29 @@ impl Processes {
         Ok(())
     }
 
-    /// Starts one more backend with its application, and returns its name.
-    pub(super) fn start_backend(&mut self) -> anyhow::Result<String> {
+    /// Starts one more backend with this release of the application, and returns its name.
+    pub(super) fn start_backend(&mut self, release: Release) -> anyhow::Result<String> {
         self.started += 1;
         let name = format!("web-{}", self.started);
-        let address = format!("127.0.0.1:{}", free_port()?);
-        let port = address.rsplit(':').next().unwrap_or_default();
+        let file = self.install(&name, release)?;
         let mut command = self.scrimp("backend", &name)?;
-        // An empty file, so that this machine's own configuration in /etc/scrimp is not read.
-        command.arg("--config").arg(self.empty_config()?);
-        command.arg("--app").arg(format!("web:{port},listen={},health=/", self.listen.port()));
-        command.arg("--").arg(&self.program).args(["demo-app", "--listen", &address, "--name", &name]);
+        command.arg("--config").arg(self.directory.join("backend.toml"));
+        command.arg("--app").arg(format!("web:auto,listen={},health={HEALTH_PATH}", self.listen.port()));
+        command.arg("--").arg(&self.program).args(["demo-app", "--name", &name, "--release"]).arg(file);
         self.backends.push((name.clone(), command.spawn().context("cannot start a backend")?));
         Ok(name)
     }
 
-    fn empty_config(&self) -> anyhow::Result<PathBuf> {
-        let path = self.directory.join("backend.toml");
-        if !path.exists() {
-            self.write("backend.toml", "")?;
-        }
-        Ok(path)
+    /// Writes the release that the next program of `backend` runs, and returns the path of its file.
+    pub(super) fn install(&self, backend: &str, release: Release) -> anyhow::Result<PathBuf> {
+        let name = format!("{backend}.json");
+        self.write(&name, &serde_json::to_string(&release)?)?;
+        Ok(self.directory.join(name))
     }
 
-    /// Prepares a `scrimp` command for a node of the demo's cluster. Its output goes to `NAME.log` in the directory.
+    /// Prepares a `scrimp` command for a node of the demo's cluster.
     fn scrimp(&self, role: &str, name: &str) -> anyhow::Result<Command> {
-        let log = fs::File::create(self.directory.join(format!("{name}.log"))).context("cannot create a log file")?;
-        let mut command = Command::new(&self.program);
+        let mut command = self.command(self.program.as_os_str(), name)?;
         for (variable, _) in std::env::vars_os().filter(|(variable, _)| is_scrimp_setting(variable)) {
             command.env_remove(variable);
         }
@@ -134,11 +177,17 @@ impl Processes {
             .arg("--key")
             .arg(self.directory.join("key"))
             .arg("--admin")
-            .arg(format!("unix:{}", self.socket(name).display()))
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .kill_on_drop(true);
+            .arg(format!("unix:{}", self.socket(name).display()));
+        Ok(command)
+    }
+
+    /// Prepares a command whose output goes to `NAME.log` in the directory. It gets a process group of its own: Ctrl-C
+    /// must reach only the demo, which stops its requests before it stops the cluster.
+    fn command(&self, program: &OsStr, name: &str) -> anyhow::Result<Command> {
+        let log = fs::OpenOptions::new().append(true).create(true).open(self.directory.join(format!("{name}.log")));
+        let log = log.context("cannot create a log file")?;
+        let mut command = Command::new(program);
+        command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).process_group(0).kill_on_drop(true);
         Ok(command)
     }
 
@@ -174,7 +223,8 @@ impl Processes {
 
     /// Ends all processes and removes the directory.
     pub(super) async fn stop(&mut self) {
-        let children = self.backends.drain(..).map(|(_, child)| child).chain(self.balancer.take());
+        let children =
+            self.backends.drain(..).map(|(_, child)| child).chain(self.balancer.take()).chain(self.nginx_master.take());
         let mut children: Vec<Child> = children.collect();
         for child in &children {
             let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
@@ -209,11 +259,6 @@ fn reserve(port: u16) -> anyhow::Result<(SocketAddr, UdpSocket)> {
     let address = reservation.local_addr()?;
     TcpListener::bind(address).with_context(|| format!("{address} is already in use"))?;
     Ok((address, reservation))
-}
-
-fn free_port() -> anyhow::Result<u16> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).context("no port is free on 127.0.0.1")?;
-    Ok(listener.local_addr()?.port())
 }
 
 /// Returns the last lines of a log file, with a heading.

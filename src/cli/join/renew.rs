@@ -12,8 +12,9 @@ use scrimp_gossip::{Applicant, Grant, Invitation};
 use scrimp_model::member::Role;
 use scrimp_model::pass::Credentials;
 
-use super::{redeem::redeem, wait_until_joined};
+use super::redeem::redeem;
 use crate::client::Client;
+use crate::setup::{check_writable, services::wait_until_joined};
 use crate::{End, ask, drain, inspect, keygen, print};
 
 pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<(), End> {
@@ -27,7 +28,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     let running = running_node(&client).await?;
     let old = old_credentials(keys, &config, running.as_ref().map(|(_, node)| node))?;
     // Find all problems of this machine first, because an invitation may work only once.
-    super::check_writable(path.parent().unwrap_or(&path))?;
+    check_writable(path.parent().unwrap_or(&path))?;
     let welcome = redeem(invitation, &Applicant::Renewal(old)).await?;
     let Grant::Backend(new) = &welcome.grant else {
         return Err(anyhow!("the balancer has sent no backend key").into());

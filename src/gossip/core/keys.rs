@@ -171,7 +171,8 @@ impl Core {
         let own = if is_public { Vec::new() } else { self.keyring.ids().collect() };
         let members = self.peers.iter().filter(|(_, peer)| peer.was_in_roster && peer.state.0.is_active());
         let members = members.filter_map(|(node, peer)| Some((*node, peer.keys(&self.keyring)?))).collect();
-        let report = KeyReport { own, members };
+        let expelled = self.peers.iter().filter(|(_, peer)| peer.trust.is_expelled).map(|(node, _)| *node).collect();
+        let report = KeyReport { own, members, expelled };
         if *self.published_keys != report {
             self.published_keys = Arc::new(report);
             self.effects.push_back(Effect::KeyReport(Arc::clone(&self.published_keys)));

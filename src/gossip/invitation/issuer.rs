@@ -32,7 +32,7 @@ const RESERVED_FOR: Duration = Duration::from_secs(60);
 /// Maximum number of machines that one reusable invitation admits within [`RESERVED_FOR`].
 pub(super) const RESERVED_MAX: usize = 256;
 
-const NO_KEY: &str = "this cluster has no key yet: run `scrimp keygen /etc/scrimp/cluster.key`, and restart scrimp";
+const NO_KEY: &str = "this cluster has no key yet: stop this balancer, and run `scrimp init`";
 const NO_REMOVALS: &str = "this balancer does not know yet which names were removed: it must first reach another balancer or one of its seed stores";
 
 /// What the balancer knows at the time of a request.

@@ -40,11 +40,9 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
             | "verbose_logs" => plan.notes.skip(key, BY_ITSELF),
             "stream_timeout" => list(plan, value, NO_LIMIT),
             "load_balancing" => {}
-            "dynamic_upstreams" => list(
-                plan,
-                value,
-                "scrimp takes lists from files and programs: see settings.md, Backends without scrimp",
-            ),
+            "dynamic_upstreams" => {
+                list(plan, value, "scrimp takes lists from files and programs: see service-discovery.md");
+            }
             "rewrite" => list(plan, value, NO_CHANGES),
             _ => list(plan, value, UNKNOWN),
         }

@@ -81,7 +81,7 @@ impl Context<'_> {
         true
     }
 
-    /// Translates a `redir`. Returns whether it is one that scrimp has.
+    /// Translates a `redir`. Returns whether scrimp supports this kind of redirect.
     pub(super) fn redirect(&self, handler: &Json, matched: &Matched, site: &mut Site, plan: &mut Plan) -> bool {
         let (place, setting, status) = (&handler.place, &handler.path, guards::status(handler));
         let location = handler.get("headers").and_then(|all| all.get("Location")?.texts().next());

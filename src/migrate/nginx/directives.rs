@@ -277,7 +277,7 @@ const LISTED: &[(&str, &[&str])] = &[
     ("scrimp does not proxy this: leave it to nginx", &["mail", "rtmp"]),
     (
         "write the port on which the old server answered this into your monitoring anew: scrimp has /metrics on its admin \
-      address, see operations.md",
+      address, see monitoring.md",
         &["stub_status"],
     ),
     (

@@ -90,7 +90,7 @@ impl<'a> Scope<'a> {
                 plan.notes.list(place, &text, "scrimp lists no directories: add an index.html");
             }
             "access_log" if value != "off" => {
-                let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see operations.md";
+                let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see monitoring.md";
                 plan.notes.list(place, &text, message);
             }
             "proxy_redirect" if matches!(value, "off" | "default") => plan.notes.skip(&text, BY_ITSELF),

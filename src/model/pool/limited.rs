@@ -50,12 +50,8 @@ impl<'a> LimitedOffers<'a> {
             let allowed: Vec<String> = allowed.iter().map(ToString::to_string).collect();
             Err(Refusal { reason: format!("its node was invited only for {}, {what}", allowed.join(", ")), remedy })
         };
-        if let Some(domain) = app.domains.iter().find(|domain| !allowed.iter().any(|allowed| allowed.covers(domain))) {
-            return refuse(&format!("not for {domain}"), INVITE);
-        }
-        // It would get the clients of any domain.
-        if app.domains.is_empty() || !app.has_domains() {
-            return refuse("not for an application without a domain", INVITE);
+        if let Some(part) = member.pass.as_ref().and_then(|pass| pass.forbidden(app).into_iter().next()) {
+            return refuse(&format!("not for {part}"), INVITE);
         }
         let ip = plain(member.address.ip());
         let is_listed = |domain| self.allow.lists_port(ip, app.listen, domain);

@@ -43,7 +43,7 @@ struct SavedRoute {
 struct SavedPool {
     app: AppName,
     settings: AppSettings,
-    /// Without the hashes of passwords: in restored pools, nobody can log in.
+    /// The rules without the password hashes, so each login to a restored pool fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rules: Option<RuleTable>,
     backends: Vec<Backend>,

@@ -10,7 +10,7 @@ use scrimp_model::member::Roster;
 use scrimp_model::pool::Pools;
 use scrimp_report::balancers::{Balancers, Readiness, SILENT_BALANCER};
 use scrimp_report::problem::{self, Alerting, Kind, Problem};
-use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
+use scrimp_report::{CertificateReport, GenerateReport, KeyReport, ListenReport};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -84,15 +84,22 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
 }
 
 /// Keeps the problems about silent balancers up to date. Never returns.
-pub(super) async fn report_silences(balancers: Balancers, mut failover: watch::Receiver<scrimp_failover::Settings>) {
+pub(super) async fn report_silences(
+    balancers: Balancers,
+    mut keys: watch::Receiver<Arc<KeyReport>>,
+    mut failover: watch::Receiver<scrimp_failover::Settings>,
+) {
     let mut changes = balancers.others();
     let mut check = SilenceCheck::new(balancers.own().get().silences.clone());
     loop {
         let (others, now, wall) = (changes.get_and_update(), Instant::now(), SystemTime::now());
-        let ended = check.update(&others, now, wall);
+        let ended = check.update(&others, &keys.get_and_update().expelled, now, wall);
         let line = |problem: &Problem| match ended.iter().find(|(name, _)| name.as_str() == problem.subject())? {
             (name, Ending::Returned) => Some(format!("balancer {name} is ready again")),
             (name, Ending::Replaced(new)) => Some(format!("the new balancer {new} is ready in place of {name}")),
+            (name, Ending::Expelled) => {
+                Some(format!("balancer {name} is out of the cluster, because its key was deleted"))
+            }
             (_, Ending::Expired) => None,
         };
         let problems = check.problems(&others, failover.get_and_update().is_on());
@@ -100,6 +107,7 @@ pub(super) async fn report_silences(balancers: Balancers, mut failover: watch::R
         balancers.publish(|state| state.silences.clone_from(check.silences()));
         tokio::select! {
             Ok(()) = changes.changed() => {}
+            Ok(()) = keys.changed() => {}
             Ok(()) = failover.changed() => {}
             () = sleep_until(check.due(now, wall)) => {}
         }

@@ -1,21 +1,25 @@
-//! Passes the output of a program on to scrimp's own, and keeps its end for the report about a failed restart.
+//! Leads the output of a program to scrimp's own, or under its own name to the journal, and keeps its end for the report
+//! about a failed restart.
 //!
 //! Threads copy it, so a reader that hangs blocks the program, as it would without scrimp, and does not block the node.
 
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, IsTerminal as _, PipeReader, PipeWriter, Read as _, Write as _};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
-use rustix::fs::fstat;
+use rustix::fs::{Mode, OFlags, fstat, open};
 use scrimp_report::log;
-use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+/// The socket at which journald takes the output of services.
+const JOURNAL: &str = "/run/systemd/journal/stdout";
 /// Number of bytes that are kept.
 const BYTES_MAX: usize = 4096;
 /// Number of lines that are shown.
@@ -34,22 +38,41 @@ pub struct Output {
 }
 
 impl Output {
-    /// Leads the standard error of `command` through this value, and its standard output unless that is a terminal. On
-    /// a pipe, most programs would hold their lines back.
-    pub(super) fn capture(&self, command: &mut Command) -> io::Result<()> {
-        let errors = self.pipe_to(io::stderr())?;
-        if !io::stdout().is_terminal() {
-            // With one pipe for both, the lines keep their order.
-            let is_same = identity(io::stdout()) == identity(io::stderr());
-            command.stdout(if is_same { errors.try_clone()? } else { self.pipe_to(io::stdout())? });
+    /// Returns the standard output and the standard error for the program `name`. With `is_captured`, both lead through
+    /// this value, except an output that is a terminal. On a pipe, most programs would hold their lines back.
+    pub(super) fn streams(&self, name: &Path, is_captured: bool) -> io::Result<[OwnedFd; 2]> {
+        let is_same = identity(io::stdout()) == identity(io::stderr());
+        // A copy of the descriptor needs no lock that the log also takes.
+        let mut errors = match log::is_journal().then(|| journal_stream(name)) {
+            Some(Ok(stream)) => stream,
+            _ => io::stderr().as_fd().try_clone_to_owned()?,
+        };
+        if is_captured {
+            errors = self.pipe_to(errors)?.into();
         }
-        command.stderr(errors);
-        Ok(())
+        let mut output = io::stdout().as_fd().try_clone_to_owned()?;
+        if is_same && !output.is_terminal() {
+            // With one stream for both, the lines keep their order.
+            output = errors.try_clone()?;
+        } else if is_captured && !output.is_terminal() {
+            output = self.pipe_to(output)?.into();
+        }
+        Ok([output, errors])
     }
 
-    fn pipe_to(&self, destination: impl AsFd) -> io::Result<PipeWriter> {
-        // A copy of the descriptor needs no lock that the log also takes.
-        let destination = File::from(destination.as_fd().try_clone_to_owned()?);
+    /// Returns a descriptor for the same stream. If that is a terminal, the program cannot read from it what is typed there.
+    pub(super) fn write_only(&self, stream: OwnedFd) -> io::Result<OwnedFd> {
+        if !stream.is_terminal() {
+            return Ok(stream);
+        }
+        let path = format!("/proc/self/fd/{}", stream.as_raw_fd());
+        // After `su`, the terminal belongs to another user and cannot be opened.
+        open(path, OFlags::WRONLY | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())
+            .or_else(|_| self.pipe_to(stream).map(OwnedFd::from))
+    }
+
+    fn pipe_to(&self, destination: OwnedFd) -> io::Result<PipeWriter> {
+        let destination = File::from(destination);
         let (reader, writer) = io::pipe()?;
         let (output, copying) = (self.clone(), self.copiers.subscribe());
         std::thread::Builder::new().name("output".to_owned()).spawn(move || {
@@ -95,6 +118,17 @@ impl Output {
         lines.reverse();
         lines
     }
+}
+
+/// Opens a stream to the journal, whose lines have the program's file name as their identifier. This is what
+/// `sd_journal_stream_fd` does.
+fn journal_stream(program: &Path) -> io::Result<OwnedFd> {
+    let name = program.file_name().unwrap_or_default().to_string_lossy().replace(char::is_control, "_");
+    let mut stream = UnixStream::connect(JOURNAL)?;
+    stream.shutdown(std::net::Shutdown::Read)?;
+    // Identifier, unit, priority (info), whether a line may begin with its own priority, and three kinds of forwarding.
+    stream.write_all(format!("{name}\n\n6\n1\n0\n0\n0\n").as_bytes())?;
+    Ok(stream.into())
 }
 
 /// Returns the device and the inode of a file.

@@ -23,7 +23,7 @@ use super::{ProgramSupervisor, choose_ports, describe, exit_status, variables};
 use crate::DRAIN_TIMEOUT;
 use crate::feedback::COUNT_INTERVAL;
 use crate::offering::Offering;
-use crate::process::{Output, Program};
+use crate::process::{Output, Program, Starter};
 
 /// Length of the trial without `--watch`. A balancer needs up to 3 s to find that it cannot connect to a program.
 const TRIAL: Duration = Duration::from_secs(4);
@@ -92,6 +92,9 @@ impl ProgramSupervisor {
             }
             _ => {}
         }
+        if let Some(Err(error)) = self.starter.as_mut().map(Starter::read_again) {
+            return refuse(answer, &format!("nothing has changed: {error}"));
+        }
         let mut restart = Restart { limit, watch, answer, output: None };
         let work = async {
             if is_beside {
@@ -105,8 +108,27 @@ impl ProgramSupervisor {
             never = refuse_all(requests), if watch.is_some() => match never {},
             () = stopping.cancelled() => Ending::new(DeployOutcome::Failed, STOPPING.to_owned()),
         };
+        if ending.outcome == DeployOutcome::Succeeded {
+            self.keep_settings();
+        }
         self.offering.end_deploy(apps, ending.outcome, &ending.text, &self.events).await;
         self.answer(restart, ending).await;
+    }
+
+    /// Uses the settings that the restart has read for all further starts.
+    fn keep_settings(&mut self) {
+        let name = self.new_name();
+        self.report.send_modify(|report| report.name = name);
+        if let Some(starter) = &mut self.starter {
+            starter.keep();
+            self.config.send_replace(starter.config(false).cloned());
+        }
+    }
+
+    /// Returns the name of the program that the restart starts.
+    fn new_name(&self) -> String {
+        let config = self.starter.as_ref().and_then(|starter| starter.config(true));
+        config.map_or_else(|| self.name(), |config| config.name().display().to_string())
     }
 
     /// Answers the client: at once after a failure, and otherwise when the old program has ended.
@@ -258,13 +280,14 @@ impl ProgramSupervisor {
     }
 
     fn exit_text(&self, status: u8) -> String {
-        format!("the new {} exited with {}", self.name(), describe(status))
+        format!("the new {} exited with {}", self.new_name(), describe(status))
     }
 
     /// Starts a program with these applications, and keeps the end of its output in `restart`.
     fn start_new(&self, apps: &[AppConfig], restart: &mut Restart) -> Result<Program, String> {
-        let program = Program::start_captured(&self.words, &variables(apps)).map_err(|error| error.to_string())?;
-        let (name, pid) = (self.name(), program.id().unwrap_or_default());
+        let program = self.starter().and_then(|starter| starter.start(&variables(apps), true));
+        let program = program.map_err(|error| error.to_string())?;
+        let (name, pid) = (self.new_name(), program.id().unwrap_or_default());
         info!("restart: a new {name} is starting as process {pid}");
         show(&self.report, &format!("waiting up to {:?} for the new {name} (process {pid}) to answer", restart.limit));
         restart.output = Some(program.output().clone());

@@ -1,7 +1,7 @@
 //! Watches the limits that clients share. Reports a problem while clients are evicted, and returns freed memory to the
 //! kernel.
 //!
-//! The C library keeps freed memory for later, and for the thread that has used it. After some thousand connections,
+//! The allocator keeps freed memory for later, and for the thread that has used it. After some thousand connections,
 //! that is tens of megabytes, on machines that have 512 MB for everything.
 
 use std::net::IpAddr;
@@ -43,7 +43,7 @@ pub(crate) async fn run(shared: Arc<Shared>) {
         checks += 1;
         if checks.is_multiple_of(CHECKS_PER_TRIM) && burst.has_ended(memory.take_peak(), memory.used()) || is_short {
             // Takes some milliseconds for every 10 MB, so it must not block a runtime.
-            let _ = tokio::task::spawn_blocking(trim_heap).await;
+            let _ = tokio::task::spawn_blocking(|| mimalloc::collect(true)).await;
         }
     }
 }
@@ -121,17 +121,6 @@ impl Burst {
         has_ended
     }
 }
-
-/// Returns free memory to the kernel, wherever it is in the heap.
-#[cfg(target_env = "gnu")]
-#[expect(unsafe_code, reason = "no safe wrapper exists, and the call has no preconditions")]
-fn trim_heap() {
-    // SAFETY: malloc_trim(3) may be called at any time by any thread.
-    unsafe { nix::libc::malloc_trim(0) };
-}
-
-#[cfg(not(target_env = "gnu"))]
-fn trim_heap() {}
 
 #[cfg(test)]
 mod tests {

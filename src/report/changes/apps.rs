@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::app::AppState;
 use scrimp_model::name::{AppName, Port};
+use scrimp_model::tunnel::SOCKET_PORT;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
 use tokio::sync::watch;
@@ -123,9 +124,10 @@ fn update_app_states(
         let reason = report.reason.as_deref().unwrap_or_default();
         let (name, port) = at;
         let note = report.app.tls_note().map_or_else(String::new, |note| format!("; {note}"));
+        let place = if *port == SOCKET_PORT { "its socket".to_owned() } else { format!("port {port}") };
         Some(match (change.last, change.now?) {
-            (None, true) => Line::good(format!("{name} on port {port} is ready{note}")),
-            (Some(_), true) => Line::good(format!("{name} answers on port {port} after {} s", change.after.as_secs())),
+            (None, true) => Line::good(format!("{name} on {place} is ready{note}")),
+            (Some(_), true) => Line::good(format!("{name} answers on {place} after {} s", change.after.as_secs())),
             (None, false) => Line::bad(format!("{name} is not ready: {reason}")),
             (Some(_), false) => Line::bad(format!("{name} is not ready any more: {reason}")),
         })
@@ -144,6 +146,17 @@ mod tests {
 
     fn texts(lines: &[Line]) -> Vec<String> {
         lines.iter().map(|line| line.text.clone()).collect()
+    }
+
+    #[test]
+    fn application_at_a_socket_logs_no_port() {
+        let mut app = app("web");
+        app.port = SOCKET_PORT;
+        let reports =
+            [LocalAppReport { app, address: None, location: None, state: AppState::Ready, reason: None, since: None }];
+        let (mut log, start) = (AppLog::default(), Instant::now());
+        let lines = [start, start + START_TIMEOUT].map(|now| texts(&update_apps(&mut log, &reports, now).0));
+        assert_eq!(lines.concat(), ["web on its socket is ready"]);
     }
 
     /// Returns the lines after each update with a reason for which the application is not ready, or `None` if it is.

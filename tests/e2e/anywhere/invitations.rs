@@ -318,6 +318,34 @@ fn backend_is_renewed_after_the_old_key_was_deleted() {
     assert!(matches!(key, Ok(scrimp_config::KeyFile::Backend(new)) if new.pass.domains.is_none()));
 }
 
+#[test]
+fn reload_refuses_a_new_domain_until_the_pass_allows_it() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("shop"));
+    let listen = cluster.listen();
+    let lb = balancer(&cluster, "lb", listen);
+    let config = |domains: &str| {
+        format!("[[app]]\nname = 'shop'\nport = {}\nlisten = {}\ndomains = [{domains}]\n", origin.port(), listen.port())
+    };
+    let key = cluster.invited_key("web", &["shop.example"]);
+    let backend = cluster.start("backend", "web", &config("'shop.example'"), &["--key", &key]);
+    wait_answer(&lb, listen, "shop");
+
+    fs::write(&backend.config, config("'shop.example', 'new.example'")).unwrap();
+    let (is_done, text) = command(&backend, "reload");
+    let expected = ["not for new.example", "scrimp invite --domain", "scrimp join --renew"];
+    assert!(!is_done && expected.iter().all(|part| text.contains(part)), "{text}");
+    wait_answer(&lb, listen, "shop");
+    let file = backend.config.display().to_string();
+    let (status, text) =
+        run(&["check", "--role", "backend", "--config", &file, "--key", &key, "--seed", &cluster.seed]);
+    assert!(status.success() && text.contains("not for new.example"), "{text}");
+
+    renew(&backend, &key, &invite(&lb, "--domain shop.example --domain new.example"));
+    wait_answer(&lb, listen, "new");
+    // A key that allows less than the backend offers already is taken too.
+    renew(&backend, &key, &invite(&lb, "--domain shop.example"));
+}
+
 /// The balancer is behind a router and knows only its private address.
 #[test]
 #[ignore = "needs namespaces"]

@@ -277,6 +277,26 @@ fn set_keys(cluster: &Cluster, lb: &Node, keys: &str) {
 }
 
 #[test]
+fn deleting_its_key_ends_the_problem_of_a_silent_balancer() {
+    let cluster = Cluster::new();
+    let [lb, mut stolen] = [1, 2].map(|number| balancer(&cluster, number, "", &[]));
+    lb.wait_alive(&["lb-1", "lb-2"]);
+    stolen.kill();
+    lb.wait_problem(&["balancer lb-2 at", "start it again"]);
+    let (old, new) = (fs::read_to_string(&cluster.key).unwrap(), scrimp_config::keygen());
+    set_keys(&cluster, &lb, &format!("{}\n{old}", new.trim()));
+    lb.wait_json("/v1/status", "lb-2 is down", |status| status["members"]["down"] == 1);
+    assert!(lb.problems().contains("start it again"), "its key still works: {}", lb.problems());
+    set_keys(&cluster, &lb, &new);
+    eventually_within(
+        PATIENCE,
+        "the problem ends",
+        || lb.problems(),
+        || (!lb.problems().contains("start it again")).then_some(()),
+    );
+}
+
+#[test]
 fn store_keeps_removals_through_a_new_key_for_a_new_balancer() {
     let cluster = Cluster::new();
     let mut first = balancer(&cluster, 1, "", &[]);

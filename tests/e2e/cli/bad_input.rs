@@ -298,7 +298,7 @@ fn offer_over_a_limit_is_refused() {
 #[test]
 fn node_without_key_uses_only_loopback() {
     let directory = directory();
-    let remedy = ["the key is missing", "scrimp keygen /etc/scrimp/cluster.key", "or bind to 127.0.0.1"];
+    let remedy = ["the key is missing", "`scrimp init` creates /etc/scrimp/cluster.key", "or bind to 127.0.0.1"];
     expect_output(directory.path(), "lb", 78, &remedy);
     expect_output(directory.path(), "lb --bind 0.0.0.0:0", 78, &remedy);
     expect_output(directory.path(), "lb --bind 127.0.0.1:0 --advertise 192.0.2.1", 78, &["(at 192.0.2.1)"]);

@@ -187,12 +187,12 @@ fn apps_prints_table_or_json() {
 fn status_describes_both_roles() {
     let mut setup = Setup::new();
     let text = answer(&setup.lb, "status");
-    assert!(text.starts_with("lb: balancer of cluster default, ready\n"), "{text}");
+    assert!(text.starts_with("lb: balancer of cluster default, running\n"), "{text}");
     assert!(text.contains("members      1 balancer, 1 backend\n"), "{text}");
     assert!(text.contains(&format!("{} http", setup.web.port())), "{text}");
     assert!(text.contains(&setup.cluster.seed) && text.ends_with("no problems\n"), "{text}");
     let text = answer(&setup.backend, "status");
-    assert!(text.starts_with("a: backend of cluster default, ready\n"), "{text}");
+    assert!(text.starts_with("a: backend of cluster default, running\n"), "{text}");
     assert!(text.contains(&format!("db on port {}, ready", setup.origins[1].port())), "{text}");
     assert!(text.ends_with("no problems\n"), "{text}");
 

@@ -1,9 +1,13 @@
 //! Tests of `scrimp demo`, the first command in the README.
 
-use std::process::Stdio;
+use std::io::{BufRead as _, BufReader, Lines};
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use serde_json::Value;
+use rustix::process::{Pid, Signal, kill_process_group};
+use serde_json::{Value, json};
 use support::node::scrimp;
 use support::{Running, promise, require};
 
@@ -12,12 +16,19 @@ const FIRST_REQUEST_MAX: Duration = Duration::from_secs(1);
 /// Promised resident memory (RSS) of an idle node. About nine tenths of it are pages of the program file, which the
 /// kernel maps in blocks of 64 KiB and keeps in the page cache anyway.
 const IDLE_BYTES_MAX: u64 = 24_000_000;
+/// Additional memory of a dynamically linked binary: 2.1 MB for the C library and 0.9 MB for relocations. The promise is for
+/// the static binary of the packages.
+const DYNAMIC_BYTES: u64 = 3_000_000;
 
 #[test]
 #[ignore = "needs namespaces for port 8080"]
-fn demo_replaces_a_killed_backend_without_failed_requests() {
+fn demo_fails_over_deploys_and_rolls_back() {
     require::sandbox();
-    let output = scrimp().args(["demo", "--for", "20s", "--json"]).output().unwrap();
+    // The demo also works for root on a machine with the package.
+    let users = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&users, "root:x:0:0::/root:/bin/sh\nscrimp-program:x:990:990::/:/bin/false\n").unwrap();
+    assert!(require::command("mount").arg("--bind").arg(users.path()).arg("/etc/passwd").status().unwrap().success());
+    let output = scrimp().args(["demo", "--for", "1s", "--json"]).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
     println!("{text}");
     let errors = String::from_utf8_lossy(&output.stderr);
@@ -25,7 +36,12 @@ fn demo_replaces_a_killed_backend_without_failed_requests() {
     let result: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(result["ok"], true);
     assert_eq!(result["failed"], 0);
-    assert!(result["requests"].as_u64().unwrap() > 500, "the demo sent too few requests to prove anything");
+    assert_eq!(result["deployed"], json!(["web-2", "web-3", "web-4"]));
+    assert_eq!(result["rolled_back"], "web-2");
+    let count = |value: &Value| value.as_u64().unwrap();
+    let (versions, errors) = (&result["by_version"], count(&result["bad_version_errors"]));
+    assert!(errors > 0, "the bad version got no request");
+    assert_eq!(count(&versions["1"]) + count(&versions["2"]) + errors, count(&result["requests"]));
     let killed = result["killed"].as_str().unwrap();
     let replacement = result["replacement"].as_str().unwrap();
     assert_ne!(killed, replacement);
@@ -33,37 +49,85 @@ fn demo_replaces_a_killed_backend_without_failed_requests() {
     assert!(answered_by(killed) > 0 && answered_by(replacement) > 0);
     let first = Duration::from_millis(result["first_request_ms"].as_u64().unwrap());
     promise::time("first answered request of the demo", first, FIRST_REQUEST_MAX);
+    let libraries = require::command("ldd").arg(support::program()).output().unwrap().stdout;
+    let is_dynamic = String::from_utf8_lossy(&libraries).contains("libc.so");
+    let bytes_max = IDLE_BYTES_MAX + if is_dynamic { DYNAMIC_BYTES } else { 0 };
     for role in ["balancer", "backend"] {
         let bytes = result["idle_memory_bytes"][role].as_u64().unwrap();
         assert!(bytes > 0, "the demo has not measured the memory of the {role}");
-        promise::at_most(
-            &format!("memory of an idle {role}"),
-            bytes as f64 / 1024.0,
-            IDLE_BYTES_MAX as f64 / 1024.0,
-            "KiB",
-        );
+        promise::at_most(&format!("memory of an idle {role}"), bytes as f64 / 1024.0, bytes_max as f64 / 1024.0, "KiB");
     }
+}
+
+/// A demo in a process group of its own, as in a terminal.
+struct Terminal {
+    demo: Running,
+    lines: Lines<BufReader<ChildStdout>>,
+}
+
+impl Terminal {
+    fn start(mut demo: Command, temporary: &Path) -> Self {
+        demo.env("TMPDIR", temporary).stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
+        let mut demo = Running(demo.spawn().unwrap());
+        let lines = BufReader::new(demo.0.stdout.take().unwrap()).lines();
+        Self { demo, lines }
+    }
+
+    /// Reads up to the line with `words`, and returns the rest of that line.
+    fn after(&mut self, words: &str) -> String {
+        let mut lines = self.lines.by_ref().map_while(Result::ok).inspect(|line| println!("{line}"));
+        let rest = lines.find_map(|line| Some(line.split_once(words)?.1.trim().to_owned()));
+        rest.unwrap_or_else(|| panic!("the demo ended without {words:?}"))
+    }
+
+    fn press_ctrl_c(&self) {
+        kill_process_group(Pid::from_child(&self.demo.0), Signal::INT).unwrap();
+    }
+}
+
+/// Returns the head and the body of the response, after redirects with cookies.
+fn get(url: &str) -> String {
+    let output = require::command("curl").args(["-siL", "--noproxy", "*", "-m", "60", "-b", "", url]).output().unwrap();
+    String::from_utf8_lossy(&output.stdout).to_lowercase()
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn demo_drives_nginx_without_root_until_ctrl_c() {
+    require::sandbox();
+    require::program("nginx");
+    let directory = tempfile::tempdir().unwrap();
+    let mut demo = require::command("unshare");
+    demo.args(["--map-user=1000", "--map-group=1000"]).arg(scrimp().get_program());
+    // Debian's PATH for an ordinary user has no /usr/sbin.
+    demo.args(["demo", "--nginx", "--backends", "2"]).env("PATH", "/usr/bin:/bin");
+    let mut terminal = Terminal::start(demo, directory.path());
+    let (site, page) = (terminal.after("the site:"), terminal.after("the status page:"));
+    terminal.after("rolled back to version 2");
+    terminal.after("press Ctrl-C");
+    let response = get(&site);
+    assert!(response.contains(", version 2"), "{response}");
+    let from_outside = get(&site.replace("127.0.0.1", "10.99.0.1"));
+    assert!(from_outside.starts_with("http/1.1 403") && from_outside.contains("<center>nginx"), "{from_outside}");
+    let response = get(&page);
+    assert!(response.contains("http/1.1 200") && response.contains("<title>"), "{response}");
+    terminal.press_ctrl_c();
+    terminal.after("No request failed");
+    assert!(terminal.demo.0.wait().unwrap().success());
+    assert_eq!(get(&site), "", "nginx still runs");
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "the demo has not removed its directory");
 }
 
 #[test]
 #[ignore = "needs namespaces for port 8080"]
 fn interrupted_demo_removes_its_folder() {
     require::sandbox();
-    let directory = tempfile::tempdir().unwrap();
-    let mut demo = scrimp()
-        .args(["demo", "--for", "600s"])
-        .env("TMPDIR", directory.path())
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .map(Running)
-        .unwrap();
-    let mut lines = std::io::BufRead::lines(std::io::BufReader::new(demo.0.stdout.take().unwrap()));
-    let seen = lines.by_ref().map_while(Result::ok).any(|line| line.contains("all 3 backends serve"));
-    assert!(seen, "the demo ended before all backends served");
+    let (directory, mut demo) = (tempfile::tempdir().unwrap(), scrimp());
+    demo.args(["demo", "--for", "600s"]);
+    let mut terminal = Terminal::start(demo, directory.path());
+    terminal.after("all 3 backends serve");
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
-    let pid = rustix::process::Pid::from_child(&demo.0);
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-    assert!(!demo.0.wait().unwrap().success(), "an interrupted demo must not report success");
+    terminal.press_ctrl_c();
+    assert!(!terminal.demo.0.wait().unwrap().success(), "an interrupted demo must not report success");
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "the demo has not removed its directory");
 }

@@ -158,6 +158,14 @@ fn explain_names_application_backend_and_nearest_name() {
     assert!(text.contains("a request gets 404") && text.contains("the nearest name is shop.example (web)"), "{text}");
     let (status, text) = run(&["explain", "ftp://x", "--admin", &format!("unix:{}", site.lb.socket.display())]);
     assert!(!status.success() && text.contains("only http and https"), "{text}");
+
+    // An application of the same name with another domain has its own backends.
+    let origin = Origin::http_line("blog-1");
+    let _blog = site.cluster.backend("blog-1", &[&format!("web:{},listen={port},domain=blog.example", origin.port())]);
+    let explain_blog = || site.command(&["explain", &format!("blog.example:{port}")]);
+    support::eventually("the blog is served", || explain_blog().contains("now goes to blog-1"));
+    let text = explain_blog();
+    assert!(text.contains("  blog-1  ") && !text.contains("web-1"), "{text}");
 }
 
 /// An interactive bash on a pseudo-terminal.

@@ -12,6 +12,7 @@ use std::process::{Command, Output, Stdio};
 use rustix::fs::OFlags;
 use rustix::process::{Gid, Pid, Signal, getegid, geteuid, getgroups, kill_process};
 use support::node::{Cluster, Node, run, scrimp};
+use support::systemd::Lab;
 use support::{PATIENCE, Running, eventually, eventually_within, free_port, node, program, repository, require};
 
 // === the log ===
@@ -293,22 +294,30 @@ fn steps(unit: &str) -> String {
     steps.join("\n")
 }
 
-/// Boots systemd on a copy of this machine and runs a shell script there. Returns its output.
+/// Boots a machine with systemd and runs a shell script there. Returns its output. The machine has the program under
+/// test as `/usr/bin/scrimp`, the directory `deploy` at `/mnt/deploy`, and `files` at `/mnt/files`.
 #[track_caller]
 fn run_under_systemd(script: &str, files: Option<&Path>) -> String {
-    require::root();
-    require::file("/lib/systemd/systemd", "systemd");
-    for name in ["ip", "mount", "pivot_root", "unshare", "useradd"] {
+    let lab = Lab::new();
+    lab.create("server", &["10.0.0.1"]);
+    lab.copy("server", Path::new(&program()), "/usr/bin/scrimp");
+    lab.copy("server", &repository("deploy"), "/mnt/deploy");
+    if let Some(files) = files {
+        lab.copy("server", files, "/mnt/files");
+    }
+    lab.run(
+        "server",
+        &format!("cat > /mnt/commands <<'SCRIPT'\n{script}\nSCRIPT\ncd /\ntimeout 240 sh -ex /mnt/commands"),
+    )
+}
+
+#[test]
+#[ignore = "needs root for systemd"]
+fn program_has_its_own_user_and_nothing_of_scrimp() {
+    for name in ["curl", "pgrep", "python3", "runuser"] {
         require::program(name);
     }
-    let mut command = Command::new(repository("tests/tools/systemd"));
-    command.arg(program()).args(files);
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    child.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
-    let Output { status, stdout, stderr } = child.wait_with_output().unwrap();
-    let text = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
-    assert!(status.success(), "{text}");
-    text
+    run_under_systemd(include_str!("program_user.sh"), None);
 }
 
 #[test]
@@ -320,9 +329,6 @@ fn units_work_with_systemd() {
         r#"
 cd /mnt/deploy/examples
 cp ../systemd/scrimp-lb.service ../systemd/scrimp-backend.service /etc/systemd/system/
-# Devices cannot be made in a container.
-mkdir -p /etc/systemd/system/scrimp-lb.service.d /etc/default
-printf '[Service]\nPrivateDevices=no\n' > /etc/systemd/system/scrimp-lb.service.d/container.conf
 echo SCRIMP_SEED=file:///var/lib/scrimp/seeds > /etc/default/scrimp
 systemctl daemon-reload
 {steps}
@@ -449,10 +455,6 @@ curl -fsS http://127.0.0.1:8000/install.sh | sh
 # Nothing was started, and no key was made.
 systemctl is-active scrimp-lb scrimp-backend && exit 1
 [ -z "$(ls -A /etc/scrimp)" ]
-# Devices cannot be made in a container.
-mkdir -p /etc/systemd/system/scrimp-lb.service.d
-printf '[Service]\nPrivateDevices=no\n' > /etc/systemd/system/scrimp-lb.service.d/container.conf
-systemctl daemon-reload
 scrimp keygen /etc/scrimp/cluster.key
 printf '[cluster]\nseeds = ["10.0.0.1:7377"]\n[[app]]\nname = "web"\nport = 8000\n' > /etc/scrimp/scrimp.toml
 systemctl enable --now scrimp-lb scrimp-backend
@@ -479,6 +481,7 @@ systemctl is-active scrimp-lb scrimp-backend && exit 1
 "#;
     let text = run_under_systemd(script, Some(&files));
     assert!(text.contains("is damaged or was changed"), "{text}");
+    assert_eq!(text.matches("'scrimp init' on the first machine").count(), 1, "{text}");
 }
 
 /// The test's sandbox as a new machine: `/etc` and `/var/lib` are empty, and root is the only user.
@@ -589,7 +592,7 @@ fn packaged_balancer_and_backend_share_a_machine() {
 
     let lb = machine.start("scrimp-lb.service");
     machine.wait_for_output("healthcheck", &[]);
-    machine.wait_for_output("status", &[": balancer of cluster default, ready"]);
+    machine.wait_for_output("status", &[": balancer of cluster default, running"]);
     machine.write("/etc/systemd/system/scrimp-backend.service", &deployed("scrimp-backend.service"));
     assert!(machine.command("useradd --system --gid scrimp scrimp-backend").status().unwrap().success());
     let backend = machine.start("scrimp-backend.service");
@@ -658,7 +661,7 @@ fn check_closed_files(machine: &Machine) {
     assert_eq!(fixes, 2, "first the directory and the key, then the file in the directory");
     run("cd /etc/scrimp && echo 'customer c2NyaW1w' > eab && chown root:scrimp eab && chmod 0640 eab && \
          printf '[lb.https]\\neab = \"eab\"\\n' >> /etc/scrimp/scrimp.toml");
-    let note = "the program of scrimp-backend.service can read /etc/scrimp/eab";
+    let note = "scrimp-backend.service can read /etc/scrimp/eab";
     assert!(machine.scrimp("check").1.contains(note), "{}", machine.scrimp("check").1);
     run("groupadd scrimp-lb && usermod --append --groups scrimp-lb scrimp && chgrp scrimp-lb /etc/scrimp/eab");
     let (code, text) = machine.scrimp("check");

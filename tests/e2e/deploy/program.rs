@@ -1,7 +1,11 @@
 //! The program that a backend runs (`scrimp backend -- COMMAND`): free ports, starts after a failure, `scrimp restart`.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -133,6 +137,14 @@ fn pauses_between_failures_grow_and_a_stop_signal_ends_them() {
 }
 
 #[test]
+fn program_from_the_file_is_started_again_after_status_0() {
+    let cluster = Cluster::new();
+    let mut backend = cluster.start("backend", "a", "[program]\ncommand = [\"true\"]", &["--app", "web:1"]);
+    backend.wait_problem(&["true exited with status 0", ", started again "]);
+    backend.end();
+}
+
+#[test]
 fn program_finds_its_ports_in_its_environment() {
     let cluster = Cluster::new();
     let ports = cluster.path("ports");
@@ -216,6 +228,7 @@ fn failed_restart_changes_nothing() {
     let (status, text) = site.restart(&["--deadline", "3s"]);
     let reason = "nothing has changed: web does not answer within 3s: cannot connect to 127.0.0.1:";
     assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
+    assert!(text.contains("must listen at the port in the variable PORT"), "{text}");
     assert_eq!(pid(&site.backend), old);
     traffic.wait_for(50);
     traffic.stop([&site.application]).check_all_answered();
@@ -343,4 +356,38 @@ fn program_gets_no_secret_variable() {
         assert_eq!(text.contains(name), is_visible, "{name}");
     }
     eventually("the log names the variable", || backend.log().contains("AWS_SECRET_ACCESS_KEY"));
+}
+
+/// Starts a launcher for the file `a.toml`, and asks it to read that as a node would that has other settings.
+fn ask_launcher_to_read(cluster: &Cluster) -> (Child, UnixStream) {
+    let (mut socket, other) = UnixStream::pair().unwrap();
+    let mut command = Command::new(support::program());
+    command.args(["launcher", "--app", "web:1", "--seed", &cluster.seed, "--key"]).arg(&cluster.key);
+    let launcher = command.arg("--config").arg(cluster.path("a.toml")).stdin(OwnedFd::from(other)).spawn().unwrap();
+    socket.write_all(b"read 0").unwrap();
+    (launcher, socket)
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn launcher_refuses_other_settings_than_the_node_has_read() {
+    let cluster = Cluster::new();
+    fs::write(cluster.path("a.toml"), "[program]\ncommand = [\"true\"]").unwrap();
+    let (mut launcher, mut socket) = ask_launcher_to_read(&cluster);
+    let mut bytes = [0; 1024];
+    let length = socket.read(&mut bytes).unwrap();
+    let answer = String::from_utf8_lossy(&bytes[..length]);
+    drop(socket);
+    assert!(answer.starts_with("1 [program] was edited"), "{answer}");
+    launcher.wait().unwrap();
+}
+
+#[test]
+fn hanging_launcher_ends_with_its_node() {
+    let cluster = Cluster::new();
+    // Opening a named pipe blocks.
+    rustix::fs::mkfifoat(rustix::fs::CWD, cluster.path("a.toml"), rustix::fs::Mode::RUSR).unwrap();
+    let (mut launcher, socket) = ask_launcher_to_read(&cluster);
+    drop(socket);
+    eventually("the launcher has ended", || launcher.try_wait().unwrap().is_some());
 }

@@ -540,7 +540,9 @@ fn private_cluster_contacts_nobody() {
         let reason = status["certificates"][0]["waits"].as_str();
         reason.is_some_and(|reason| reason.contains("which is not reachable from the internet"))
     });
-    assert_eq!(status["certificates"].as_array().unwrap().len(), 1, "the other names are not public: {status:#}");
+    assert_eq!(status["certificates"].as_array().unwrap().len(), 2, "{status:#}");
+    let left_out = serde_json::json!(["example.com", "wiki.internal"]);
+    assert_eq!(status["certificates"][1]["names"], left_out, "the other names are not public: {status:#}");
     lab.node("lb").wait_no_problem();
     assert_eq!(lab.filtered("outside"), 0, "the balancer has contacted somebody");
     lab.inside("lb", || drop(TcpStream::connect("203.0.114.7:80")));

@@ -80,7 +80,6 @@ fn check_names_key_place_and_remedy_of_bad_input() {
         ("protocol = 'tcp'\nmax-body = '1MB'", "max-body", "only HTTP"),
         ("protocol = 'udp'\n[[app.rule]]\npath = '/a'", "rule", "only HTTP"),
         ("files = 'public'", "files", "absolute"),
-        ("files = '/srv'\n[lb]", "files", "`scrimp backend`"),
         ("files = '/srv'\nprotocol = 'h2c'", "protocol", "remove protocol"),
         ("fallback = '/index.html'", "fallback", "set files"),
         ("files = '/srv'\nfallback = '/../secret'", "fallback", "inside"),
@@ -92,6 +91,8 @@ fn check_names_key_place_and_remedy_of_bad_input() {
         assert!(status == 78 && is_named && text.contains(remedy), "{keys}\n{text}");
         assert!(text.contains("1 error in") && !text.contains("hunter2"), "{keys}\n{text}");
     }
+    let (status, text) = check(&cluster, "files = '/srv'\n[lb]");
+    assert!(status == 78 && text.contains("web: a balancer serves no files: start `scrimp backend`"), "{text}");
     let (status, text) = check(&cluster, "files = '/no/such'\n[[app.rule]]\npath = '/a'\nmax-body = 'off'");
     assert!(status == 0 && text.contains("rules of web: /a") && text.contains("/no/such is not a directory"), "{text}");
 }

@@ -1,4 +1,4 @@
-//! What a balancer tells about the rules of an application.
+//! Tests how a balancer explains the rules of an application.
 
 use std::fs;
 

@@ -465,6 +465,7 @@ fn idle_clients_take_little_memory_and_release_it() {
         let all: Vec<TcpStream> = (0..COUNT).map(|_| open()).collect();
         assert!(is_open(COUNT), "the balancer has closed connections of idle clients");
         let full = lb.resident_kib();
+        assert!(lb.metric("scrimp_process_tasks") > Some(COUNT as f64), "the tasks of the workers are not counted");
         drop(all);
         eventually("all clients are gone", || is_open(0));
         let each = full.saturating_sub(before) * 1024 / COUNT;

@@ -114,6 +114,13 @@ fn restart_moves_websockets_to_the_new_program() {
     succeed(&a, &["restart"]);
     let lines = client.lines(3);
     assert!(lines[1] == "close 1012" && lines[2].starts_with("open ") && lines[2] != lines[0], "{lines:?}");
+    let status = |pid: &str, name: &str| {
+        let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+        text.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim().to_owned()
+    };
+    let program = &lines[2]["open ".len()..];
+    assert_eq!(status(program, "THP_enabled:"), "1", "the program may use huge pages");
+    assert_eq!(status(&status(program, "PPid:"), "THP_enabled:"), "0", "scrimp does without them");
     drop(client);
     a.end();
 }

@@ -85,7 +85,8 @@ impl App {
         mistakes
     }
 
-    /// Returns a path that `strip-path` makes equal to that of a protecting rule, and for which no rule says who may pass.
+    /// Returns a path that bypasses a protecting rule: `strip-path` turns it into the rule's path, and it has no access
+    /// rule of its own.
     /// The server of `files` refuses such requests itself.
     fn twin_without_rule(&self, rule: &Rule) -> Option<String> {
         if !self.settings.strip_path || self.settings.serves_files || !rule.protects() {

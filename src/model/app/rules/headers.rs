@@ -68,7 +68,7 @@ impl ResponseHeader {
         &self.value
     }
 
-    /// Whether the header is set only below status 400. This holds for `Cache-Control`: nobody should keep an error page.
+    /// Whether the header is set only below status 400. This holds for `Cache-Control`: no cache should keep an error page.
     #[must_use]
     pub fn is_only_for_success(&self) -> bool {
         &*self.lower_name == "cache-control"

@@ -33,7 +33,7 @@ Replace the machine's other secrets yourself: certificate files, and credentials
 
 const AFTER_A_BREAK_IN: &str = "\
 After a break-in, also replace the secrets of its applications and any credentials for the seed store, and end the
-sessions of its visitors. It had no cluster key and no key of a certificate.";
+sessions of its visitors. If the machine ever had the cluster key, as each balancer has, replace that key too.";
 
 /// The names of the reusable invitations that this process has created or seen in use. They stay valid when their last
 /// machine is gone.

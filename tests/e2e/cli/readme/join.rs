@@ -159,8 +159,8 @@ fn second_balancer_gets_the_settings_but_no_secret() {
     let local = "token = \"dns.token\"\nendpoint = \"10.0.0.1:1\"\n";
     restart(&mut machines, &format!("[lb.https]\nauthority = \"zerossl\"\neab = \"/etc/scrimp/eab\"\n{dns}{local}"));
     let line = invite(&machines, "--lb");
-    refuse(&machines, WEB, &format!("{line} --lb --app docker:"), "only a backend offers the applications");
-    refuse(&machines, WEB, &format!("{line} --lb"), "correct this, then start the service scrimp-lb");
+    refuse(&machines, WEB, &format!("{line} --lb --app web:auto -- true"), "the program needs a user of its own");
+    refuse(&machines, WEB, &format!("{line} --lb"), "correct this, then start the services");
     let written = fs::read_to_string(third).unwrap();
     for key in ["lb.https.eab", "lb.dns.token", "lb.dns.endpoint"] {
         assert!(written.contains(&format!("# Copy {key} from another balancer.")), "{written}");

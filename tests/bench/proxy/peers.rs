@@ -1,24 +1,37 @@
-//! Starts the compared proxies, as real processes with one worker on one core, and the origins behind them.
+//! Configures and starts the compared proxies.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context as _, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::load::{self, Client, HOST};
+use crate::machine::Cores;
 use crate::meter::Tree;
-use crate::programs::find;
+use crate::origins::{ORIGINS, Origins, nginx_head, nginx_paths};
+use crate::process::{Process, START_TIMEOUT, free_address};
+use crate::programs::{find, tools};
 
-pub const ORIGINS: usize = 3;
-pub const BULK_BYTES: u64 = 64 << 20;
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// A rate limit in requests per second that no load reaches.
+const RATE: u32 = 1_000_000;
+
+/// The configurations with which a proxy can run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Profile {
+    /// One worker, and all listeners without TLS.
+    Plain,
+    /// One worker, and [`Listener::Https`].
+    Tls,
+    /// Like `Tls`, with two workers, a request log, a rate limit, a limit for bodies, two response headers, a path for
+    /// private clients and a redirect.
+    Everything,
+}
 
 /// The kinds of listeners that a proxy can have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +42,7 @@ pub enum Listener {
     HttpBulk,
     /// HTTP/2 with prior knowledge.
     Http2,
-    /// HTTP/1.1 over TLS.
+    /// HTTP/2 or HTTP/1.1 over TLS, chosen by ALPN.
     Https,
     Tcp,
     /// TCP, configured for large bodies.
@@ -52,11 +65,18 @@ impl Peer {
         self.listeners.get(&listener).copied()
     }
 
+    /// Returns whether a request for this path is among the first 1,000 lines of a log. HAProxy logs to its output.
+    pub fn has_logged(&self, path: &str) -> bool {
+        let logs =
+            ["requests.log", "log"].into_iter().filter_map(|name| fs::File::open(self.directory.join(name)).ok());
+        logs.flat_map(|log| BufReader::new(log).lines().map_while(Result::ok).take(1000))
+            .any(|line| line.contains(path))
+    }
+
     /// Makes a scrimp log all requests to a file.
     pub fn log_requests(&self) -> anyhow::Result<()> {
-        let log = format!("\n[lb.request-log]\nfile = \"{}/requests.log\"\n", self.directory.display());
         let mut config = fs::File::options().append(true).open(self.directory.join("lb.toml"))?;
-        config.write_all(log.as_bytes())?;
+        config.write_all(request_log(&self.directory).as_bytes())?;
         self.reload()
     }
 
@@ -72,24 +92,35 @@ impl Peer {
     }
 }
 
+fn request_log(directory: &Path) -> String {
+    format!("\n[lb.request-log]\nfile = \"{}/requests.log\"\n", directory.display())
+}
+
 /// A program to compare.
 #[derive(Debug, Clone)]
 pub enum Kind {
-    Scrimp { name: String, program: PathBuf },
+    Scrimp {
+        name: String,
+        program: PathBuf,
+    },
+    /// The system's nginx.
     Nginx,
+    /// The nginx that `tests/install bench` puts into `target/tools`.
+    NginxCurrent,
     Haproxy,
     Envoy,
     Caddy,
 }
 
 /// The settings that all proxies share.
-pub struct Setup<'a> {
-    pub directory: &'a Path,
-    /// The core on which the proxies run.
-    pub core: usize,
+pub struct Setup {
+    pub directory: PathBuf,
+    pub cores: Cores,
     /// Descriptor limit of each proxy.
     pub descriptors: u64,
-    pub origins: &'a Origins,
+    /// The certificate of the proxies, as DER.
+    pub certificate: Vec<u8>,
+    pub origins: Origins,
 }
 
 impl Kind {
@@ -97,41 +128,57 @@ impl Kind {
         match self {
             Self::Scrimp { name, .. } => name,
             Self::Nginx => "nginx",
+            Self::NginxCurrent => "nginx-current",
             Self::Haproxy => "haproxy",
             Self::Envoy => "envoy",
             Self::Caddy => "caddy",
         }
     }
 
-    pub fn program(&self) -> Result<PathBuf, String> {
-        match self {
-            Self::Scrimp { program, .. } if program.is_file() => Ok(program.clone()),
-            Self::Scrimp { program, .. } => Err(format!("{} does not exist", program.display())),
-            _ => find(self.name()),
-        }
+    pub fn is_scrimp(&self) -> bool {
+        matches!(self, Self::Scrimp { .. })
     }
 
-    /// Asks the program for its version.
-    pub fn version(&self) -> anyhow::Result<String> {
+    /// Returns whether the program can run with this profile. Caddy has no rate limit, and Envoy needs a further
+    /// service for one that counts each client.
+    pub fn supports(&self, profile: Profile) -> bool {
+        profile != Profile::Everything || !matches!(self, Self::Envoy | Self::Caddy)
+    }
+
+    pub fn program(&self) -> anyhow::Result<PathBuf> {
+        let (program, remedy) = match self {
+            Self::Scrimp { program, .. } => (program.clone(), "check --scrimp"),
+            Self::NginxCurrent => (tools().join("nginx-current/sbin/nginx"), "tests/install bench, with micromamba"),
+            _ => return find(self.name()).map_err(anyhow::Error::msg),
+        };
+        ensure!(program.is_file(), "{} is missing: {remedy}", program.display());
+        Ok(program)
+    }
+
+    /// Asks the program for its version, such as `1.22.1`.
+    pub fn version(&self, program: &Path) -> anyhow::Result<String> {
         let argument = match self {
-            Self::Nginx | Self::Haproxy => "-v",
+            Self::Nginx | Self::NginxCurrent | Self::Haproxy => "-v",
             Self::Caddy => "version",
             Self::Envoy | Self::Scrimp { .. } => "--version",
         };
-        let output = Command::new(self.program().map_err(anyhow::Error::msg)?).arg(argument).output()?;
+        let output = Command::new(program).arg(argument).output()?;
         let text = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned()).concat();
-        let line = text.lines().find(|line| !line.trim().is_empty()).unwrap_or_default();
-        let words = line.split(" - http").next().unwrap_or_default().trim();
-        Ok(words.trim_start_matches(&*self.program().unwrap_or_default().display().to_string()).trim().to_owned())
+        let text = text.replace(&program.display().to_string(), "");
+        let mut numbers = text.split(|c: char| !c.is_ascii_digit() && c != '.');
+        let version = numbers.find(|number| number.split('.').count() == 3);
+        version.map(str::to_owned).with_context(|| format!("{} names no version: {text}", program.display()))
     }
 
     /// Starts the proxy and waits until every origin answers through it.
-    pub fn start(&self, setup: &Setup<'_>, tls: bool) -> anyhow::Result<Peer> {
-        let directory = tempfile::tempdir_in(setup.directory)?.keep();
-        let start = Start { kind: self, program: self.program().map_err(anyhow::Error::msg)?, setup, directory, tls };
+    pub fn start(&self, setup: &Setup, profile: Profile) -> anyhow::Result<Peer> {
+        let directory = tempfile::tempdir_in(&setup.directory)?.keep();
+        let both = [setup.cores.proxy, setup.cores.second];
+        let cores = if profile == Profile::Everything { &both[..] } else { &both[..1] };
+        let start = Start { kind: self, program: self.program()?, setup, directory, profile, cores };
         let started = match self {
             Self::Scrimp { .. } => start.scrimp(),
-            Self::Nginx => start.nginx(),
+            Self::Nginx | Self::NginxCurrent => start.nginx(),
             Self::Haproxy => start.haproxy(),
             Self::Envoy => start.envoy(),
             Self::Caddy => start.caddy(),
@@ -144,9 +191,11 @@ impl Kind {
 struct Start<'a> {
     kind: &'a Kind,
     program: PathBuf,
-    setup: &'a Setup<'a>,
+    setup: &'a Setup,
     directory: PathBuf,
-    tls: bool,
+    profile: Profile,
+    /// One core for each worker.
+    cores: &'a [usize],
 }
 
 impl Start<'_> {
@@ -158,7 +207,7 @@ impl Start<'_> {
         fs::set_permissions(&key, mode)?;
         fs::create_dir_all(self.directory.join("seeds"))?;
         let seed = format!("file://{}/seeds", self.directory.display());
-        let node = |role: &str, name: &str, config: &str, arguments: &[String], core: Option<usize>| {
+        let node = |role: &str, name: &str, config: &str, arguments: &[String], cores: &[usize]| {
             let file = self.write(&format!("{name}.toml"), config)?;
             let admin = format!("unix:{}/{name}.sock", self.directory.display());
             let mut all: Vec<String> = vec![role.to_owned(), "--config".to_owned(), file.display().to_string()];
@@ -166,27 +215,36 @@ impl Start<'_> {
             all.extend(usual.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value.to_owned()]));
             all.extend(["--key".to_owned(), key.display().to_string()]);
             all.extend_from_slice(arguments);
-            Process::start(&self.program, &all, core, &self.directory.join(format!("{name}.log")))
+            Process::start(&self.program, &all, cores, &self.directory.join(format!("{name}.log")))
         };
-        let mut config = "[lb]\nbind = [\"127.0.0.1\"]\nworkers = 1\n".to_owned();
-        if self.tls {
+        let mut config = format!("[lb]\nbind = [\"127.0.0.1\"]\nworkers = {}\n", self.cores.len());
+        let mut rules = String::new();
+        if self.profile == Profile::Everything {
+            config += &request_log(&self.directory);
+            rules = format!(
+                ",rate={RATE}/s,max-body=25MB,header=X-Frame-Options:DENY,\
+                 header=Strict-Transport-Security:max-age=31536000,rule=/admin,client=10.0.0.0/8,\
+                 rule=/blog,redirect=https://blog.example/"
+            );
+        }
+        if self.profile != Profile::Plain {
             let (chain, key) = self.certificate();
             config += &format!("[[lb.certificate]]\nchain = \"{}\"\nkey = \"{}\"\n", chain.display(), key.display());
         }
-        let balancer = node("lb", "lb", &config, &[], Some(self.setup.core))?;
+        let balancer = node("lb", "lb", &config, &[], self.cores)?;
         let tree = balancer.tree();
         let mut processes = Vec::new();
         for (at, origin) in self.setup.origins.addresses.iter().enumerate() {
-            let mut apps = vec![format!("web:{},listen={}", origin.port(), http.port())];
-            if !self.tls {
+            let mut apps = vec![format!("web:{},listen={}{rules}", origin.port(), http.port())];
+            if self.profile == Profile::Plain {
                 apps.push(format!("tcp:{}/tcp,listen={}", origin.port(), tcp.port()));
                 apps.push(format!("udp:{}/udp,listen={}", origin.port(), udp.port()));
             }
             let apps: Vec<String> = apps.into_iter().flat_map(|app| ["--app".to_owned(), app]).collect();
-            processes.push(node("backend", &format!("web-{at}"), "", &apps, None)?);
+            processes.push(node("backend", &format!("web-{at}"), "", &apps, &[])?);
         }
         processes.push(balancer);
-        let listeners = if self.tls {
+        let listeners = if self.profile != Profile::Plain {
             vec![(Listener::Https, http)]
         } else {
             let tcp = [(Listener::Tcp, tcp), (Listener::TcpBulk, tcp), (Listener::Udp, udp)];
@@ -200,25 +258,54 @@ impl Start<'_> {
 
     fn nginx(&self) -> anyhow::Result<Peer> {
         let [http, http2, https, tcp, udp] = std::array::from_fn(|_| free_address());
+        let servers: String = self.setup.origins.addresses.iter().map(|origin| format!("server {origin}; ")).collect();
         let (chain, key) = self.certificate();
-        let servers = |more: &str| -> String {
-            self.setup.origins.addresses.iter().map(|origin| format!("server {origin}{more}; ")).collect()
+        let (mut shared, mut server, mut stream) = (String::new(), String::new(), String::new());
+        let listeners = if self.profile == Profile::Plain {
+            server += &format!("listen {http} backlog=4096; listen {http2} http2;");
+            stream = format!(
+                "stream {{
+                    upstream tcp {{ {servers} }}
+                    server {{ listen {tcp} backlog=4096; proxy_pass tcp; proxy_half_close on; }}
+                    server {{ listen {udp} udp; proxy_pass tcp; }}
+                }}"
+            );
+            let web = [(Listener::Http, http), (Listener::HttpBulk, http), (Listener::Http2, http2)];
+            [web, [(Listener::Tcp, tcp), (Listener::TcpBulk, tcp), (Listener::Udp, udp)]].concat()
+        } else {
+            // With these buffers, one read takes a whole page, and an image takes a quarter less time.
+            server += &format!(
+                "listen {https} ssl http2 reuseport backlog=4096;
+                ssl_certificate {}; ssl_certificate_key {}; ssl_protocols TLSv1.2 TLSv1.3;
+                proxy_buffer_size 32k; proxy_buffers 8 32k; http2_chunk_size 16k;",
+                chain.display(),
+                key.display()
+            );
+            vec![(Listener::Https, https)]
         };
+        if self.profile == Profile::Everything {
+            shared = format!("limit_req_zone $binary_remote_addr zone=clients:3m rate={RATE}r/s;");
+            server += &format!(
+                "access_log {}/requests.log combined buffer=64k flush=1s;
+                limit_req zone=clients burst={RATE} nodelay;
+                client_max_body_size 25m;
+                add_header X-Frame-Options DENY;
+                add_header Strict-Transport-Security max-age=31536000;
+                location /admin {{ allow 10.0.0.0/8; deny all; proxy_pass http://web; }}
+                location = /blog {{ return 301 https://blog.example/; }}",
+                self.directory.display()
+            );
+        }
         let config = format!(
-            "{head}
+            "{module} {head}
             http {{
-                {paths}
+                {paths} {shared}
                 access_log off;
                 keepalive_requests 1000000000;
                 proxy_max_temp_file_size 0;
-                upstream web {{ {servers} keepalive 64; keepalive_requests 1000000000; }}
+                upstream web {{ {servers} keepalive {idle}; keepalive_requests 1000000000; }}
                 server {{
-                    listen {http} backlog=4096;
-                    listen {http2} http2;
-                    listen {https} ssl backlog=4096;
-                    ssl_certificate {chain};
-                    ssl_certificate_key {key};
-                    ssl_protocols TLSv1.2 TLSv1.3;
+                    {server}
                     location / {{
                         proxy_pass http://web;
                         proxy_http_version 1.1;
@@ -228,69 +315,91 @@ impl Start<'_> {
                     }}
                 }}
             }}
-            stream {{
-                upstream tcp {{ {servers} }}
-                server {{ listen {tcp} backlog=4096; proxy_pass tcp; proxy_half_close on; }}
-                server {{ listen {udp} udp; proxy_pass tcp; }}
-            }}",
-            head = nginx_head(&self.directory),
+            {stream}",
+            module = self.nginx_stream_module(),
+            head = nginx_head(&self.directory, self.cores.len()),
             paths = nginx_paths(&self.directory),
-            servers = servers(""),
-            chain = chain.display(),
-            key = key.display(),
+            // Enough idle connections to the origins for all new visitors of a site.
+            idle = if self.profile == Profile::Plain { 64 } else { 1024 },
         );
-        let file = self.write("nginx.conf", &config)?;
-        let arguments =
-            ["-p".to_owned(), self.directory.display().to_string(), "-c".to_owned(), file.display().to_string()];
-        let process = self.process(&arguments)?;
-        let listeners = [
-            (Listener::Http, http),
-            (Listener::HttpBulk, http),
-            (Listener::Http2, http2),
-            (Listener::Https, https),
-            (Listener::Tcp, tcp),
-            (Listener::TcpBulk, tcp),
-            (Listener::Udp, udp),
-        ];
-        self.ready(vec![process], Tree::default(), listeners.to_vec())
+        let file = self.write("nginx.conf", &config)?.display().to_string();
+        let arguments = ["-e", "stderr", "-p", &self.directory.display().to_string(), "-c", &file].map(str::to_owned);
+        self.ready(vec![self.process(&arguments)?], Tree::default(), listeners)
+    }
+
+    /// Returns the directive that loads the stream module, which lies below the same prefix as the program. If the
+    /// module is compiled into nginx, there is no such file.
+    fn nginx_stream_module(&self) -> String {
+        let program = self.program.canonicalize().unwrap_or_default();
+        let prefix = program.ancestors().nth(2).unwrap_or(&program);
+        let paths = ["lib", "lib64", "share"].map(|lib| prefix.join(lib).join("nginx/modules/ngx_stream_module.so"));
+        paths
+            .iter()
+            .find(|path| path.is_file())
+            .map(|path| format!("load_module {};", path.display()))
+            .unwrap_or_default()
     }
 
     fn haproxy(&self) -> anyhow::Result<Peer> {
-        let [http, bulk, http2, https, tcp, tcp_bulk] = std::array::from_fn(|_| free_address());
-        let (chain, key) = self.certificate();
-        let both = self.write("both.pem", &(fs::read_to_string(chain)? + &fs::read_to_string(key)?))?;
         let servers: String = (1..)
             .zip(&self.setup.origins.addresses)
-            .map(|(at, origin)| format!("    server o{at} {origin} check\n"))
+            .map(|(at, origin)| format!("server o{at} {origin} check\n"))
             .collect();
-        let splice = "    option splice-request\n    option splice-response\n";
-        let listen = |name: &str, bind: String, mode: &str, more: &str| {
-            format!("listen {name}\n    bind {bind} backlog 4096\n    mode {mode}\n{more}{servers}")
+        let (mut sections, mut listeners) = (String::new(), Vec::new());
+        let mut listen = |listener: Listener, bind: &str, lines: &str| {
+            let address = free_address();
+            sections += &format!("listen {listener:?}\nbind {address} {bind} backlog 4096\n{lines}{servers}");
+            listeners.push((listener, address));
         };
-        let forwarded = "    option forwardfor\n";
-        // Each connection takes two descriptors, and 600 are for other uses.
-        let most = (self.setup.descriptors - 600) / 2;
+        let http = "mode http\noption forwardfor\n";
+        if self.profile == Profile::Plain {
+            let splice = "option splice-request\noption splice-response\n";
+            listen(Listener::Http, "", http);
+            listen(Listener::HttpBulk, "", &format!("{http}{splice}"));
+            listen(Listener::Http2, "proto h2", http);
+            listen(Listener::Tcp, "", "mode tcp\n");
+            listen(Listener::TcpBulk, "", &format!("mode tcp\n{splice}"));
+        } else {
+            // A new visitor gets an idle connection to an origin, as with nginx. A larger `tune.bufsize` saves nothing
+            // for a page, and takes a fifth more time for an image.
+            let mut lines = format!("{http}http-reuse always\n");
+            if self.profile == Profile::Everything {
+                lines += &format!(
+                    "log stdout format raw local0
+                    option httplog
+                    stick-table type ip size 64k expire 10s store http_req_rate(1s)
+                    http-request track-sc0 src
+                    http-request deny deny_status 429 if {{ sc_http_req_rate(0) gt {RATE} }}
+                    http-request deny deny_status 413 if {{ req.hdr_val(content-length) gt 25000000 }}
+                    http-request deny if {{ path_beg /admin }} !{{ src 10.0.0.0/8 }}
+                    http-request redirect code 301 location https://blog.example/ if {{ path /blog }}
+                    http-response set-header X-Frame-Options DENY
+                    http-response set-header Strict-Transport-Security max-age=31536000\n"
+                );
+            }
+            let (chain, key) = self.certificate();
+            let both = self.write("both.pem", &(fs::read_to_string(chain)? + &fs::read_to_string(key)?))?;
+            listen(Listener::Https, &format!("ssl crt {} alpn h2,http/1.1", both.display()), &lines);
+        }
         let config = format!(
-            "global\n    nbthread 1\n    maxconn {most}\n    maxpipes 100\ndefaults\n    balance roundrobin\n    maxconn {most}\n    timeout connect \
-             2s\n    timeout client 75s\n    timeout server 75s\n{}{}{}{}{}{}",
-            listen("http", http.to_string(), "http", forwarded),
-            listen("http-bulk", bulk.to_string(), "http", &format!("{forwarded}{splice}")),
-            listen("http2", format!("{http2} proto h2"), "http", forwarded),
-            listen("https", format!("{https} ssl crt {}", both.display()), "http", forwarded),
-            listen("tcp", tcp.to_string(), "tcp", ""),
-            listen("tcp-bulk", tcp_bulk.to_string(), "tcp", splice),
+            "global
+                nbthread {workers}
+                maxconn {most}
+                maxpipes 100
+            defaults
+                balance roundrobin
+                maxconn {most}
+                timeout connect 2s
+                timeout client 75s
+                timeout server 75s
+            {sections}",
+            workers = self.cores.len(),
+            // Each connection takes two descriptors, and 600 are for other uses.
+            most = (self.setup.descriptors - 600) / 2,
         );
         let file = self.write("haproxy.cfg", &config)?;
         let process = self.process(&["-db".to_owned(), "-f".to_owned(), file.display().to_string()])?;
-        let listeners = [
-            (Listener::Http, http),
-            (Listener::HttpBulk, bulk),
-            (Listener::Http2, http2),
-            (Listener::Https, https),
-            (Listener::Tcp, tcp),
-            (Listener::TcpBulk, tcp_bulk),
-        ];
-        self.ready(vec![process], Tree::default(), listeners.to_vec())
+        self.ready(vec![process], Tree::default(), listeners)
     }
 
     fn envoy(&self) -> anyhow::Result<Peer> {
@@ -316,7 +425,7 @@ impl Start<'_> {
         let secure = format!(
             "transport_socket: {{ name: envoy.transport_sockets.tls, typed_config: {{ \"@type\": \
              {extension}.transport_sockets.tls.v3.DownstreamTlsContext, common_tls_context: {{ tls_params: {{ \
-             tls_maximum_protocol_version: TLSv1_3 }}, tls_certificates: [{{ certificate_chain: {{ filename: {} }}, \
+             tls_maximum_protocol_version: TLSv1_3 }}, alpn_protocols: [h2, http/1.1], tls_certificates: [{{ certificate_chain: {{ filename: {} }}, \
              private_key: {{ filename: {} }} }}] }} }} }}",
             chain.display(),
             key.display()
@@ -386,10 +495,23 @@ impl Start<'_> {
     }
 
     fn process(&self, arguments: &[String]) -> anyhow::Result<Process> {
-        Process::start(&self.program, arguments, Some(self.setup.core), &self.directory.join("log"))
+        Process::start(&self.program, arguments, self.cores, &self.directory.join("log"))
     }
 
-    /// Waits until every origin has answered through the HTTP and the TCP listener, as far as the proxy has them.
+    /// Sends one request, and returns the origin that has answered it.
+    fn ask(&self, listener: Listener, address: SocketAddr) -> anyhow::Result<String> {
+        if listener != Listener::Https {
+            return Client::connect(address)?.ask("/");
+        }
+        let (_, response) = load::handshake(address, &load::tls(&self.setup.certificate, false)?)?;
+        let response = String::from_utf8_lossy(&response).to_lowercase();
+        let has_rules = response.contains("x-frame-options: deny");
+        ensure!(has_rules || self.profile != Profile::Everything, "the rules do not apply: {response}");
+        let origin = response.lines().find_map(|line| line.strip_prefix("x-origin: "));
+        origin.map(str::to_owned).context("the response names no origin")
+    }
+
+    /// Waits until every origin has answered through the HTTP, the HTTPS and the TCP listener, as far as the proxy has them.
     fn ready(
         &self,
         mut processes: Vec<Process>,
@@ -397,13 +519,13 @@ impl Start<'_> {
         listeners: Vec<(Listener, SocketAddr)>,
     ) -> anyhow::Result<Peer> {
         let listeners: BTreeMap<Listener, SocketAddr> = listeners.into_iter().collect();
-        for listener in [Listener::Http, Listener::Tcp] {
+        for listener in [Listener::Http, Listener::Https, Listener::Tcp] {
             let Some(address) = listeners.get(&listener) else { continue };
             let began = Instant::now();
             let mut answered = BTreeSet::new();
             let mut last_problem = String::new();
             while answered.len() < ORIGINS {
-                match Client::connect(*address).map_err(Into::into).and_then(|mut client| client.ask("/")) {
+                match self.ask(listener, *address) {
                     Ok(origin) => drop(answered.insert(origin)),
                     Err(problem) => {
                         last_problem = format!("{problem:#}");
@@ -431,139 +553,6 @@ impl Start<'_> {
     }
 }
 
-/// Three HTTP origins, served by one nginx with one worker, and three UDP echo servers at the same addresses.
-pub struct Origins {
-    pub addresses: Vec<SocketAddr>,
-    _process: Process,
-}
-
-impl Origins {
-    pub fn start(directory: &Path) -> anyhow::Result<Self> {
-        let own = directory.join("origins");
-        fs::create_dir_all(&own)?;
-        fs::File::create(own.join("bulk"))?.set_len(BULK_BYTES)?;
-        let addresses: Vec<SocketAddr> = (0..ORIGINS).map(|_| free_address()).collect();
-        let listen: String = addresses.iter().map(|address| format!("listen {address} backlog=4096; ")).collect();
-        let config = format!(
-            "{head}
-            http {{
-                {paths}
-                access_log off;
-                sendfile on;
-                keepalive_timeout 1h;
-                keepalive_requests 1000000000;
-                server {{
-                    {listen}
-                    root {directory};
-                    add_header X-Origin $server_port;
-                    location / {{ return 200 '{body}'; }}
-                    location /bulk {{ }}
-                }}
-            }}",
-            head = nginx_head(&own),
-            paths = nginx_paths(&own),
-            directory = own.display(),
-            body = "x".repeat(64),
-        );
-        let file = own.join("nginx.conf");
-        fs::write(&file, config)?;
-        let arguments = ["-p".to_owned(), own.display().to_string(), "-c".to_owned(), file.display().to_string()];
-        let program = find("nginx").map_err(anyhow::Error::msg)?;
-        let process = Process::start(&program, &arguments, None, &own.join("log"))?;
-        for address in &addresses {
-            let socket = UdpSocket::bind(address)?;
-            // This thread runs until the benchmark ends.
-            thread::spawn(move || {
-                let mut buffer = [0; 1500];
-                loop {
-                    if let Ok((count, from)) = socket.recv_from(&mut buffer) {
-                        let _ = socket.send_to(&buffer[..count], from);
-                    }
-                }
-            });
-        }
-        let began = Instant::now();
-        while Client::connect(addresses[0]).map_err(Into::into).and_then(|mut client| client.ask("/")).is_err() {
-            ensure!(began.elapsed() < START_TIMEOUT, "the origins do not start: {}", process.log());
-            thread::sleep(Duration::from_millis(20));
-        }
-        Ok(Self { addresses, _process: process })
-    }
-}
-
-/// The beginning of nginx's configuration, for the origins and for nginx as a proxy: one process with one worker.
-fn nginx_head(directory: &Path) -> String {
-    let user = if rustix::process::geteuid().is_root() { "user root;" } else { "" };
-    let module = "modules/ngx_stream_module.so";
-    // If the stream module is compiled into nginx, there is no such file.
-    let directories = ["/usr/lib/nginx", "/usr/lib64/nginx", "/usr/share/nginx"];
-    let module = directories.iter().map(|directory| Path::new(directory).join(module)).find(|path| path.is_file());
-    let module = module.map(|path| format!("load_module {};", path.display())).unwrap_or_default();
-    format!(
-        "{module} {user} daemon off; worker_processes 1; pid {directory}/pid; error_log stderr \
-         crit; events {{ worker_connections 24576; }}",
-        directory = directory.display()
-    )
-}
-
-fn nginx_paths(directory: &Path) -> String {
-    let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
-    paths.map(|path| format!("{path}_temp_path {}/{path}; ", directory.display())).concat()
-}
-
-/// A process that is stopped on drop, or when the benchmark dies.
-pub struct Process {
-    child: Child,
-    log: PathBuf,
-}
-
-impl Process {
-    fn start(program: &Path, arguments: &[String], core: Option<usize>, log: &Path) -> anyhow::Result<Self> {
-        let file = fs::File::create(log)?;
-        let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig", "TERM"]);
-        if let Some(core) = core {
-            command.args(["taskset", "--cpu-list", &core.to_string()]);
-        }
-        for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("SCRIMP_") || name.starts_with("AWS_")) {
-            command.env_remove(name);
-        }
-        // Caddy is written in Go, whose runtime uses all cores unless GOMAXPROCS limits it.
-        command.env("GOMAXPROCS", "1").env("AWS_EC2_METADATA_DISABLED", "true");
-        command.env("STATE_DIRECTORY", log.with_extension("state"));
-        command.arg(program).args(arguments);
-        let child = command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn();
-        let child = child.with_context(|| format!("cannot start {} by setpriv and taskset", program.display()))?;
-        Ok(Self { child, log: log.to_owned() })
-    }
-
-    fn tree(&self) -> Tree {
-        Tree::of(self.child.id())
-    }
-
-    /// Returns the last 20 lines of the process's output.
-    fn log(&self) -> String {
-        let text = fs::read_to_string(&self.log).unwrap_or_default();
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(20)..].join("\n") + "\n"
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let began = Instant::now();
-        let _ = kill_process(Pid::from_child(&self.child), Signal::TERM);
-        while began.elapsed() < Duration::from_secs(1) {
-            if !matches!(self.child.try_wait(), Ok(None)) {
-                return;
-            }
-            thread::sleep(Duration::from_millis(10));
-        }
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 /// Makes a self-signed certificate for [`HOST`]: writes PEM files into the folder and returns the certificate as DER.
 pub fn certificate(directory: &Path) -> anyhow::Result<Vec<u8>> {
     let (chain, key) = (directory.join("bench.crt"), directory.join("bench.key"));
@@ -577,41 +566,4 @@ pub fn certificate(directory: &Path) -> anyhow::Result<Vec<u8>> {
     ensure!(output.status.success(), "openssl: {}", String::from_utf8_lossy(&output.stderr));
     let output = Command::new("openssl").args(["x509", "-outform", "DER", "-in"]).arg(&chain).output()?;
     Ok(output.stdout)
-}
-
-/// Returns a free loopback address. Its port is below the range from which the kernel gives ports to clients.
-fn free_address() -> SocketAddr {
-    loop {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, fastrand::u16(10_000..32_000)));
-        if TcpListener::bind(address).is_ok() && UdpSocket::bind(address).is_ok() {
-            return address;
-        }
-    }
-}
-
-/// Checks that a listener works. Older builds of scrimp do not have all of them. Tries for 3 s, because the listener
-/// may still be starting.
-pub fn try_out(listener: Listener, address: SocketAddr, certificate: &[u8]) -> anyhow::Result<()> {
-    let began = Instant::now();
-    loop {
-        let tried = try_once(listener, address, certificate);
-        if tried.is_ok() || began.elapsed() > Duration::from_secs(3) {
-            return tried;
-        }
-        thread::sleep(Duration::from_millis(50));
-    }
-}
-
-fn try_once(listener: Listener, address: SocketAddr, certificate: &[u8]) -> anyhow::Result<()> {
-    match listener {
-        Listener::Https => {
-            load::tls(certificate, false).and_then(|config| load::handshake(address, &config)).map(|_| ())
-        }
-        Listener::Http2 => load::http2(address, 1, 1, 1).map(|_| ()),
-        Listener::Udp => {
-            let socket = load::udp_client(address, Duration::from_secs(1))?;
-            load::datagram(&socket).context("no datagram comes back")
-        }
-        _ => Ok(()),
-    }
 }

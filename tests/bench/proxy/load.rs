@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustls::client::Resumption;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, HandshakeKind, RootCertStore};
 
@@ -70,29 +71,64 @@ pub fn wrk(url: &str, connections: usize, seconds: u64, close: bool) -> anyhow::
 
 /// Sends HTTP/2 requests (with prior knowledge) as fast as possible, `streams` at a time on each connection.
 pub fn http2(address: SocketAddr, connections: usize, streams: usize, seconds: u64) -> anyhow::Result<Outcome> {
-    let url = format!("http://{address}/");
-    h2load(
-        &[&format!("--max-concurrent-streams={streams}"), &format!("--header=:authority: {HOST}"), &url],
-        connections,
-        seconds,
-    )
+    let arguments = [
+        format!("--duration={seconds}"),
+        format!("--max-concurrent-streams={streams}"),
+        format!("--header=:authority: {HOST}"),
+        format!("http://{address}/"),
+    ];
+    h2load(&arguments, connections, &[])
 }
 
 /// Sends HTTP/1.1 requests over TLS as fast as possible. Uses h2load, because wrk sends an address as server name,
 /// which some servers refuse.
 pub fn https(address: SocketAddr, connections: usize, seconds: u64) -> anyhow::Result<Outcome> {
-    let url = format!("https://{HOST}:{}/", address.port());
-    h2load(&["--h1", &format!("--connect-to={address}"), &url], connections, seconds)
+    h2load_tls(address, "/", Alpn::Http1, connections, vec![format!("--duration={seconds}")])
 }
 
-fn h2load(arguments: &[&str], connections: usize, seconds: u64) -> anyhow::Result<Outcome> {
+/// The protocol inside TLS.
+#[derive(Debug, Clone, Copy)]
+pub enum Alpn {
+    Http1,
+    Http2,
+}
+
+/// Runs h2load over TLS with further arguments. Fails unless the proxy agrees to TLS 1.3, AES-128-GCM, X25519 and this
+/// protocol, so that all proxies do the same work.
+pub fn h2load_tls(
+    address: SocketAddr,
+    path: &str,
+    alpn: Alpn,
+    connections: usize,
+    mut arguments: Vec<String>,
+) -> anyhow::Result<Outcome> {
+    let protocol = match alpn {
+        Alpn::Http1 => "http/1.1",
+        Alpn::Http2 => "h2",
+    };
+    arguments.extend(matches!(alpn, Alpn::Http1).then(|| "--h1".to_owned()));
+    arguments.extend(["--tls13-ciphers=TLS_AES_128_GCM_SHA256", "--groups=X25519"].map(str::to_owned));
+    arguments.extend([format!("--connect-to={address}"), format!("https://{HOST}:{}{path}", address.port())]);
+    let protocol = format!("Application protocol: {protocol}\n");
+    let expected = ["TLS Protocol: TLSv1.3", "Cipher: TLS_AES_128_GCM_SHA256", "Server Temp Key: X25519 ", &protocol];
+    h2load(&arguments, connections, &expected)
+}
+
+/// Runs h2load. Fails if a request fails, or if the output lacks one of the `expected` texts.
+fn h2load(arguments: &[String], connections: usize, expected: &[&str]) -> anyhow::Result<Outcome> {
     let log = tempfile::NamedTempFile::new()?;
     let mut command = Command::new("h2load");
-    command.args(["--threads=1", &format!("--clients={connections}"), &format!("--duration={seconds}")]);
+    command.args(["--threads=1", &format!("--clients={connections}")]);
     command.arg("--log-file").arg(log.path());
     let began = Instant::now();
-    output(command.args(arguments))?;
+    let text = output(command.args(arguments))?;
     let took = began.elapsed();
+    for part in expected.iter().chain(&[" 0 failed, 0 errored"]) {
+        ensure!(text.contains(part), "h2load does not report {part:?}:\n{text}");
+    }
+    // The line of the traffic ends with the bytes of all bodies: `1.91MB (2000000) data`.
+    let bytes = text.lines().find_map(|line| line.strip_suffix(") data")?.rsplit_once('(')?.1.parse().ok());
+    let bytes = bytes.with_context(|| format!("h2load does not report its traffic:\n{text}"))?;
     // Each line of the log is a request: start, status, duration in µs.
     let mut latencies = Vec::new();
     for line in std::fs::read_to_string(log.path())?.lines() {
@@ -104,7 +140,7 @@ fn h2load(arguments: &[&str], connections: usize, seconds: u64) -> anyhow::Resul
         }
     }
     ensure!(!latencies.is_empty(), "h2load: no request succeeded");
-    Ok(Outcome::of(latencies, 0, took))
+    Ok(Outcome::of(latencies, bytes, took))
 }
 
 /// Runs a program and returns its output. It is killed after 60 s.
@@ -298,7 +334,12 @@ pub fn bulk(address: SocketAddr, connections: usize, time: Duration) -> anyhow::
 pub fn tls(certificate: &[u8], resumes: bool) -> anyhow::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from(certificate.to_vec()))?;
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    // Only some proxies have a post-quantum key exchange, which takes more work.
+    let provider = Arc::new(CryptoProvider {
+        cipher_suites: vec![aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256],
+        kx_groups: vec![aws_lc_rs::kx_group::X25519],
+        ..aws_lc_rs::default_provider()
+    });
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots)
@@ -309,8 +350,9 @@ pub fn tls(certificate: &[u8], resumes: bool) -> anyhow::Result<Arc<ClientConfig
     Ok(Arc::new(config))
 }
 
-/// Connects, sends a request and reads until the connection is closed. Returns whether the handshake resumed a session.
-pub fn handshake(address: SocketAddr, config: &Arc<ClientConfig>) -> anyhow::Result<bool> {
+/// Connects, sends a request and reads until the connection is closed. Returns whether the handshake resumed a session,
+/// and the response.
+pub fn handshake(address: SocketAddr, config: &Arc<ClientConfig>) -> anyhow::Result<(bool, Vec<u8>)> {
     let mut socket = TcpStream::connect(address)?;
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.set_nodelay(true)?;
@@ -324,7 +366,7 @@ pub fn handshake(address: SocketAddr, config: &Arc<ClientConfig>) -> anyhow::Res
         _ => {}
     }
     ensure!(answer.starts_with(b"HTTP/1.1 200"), "the response is {:?}", String::from_utf8_lossy(&answer));
-    Ok(connection.handshake_kind() == Some(HandshakeKind::Resumed))
+    Ok((connection.handshake_kind() == Some(HandshakeKind::Resumed), answer))
 }
 
 /// Makes handshakes as fast as possible. Each client resumes only its own sessions.
@@ -340,7 +382,7 @@ pub fn handshakes(
         let (mut latencies, mut resumed) = (Vec::new(), 0);
         while began.elapsed() < time {
             let from = Instant::now();
-            resumed += usize::from(handshake(address, &config)?);
+            resumed += usize::from(handshake(address, &config)?.0);
             latencies.push(from.elapsed());
         }
         let expected = if resumes { latencies.len() - 1 } else { 0 };

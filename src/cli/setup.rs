@@ -1,0 +1,110 @@
+//! The steps that `scrimp init` and `scrimp join` share: check this machine, write `/etc/scrimp`, and start the services.
+
+pub(super) mod ports;
+pub(super) mod program;
+pub(super) mod services;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow};
+use rustix::fs::{Access, access};
+use scrimp_config::{AppConfig, Config, ConfigErrors, ETC, ProgramConfig, Purpose, Sources, args};
+use scrimp_model::member::Role;
+use scrimp_sys::users;
+
+use super::service::Unit;
+use super::{End, keygen, print, read_seed};
+use crate::client::Client;
+
+/// The nodes and the program that a machine gets.
+pub(super) struct Setup {
+    /// The roles of its nodes, in the order in which they start.
+    pub(super) roles: Vec<Role>,
+    program: Option<ProgramConfig>,
+    /// Whether the machine begins a cluster, so that its balancer may be alone.
+    pub(super) is_first: bool,
+}
+
+impl Setup {
+    /// Returns the setup of a machine with the applications of `config`. A balancer gets a backend beside it for a program,
+    /// files or containers.
+    pub(super) fn new(role: Role, config: &Config, program: Option<ProgramConfig>) -> Self {
+        let needs_backend =
+            program.is_some() || config.engine.is_some() || config.apps.iter().any(AppConfig::needs_backend);
+        let beside = (role == Role::Balancer && needs_backend).then_some(Role::Backend);
+        Self { roles: [role].into_iter().chain(beside).collect(), program, is_first: false }
+    }
+
+    /// Checks that the nodes can start on this machine. Changes nothing.
+    pub(super) async fn check(&self, config: &Config) -> Result<(), End> {
+        for role in &self.roles {
+            if client(*role).is_running().await {
+                return Err(anyhow!("a {} runs on this machine already: stop it first", role.as_str()).into());
+            }
+            if let Some(closed) = Unit::of(*role).and_then(|unit| unit.inaccessible_files(config, *role)) {
+                return Err(End::Invalid(closed));
+            }
+        }
+        if self.roles.contains(&Role::Balancer) && config.node.is_default_bind {
+            ports::check_gossip(self).map_err(|taken| anyhow!("{taken}, and scrimp needs it: stop that program"))?;
+        }
+        Ok(())
+    }
+}
+
+/// Reads the configuration as a service does, without the variables of this shell.
+pub(super) fn load(flags: &args::Common, apps: &[String], purpose: Purpose) -> Result<Config, ConfigErrors> {
+    scrimp_config::load(&Sources { apps, read_seed, ..Sources::new(flags, &|_| None) }, purpose)
+}
+
+/// Returns the client for this machine's node with a role.
+fn client(role: Role) -> Client {
+    Client::new(scrimp_config::admin_socket(role), None)
+}
+
+/// Returns the main configuration file, if there is one.
+pub(super) fn main_file() -> Option<PathBuf> {
+    existing("scrimp.toml").or_else(|| existing("scrimp.json"))
+}
+
+/// Returns the path of a file in `/etc/scrimp` if it exists. A dangling symbolic link counts as existing.
+pub(super) fn existing(name: &str) -> Option<PathBuf> {
+    Some(Path::new(ETC).join(name)).filter(|file| file.symlink_metadata().is_ok())
+}
+
+/// Checks that this user can write to the directory, or create it.
+pub(super) fn check_writable(directory: &Path) -> anyhow::Result<()> {
+    let existing = directory.ancestors().find(|directory| directory.exists()).unwrap_or(directory);
+    access(existing, Access::WRITE_OK | Access::EXEC_OK)
+        .map_err(|error| anyhow!("cannot write to {}: {error}: run this as root", directory.display()))
+}
+
+/// Writes the key file and the configuration, each only if it is given. Leaves neither file if a write fails.
+pub(super) fn write(keys: Option<&str>, configuration: Option<&str>) -> Result<(), End> {
+    let directory = Path::new(ETC);
+    if !directory.exists() {
+        // The service has another user, who must be able to enter the directory whatever this process's umask is.
+        let created = fs::create_dir_all(directory);
+        let opened = created.and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)));
+        opened.with_context(|| format!("cannot create {ETC}"))?;
+    }
+    let mut written = Vec::new();
+    if let Some(keys) = keys {
+        let file = directory.join("cluster.key");
+        keygen::write(&file, keys, 0o600)?;
+        users::share_with_group(&file, 0o640);
+        written.push(file);
+    }
+    if let Some(text) = configuration {
+        let file = directory.join("scrimp.toml");
+        if let Err(error) = keygen::write(&file, text.trim_end(), 0o644) {
+            let _ = written.iter().try_for_each(fs::remove_file);
+            return Err(error.into());
+        }
+        written.push(file);
+    }
+    let names: Vec<String> = written.iter().map(|file| file.display().to_string()).collect();
+    print(&format!("wrote {}", names.join(" and ")))
+}

@@ -1,0 +1,217 @@
+//! Starts the nodes of a new machine as services, and tests the seed stores with the permissions of such a service.
+
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow, ensure};
+use scrimp_admin::view::StatusView;
+use scrimp_config::Config;
+use scrimp_model::member::Role;
+use scrimp_offer::process::parse_variables;
+use scrimp_report::{Contact, StoreReport};
+use scrimp_sys::users;
+use tokio::process::Command;
+use tokio::time::sleep;
+
+use super::{Setup, client};
+use crate::client::Client;
+use crate::service::Unit;
+use crate::{End, print};
+
+/// Timeout for a started service to join. It finds out why no balancer answers within 2 s.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
+/// Poll interval for the state of the service.
+const PAUSE: Duration = Duration::from_millis(200);
+/// The user of the balancer's service.
+const BALANCER_USER: &str = "scrimp";
+
+/// The program that runs the services of this machine.
+#[derive(Clone, Copy)]
+pub(super) enum Manager {
+    Systemd,
+    OpenRc,
+}
+
+impl Manager {
+    /// Returns the running manager that has the service of a role, or `None` if there is no such service.
+    pub(super) fn of(role: Role) -> Option<Self> {
+        if Path::new("/run/systemd/system").is_dir() && Unit::of(role).is_some() {
+            return Some(Self::Systemd);
+        }
+        (Path::new("/run/openrc").is_dir() && Path::new("/etc/init.d").join(service(role)).exists())
+            .then_some(Self::OpenRc)
+    }
+
+    /// Starts a service now and at each boot. A running service is not restarted.
+    async fn enable(self, role: Role) -> anyhow::Result<()> {
+        let name = service(role);
+        let (commands, log) = match self {
+            Self::Systemd => {
+                (vec![format!("systemctl enable --quiet --now {name}")], format!("`journalctl -u {name}`"))
+            }
+            Self::OpenRc => (
+                vec![format!("rc-update add {name}"), format!("rc-service {name} start")],
+                format!("the log of {name}"),
+            ),
+        };
+        for line in &commands {
+            let mut words = line.split(' ');
+            let program = words.next().unwrap_or_default();
+            let status =
+                Command::new(program).args(words).status().await.with_context(|| format!("cannot run {program}"))?;
+            ensure!(status.success(), "`{line}` failed ({status}): {log} says why. Correct that, and run `{line}`");
+        }
+        Ok(())
+    }
+
+    /// Returns the file with the variables of the balancer's service.
+    fn variables_file(self) -> &'static str {
+        match self {
+            Self::Systemd => "/etc/default/scrimp",
+            Self::OpenRc => "/etc/conf.d/scrimp-lb",
+        }
+    }
+}
+
+/// Returns the name of the command that runs a node.
+pub(crate) fn command(role: Role) -> &'static str {
+    if role == Role::Balancer { "lb" } else { "backend" }
+}
+
+fn service(role: Role) -> String {
+    format!("scrimp-{}", command(role))
+}
+
+fn this_program() -> PathBuf {
+    std::env::current_exe().unwrap_or_else(|_| PathBuf::from("scrimp"))
+}
+
+/// Runs `scrimp seeds --test` for the seeds of `config`, with the user and the variables of the balancer's service. Root's
+/// credentials would prove nothing, and a directory that root creates in a store would be closed to the service.
+pub(crate) async fn test_stores(config: &Config) -> Result<(), End> {
+    if config.cluster.seeds.is_empty() {
+        return Ok(());
+    }
+    let mut test = Command::new(this_program());
+    let mut remedy = String::new();
+    if let Some((manager, user)) = Manager::of(Role::Balancer).zip(users::user(BALANCER_USER)) {
+        let file = manager.variables_file();
+        let text = std::fs::read_to_string(file).unwrap_or_default();
+        let variables = parse_variables(&text).map_err(|line| anyhow!("{file}:{line}: expected NAME=value"))?;
+        test.uid(user.id).gid(user.group).current_dir("/").env_clear().env("HOME", "/var/lib/scrimp").envs(variables);
+        remedy = format!(
+            ". The test ran as the service does: as the user {BALANCER_USER}, with the variables in {file}, and without \
+             those of this shell or your ~/.aws"
+        );
+    }
+    test.args(["seeds", "--test", "--cluster", config.cluster.name.as_str()]);
+    test.args(config.cluster.seed_urls().flat_map(|url| ["--seed", url]));
+    if !test.status().await.context("cannot run `scrimp seeds --test`")?.success() {
+        return Err(anyhow!("a seed store has failed the test, so nothing was changed{remedy}").into());
+    }
+    Ok(())
+}
+
+/// Starts the nodes that do not run yet, waits for them, and prints their state and then `advice`. On a machine without the
+/// services, this process becomes the first such node.
+pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
+    let mut by_hand = Vec::new();
+    for role in &setup.roles {
+        match Manager::of(*role) {
+            Some(manager) => manager.enable(*role).await?,
+            None if client(*role).is_running().await => {}
+            None => by_hand.push(*role),
+        }
+    }
+    if let [role, others @ ..] = by_hand.as_slice() {
+        let (name, word) = (service(*role), command(*role));
+        let mut text = format!(
+            "This machine has no service {name}, so scrimp runs here until Ctrl-C. To start it again: scrimp {word}\n"
+        );
+        text.extend(others.iter().map(|other| format!("Also run `scrimp {}` in another terminal.\n", command(*other))));
+        print(&(text + advice))?;
+        let error = std::process::Command::new(this_program()).arg(word).exec();
+        return Err(anyhow!("cannot start `scrimp {word}`: {error}").into());
+    }
+    for role in &setup.roles {
+        let (node, name) = (client(*role), service(*role));
+        if setup.is_first && *role == Role::Balancer {
+            wait_until_started(&node, &name).await?;
+        } else {
+            wait_until_joined(&node, &name).await?;
+        }
+    }
+    let program = setup.program.as_ref().and_then(|program| program.name().file_name());
+    if let (Some(program), Some(Manager::Systemd)) = (program, Manager::of(Role::Backend)) {
+        print(&format!("The program's log: journalctl -t {}", program.display()))?;
+    }
+    if advice.is_empty() { Ok(()) } else { print(advice) }
+}
+
+/// Waits until a balancer has its final address, and prints it. The balancer may be alone.
+async fn wait_until_started(node: &Client, name: &str) -> Result<(), End> {
+    let view =
+        wait(node, name, |view| view.node.address.is_some() && is_settled(&view.seeds, view.alone.alone)).await?;
+    let address = view.node.address.as_deref().unwrap_or("an unknown address");
+    print(&format!("{name} runs as the balancer {} at {address}{}", view.node.name, problems(&view)))
+}
+
+/// Returns whether a balancer has asked its seeds, and has joined if they name another node. Until it has joined, it may
+/// still change to the address at which the members see it.
+fn is_settled(stores: &[StoreReport], is_alone: bool) -> bool {
+    // A balancer writes its own seed into a store before it reads.
+    let names_another =
+        |store: &StoreReport| store.contact.map_or(store.seeds > 1, |contact| contact != Contact::Itself);
+    let has_asked = stores.iter().all(|store| store.ok || store.error.is_some());
+    has_asked && !(is_alone && stores.iter().any(names_another))
+}
+
+/// Waits until the service has joined the cluster and reports no problem. Prints the problems that it has at the timeout.
+pub(crate) async fn wait_until_joined(node: &Client, name: &str) -> Result<(), End> {
+    let view = wait(node, name, |view| !view.alone.alone && view.problems.is_empty()).await?;
+    let (cluster, problems) = (&view.cluster, problems(&view));
+    if view.alone.alone {
+        return Err(
+            anyhow!("{name} runs and tries to join the cluster {cluster}, without success so far{problems}").into()
+        );
+    }
+    print(&format!("{name} runs and has joined the cluster {cluster}{problems}"))
+}
+
+/// Returns the status of a node when `is_done` holds, or else after [`JOIN_TIMEOUT`].
+async fn wait(node: &Client, name: &str, is_done: impl Fn(&StatusView) -> bool) -> anyhow::Result<StatusView> {
+    let began = Instant::now();
+    loop {
+        let is_late = began.elapsed() > JOIN_TIMEOUT;
+        match node.status().await {
+            Ok(view) if is_late || is_done(&view) => return Ok(view),
+            Err(error) if is_late => return Err(anyhow::Error::new(error).context(format!("{name} was started"))),
+            _ => sleep(PAUSE).await,
+        }
+    }
+}
+
+fn problems(view: &StatusView) -> String {
+    view.problems.iter().map(|problem| format!("\nproblem: {problem}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn balancer_with_other_seeds_settles_only_when_it_has_joined() {
+        for (seeds, contact, may_be_alone) in [
+            (1, None, true),
+            (1, Some(Contact::Itself), true),
+            (2, None, false),
+            (1, Some(Contact::Silent), false),
+            (1, Some(Contact::Answered), false),
+        ] {
+            let stores = [StoreReport { ok: true, seeds, contact, ..StoreReport::default() }];
+            assert_eq!([true, false].map(|is_alone| is_settled(&stores, is_alone)), [may_be_alone, true], "{stores:?}");
+        }
+        assert!(is_settled(&[], true) && !is_settled(&[StoreReport::default()], true));
+    }
+}

@@ -1,0 +1,168 @@
+//! The start of the `scrimp` program. It reads the arguments and the configuration, and runs a node or a command.
+//!
+//! This is not in `main.rs`, because the crate that awaits an `async fn` compiles it. That crate is compiled for speed, and
+//! this one for size. See the release profile in `Cargo.toml`.
+
+use std::fmt::Display;
+use std::process::ExitCode;
+
+use clap::Parser as _;
+use scrimp_cli::demo;
+use scrimp_config::args::{Cli, Command, EXIT_CONFIG};
+use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
+use scrimp_model::member::Role;
+use scrimp_model::redact;
+use scrimp_offer::process::{self, CommandError, ReadConfig, Starter};
+use scrimp_report::log;
+
+/// Runs the program, and returns its exit status.
+pub fn main() -> ExitCode {
+    let cli = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) => return wrong_usage(&error),
+    };
+    if let Command::Lb(_) = cli.command {
+        if let Some(status) = scrimp_node::detach() {
+            return status;
+        }
+        scrimp_node::connect_old_process();
+    }
+    // A program of another user must not get the files that root's shell has left open.
+    if matches!(cli.command, Command::Launcher(_))
+        && let Err(error) = scrimp_sys::descriptors::close_inherited()
+    {
+        return failed(format!("cannot list the open files in /proc: {error}"));
+    }
+    // One thread is enough here: the proxy's workers and the gossip have their own threads.
+    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return failed(format!("cannot start the runtime: {error}")),
+    };
+    let status = runtime.block_on(run(cli.command));
+    // Do not wait for threads that may hang in a DNS lookup or a file access.
+    runtime.shutdown_background();
+    status
+}
+
+/// Prints the help, the version or a mistake in the arguments. A mistake may quote a URL, and go to a service's log.
+fn wrong_usage(error: &clap::Error) -> ExitCode {
+    let message = error.render().to_string();
+    let redacted = redact::urls_in(&message);
+    if !error.use_stderr() || redacted == message {
+        error.exit();
+    }
+    log::complain(redacted.trim_end());
+    ExitCode::from(2)
+}
+
+async fn run(command: Command) -> ExitCode {
+    match command {
+        Command::Lb(args) => balancer(args).await,
+        Command::Backend(backend) => self::backend(backend).await,
+        Command::Launcher(args) => done(process::serve_launcher(backend_config(args)).map_err(Into::into)),
+        Command::Demo(args) => match demo::run(&args).await {
+            Ok(true) => ExitCode::SUCCESS,
+            Ok(false) => ExitCode::FAILURE,
+            Err(error) => failed(format!("{error:#}")),
+        },
+        Command::DemoApp(args) => done(demo::app::run(args).await),
+        tool => scrimp_cli::run(tool).await.map_or_else(end, |()| ExitCode::SUCCESS),
+    }
+}
+
+async fn balancer(args: args::Balancer) -> ExitCode {
+    let load = move || {
+        scrimp_config::load(&Sources { apps: &args.apps, ..sources(&args.common) }, Purpose::Run(Role::Balancer))
+    };
+    let config = match load().map_err(wrong_config).and_then(start_log) {
+        Ok(config) => config,
+        Err(status) => return status,
+    };
+    match scrimp_node::run_balancer(config, Box::new(load)).await {
+        // Templates and certificates belong to the configuration, so their errors have its exit status.
+        Err(error) if error.is::<scrimp_generate::Error>() || error.is::<scrimp_proxy::tls::TlsError>() => {
+            invalid(&format!("{error:#}"))
+        }
+        outcome => done(outcome),
+    }
+}
+
+async fn backend(args: args::Backend) -> ExitCode {
+    let load = backend_config(args.clone());
+    let start = || {
+        let config = load().map_err(wrong_config)?;
+        // This comes before the first thread, because it drops the capabilities.
+        let starter = Starter::new(config.program.as_ref(), backend_config(args));
+        let starter = starter.map_err(|error| cannot_start(&error))?;
+        start_log(config).map(|config| (config, starter))
+    };
+    let (config, starter) = match start() {
+        Ok(started) => started,
+        Err(status) => return status,
+    };
+    match scrimp_node::run_backend(config, starter, load).await {
+        Ok(status) => ExitCode::from(status),
+        Err(error) => error.downcast_ref().map_or_else(|| failed(format!("{error:#}")), cannot_start),
+    }
+}
+
+fn backend_config(args: args::Backend) -> ReadConfig {
+    Box::new(move || {
+        let sources = Sources { apps: &args.apps, restart: args.restart.as_deref(), ..sources(&args.common) };
+        let sources = Sources { command: &args.command, has_program: false, ..sources };
+        scrimp_config::load(&sources, Purpose::Run(Role::Backend))
+    })
+}
+
+fn cannot_start(error: &CommandError) -> ExitCode {
+    complain(format_args!("scrimp: {error}"));
+    ExitCode::from(error.exit_status())
+}
+
+fn sources(common: &args::Common) -> Sources<'_> {
+    Sources { read_seed: scrimp_cli::read_seed, ..Sources::new(common, &scrimp_cli::environment) }
+}
+
+fn wrong_config(config_errors: ConfigErrors) -> ExitCode {
+    complain(config_errors);
+    ExitCode::from(EXIT_CONFIG)
+}
+
+/// Starts the log with the settings of the configuration.
+fn start_log(config: Config) -> Result<Config, ExitCode> {
+    log::init(config.log.format, &config.log.filter).map_err(|error| {
+        complain(format_args!("scrimp: {error}"));
+        ExitCode::from(EXIT_CONFIG)
+    })?;
+    Ok(config)
+}
+
+/// Prints a message for the user to standard error. If this process should replace an older one, that gets it too.
+fn complain(message: impl Display) {
+    log::complain(&message);
+    scrimp_node::report_failure(&message.to_string());
+}
+
+fn done(outcome: anyhow::Result<()>) -> ExitCode {
+    outcome.map_or_else(|error| failed(format!("{error:#}")), |()| ExitCode::SUCCESS)
+}
+
+fn failed(error: impl Display) -> ExitCode {
+    complain(format_args!("scrimp: {error}"));
+    ExitCode::FAILURE
+}
+
+fn invalid(error: &str) -> ExitCode {
+    complain(format_args!("scrimp: {error}"));
+    ExitCode::from(EXIT_CONFIG)
+}
+
+fn end(end: scrimp_cli::End) -> ExitCode {
+    match end {
+        scrimp_cli::End::Failed(error) => failed(format!("{error:#}")),
+        scrimp_cli::End::ConfigErrors(config_errors) => wrong_config(config_errors),
+        scrimp_cli::End::Invalid(error) => invalid(&error),
+        scrimp_cli::End::Silent => ExitCode::FAILURE,
+        scrimp_cli::End::Status(status) => ExitCode::from(status),
+    }
+}

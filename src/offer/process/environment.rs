@@ -1,0 +1,86 @@
+//! Reads the file in `program.environment-file`.
+//!
+//! The file may be readable by root alone. The program's user could then put a link to another secret in its place, so
+//! such a file is read only if nobody but root can change its path.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
+use scrimp_sys::permissions::{Untrusted, changeable_part};
+use scrimp_sys::users::{self, User};
+
+use super::account::Account;
+
+/// Maximum size of the file. Linux takes no single variable that is longer (`MAX_ARG_STRLEN`).
+const BYTES_MAX: u64 = 128 * 1024;
+
+/// Returns the variables in a file, for a program of this user. No error shows the content.
+pub(super) fn read(path: &Path, account: Option<&Account>) -> Result<Vec<(String, String)>, String> {
+    let shown = path.display();
+    let text = match account.map(|account| (account, account.run(|| read_text(path)).and_then(|read| read))) {
+        None => read_text(path),
+        Some((account, Err(error))) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let as_root =
+                || changeable_part(path, Untrusted::AllButRoot)?.is_none().then(|| read_text(path)).transpose();
+            users::run_as(&User { id: 0, group: 0 }, &[], as_root).and_then(|read| read).transpose().ok_or_else(|| {
+                format!(
+                    "the user {} cannot read {shown}: make it readable for that user, or give it to root and move it \
+                     to a directory that only root can change, such as /etc, without a link",
+                    account.name
+                )
+            })?
+        }
+        Some((_, read)) => read,
+    };
+    let text = text.map_err(|error| format!("cannot read {shown}: {error}; check the path and the permissions"))?;
+    parse(&text).map_err(|line| format!("{shown}:{line}: expected NAME=value, with any quotes closed on the same line"))
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    // Opening a named pipe would block.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);
+    let metadata = file.metadata()?;
+    if !metadata.is_file() || metadata.len() > BYTES_MAX {
+        return Err(io::Error::other("it is not a regular file of at most 128 KiB"));
+    }
+    io::read_to_string(file.take(BYTES_MAX))
+}
+
+/// Parses `NAME=value` lines.
+///
+/// # Errors
+/// The number of the first wrong line.
+pub fn parse(text: &str) -> Result<Vec<(String, String)>, usize> {
+    let lines = text.lines().map(str::trim).zip(1..).filter(|(line, _)| !line.is_empty() && !line.starts_with('#'));
+    lines.map(|(line, number)| variable(line).ok_or(number)).collect()
+}
+
+fn variable(line: &str) -> Option<(String, String)> {
+    let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
+    let (name, value) = (name.trim(), value.trim());
+    let value = match value.chars().next() {
+        Some(quote @ ('"' | '\'')) => value[1..].strip_suffix(quote)?,
+        _ => value,
+    };
+    let is_name =
+        name.starts_with(|c: char| !c.is_ascii_digit()) && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    (is_name && !value.contains('\0')).then(|| (name.to_owned(), value.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_literal_and_lose_their_quotes() {
+        let read = parse("# note\n\nA=b=c #d\r\nexport B=\"x $y\"\n C = ' z'\nD=\n").unwrap();
+        let read: Vec<_> = read.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+        assert_eq!(read, [("A", "b=c #d"), ("B", "x $y"), ("C", " z"), ("D", "")]);
+        for wrong in ["A", "=b", "1A=b", "A B=c", "A=\"b", "A='", "A=\0"] {
+            assert_eq!(parse(&format!("X=1\n{wrong}")), Err(2), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Turns the settings of `[program]` into a command that is ready to start.
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use rustix::fs::{Access, access};
+use scrimp_config::ProgramConfig;
+use scrimp_sys::users;
+
+use super::account::Account;
+use super::{CommandError, environment, explain};
+
+/// The program's `PATH` if it inherits none. A service of systemd has the same: see systemd.exec(5).
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Checks that a program can start: its user, its directory, its command and its variables. Starts nothing. `inherited`
+/// has the variables that the program would get from its backend.
+///
+/// # Errors
+/// The first obstacle, with its remedy. For a program of another user, this process must be able to change users.
+pub fn check(config: &ProgramConfig, inherited: Vec<(OsString, OsString)>) -> Result<(), CommandError> {
+    ProcessSpec::new(config.clone(), inherited).map(drop)
+}
+
+/// Looks for a program as `execvp` does: from `directory`, and for a name without a slash in the directories of `path`.
+///
+/// # Errors
+/// `PermissionDenied` if this thread may not execute it, and otherwise `NotFound`.
+pub fn find_program(name: &Path, directory: &Path, path: &OsStr) -> io::Result<PathBuf> {
+    let has_slash = name.as_os_str().as_encoded_bytes().contains(&b'/');
+    let places: Vec<PathBuf> = if has_slash { vec![PathBuf::new()] } else { std::env::split_paths(path).collect() };
+    let mut kind = io::ErrorKind::NotFound;
+    for file in places.iter().map(|place| directory.join(place).join(name)) {
+        match access(&file, Access::EXEC_OK) {
+            Ok(()) if file.is_file() => return Ok(file),
+            // A closed directory in `PATH` says nothing about the program.
+            Err(rustix::io::Errno::ACCESS) if has_slash || file.exists() => kind = io::ErrorKind::PermissionDenied,
+            _ => {}
+        }
+    }
+    Err(kind.into())
+}
+
+/// The checked settings of a program, with the variables that its file had at that time.
+#[derive(Debug)]
+pub(super) struct ProcessSpec {
+    pub(super) config: ProgramConfig,
+    /// `None` for the user of this process.
+    pub(super) account: Option<Account>,
+    /// The environment without the ports. Of two variables with the same name, the later one counts.
+    variables: Vec<(OsString, OsString)>,
+}
+
+impl ProcessSpec {
+    pub(super) fn new(config: ProgramConfig, inherited: Vec<(OsString, OsString)>) -> Result<Self, CommandError> {
+        let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
+        let mut variables = vec![(OsString::from("PATH"), OsString::from(DEFAULT_PATH))];
+        variables.extend(inherited);
+        if let Some(Account { name, home, .. }) = &account {
+            if !users::can_change_user() {
+                return Err(CommandError::cannot_become(name));
+            }
+            variables.retain(|(name, _)| !name.as_encoded_bytes().starts_with(b"XDG_"));
+            variables.extend([("HOME".into(), home.into()), ("USER".into(), name.into())]);
+            variables.push(("LOGNAME".into(), name.into()));
+        }
+        if let Some(file) = &config.environment_file {
+            let read = environment::read(file, account.as_ref()).map_err(CommandError::Variables)?;
+            variables.extend(read.into_iter().map(|(name, value)| (name.into(), value.into())));
+        }
+        let spec = Self { config, account, variables };
+        match &spec.account {
+            Some(account) => {
+                account.run(|| spec.verify()).map_err(|_| CommandError::cannot_become(&account.name))??;
+            }
+            None => spec.verify()?,
+        }
+        Ok(spec)
+    }
+
+    /// Returns the command, with its own process group. `streams` are its standard output and standard error. Call this
+    /// with the permissions of the program's user.
+    pub(super) fn command(&self, ports: &[(String, String)], streams: [OwnedFd; 2]) -> Result<Command, CommandError> {
+        let mut command = Command::new(self.config.name());
+        command.args(self.config.command.iter().skip(1)).env_clear();
+        command.envs(self.variables.iter().cloned()).envs(ports.iter().cloned());
+        if let Some(directory) = self.directory()? {
+            command.env("PWD", &directory).current_dir(directory);
+        }
+        let [output, errors] = streams;
+        command.stdout(output).stderr(errors).process_group(0);
+        Ok(command)
+    }
+
+    /// Describes an error of the start.
+    pub(super) fn explain(&self, error: io::Error) -> CommandError {
+        let directory = self.config.directory.clone().unwrap_or_default();
+        explain(self.config.name(), &directory, &self.user(), error)
+    }
+
+    fn user(&self) -> String {
+        self.account.as_ref().map_or_else(|| super::OWN_USER.to_owned(), |account| format!("the user {}", account.name))
+    }
+
+    /// Returns the working directory without links, so that a running program stays in its release.
+    fn directory(&self) -> Result<Option<PathBuf>, CommandError> {
+        let Some(directory) = &self.config.directory else { return Ok(None) };
+        // The dot needs a directory, and the permission to enter it.
+        let real = access(directory.join("."), Access::EXEC_OK).map_err(io::Error::from);
+        real.and_then(|()| directory.canonicalize()).map(Some).map_err(|error| {
+            let shown = directory.display();
+            CommandError::Directory(match error.kind() {
+                io::ErrorKind::PermissionDenied => format!(
+                    "{} cannot enter {shown}: move the program to a directory such as /srv/NAME, and make that readable \
+                     with `chmod -R a+rX`",
+                    self.user()
+                ),
+                _ => format!("cannot enter {shown}: {error}; create this directory, or correct the path"),
+            })
+        })
+    }
+
+    /// Checks that this thread can enter the directory and execute the program.
+    fn verify(&self) -> Result<(), CommandError> {
+        let (name, directory) = (self.config.name(), self.directory()?.unwrap_or_default());
+        let path = self.variables.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| path.as_os_str());
+        find_program(name, &directory, path.unwrap_or_default()).map(drop).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => CommandError::NotFound(name.display().to_string()),
+            _ => self.explain(error),
+        })
+    }
+}
+
+/// The settings in use, and those that a restart is trying.
+#[derive(Debug)]
+pub(super) struct Versions<T> {
+    current: Option<Box<T>>,
+    next: Option<Box<T>>,
+}
+
+impl<T> Versions<T> {
+    pub(super) fn new() -> Self {
+        Self { current: None, next: None }
+    }
+
+    pub(super) fn propose(&mut self, next: T) {
+        self.next = Some(Box::new(next));
+    }
+
+    /// Makes the proposed version the one in use.
+    pub(super) fn keep(&mut self) {
+        self.current = self.next.take().or_else(|| self.current.take());
+    }
+
+    pub(super) fn get(&self, is_next: bool) -> Result<&T, CommandError> {
+        let version = if is_next { &self.next } else { &self.current };
+        version.as_deref().ok_or(CommandError::Empty)
+    }
+}

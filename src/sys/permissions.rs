@@ -1,0 +1,65 @@
+//! Checks whether an untrusted user can change a file or its path.
+
+use std::fs::Metadata;
+use std::io;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, Mode, access};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+
+/// Maximum number of parts to visit. This ends a loop of links. A path of `PATH_MAX` bytes has at most this many.
+const PARTS_MAX: usize = 2048;
+
+/// The users that must not be able to change a path.
+#[derive(Debug, Clone, Copy)]
+pub enum Untrusted {
+    /// The user of this thread, with its groups. It must not be able to replace the file or write to it.
+    ThisUser,
+    /// All users but root. They must not be able to put another file in its place. Any symbolic or hard link counts as
+    /// their work.
+    AllButRoot,
+}
+
+impl Untrusted {
+    fn can_change(self, part: &Path, metadata: &Metadata) -> bool {
+        // In a sticky directory such as /tmp, only the owner of an entry can replace it.
+        let is_sticky = metadata.is_dir() && Mode::from_raw_mode(metadata.mode()).contains(Mode::SVTX);
+        match self {
+            Self::ThisUser => {
+                let is_writable = !is_sticky && !metadata.is_symlink() && access(part, Access::WRITE_OK).is_ok();
+                metadata.uid() == geteuid().as_raw() || is_writable
+            }
+            Self::AllButRoot => {
+                let is_shared = !is_sticky && metadata.is_dir() && metadata.mode() & 0o022 != 0;
+                let is_link = metadata.is_symlink() || metadata.is_file() && metadata.nlink() > 1;
+                metadata.uid() != 0 || is_shared || is_link
+            }
+        }
+    }
+}
+
+/// Returns the first directory, link or file on a path that `untrusted` can change, or `None` if the path is safe. Goes
+/// down from `/` and follows links as the kernel does, so no part can change after it was checked.
+///
+/// # Errors
+/// If a part does not exist or is closed to this thread, or the links form a loop.
+pub fn changeable_part(path: &Path, untrusted: Untrusted) -> io::Result<Option<PathBuf>> {
+    let (mut part, mut rest) = (PathBuf::new(), std::path::absolute(path)?);
+    for _ in 0..PARTS_MAX {
+        let mut names = rest.components();
+        let Some(name) = names.next() else { return Ok(None) };
+        part.push(name);
+        rest = names.as_path().to_owned();
+        let metadata = part.symlink_metadata()?;
+        if untrusted.can_change(&part, &metadata) {
+            return Ok(Some(part));
+        }
+        if metadata.is_symlink() {
+            rest = part.read_link()?.join(rest);
+            part.pop();
+        }
+    }
+    Err(Errno::LOOP.into())
+}

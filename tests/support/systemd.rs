@@ -1,0 +1,118 @@
+//! Machines with a real systemd, on a private network. `tests/tools/machines` runs them and describes the lab.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use tempfile::{NamedTempFile, TempDir};
+
+use crate::{program, repository, require};
+
+/// The address of the directory with `install.sh`, in a lab with a release.
+pub const RELEASE: &str = "http://releases.test";
+
+/// A lab of machines. They end when it is dropped.
+pub struct Lab {
+    directory: TempDir,
+}
+
+impl Lab {
+    /// Starts a lab without a release. A test copies the files that it needs.
+    #[track_caller]
+    pub fn new() -> Self {
+        Self::start(&["start"])
+    }
+
+    /// Starts a lab that serves a deb package of the program under test at [`RELEASE`]. Packing takes some seconds.
+    #[track_caller]
+    pub fn with_release() -> Self {
+        require::tool("nfpm");
+        require::tool("certifi");
+        Self::start(&["start", &program()])
+    }
+
+    #[track_caller]
+    fn start(arguments: &[&str]) -> Self {
+        require::root();
+        require::file("/lib/systemd/systemd", "systemd");
+        for name in ["curl", "dnsmasq", "ip", "nft", "nginx", "nsenter", "openssl", "pebble", "ssh-keygen", "useradd"] {
+            require::program(name);
+        }
+        let lab = Self { directory: tempfile::tempdir().unwrap() };
+        lab.must(arguments);
+        lab
+    }
+
+    /// Boots a new machine. Its default route uses the last of the IPv4 addresses.
+    #[track_caller]
+    pub fn create(&self, name: &str, addresses: &[&str]) {
+        self.must(&[&["create", name], addresses].concat());
+    }
+
+    /// Sets the A record of a name.
+    #[track_caller]
+    pub fn set_dns(&self, name: &str, address: &str) {
+        self.must(&["dns", name, address]);
+    }
+
+    /// Copies a file or directory to the path `to` on a machine, which is given by name or address.
+    #[track_caller]
+    pub fn copy(&self, machine: &str, from: &Path, to: &str) {
+        self.must(&["copy", machine, from.to_str().unwrap(), to]);
+    }
+
+    /// Shuts a machine down, and waits until it has booted again.
+    #[track_caller]
+    pub fn reboot(&self, machine: &str) {
+        self.must(&["reboot", machine]);
+    }
+
+    /// Runs a bash script as root, and returns its standard output and standard error as one text.
+    ///
+    /// # Errors
+    /// The same text, if a command of the script fails.
+    pub fn try_run(&self, machine: &str, script: &str) -> Result<String, String> {
+        self.call(&["run", machine, &format!("set -e\n{script}")])
+    }
+
+    /// Like [`Self::try_run`], but fails the test with the script's output and the end of the machine's journal.
+    #[track_caller]
+    pub fn run(&self, machine: &str, script: &str) -> String {
+        match self.try_run(machine, script) {
+            Ok(output) => output,
+            Err(output) => panic!("on {machine}:\n{script}\n== output\n{output}\n{}", self.journal(machine)),
+        }
+    }
+
+    /// Returns the last 40 lines of a machine's journal, with a heading.
+    pub fn journal(&self, machine: &str) -> String {
+        let (Ok(lines) | Err(lines)) = self.try_run(machine, "journalctl --lines 40");
+        format!("== journal of {machine}\n{lines}")
+    }
+
+    #[track_caller]
+    fn must(&self, arguments: &[&str]) {
+        if let Err(output) = self.call(arguments) {
+            panic!("tests/tools/machines {arguments:?} failed:\n{output}");
+        }
+    }
+
+    fn call(&self, arguments: &[&str]) -> Result<String, String> {
+        // A pipe would stay open for as long as a process that the script leaves in the background.
+        let output = NamedTempFile::new().unwrap();
+        let mut command = Command::new(repository("tests/tools/machines"));
+        command.arg(self.directory.path().join("lab")).args(arguments).stdin(Stdio::null());
+        command.stdout(output.as_file().try_clone().unwrap()).stderr(output.as_file().try_clone().unwrap());
+        let is_success = command.status().unwrap().success();
+        let text = String::from_utf8_lossy(&fs::read(output.path()).unwrap()).into_owned();
+        if is_success { Ok(text) } else { Err(text) }
+    }
+}
+
+impl Drop for Lab {
+    fn drop(&mut self) {
+        if let Err(output) = self.call(&["destroy"]) {
+            eprintln!("cannot destroy the lab: {output}");
+        }
+    }
+}
