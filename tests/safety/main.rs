@@ -14,6 +14,7 @@ mod messages;
 mod migrate;
 mod reboot;
 mod retries;
+mod soak;
 
 #[test]
 #[ignore = "helper: other tests run it as their application"]

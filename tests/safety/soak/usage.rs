@@ -1,0 +1,102 @@
+//! Measures the memory, descriptors, threads and async tasks of a process, and finds leaks.
+
+use std::time::Duration;
+use std::{array, fmt, fs};
+
+use support::node::Node;
+
+pub(super) const GROWTH_MAX_PERCENT: f64 = 10.0;
+/// The figures of a [`Usage`]. Anonymous memory leaves out the pages of the binary, which would hide a small leak.
+const NAMES: [&str; 5] = ["KiB resident", "KiB anonymous", "descriptors", "threads", "tasks"];
+/// The least growth of each figure that counts. A backend has 2 MiB of anonymous memory. It keeps about 3 KiB for an hour
+/// of each node that has left, and the test ends 200 between its windows. It has two threads, and at times a third one.
+const GROWTH_MIN: [f64; NAMES.len()] = [1.0, 768.0, 1.0, 1.0, 1.0];
+
+/// One sample of a process.
+#[derive(Clone, Copy)]
+pub(super) struct Usage([f64; NAMES.len()]);
+
+impl Usage {
+    /// Measures the current `process` of a node. Fails if it has ended.
+    pub(super) fn of((node, process): (&Node, u32)) -> Self {
+        let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap_or_default();
+        let field = |name: &str| -> f64 {
+            let value = status.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next());
+            value.unwrap_or_else(|| panic!("process {process} has ended")).parse().unwrap()
+        };
+        let descriptors = fs::read_dir(format!("/proc/{process}/fd")).map_or(0, Iterator::count);
+        let tasks = node.metric("scrimp_process_tasks").expect("the node does not tell its tasks");
+        Self([field("VmRSS:"), field("RssAnon:"), descriptors as f64, field("Threads:"), tasks])
+    }
+
+    fn mean(samples: &[Self]) -> Self {
+        assert!(!samples.is_empty(), "a window has no sample: the test needs at least 2 minutes");
+        Self(array::from_fn(|at| samples.iter().map(|sample| sample.0[at]).sum::<f64>() / samples.len() as f64))
+    }
+}
+
+impl fmt::Display for Usage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let figures: Vec<String> = self.0.iter().zip(NAMES).map(|(value, name)| format!("{value} {name}")).collect();
+        f.write_str(&figures.join(", "))
+    }
+}
+
+/// The samples of one node in the second and in the last sixth of the test: minutes 5 to 10 and 25 to 30.
+pub(super) struct Windows {
+    node: &'static str,
+    length: Duration,
+    early: Vec<Usage>,
+    late: Vec<Usage>,
+}
+
+impl Windows {
+    pub(super) fn new(node: &'static str, length: Duration) -> Self {
+        Self { node, length, early: Vec::new(), late: Vec::new() }
+    }
+
+    /// Keeps a sample if its time since the start is in a window.
+    pub(super) fn add(&mut self, time: Duration, sample: Usage) {
+        match 6 * time.as_millis() / self.length.as_millis() {
+            1 => self.early.push(sample),
+            5.. => self.late.push(sample),
+            _ => {}
+        }
+    }
+
+    /// Returns for each figure whether its mean has grown too much, and a description.
+    fn changes(&self) -> [(bool, String); NAMES.len()] {
+        let (early, late) = (Usage::mean(&self.early).0, Usage::mean(&self.late).0);
+        array::from_fn(|at| {
+            let (early, late) = (early[at], late[at]);
+            let growth = 100.0 * (late - early) / early;
+            let is_leak = growth > GROWTH_MAX_PERCENT && late - early >= GROWTH_MIN[at];
+            (is_leak, format!("{}: from {early:.1} to {late:.1} {}, {growth:+.1} %", self.node, NAMES[at]))
+        })
+    }
+
+    /// Describes each figure that has grown by more than [`GROWTH_MAX_PERCENT`].
+    pub(super) fn leaks(&self) -> Vec<String> {
+        self.changes().into_iter().filter_map(|(is_leak, text)| is_leak.then_some(text)).collect()
+    }
+}
+
+impl fmt::Display for Windows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.changes().iter().try_for_each(|(_, text)| writeln!(f, "{text}"))
+    }
+}
+
+#[test]
+fn steady_growth_is_a_leak_but_warming_up_is_not() {
+    let leaks = |usage: &dyn Fn(f64) -> [f64; 5]| {
+        let mut windows = Windows::new("fake", Duration::from_secs(1800));
+        (0..120).for_each(|round| windows.add(Duration::from_secs(15) * round, Usage(usage((round + 1).into()))));
+        windows.leaks()
+    };
+    assert!(leaks(&|round| [1000.0 * round.min(20.0), 5000.0 + round, 60.0 + round % 2.0, 4.0, 90.0]).is_empty());
+    let descriptor_in_each_round = leaks(&|round| [20_000.0, 5000.0, 60.0 + round, 4.0, 90.0]);
+    assert_eq!(descriptor_in_each_round, ["fake: from 90.5 to 170.5 descriptors, +88.4 %"]);
+    let small_leak = leaks(&|round| [20_000.0 + 10.0 * round, 5000.0 + 10.0 * round, 60.0, 4.0, 90.0]);
+    assert_eq!(small_leak, ["fake: from 5305.0 to 6105.0 KiB anonymous, +15.1 %"]);
+}
