@@ -6,8 +6,10 @@ mod cli {
     mod bad_input;
     mod commands;
     mod demo;
+    mod init;
     mod log;
     mod migrate;
+    mod pages;
     mod readme;
     mod status_page;
 }

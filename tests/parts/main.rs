@@ -5,6 +5,7 @@ mod clock;
 mod config;
 mod contributor;
 mod dns;
+mod docs;
 mod floating;
 mod fuzz;
 mod generate;

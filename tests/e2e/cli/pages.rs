@@ -1,0 +1,217 @@
+//! Runs the commands of the README and of some guides as they stand there. Each `sh` block runs on the machines that
+//! the comment above it names, such as `<!-- on 10.0.0.11 10.0.0.12 -->`. They have a real systemd and get the real package.
+//!
+//! The tests replace only what a reader replaces: the address of the release, the domain and the invitation.
+
+use std::collections::VecDeque;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use support::systemd::{Lab, RELEASE};
+use support::{poll_slowly, repository, require, short_or_full};
+
+const README: &str = include_str!("../../../README.md");
+const FIRST_SITE: &str = include_str!("../../../deploy/docs/guides/first-site.md");
+const DEPLOY: &str = include_str!("../../../deploy/docs/guides/deploy.md");
+const CONTAINERS: &str = include_str!("../../../deploy/docs/guides/containers.md");
+
+/// The reader's domain. scrimp orders no certificate for `example.com`.
+const DOMAIN: &str = "my-first-site.com";
+/// The balancer's second address. It is reserved for benchmarks, and scrimp counts it as public.
+const PUBLIC: &str = "198.18.0.1";
+const LB: &str = "10.0.0.1";
+/// Names and addresses of the backends.
+const BACKENDS: [(&str, &str); 2] = [("web-1", "10.0.0.11"), ("web-2", "10.0.0.12")];
+/// The pages write this in place of an invitation.
+const INVITATION: &str = "scrimp1-...";
+/// Timeout for a site to answer. It is only reached if something is broken.
+const TIMEOUT: Duration = Duration::from_secs(90);
+
+/// An `sh` block of a page.
+#[derive(Debug)]
+struct Block {
+    /// The addresses of the machines on which a reader pastes it. Empty for the machine with the checkout.
+    machines: Vec<&'static str>,
+    script: String,
+}
+
+fn blocks(page: &'static str) -> Vec<Block> {
+    let (mut blocks, mut lines, mut above) = (Vec::new(), page.lines(), "");
+    while let Some(line) = lines.next() {
+        if line == "```sh" {
+            let on = above.strip_prefix("<!-- on ").and_then(|rest| rest.strip_suffix(" -->"));
+            let script: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
+            blocks.push(Block { machines: on.unwrap_or("").split_whitespace().collect(), script: script.join("\n") });
+        }
+        above = line;
+    }
+    blocks
+}
+
+/// Boots the balancer and these backends, with nothing of scrimp on them.
+fn empty_machines(backends: &[(&str, &str)]) -> Lab {
+    let lab = Lab::with_release();
+    lab.set_dns(DOMAIN, PUBLIC);
+    lab.create("lb", &[LB, PUBLIC]);
+    for &(name, address) in backends {
+        lab.create(name, &[address]);
+    }
+    lab
+}
+
+/// Pastes each block on its machines, and returns all output. Each block must succeed at the first try.
+fn paste(lab: &Lab, blocks: &[Block]) -> String {
+    let (mut all, mut invitations) = (String::new(), VecDeque::<String>::new());
+    for block in blocks {
+        for machine in &block.machines {
+            let mut script = block.script.replace("ADDRESS/", &format!("{RELEASE}/")).replace("example.com", DOMAIN);
+            if script.contains(INVITATION) {
+                script = script.replace(INVITATION, &invitations.pop_front().expect("no invitation was printed"));
+            }
+            let output = lab.run(machine, &format!("set -o pipefail\n{script}"));
+            println!("== on {machine}\n{script}\n-- output\n{output}");
+            let words = output.split_whitespace();
+            invitations
+                .extend(words.filter(|word| word.starts_with("scrimp1-") && !word.contains("...")).map(str::to_owned));
+            all += &output;
+        }
+    }
+    all
+}
+
+/// Waits until a visitor gets a page from each backend over HTTPS. Returns the last page.
+fn visit(lab: &Lab, backends: &[(&str, &str)]) -> String {
+    let mut page = String::new();
+    for &(name, _) in backends {
+        let context = || lab.journal(LB) + &lab.journal(name);
+        page = poll_slowly(TIMEOUT, &format!("{name} answers a visitor"), context, || {
+            let page = lab.try_run("visitor", &format!("curl -fsS --max-time 10 https://{DOMAIN}/")).ok();
+            page.filter(|page| page.starts_with(&format!("Hello from {name}")))
+        });
+    }
+    page
+}
+
+/// Visits the site from the internet, reboots all machines at once, and visits it again. Returns both pages.
+fn visit_around_a_reboot(lab: &Lab, backends: &[(&str, &str)]) -> [String; 2] {
+    lab.create("visitor", &["198.19.0.7"]);
+    let before = visit(lab, backends);
+    thread::scope(|scope| {
+        for machine in backends.iter().map(|(name, _)| *name).chain([LB]) {
+            scope.spawn(move || {
+                lab.run(machine, "touch /run/before-reboot");
+                lab.reboot(machine);
+                lab.run(machine, "test ! -e /run/before-reboot");
+            });
+        }
+    });
+    [before, visit(lab, backends)]
+}
+
+#[test]
+fn readme_has_at_most_220_lines() {
+    assert!(README.lines().count() <= 220);
+}
+
+#[test]
+#[ignore = "needs root for systemd"]
+fn first_cluster_of_the_readme_works_and_survives_a_reboot() {
+    let backends = &BACKENDS[..1];
+    let lab = empty_machines(backends);
+    let output = paste(&lab, &blocks(README));
+    assert!(output.contains("Hello from web-1\n") && output.contains(&format!(" for {DOMAIN}\n")));
+    visit_around_a_reboot(&lab, backends);
+}
+
+#[test]
+#[ignore = "needs root for systemd"]
+fn first_site_of_the_guide_works_and_survives_a_reboot() {
+    require::program("gunicorn");
+    require::file("/usr/bin/pg_ctlcluster", "postgresql");
+    let lab = empty_machines(&BACKENDS);
+    let guide = blocks(FIRST_SITE);
+    assert!(guide.iter().all(|block| !block.machines.is_empty()), "a block names no machine: {guide:#?}");
+    assert!(paste(&lab, &guide).contains("Hello from web-"));
+    // The page counts visits in the database.
+    let [before, after] = visit_around_a_reboot(&lab, &BACKENDS)
+        .map(|page| page.split_whitespace().last().unwrap().parse::<u32>().unwrap());
+    assert!(after > before, "{before} visits before the reboot, and {after} after it");
+
+    // Four restarts take 20 s.
+    if short_or_full(false, true) {
+        let guide = blocks(DEPLOY);
+        for (block, greeting) in guide.chunks(1).zip(["Welcome from web-", "Hello from web-"]) {
+            paste(&lab, block);
+            let page = lab.run("visitor", &format!("curl -fsS https://{DOMAIN}/"));
+            assert!(page.starts_with(greeting), "{page}");
+        }
+    }
+}
+
+/// Adapts Podman to the lab, and makes the images `shop:1` and `shop:2`.
+const PODMAN_WITH_IMAGES: &str = r#"
+# The lab's disk is an overlay already, its cgroups have no controllers, and the runtime may not raise limits.
+printf '[storage]\ndriver="vfs"\ngraphroot="/var/lib/shop"\nrunroot="/run/shop"\n' > /etc/containers/storage.conf
+printf '[containers]\npids_limit=0\ndefault_ulimits=["nofile=1024:1024","nproc=1024:1024"]\n' > /etc/containers/containers.conf
+install -D /bin/busybox image/busybox
+echo ok > image/up
+for version in 1 2; do
+    echo "Hello from web-1, version $version" > image/index.html
+    tar -C image -c . | podman import --change 'CMD ["/busybox","httpd","-f","-p","8080"]' --change 'STOPSIGNAL 9' - shop:$version
+done
+"#;
+
+#[test]
+#[ignore = "needs root for systemd"]
+fn podman_recipe_of_the_guide_works_and_survives_a_reboot() {
+    for name in ["busybox", "podman", "runc", "runuser"] {
+        require::program(name);
+    }
+    let backends = &BACKENDS[..1];
+    let (lab, web) = (empty_machines(backends), BACKENDS[0].1);
+    for machine in [LB, web] {
+        lab.run(machine, &format!("curl -fsSL {RELEASE}/install.sh | sh"));
+    }
+    lab.run(LB, "scrimp init");
+    lab.run(web, PODMAN_WITH_IMAGES);
+    assert!(paste(&lab, &blocks(CONTAINERS)).contains("Hello from web-1, version 1\n"));
+    assert_eq!(visit_around_a_reboot(&lab, backends), ["Hello from web-1, version 2\n"; 2]);
+
+    // Root keeps the usual path, and the socket is closed to scrimp's other users.
+    let ping = |user: &str, socket: &str| {
+        lab.try_run(web, &format!("runuser -u {user} -- curl -fsS --unix-socket {socket} http://podman/_ping"))
+    };
+    ping("root", "/run/podman/podman.sock").unwrap();
+    ping("scrimp-backend", "/run/podman.sock").unwrap();
+    for user in ["scrimp", "scrimp-program"] {
+        assert!(ping(user, "/run/podman.sock").unwrap_err().contains("curl: (7)"), "{user}");
+    }
+
+    lab.run(web, "systemctl stop podman.socket podman.service");
+    let has_remedy =
+        || lab.try_run(web, "scrimp status").err().filter(|text| text.contains("start Docker or podman.socket"));
+    poll_slowly(TIMEOUT, "the status names the remedy", || lab.journal(web), has_remedy);
+}
+
+#[test]
+#[ignore = "long: needs the release build"]
+fn demo_of_the_readme_works_in_a_checkout() {
+    require::sandbox();
+    require::program("cargo");
+    // A build inside this test would take longer than its timeout.
+    let release = repository("target/release/scrimp");
+    assert!(release.exists(), "{} is missing. Build it with `cargo build --release`.", release.display());
+    let local: Vec<Block> = blocks(README).into_iter().filter(|block| block.machines.is_empty()).collect();
+    let [demo] = &local[..] else { panic!("expected only the demo: {local:#?}") };
+    let mut command = Command::new("sh");
+    // `--for` stands for the reader's Ctrl-C.
+    command.args(["-c", &format!("{} --for 20s", demo.script)]).current_dir(repository("."));
+    // Cargo sets these for a test. Build scripts that watch them would run again.
+    let is_for_test = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+    for (name, _) in std::env::vars().filter(|(name, _)| is_for_test(name)) {
+        command.env_remove(name);
+    }
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}

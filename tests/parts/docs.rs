@@ -1,0 +1,96 @@
+//! Checks the documentation against the program, and against itself.
+
+mod links;
+mod reference;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use support::repository;
+
+/// A Markdown file.
+struct Page {
+    path: PathBuf,
+    text: String,
+}
+
+impl Page {
+    fn read(path: PathBuf) -> Self {
+        let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        Self { path, text }
+    }
+
+    /// Returns each line with the language of its code block, or with `None` outside of one. Fences are empty lines.
+    fn lines(&self) -> impl Iterator<Item = (Option<&str>, &str)> {
+        let mut language = None;
+        self.text.lines().map(move |line| match line.trim_start().strip_prefix("```") {
+            Some(opened) => {
+                language = language.is_none().then_some(opened);
+                (None, "")
+            }
+            None => (language, line),
+        })
+    }
+
+    /// Returns the text without code blocks.
+    fn prose(&self) -> String {
+        self.lines().filter(|(language, _)| language.is_none()).flat_map(|(_, line)| [line, "\n"]).collect()
+    }
+}
+
+/// Returns the pages in a directory and below it.
+fn pages_below(directory: &Path) -> Vec<Page> {
+    let mut pages = Vec::new();
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            pages.extend(pages_below(&path));
+        } else if path.extension().is_some_and(|extension| extension == "md") {
+            pages.push(Page::read(path));
+        }
+    }
+    pages
+}
+
+/// Returns the README, the guides and the reference.
+fn user_pages() -> Vec<Page> {
+    let mut pages = pages_below(&repository("deploy/docs"));
+    pages.push(Page::read(repository("README.md")));
+    pages
+}
+
+#[track_caller]
+fn assert_none(findings: impl IntoIterator<Item = String>) {
+    let findings = Vec::from_iter(findings);
+    assert!(findings.is_empty(), "\n{}", findings.join("\n"));
+}
+
+/// The index does not count: a search must find a page that explains the term.
+#[test]
+fn search_finds_the_usual_terms() {
+    const TERMS: [&str; 11] = [
+        "reverse proxy",
+        "service discovery",
+        "failover",
+        "zero-downtime",
+        "rollback",
+        "sticky sessions",
+        "rate limit",
+        "graceful",
+        "NAT",
+        "SNI",
+        "ACME",
+    ];
+    let mut pages = pages_below(&repository("deploy/docs"));
+    pages.retain(|page| !page.path.ends_with("README.md"));
+    let text: String = pages.iter().map(|page| page.prose().to_lowercase()).collect();
+    let is_found = |term: &str| {
+        let is_word = |(at, _): (usize, &str)| {
+            !text[..at].ends_with(char::is_alphabetic) && !text[at + term.len()..].starts_with(char::is_alphabetic)
+        };
+        text.match_indices(&term.to_lowercase()).any(is_word)
+    };
+    assert_none(
+        TERMS.iter().filter(|term| !is_found(term)).map(|term| format!("no page in deploy/docs says {term:?}")),
+    );
+}
