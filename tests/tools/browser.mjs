@@ -75,7 +75,8 @@ const ROUTES = {
 };
 
 function serve() {
-  const server = createServer({ maxHeaderSize: 64 * 1024 }, (request, response) => {
+  // After a stall of 5 s, Node.js would close a connection as idle although an upload has arrived on it.
+  const server = createServer({ maxHeaderSize: 64 * 1024, keepAliveTimeout: 0 }, (request, response) => {
     const route = ROUTES[new URL(request.url, "http://site").pathname];
     if (route) route(request, response);
     else response.writeHead(404).end();
@@ -97,6 +98,8 @@ async function use(uploadBytes) {
     const response = await fetch(path, options);
     return `${response.status} ${await response.text()}`;
   };
+  // Chromium would copy any body but a Blob to Playwright as JSON. That stalls the browser, on a busy machine for minutes.
+  const upload = (path, bytes) => text(path, { method: "POST", body: new Blob([bytes]) });
   const hash = async (data) => {
     const digest = new Uint8Array(await crypto.subtle.digest("SHA-256", data));
     return Array.from(digest, (byte) => byte.toString(16).padStart(2, "0")).join("");
@@ -124,12 +127,11 @@ async function use(uploadBytes) {
       }
       return Object.entries(counts).map(([result, count]) => `${count} × ${result}`).join(", ");
     },
-    "30 MB upload, refused": () => text("/upload", { method: "POST", body: new Uint8Array(30 << 20) }),
-    "30 MB upload, refused and closed": () =>
-      text("/upload-closed", { method: "POST", body: new Uint8Array(30 << 20) }),
+    "30 MB upload, refused": () => upload("/upload", new Uint8Array(30 << 20)),
+    "30 MB upload, refused and closed": () => upload("/upload-closed", new Uint8Array(30 << 20)),
     "upload, accepted": async () => {
       const body = new Uint8Array(uploadBytes).fill(7);
-      const answer = await text("/accepted", { method: "POST", body });
+      const answer = await upload("/accepted", body);
       return answer === `200 ${await hash(body)}` ? "complete" : answer;
     },
     "WebSocket": () =>
