@@ -166,7 +166,7 @@ impl<'p> Protection<'p> {
             let first = guards.next().or_else(|| lost.iter().filter(|_| is_own).find(is_opened));
             let Some(first) = first else { continue };
             notes.list(&route.place, &route.setting, reason(first, route, &host, is_own));
-            for guard in guards.take(NAMED_GUARDS_MAX).filter(|guard| guard.place != first.place) {
+            for guard in guards.take(NAMED_GUARDS_MAX).filter(|guard| is_own && guard.place != first.place) {
                 let message = "this may refuse requests too: the application stays left out until it is removed";
                 notes.list(&guard.place, &guard.setting, message);
             }
@@ -201,18 +201,19 @@ fn shared_host(site: &Site, other: &Site) -> Option<String> {
 
 /// Returns the message for an application that is left out. `is_own` says whether the guard is in its own site.
 fn reason(guard: &Guard, route: &Route, host: &str, is_own: bool) -> String {
-    let hosts = match guard.path_below(route) {
-        _ if !is_own => ". Or name the hosts of this site one by one".to_owned(),
-        Some(path) if guard.extent == Extent::Prefix => {
-            format!(
-                ". Or write its path as {path}/, if {path}.json and {path}x need no protection: a rule can cover that"
-            )
-        }
-        _ => String::new(),
+    const REMOVE: &str =
+        "If that line refuses requests, let the application refuse them. Then remove the line and run this again";
+    let remedy = match guard.path_below(route) {
+        _ if !is_own => "Keep that line: it belongs to another site, whose requests this one could get. If you need \
+                         this site, name its hosts one by one"
+            .to_owned(),
+        Some(path) if guard.extent == Extent::Prefix => format!(
+            "{REMOVE}. Or write its path as {path}/, if {path}.json and {path}x need no protection: a rule can cover that"
+        ),
+        _ => REMOVE.to_owned(),
     };
     format!(
-        "scrimp cannot protect {host}{} as {} line {} does ({}), so this is left out: it would be open to all. If that \
-         line refuses requests, let the application refuse them. Then remove the line and run this again{hosts}",
+        "scrimp cannot protect {host}{} as {} line {} does ({}), so this is left out: it would be open to all. {remedy}",
         shown(&guard.path),
         shown(&guard.place.file),
         guard.place.line,

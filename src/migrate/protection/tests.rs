@@ -345,6 +345,7 @@ fn application_that_would_open_a_protected_host_is_left_out() {
         assert!(!config.contains(APP), "{servers:?}\n{config}");
         assert!(notes.contains("f:1: location /"), "{servers:?}\n{notes}");
         assert!(notes.contains(&format!("scrimp cannot protect {protected} as")), "{servers:?}\n{notes}");
+        assert!(notes.contains("Keep that line"), "{servers:?}\n{notes}");
     }
 }
 
