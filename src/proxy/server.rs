@@ -151,6 +151,8 @@ async fn run(
                 worker.upstreams.sweep();
                 worker.http2_connections.sweep();
                 buffer::sweep();
+                // The allocator keeps freed pages for each thread, and only that thread can return them to the kernel.
+                mimalloc::collect(true);
                 worker.ledger.report();
             }
         }

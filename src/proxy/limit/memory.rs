@@ -62,8 +62,6 @@ pub(crate) struct Budget {
     limit: AtomicUsize,
     /// The bytes that the workers have reported.
     used: AtomicUsize,
-    /// Highest value of `used` since the last call of [`Self::take_peak`].
-    peak: AtomicUsize,
     /// Set when `used` exceeds `limit`. [`Self::make_room`] clears it when no connection has to wait any more.
     is_pressed: AtomicBool,
     /// Number of evicted connections that still hold memory.
@@ -101,7 +99,6 @@ impl Budget {
         Arc::new(Self {
             limit: AtomicUsize::new(limit),
             used: AtomicUsize::new(0),
-            peak: AtomicUsize::new(0),
             is_pressed: AtomicBool::new(false),
             leaving: AtomicUsize::new(0),
             last_eviction: Mutex::default(),
@@ -131,11 +128,6 @@ impl Budget {
     /// Whether so much is in use that idle connections should not keep memory from optional uses.
     pub(crate) fn is_crowded(&self) -> bool {
         self.used() > self.limit() / 8 * 5
-    }
-
-    /// Returns the most bytes that were in use since the last call.
-    pub(crate) fn take_peak(&self) -> usize {
-        self.peak.swap(0, Relaxed)
     }
 
     /// Returns the last round of evictions, if there was one.
@@ -178,7 +170,6 @@ impl Budget {
     /// Replaces a worker's report of `before` bytes by one of `after` bytes.
     fn report(&self, before: usize, after: usize) {
         let used = replace_part(&self.used, before, after);
-        self.peak.fetch_max(used, Relaxed);
         self.counters.memory_used.set(used as u64);
         if used > self.limit() {
             self.is_pressed.store(true, Relaxed);
@@ -254,7 +245,7 @@ mod tests {
         charge.set(MIB);
         assert_eq!(budget.used(), MIB);
         drop(charge);
-        assert_eq!((account.bytes(), budget.used(), budget.take_peak()), (0, 0, MIB));
+        assert_eq!((account.bytes(), budget.used()), (0, 0));
     }
 
     #[test]
