@@ -59,7 +59,7 @@ pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
         ("node.bind", old.node.bind != new.node.bind),
         ("node.advertise", old.node.advertise != new.node.advertise),
         ("node.notices", old.node.notices != new.node.notices),
-        ("app.backends", old.engine != new.engine),
+        ("app.backends", old.engine != new.engine && is_backend),
         ("node.restart", old.node.restart != new.node.restart && is_backend),
         ("program", old.program.is_some() != new.program.is_some() && is_backend),
         ("cluster.name", old.cluster.name != new.cluster.name),

@@ -895,6 +895,7 @@ fn settings_that_need_a_restart_are_named() {
     ] {
         assert_eq!(restart_needed(&old, &load(text)), [name], "{text}");
     }
+    assert_eq!(restart_needed(&old, &load("[[app]]\nbackends = 'docker:'")), [""; 0], "only a backend has containers");
     etc.write("other.key", &keygen());
     assert_eq!(restart_needed(&old, &load("cluster.key = 'other.key'")), [""; 0], "keys need no restart");
 }
