@@ -32,7 +32,8 @@ pub const TRIED: &[(&str, &str)] = &[
         "a fifth of the time is encryption, an eighth is copying to `h2` and to rustls, and nearly half is the \
          kernel's. Improvements that were kept: aws-lc and rustls compiled for speed, and one write for all frames \
          of a turn. Tried, and dropped because they gained only 3 % together and took more memory: handing whole read \
-         buffers to `h2` without a copy, and larger reads while another stream waits.",
+         buffers to `h2` without a copy, and larger reads while another stream waits. A `memcpy` with `rep movsb` \
+         gained 2 %.",
     ),
     (
         "layer7",
