@@ -26,10 +26,12 @@ pub(crate) fn raise_descriptor_limit() {
 pub fn free_port() -> u16 {
     const FIRST: usize = 20_000;
     const COUNT: usize = 32_768 - FIRST;
+    // scrimp refuses an application at this port unless it names its protocol.
+    const MONGODB: u16 = 27_017;
     // The start is random, so that processes in the same network get different ports.
     static NEXT: LazyLock<AtomicUsize> = LazyLock::new(|| AtomicUsize::new(fastrand::usize(..COUNT)));
     let mut ports = (0..COUNT).map(|_| u16::try_from(FIRST + NEXT.fetch_add(1, Ordering::Relaxed) % COUNT).unwrap());
-    ports.find(|port| is_free(*port)).expect("all ports from 20,000 to 32,767 are in use")
+    ports.find(|port| *port != MONGODB && is_free(*port)).expect("all ports from 20,000 to 32,767 are in use")
 }
 
 /// Returns whether a server can bind `port`. The check must not block the port: a process that another thread starts
