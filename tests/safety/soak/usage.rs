@@ -9,8 +9,12 @@ pub(super) const GROWTH_MAX_PERCENT: f64 = 10.0;
 /// The figures of a [`Usage`]. Anonymous memory leaves out the pages of the binary, which would hide a small leak.
 const NAMES: [&str; 5] = ["KiB resident", "KiB anonymous", "descriptors", "threads", "tasks"];
 /// The least growth of each figure that counts. A backend has 2 MiB of anonymous memory. It keeps about 3 KiB for an hour
-/// of each node that has left, and the test ends 200 between its windows. It has two threads, and at times a third one.
-const GROWTH_MIN: [f64; NAMES.len()] = [1.0, 768.0, 1.0, 1.0, 1.0];
+/// of each node that has left, and the test ends 100 between its windows. It has two threads, and at times a third one.
+const GROWTH_MIN: [f64; NAMES.len()] = [1.0, 384.0, 1.0, 1.0, 1.0];
+/// The window with which each figure of the last window is compared: minutes 5 to 10, or for anonymous memory 15 to 20.
+/// The free pages that the allocator keeps are about half of that memory, and grow for a quarter of an hour.
+const BASELINES: [usize; NAMES.len()] = [1, 3, 1, 1, 1];
+const WINDOWS: usize = 6;
 
 /// One sample of a process.
 #[derive(Clone, Copy)]
@@ -42,33 +46,28 @@ impl fmt::Display for Usage {
     }
 }
 
-/// The samples of one node in the second and in the last sixth of the test: minutes 5 to 10 and 25 to 30.
+/// The samples of one node in each sixth of the test.
 pub(super) struct Windows {
     node: &'static str,
     length: Duration,
-    early: Vec<Usage>,
-    late: Vec<Usage>,
+    samples: [Vec<Usage>; WINDOWS],
 }
 
 impl Windows {
     pub(super) fn new(node: &'static str, length: Duration) -> Self {
-        Self { node, length, early: Vec::new(), late: Vec::new() }
+        Self { node, length, samples: Default::default() }
     }
 
-    /// Keeps a sample if its time since the start is in a window.
+    /// Adds a sample to the window of its time since the start.
     pub(super) fn add(&mut self, time: Duration, sample: Usage) {
-        match 6 * time.as_millis() / self.length.as_millis() {
-            1 => self.early.push(sample),
-            5.. => self.late.push(sample),
-            _ => {}
-        }
+        let window = WINDOWS * time.as_millis() as usize / self.length.as_millis() as usize;
+        self.samples[window.min(WINDOWS - 1)].push(sample);
     }
 
     /// Returns for each figure whether its mean has grown too much, and a description.
     fn changes(&self) -> [(bool, String); NAMES.len()] {
-        let (early, late) = (Usage::mean(&self.early).0, Usage::mean(&self.late).0);
         array::from_fn(|at| {
-            let (early, late) = (early[at], late[at]);
+            let [early, late] = [BASELINES[at], WINDOWS - 1].map(|window| Usage::mean(&self.samples[window]).0[at]);
             let growth = 100.0 * (late - early) / early;
             let is_leak = growth > GROWTH_MAX_PERCENT && late - early >= GROWTH_MIN[at];
             (is_leak, format!("{}: from {early:.1} to {late:.1} {}, {growth:+.1} %", self.node, NAMES[at]))
@@ -97,6 +96,6 @@ fn steady_growth_is_a_leak_but_warming_up_is_not() {
     assert!(leaks(&|round| [1000.0 * round.min(20.0), 5000.0 + round, 60.0 + round % 2.0, 4.0, 90.0]).is_empty());
     let descriptor_in_each_round = leaks(&|round| [20_000.0, 5000.0, 60.0 + round, 4.0, 90.0]);
     assert_eq!(descriptor_in_each_round, ["fake: from 90.5 to 170.5 descriptors, +88.4 %"]);
-    let small_leak = leaks(&|round| [20_000.0 + 10.0 * round, 5000.0 + 10.0 * round, 60.0, 4.0, 90.0]);
-    assert_eq!(small_leak, ["fake: from 5305.0 to 6105.0 KiB anonymous, +15.1 %"]);
+    let small_leak = leaks(&|round| [20_000.0 + 20.0 * round, 5000.0 + 20.0 * round, 60.0, 4.0, 90.0]);
+    assert_eq!(small_leak, ["fake: from 6410.0 to 7210.0 KiB anonymous, +12.5 %"]);
 }
