@@ -302,6 +302,8 @@ pub(crate) struct Core {
     present: Option<(NodeId, Sender)>,
     /// When this node last answered an [`Input::Knock`].
     last_knock: Option<Instant>,
+    /// The address and the id of the balancer that has last asked for this node's pass.
+    pass_asker: Option<(SocketAddr, NodeId)>,
     /// All other nodes that this node knows.
     peers: HashMap<NodeId, Peer>,
     joining: Joining,
@@ -395,6 +397,7 @@ impl Core {
             published_keys: Arc::default(),
             present: None,
             last_knock: None,
+            pass_asker: None,
             record,
             peers: HashMap::new(),
             joining: Joining::new(now),
@@ -598,9 +601,9 @@ impl Core {
             Message::Feedback(bytes) => self.handle_feedback(now, stamp.node, bytes)?,
             Message::Index(topic, digest) => self.handle_index(now, stamp.node, topic, digest),
             Message::Pass(_) => return Err(Dropped::Invalid),
-            Message::PassRequest => self.greet(plain(from)),
+            Message::PassRequest => self.answer_pass_request(plain(from), stamp.node),
             Message::Refused(refusal) => self.handle_refusal(now, &stamp, refusal),
-            Message::Mesh(bytes) => self.handle_mesh(now, &stamp, bytes)?,
+            Message::Mesh(bytes) => self.handle_mesh(now, from, &stamp, bytes)?,
             Message::MeshAck(version) => self.handle_mesh_ack(stamp.node, version),
         }
         self.note_sender(now, &stamp);

@@ -55,7 +55,7 @@ pub(crate) fn split_hop(mut bytes: &[u8]) -> Option<(Hop, &[u8])> {
 pub(crate) struct Tag(u32);
 
 impl Tag {
-    /// Addresses any run of any node. Only join requests use it.
+    /// Addresses any run of any node. Only join requests use it, and the pass that precedes a first one.
     pub(crate) const ANY: Self = Self(0);
 
     pub(crate) fn of(node: NodeId) -> Self {
@@ -107,7 +107,7 @@ pub(crate) enum Message<'a> {
     Index(Topic, DocumentDigest),
     /// Shows a balancer the secret of the sender's run and the sender's pass.
     Pass(&'a [u8]),
-    /// Asks an invited backend for its pass.
+    /// Asks an invited backend for its pass, with the tag of the sender's run.
     PassRequest,
     /// Tells an invited backend that the sender, a balancer, does not accept its key.
     Refused(Refusal),

@@ -15,6 +15,7 @@ mod migrate;
 mod reboot;
 mod retries;
 mod soak;
+mod trust;
 
 #[test]
 #[ignore = "helper: other tests run it as their application"]

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Core, Dropped, Identity, Message, NodeId, Peer, Role, Stamp, Timer};
 use crate::codec::can_be_node;
+use crate::identity::plain;
 use crate::keyring::{KEYS_MAX, Keyring, MeshKey, Sender};
 use crate::record::postcard_bytes;
 
@@ -120,7 +121,13 @@ impl Core {
     // === backends ===
 
     /// Takes the news of a balancer.
-    pub(super) fn handle_mesh(&mut self, now: Instant, stamp: &Stamp, bytes: &[u8]) -> Result<(), Dropped> {
+    pub(super) fn handle_mesh(
+        &mut self,
+        now: Instant,
+        from: SocketAddr,
+        stamp: &Stamp,
+        bytes: &[u8],
+    ) -> Result<(), Dropped> {
         let (news, rest) = postcard::take_from_bytes::<News>(bytes).map_err(|_| Dropped::Invalid)?;
         let is_valid = news.balancers.len() <= BALANCERS_MAX && news.balancers.iter().all(|(_, at)| can_be_node(*at));
         if !rest.is_empty() || !is_valid || self.settings.role == Role::Balancer {
@@ -129,8 +136,12 @@ impl Core {
         self.send(stamp.addr, stamp.node, Message::MeshAck(news.version));
         self.note_acceptance(now, stamp.addr);
         // The join request may have been lost, or have overtaken the pass.
-        if self.joining.has_joined && self.foca.iter_membership_state().all(|member| member.id().node != stamp.node) {
-            self.announce(Identity::new(stamp.addr, 0, stamp.node));
+        if self.foca.iter_membership_state().all(|member| member.id().node != stamp.node) {
+            if self.joining.has_joined {
+                self.announce(Identity::new(stamp.addr, 0, stamp.node));
+            } else {
+                self.greet(plain(from));
+            }
         }
         let received = &mut self.mesh.received;
         let is_new = match received.get(&stamp.node) {

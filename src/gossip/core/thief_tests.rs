@@ -176,3 +176,32 @@ fn earlier_lie_does_not_move_a_node_that_has_used_its_key() {
     let address = |id: Identity| roster.members.iter().find(|member| member.id == id.node).unwrap().address;
     assert_eq!(victims.map(address), victims.map(|id| id.addr));
 }
+
+#[test]
+fn pass_for_another_run_of_the_balancer_is_only_asked_for_again() {
+    let now = Instant::now();
+    let (mut core, old) = (balancer(now), Backend::new(1));
+    for to in [Tag::ANY, Tag::of(NodeId(77))] {
+        while core.next_effect().is_some() {}
+        let bytes =
+            message::encode(&Stamp { node: old.id.node, to, addr: old.id.addr, version: 1 }, Message::Pass(&old.proof));
+        core.handle(now, Input::Message { from: old.from, sender: old.sender, bytes: &bytes }).unwrap();
+        let Some(Effect::Send { message, .. }) = core.next_effect() else { panic!("no request") };
+        assert_eq!(message::decode(&message).unwrap().1, Message::PassRequest);
+        assert!(core.peers.is_empty() && core.next_effect().is_none());
+    }
+}
+
+#[test]
+fn late_passes_of_other_runs_do_not_evict_the_seated_one() {
+    let now = Instant::now();
+    let mut core = balancer(now);
+    let running = Backend::new(1).join(&mut core, now);
+    for number in 2..10 {
+        let (mut old, secret) = (Backend::new(1), RunSecret([number; 16]));
+        old.id.node = secret.node();
+        old.proof[..16].copy_from_slice(&secret.0);
+        old.send(&mut core, now + MS, Message::Pass(&old.proof));
+    }
+    assert!(core.peers.len() == 4 && core.peers[&running.id.node].trust.sender == Some(running.sender));
+}

@@ -1,7 +1,8 @@
 //! Decides what the key of a message proves, and chooses the key for each message that is sent.
 //!
-//! An invited backend shows its pass to each balancer, together with the secret from which its node id is derived. From
-//! then on the balancer believes messages with that id only under that backend's key. A message under the mesh key
+//! An invited backend shows its pass to each balancer, together with the secret from which its node id is derived. The
+//! message must name the balancer's random id, so it cannot be a recording from before the balancer's start. From
+//! then on the balancer believes messages with the backend's id only under its key. A message under the mesh key
 //! never speaks for a node that has proved itself with a better key. This module does no I/O.
 
 use std::net::SocketAddr;
@@ -13,7 +14,7 @@ use scrimp_model::pass::{Pass, PassDigest};
 use super::hearsay::HINTED_EPOCH_MAX;
 use super::route::{Arrival, Path};
 use super::{Core, Dropped, Effect, Identity, MEMBERS_MAX, Message, NodeId, Peer, Role, Stamp, Tag};
-use crate::identity::{RunSecret, plain};
+use crate::identity::{RunSecret, Seat, plain};
 use crate::keyring::{Seal, Sender};
 use crate::message::{self, Refusal};
 use crate::record::{Apps, Record};
@@ -171,19 +172,26 @@ impl Core {
         let (secret, pass) = bytes.split_first_chunk().ok_or(Dropped::Invalid)?;
         let is_its_own = |pass: &Pass| pass.digest() == digest && RunSecret(*secret).node() == stamp.node;
         let pass = Pass::decode(pass).filter(is_its_own).ok_or(Dropped::Invalid)?;
+        if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender == Some(sender)) {
+            return Ok(());
+        }
+        // This may be a replay. The request has the id of this run, and only a running backend can repeat that.
+        if stamp.to != Tag::of(self.settings.identity.node) {
+            self.send_sealed(plain(from), stamp.node, sender.answer(), Message::PassRequest);
+            return Ok(());
+        }
         if self.removals.revokes(&pass) {
             self.send_sealed(plain(from), stamp.node, sender.answer(), Message::Refused(Refusal::Removed));
-            // The pass may be a replay from before the run got a new one.
+            // The datagram may be late, from before the run got a new pass.
             if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender.is_none()) {
                 self.expel(now, stamp.node);
             }
             return Ok(());
         }
-        match self.peers.get(&stamp.node) {
-            Some(peer) if peer.trust.sender == Some(sender) => return Ok(()),
-            None if self.peers.len() >= 2 * MEMBERS_MAX => return Err(Dropped::Excess),
-            _ => self.limit_runs(digest),
+        if !self.peers.contains_key(&stamp.node) && self.peers.len() >= 2 * MEMBERS_MAX {
+            return Err(Dropped::Excess);
         }
+        self.limit_runs(digest);
         let peer = self.peer_entry(now, stamp.node, stamp.addr);
         peer.record.iter_mut().for_each(|record| record.name = pass.node.name.clone());
         peer.trust = PeerTrust {
@@ -207,11 +215,14 @@ impl Core {
         Ok(())
     }
 
-    /// Makes room for another run with this pass: forgets the one that has been silent longest.
+    /// Makes room for another run with this pass: forgets the one that has been silent longest, but never the one that has
+    /// the seat. Late datagrams of other runs can be newer than its last one.
     fn limit_runs(&mut self, pass: PassDigest) {
         let runs = self.peers.iter().filter(|(_, peer)| peer.trust.invited() == Some(pass));
         let runs: Vec<_> = runs.map(|(node, peer)| (peer.last_heard, *node)).collect();
-        if let Some((_, oldest)) = runs.iter().min().filter(|_| runs.len() >= RUNS_MAX) {
+        let seated = self.occupant(Seat::Pass(pass)).map(|id| id.node);
+        let others = runs.iter().filter(|(_, node)| Some(*node) != seated);
+        if let Some((_, oldest)) = others.min().filter(|_| runs.len() >= RUNS_MAX) {
             self.peers.remove(oldest);
         }
     }
@@ -221,6 +232,12 @@ impl Core {
         if self.keyring.is_invited() && self.leaving.is_none() {
             self.announce(Identity::unknown_at(addr));
         }
+    }
+
+    /// Greets a balancer that asks for the pass. Retries go to the same run, which saves their first round trip.
+    pub(super) fn answer_pass_request(&mut self, from: SocketAddr, balancer: NodeId) {
+        self.pass_asker = Some((from, balancer));
+        self.greet(from);
     }
 
     /// Greets a balancer that seems to have restarted. It does not know this backend's key until it sees the pass.
@@ -244,7 +261,8 @@ impl Core {
         for seal in if is_join_request { self.seals_to_join(to) } else { self.seals(node) } {
             if is_join_request && seal == Seal::ToBalancer {
                 let proof = [&self.settings.secret.0[..], &self.keyring.credentials.pass.encode()].concat();
-                self.send_sealed(to, NodeId(0), seal, Message::Pass(&proof));
+                let balancer = self.pass_asker.filter(|(addr, _)| *addr == to).map_or(NodeId(0), |(_, node)| node);
+                self.send_sealed(to, balancer, seal, Message::Pass(&proof));
             }
             self.effects.push_back(Effect::Send { to, seal, message: message.to_vec() });
         }

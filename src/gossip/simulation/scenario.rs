@@ -441,7 +441,11 @@ pub(super) fn calm(setup: &Setup, size: u32) -> Vec<Measure> {
     sim.run(10 * SECOND);
     let before = sim.view_version;
     sim.run(setup.pick(10 * MINUTE, MINUTE));
-    vec![count("changes in member lists", Goal::ZERO, sim.view_version - before)]
+    let members = sim.alive().filter_map(|(_, node)| node.roster.as_ref()).flat_map(|roster| &roster.members);
+    vec![
+        count("changes in member lists", Goal::ZERO, sim.view_version - before),
+        count("members without a name", Goal::ZERO, members.filter(|member| member.name.is_none()).count() as u64),
+    ]
 }
 
 pub(super) fn bursts(setup: &Setup, size: u32) -> Vec<Measure> {

@@ -1,0 +1,3 @@
+//! Attacks on the promises of the threat model.
+
+mod replay;
