@@ -41,20 +41,28 @@ pub(super) async fn create(State(shared): Node, RawQuery(query): RawQuery, _: By
     }
 }
 
-/// Reads `for=1h`, `lb=true`, `reusable=NAME` and any number of `domain=DOMAIN`. Refuses other parameters: with a
-/// misspelled `domain`, the invitation would allow all domains.
+/// Reads `for=1h`, `lb=true`, `reusable=NAME`, `renew=NAME` and any number of `domain=DOMAIN`. Refuses other
+/// parameters: with a misspelled `domain`, the invitation would allow all domains.
 fn terms(query: Option<&str>) -> Result<Terms, String> {
     let parts = query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
-    let is_known = |part: &str| ["for=", "reusable=", "domain="].iter().any(|name| part.starts_with(name));
+    let is_known = |part: &str| ["for=", "reusable=", "renew=", "domain="].iter().any(|name| part.starts_with(name));
     if parts.clone().any(|part| !is_known(part) && part != "lb=true") {
-        return Err("the parameters are for=DURATION, lb=true, reusable=NAME and domain=DOMAIN".to_owned());
+        return Err("the parameters are for=DURATION, lb=true, reusable=NAME, renew=NAME and domain=DOMAIN".to_owned());
     }
     let [default, max] = LIMITS;
     let valid_for = parameter(query, "for").map_or(Ok(default), humantime::parse_duration).ok();
     let valid_for =
         valid_for.filter(|time| *time <= max).ok_or("an invitation is valid for a duration such as 1h, at most 24h")?;
     let given: Vec<&str> = parts.filter_map(|part| part.strip_prefix("domain=")).collect();
-    match (parameter(query, "lb"), parameter(query, "reusable"), parse_domains(&given)?) {
+    let (lb, reusable, domains) = (parameter(query, "lb"), parameter(query, "reusable"), parse_domains(&given)?);
+    if let Some(name) = parameter(query, "renew") {
+        if lb.or(reusable).is_some() {
+            return Err("the invitation for a renewal is for one backend, and is never reusable".to_owned());
+        }
+        let name = name.parse().map_err(|error| format!("renew: {error}"))?;
+        return Ok(Terms::Renewal(valid_for, name, (!given.is_empty()).then_some(domains)));
+    }
+    match (lb, reusable, domains) {
         (Some(_), None, None) => Ok(Terms::Balancer(valid_for)),
         (Some(_), ..) => Err("the invitation of a balancer has no domains, and is never reusable".to_owned()),
         (None, None, domains) => Ok(Terms::Backend(valid_for, (!given.is_empty()).then_some(domains))),

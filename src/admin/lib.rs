@@ -109,6 +109,8 @@ pub enum Scope {
 pub const LEAVING: Kind = Kind::new(LEAVING_NAME, Alerting::Never).not_logged();
 /// The name of [`LEAVING`] in JSON.
 pub const LEAVING_NAME: &str = "leaving";
+/// The name in JSON of the problems that balancers have with the applications of a backend.
+pub const FEEDBACK_NAME: &str = "balancer-feedback";
 
 /// Receives the result of a [`BackendRequest`].
 pub type BackendAnswer = oneshot::Sender<Result<String, BackendError>>;

@@ -313,7 +313,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
 
 /// Sets the problems that balancers have with the applications of this node.
 fn set_feedback(board: &Board, join: &JoinReport) {
-    const FEEDBACK: Kind = Kind::new("balancer-feedback", Alerting::Never);
+    const FEEDBACK: Kind = Kind::new(crate::FEEDBACK_NAME, Alerting::Never);
     let problems = join.offer_problems().map(|(balancer, problem)| {
         let subject = problem.app().map_or_else(|| balancer.to_string(), |app| format!("{app} at {balancer}"));
         Problem::new(subject, format!("balancer {balancer} {problem}")).reported_by(balancer).logged_again_with_text()

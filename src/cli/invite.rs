@@ -32,10 +32,12 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
     };
     // Standard output has only the line, so that scripts can use it.
     log::complain(instructions(&invitation, args));
-    if !args.lb && domains.is_none() {
+    let keeps_domains = args.renew.is_some() && args.domains.is_empty();
+    if !args.lb && !keeps_domains && domains.is_none() {
         log::complain("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
     }
-    print(&format!("scrimp join {invitation}"))
+    // A program runs on a backend that is renewed, so its line is no command to paste.
+    print(&format!("{}{invitation}", if args.renew.is_some() { "" } else { "scrimp join " }))
 }
 
 async fn list(node: &Client) -> Result<(), End> {
@@ -66,6 +68,7 @@ async fn create(node: &Client, args: &args::Invite) -> anyhow::Result<Invitation
     let mut query = vec![format!("for={}s", args.valid_for.as_secs().max(1))];
     query.extend(args.lb.then(|| "lb=true".to_owned()));
     query.extend(args.reusable.iter().map(|name| format!("reusable={name}")));
+    query.extend(args.renew.iter().map(|name| format!("renew={name}")));
     // A parsed domain has only characters that need no escaping.
     let domains = parse_domains(&args.domains).map_err(anyhow::Error::msg)?;
     query.extend(domains.iter().flatten().map(|domain| format!("domain={domain}")));
@@ -119,7 +122,16 @@ async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[Cluste
 /// Explains how to use an invitation, and how to end it.
 fn instructions(invitation: &Invitation, args: &args::Invite) -> String {
     const APP: &str = "--app NAME:PORT,domain=DOMAIN";
-    let id = invitation.id();
+    const HIDE: &str = "If a program runs there already, it can read a command line. Then write - in place of the long \
+                        word, and paste the word when `scrimp join` asks for it.";
+    let (id, time) = (invitation.id(), humantime::format_duration(args.valid_for));
+    if let Some(name) = &args.renew {
+        let domains = if args.domains.is_empty() { "keeps its domains" } else { "gets only the domains of --domain" };
+        return format!(
+            "Run `scrimp join --renew` as root on {name} within {time}, and paste this line. It works once, and only with \
+             the old key of {name}. The backend {domains}. `scrimp invite --revoke {id}` revokes it."
+        );
+    }
     match invitation.kind() {
         InvitationKind::Once { addresses, role, .. } => {
             let (flags, gives) = match role {
@@ -132,17 +144,16 @@ fn instructions(invitation: &Invitation, args: &args::Invite) -> String {
             let shown: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let is_local = addresses.iter().all(|address| address.ip().is_loopback());
             format!(
-                "Run this line as root on the new machine, within {}. It works once. Add {flags}. Keep the line secret: it \
-                 gives {gives}. `scrimp invite --revoke {id}` revokes it.\nThe machine will connect to {}. {} set \
+                "Run this line as root on the new machine, within {time}. It works once. Add {flags}. Keep the line secret: it \
+                 gives {gives}. `scrimp invite --revoke {id}` revokes it.\n{HIDE}\nThe machine will connect to {}. {} set \
                  node.advertise here.",
-                humantime::format_duration(args.valid_for),
                 shown.join(" or "),
                 if is_local { "Only this machine can use this line:" } else { "If it cannot reach that address," }
             )
         }
         InvitationKind::Reusable { seeds, .. } => format!(
             "Run this line as root on any number of machines, and add {APP}. Keep it secret: it works until you run `scrimp \
-             remove {id}`, which also expels its machines, or replace the cluster key.\nThe machines look for balancers at {}.",
+             remove {id}`, which also expels its machines, or replace the cluster key.\n{HIDE}\nThe machines look for balancers at {}.",
             seeds.join(", ")
         ),
     }

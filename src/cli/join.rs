@@ -102,7 +102,7 @@ fn check_unconfigured(role: Role) -> anyhow::Result<()> {
     if let Some(file) = setup::main_file().or_else(|| setup::existing("cluster.key")) {
         bail!(
             "{} exists, so this machine is configured already. Start the service scrimp-{}, get a backend a new key with \
-             --renew, or move the file away to join another cluster. The invitation was not used",
+             `scrimp invite --renew NAME` on a balancer, or move the file away to join another cluster. The invitation was not used",
             file.display(),
             services::command(role)
         );

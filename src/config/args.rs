@@ -289,7 +289,7 @@ Examples:
   scrimp keygen >> /etc/scrimp/cluster.key     adds a key, to replace the old one
 
 `scrimp init` creates the first key. To replace it, put a new one first on each balancer and reload,
-run `scrimp join --renew` on each backend, then delete the old line and reload.")]
+renew each backend with `scrimp invite --renew NAME`, then delete the old line and reload.")]
     Keygen(Keygen),
     /// Ask for a password, and print its line for the file in an application's `users`
     #[command(after_help = "\
@@ -309,23 +309,25 @@ Examples:
   scrimp invite --domain example.com
   scrimp invite --lb --for 10m
   scrimp invite --reusable web --domain example.com      for cloud-init and autoscaling
+  scrimp invite --renew web-1                            a new key for this backend
   scrimp invite --list
   scrimp invite --revoke all
-  $(ssh root@10.0.0.1 scrimp invite) --app web:8080      on the new machine, to copy nothing")]
+  ssh root@10.0.0.1 scrimp invite | scrimp join - --app web:8080
+      on the new machine, to copy nothing")]
     Invite(Invite),
     /// Join a cluster with a line from `scrimp invite`: get a key, write /etc/scrimp and start
     #[command(after_help = "\
 Examples:
   scrimp join scrimp1-... --app web:auto,domain=example.com -- ./server
       scrimp starts ./server in this directory, with its port in the variable PORT
-  scrimp join scrimp1-... --app web:8080,domain=example.com,health=/up
+  scrimp join - --app web:8080,domain=example.com,health=/up
       for an application that runs already
-  scrimp join scrimp1-... --lb                    with a line from `scrimp invite --lb`
-  scrimp join scrimp1-... --lb --app web:8080     a balancer that also runs an application
-  scrimp join scrimp1-... --renew                 a new key for a backend that has joined before
-  scrimp join - --lb < line
-      keeps the invitation out of the process list and the shell's history
+  scrimp join - --lb                    with a line from `scrimp invite --lb`
+  scrimp join - --lb --app web:8080     a balancer that also runs an application
+  scrimp join --renew                   with a line from `scrimp invite --renew NAME`
 
+With -, paste the line or pipe it in. Use that wherever a program runs already: each user of a
+machine can read a command line, and could use the invitation first.
 A balancer gets the settings in which all balancers must agree, but no secret among them.
 SPEC is described in `scrimp backend --help`.
 The balancers must accept UDP and TCP port 7377. A backend needs no open port.")]
@@ -586,6 +588,9 @@ pub struct Invite {
     /// Print a line for any number of backends, which works until `scrimp remove NAME`; needs --domain
     #[arg(long, value_name = "NAME", requires = "domains", conflicts_with = "valid_for", value_hint = ValueHint::Other)]
     pub reusable: Option<NodeName>,
+    /// Print a line that gives only this backend a new key; it keeps its domains, unless --domain names all new ones
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["lb", "reusable", "list", "revoke"], value_hint = ValueHint::Other)]
+    pub renew: Option<NodeName>,
     /// Make the reusable line from this key file, without a balancer
     #[arg(long, value_name = "FILE", requires = "reusable", value_hint = ValueHint::FilePath)]
     pub key: Option<String>,
@@ -619,8 +624,9 @@ impl Invite {
 #[derive(Clone, Args)]
 #[command(group(ArgGroup::new("role").required(true).multiple(true).args(["apps", "lb", "renew"])))]
 pub struct Join {
-    /// The invitation, or - to read it from standard input
+    /// The invitation, or - to read it from standard input, which is the default with --renew
     #[arg(value_name = "INVITATION", value_hint = ValueHint::Other)]
+    #[arg(required = false, required_unless_present = "renew", default_value_if("renew", "true", "-"))]
     pub invitation: String,
     /// An application that runs on this machine; repeatable
     #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
@@ -897,6 +903,7 @@ mod tests {
             "scrimp invite --lb",
             "scrimp invite --reusable web --domain a.example --domain b.example --key k --seed a:1",
             "scrimp join - --renew",
+            "scrimp join --renew",
             "scrimp join scrimp1-a --app web:8080 --app db:5432/tcp",
             "scrimp join - --lb",
             "scrimp join - --lb --app web:auto --user shop -- node server.js",

@@ -46,7 +46,7 @@ pub struct Invitation {
 /// The public part of an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InvitationKind {
-    /// One machine can use it, at one balancer. The role and the expiry are only for messages: the balancer enforces them.
+    /// One machine can use it, at one balancer. The terms only inform the machine: the balancer enforces its own copy.
     Once {
         /// The addresses of the balancer, at most one of each IP version.
         addresses: Vec<SocketAddr>,
@@ -54,6 +54,8 @@ pub enum InvitationKind {
         role: Role,
         /// The expiry in Unix seconds, by the balancer's clock.
         until: u64,
+        /// The domains that it gives. `None` if it names none.
+        domains: Option<Domains>,
     },
     /// Any number of backends can use it, at each balancer.
     Reusable {
@@ -85,9 +87,15 @@ impl Ticket {
 
 impl Invitation {
     /// Creates a one-time invitation to the balancer with these addresses.
-    pub(super) fn once(addresses: Vec<SocketAddr>, role: Role, until: SystemTime, secret: [u8; 16]) -> Self {
+    pub(super) fn once(
+        addresses: Vec<SocketAddr>,
+        role: Role,
+        until: SystemTime,
+        domains: Option<Domains>,
+        secret: [u8; 16],
+    ) -> Self {
         let until = until.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        Self { kind: InvitationKind::Once { addresses, role, until }, secret }
+        Self { kind: InvitationKind::Once { addresses, role, until, domains }, secret }
     }
 
     /// Creates a reusable invitation. It is valid while the balancers accept `key`, until its name is removed.
@@ -113,6 +121,15 @@ impl Invitation {
     #[must_use]
     pub fn kind(&self) -> &InvitationKind {
         &self.kind
+    }
+
+    /// Returns the domains that it gives. Returns `None` if it names none: a renewed backend then keeps its own.
+    #[must_use]
+    pub fn domains(&self) -> Option<&Domains> {
+        match &self.kind {
+            InvitationKind::Once { domains, .. } => domains.as_ref(),
+            InvitationKind::Reusable { domains, .. } => Some(domains),
+        }
     }
 
     /// Returns what names the invitation in the log and in commands: 8 hex digits, or the name of a reusable one. It

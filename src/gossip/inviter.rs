@@ -12,6 +12,7 @@ use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::InvitationReport;
+use scrimp_report::problem::{Alerting, Kind, board};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tracing::info;
@@ -22,6 +23,8 @@ use crate::invitation::wire::Request;
 
 /// Maximum number of balancers whose addresses a new machine gets.
 const BALANCERS_MAX: usize = 8;
+/// A machine with the secret of an invitation got no key.
+const REFUSED: Kind = Kind::new("refused-invitation", Alerting::Never);
 
 /// Creates, lists, revokes and answers the invitations of a balancer. Any thread can use it.
 pub struct Inviter {
@@ -70,8 +73,10 @@ impl Inviter {
     }
 
     /// Takes the present cluster keys from the credentials. Adding or removing a key revokes all one-time invitations.
-    pub fn update_keys(&self) {
-        drop(self.lock());
+    /// Also updates the refused invitations in the status.
+    pub fn update(&self) {
+        let issuer = self.lock();
+        board().set_with_endings(REFUSED, issuer.problems(Instant::now()), |_| None);
     }
 
     /// Creates an invitation. It names the advertised address, and the first of `local` that has the other IP version.
@@ -82,6 +87,7 @@ impl Inviter {
         let allows = match &terms {
             Terms::Balancer(time) => format!("one balancer can use it within {} s", time.as_secs()),
             Terms::Backend(time, _) => format!("one backend can use it within {} s", time.as_secs()),
+            Terms::Renewal(time, name, _) => format!("it can renew the key of {name} within {} s", time.as_secs()),
             Terms::Reusable(..) => "any number of backends can use it".to_owned(),
         };
         let invitation = self.with_facts(local, |facts| self.lock().create(terms, rand::random(), facts))?;
@@ -100,13 +106,15 @@ impl Inviter {
         for id in &revoked {
             info!("invitation {id} was revoked by a command");
         }
+        self.update();
         revoked.len()
     }
 
     /// Returns the response to the request of a new machine, or `None` if the request is invalid.
     pub(crate) fn answer(&self, request: &[u8], from: IpAddr) -> Option<Vec<u8>> {
         let request = Request::decode(request)?;
-        let answer = self.with_facts(&[], |facts| self.lock().answer(&request, facts))?;
+        let answer = self.with_facts(&[], |facts| self.lock().answer(&request, from, facts))?;
+        self.update();
         if let Some(Admitted { invitation, role, name }) = answer.admitted {
             let key = if role == Role::Balancer { "the cluster key" } else { "a key of its own" };
             info!("{from} has used invitation {invitation}: it is the {} {name}, and has {key} now", role.as_str());

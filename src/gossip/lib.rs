@@ -62,7 +62,7 @@ use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, NodeName};
-use scrimp_model::pass::{Credentials, Removals};
+use scrimp_model::pass::{Credentials, Pass, Removals};
 use scrimp_report::{GossipCounters, JoinReport, KeyReport, OfferFeedback};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
@@ -176,6 +176,12 @@ impl Drop for Pause {
     fn drop(&mut self) {
         self.0.take().map(|resume| resume.send(()));
     }
+}
+
+/// Tells the user how the backend with this pass gets a new key.
+fn renewal_remedy(pass: &Pass) -> String {
+    let name = &pass.node.name;
+    format!("run `scrimp invite --renew {name}` on a balancer, and paste its line into `scrimp join --renew` here")
 }
 
 /// Capacity of the channel for commands. The gossip thread handles each one within microseconds.

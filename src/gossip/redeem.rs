@@ -31,8 +31,8 @@ pub enum JoinFailure {
     /// The connection was closed without a response, as a balancer does for an invalid invitation.
     #[error("refuses this invitation")]
     Closed,
-    /// A balancer has accepted the invitation, but not this use of it.
-    #[error("refuses this machine: {0}")]
+    /// A balancer knows the invitation, but refuses this use of it.
+    #[error("refuses this invitation: {0}")]
     Refused(Refusal),
 }
 

@@ -175,17 +175,17 @@ pub(super) async fn diagnose_seed(addr: SocketAddr, credentials: &Credentials, c
 
 /// Explains why a seed has ended the connection.
 fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u16) -> String {
-    const RENEW: &str = "run `scrimp invite` on a balancer, and its line here with --renew";
+    let renew = crate::renewal_remedy(&credentials.pass);
     let other = if port == USUAL_PORT {
         String::new()
     } else {
         format!(". Or port {port} belongs to another program: the gossip of scrimp usually has {USUAL_PORT}")
     };
     match refusal {
-        Some(Refusal::Removed) => format!("it says that this node was removed from the cluster: {RENEW}"),
+        Some(Refusal::Removed) => format!("it says that this node was removed from the cluster: {renew}"),
         _ if credentials.pass.origin != Origin::ClusterKey => format!(
             "it closes the connection, so it has another cluster key or cluster name than the balancer that has invited \
-             this node: {RENEW}{other}"
+             this node: {renew}{other}"
         ),
         _ => format!(
             "it closes the connection, so it has another cluster key or cluster name: give both nodes the same \

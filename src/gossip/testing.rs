@@ -137,7 +137,8 @@ pub fn invite(bytes: &[u8]) {
     issuer.set_keys(&[ClusterKey(key)], now);
     let terms = scrimp_model::invitation::Terms::Backend(Duration::from_secs(3600), None);
     let invitation = issuer.create(terms, secret, &facts).expect("no other invitation is open");
-    let mut answer = |request: &[u8]| Some(issuer.answer(&wire::Request::decode(request)?, &facts)?.response);
+    let mut answer =
+        |request: &[u8]| Some(issuer.answer(&wire::Request::decode(request)?, address(1).ip(), &facts)?.response);
     assert_eq!(answer(bytes), None, "a request without a secret was answered");
     let (pending, request) =
         wire::Request::create(&invitation, &Applicant::Backend("web".parse().expect("a valid name")));

@@ -94,13 +94,13 @@ impl Plan {
             f,
             "#\n# That serves the same machines as before, and nothing has to be installed on them. If you can install scrimp on\n\
              # them, they can also be drained, and new ones are found by themselves. For that, run `scrimp invite` on the\n\
-             # balancer for each, and run the machine's command with that invitation as LINE. Then remove its address from\n\
+             # balancer for each, run the machine's command, and paste that line into it. Then remove its address from\n\
              # `backends` below, and an [[app]] that has none left."
         )?;
         for (ip, Machine { specs, copied }) in machines {
             writeln!(f, "#\n# On {ip}:")?;
             if !specs.is_empty() {
-                writeln!(f, "#   scrimp join LINE{specs}")?;
+                writeln!(f, "#   scrimp join -{specs}")?;
             }
             for name in copied {
                 writeln!(

@@ -113,8 +113,7 @@ fn upstream_keeps_weights_and_policy() {
     let (config, _) = translated(&format!("{upstream} {server}"));
     assert!(config.contains("backends = [\"10.0.0.5,weight=300\", \"10.0.0.6:82\"]"), "{config}");
     assert!(config.contains("policy = \"hash\"") && config.contains("path = \"/x/\""), "{config}");
-    let command =
-        "# On 10.0.0.6:\n#   scrimp join LINE --app u:82/http,domain=a.b,path=/x/,policy=hash,max-body=1MiB\n";
+    let command = "# On 10.0.0.6:\n#   scrimp join - --app u:82/http,domain=a.b,path=/x/,policy=hash,max-body=1MiB\n";
     assert!(config.contains(command), "{config}");
 }
 

@@ -18,6 +18,9 @@ pub enum Terms {
     /// One machine can become a backend within this time. With `None`, a new backend may offer all applications, and a
     /// renewed one keeps its domains.
     Backend(Duration, Option<Domains>),
+    /// The backend with this name can get a new key within this time, if it proves its old one. With `None`, it keeps its
+    /// domains.
+    Renewal(Duration, NodeName, Option<Domains>),
     /// Any number of machines can become backends, until this name is removed.
     Reusable(NodeName, Domains),
 }

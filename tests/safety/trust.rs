@@ -1,3 +1,4 @@
 //! Attacks on the promises of the threat model.
 
+mod renewal;
 mod replay;

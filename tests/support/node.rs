@@ -187,7 +187,11 @@ fn scrimp_under(words: &[String], program: &Path) -> Command {
 
 /// Runs the program until it ends. Returns its status, and its standard output followed by its standard error.
 pub fn run(arguments: &[impl AsRef<OsStr>]) -> (ExitStatus, String) {
-    let output = scrimp().args(arguments).stdin(Stdio::null()).output().unwrap();
+    finish(scrimp().args(arguments).stdin(Stdio::null()))
+}
+
+fn finish(command: &mut Command) -> (ExitStatus, String) {
+    let output = command.output().unwrap();
     let text = [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();
     (output.status, text)
 }
@@ -282,6 +286,15 @@ impl Node {
     pub fn wait_json(&self, path: &str, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
         let context = || format!("{path} of {} says {:#}\nits log:\n{}", self.name, self.json(path), self.log());
         eventually_within(PATIENCE, what, context, || Some(self.json(path)).filter(|value| condition(value)))
+    }
+
+    /// Runs `scrimp join --renew` for this backend, with `line` on standard input. Returns its status and all its output.
+    pub fn renew(&self, key: &str, line: &str) -> (ExitStatus, String) {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writeln!(writer, "{line}").unwrap();
+        let mut command = scrimp();
+        command.args(["join", "-", "--renew", "--key", key, "--config"]).arg(&self.config);
+        finish(command.arg("--admin").arg(format!("unix:{}", self.socket.display())).stdin(reader))
     }
 
     /// Returns the problems in the node's status, one per line. A node that does not answer has that as its problem.

@@ -50,11 +50,7 @@ async fn redeem_once(
     // The balancer itself gives no reason.
     let reason = match invitation.expired_for(SystemTime::now()) {
         Some(ago) => format!("it has expired {} min ago by the clock of this machine", ago.as_secs().div_ceil(60)),
-        None => {
-            "it was used before, or the balancer was restarted since, or it was revoked by a command or by a change of \
-                 the cluster keys"
-                .to_owned()
-        }
+        None => "it was used or revoked long ago, or the balancer was restarted since".to_owned(),
     };
     Err(anyhow!(describe(&failures, &format!("{reason}. Run `scrimp invite` there for a new one")).join("\n")))
 }

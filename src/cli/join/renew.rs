@@ -1,5 +1,6 @@
 //! `scrimp join --renew`: replaces the key of a configured backend while it runs.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -9,8 +10,11 @@ use anyhow::{Context as _, anyhow, bail};
 use scrimp_admin::view::NodeView;
 use scrimp_config::{Config, KeyFile, args};
 use scrimp_gossip::{Applicant, Grant, Invitation};
+use scrimp_model::invitation::Domains;
 use scrimp_model::member::Role;
+use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::pass::Credentials;
+use scrimp_report::log;
 
 use super::redeem::redeem;
 use crate::client::Client;
@@ -18,6 +22,13 @@ use crate::setup::{check_writable, services::wait_until_joined};
 use crate::{End, ask, drain, inspect, keygen, print};
 
 pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<(), End> {
+    if args.invitation != "-" {
+        log::complain(format_args!(
+            "The programs on this machine can read a command line, and so this invitation. If this command fails, run \
+             `scrimp invite --revoke {}` on the balancer. Next time, run `scrimp join --renew` and paste the line.",
+            invitation.id()
+        ));
+    }
     let client = args::Client { config: args.config.clone(), admin: args.admin.clone(), role: None };
     let config = inspect(&args::Common { key: args.key.clone(), name: args.name.clone(), ..(&client).into() })?;
     let path = config.cluster.key_path.as_deref().and_then(|path| path.canonicalize().ok());
@@ -29,7 +40,11 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     let old = old_credentials(keys, &config, running.as_ref().map(|(_, node)| node))?;
     // Find all problems of this machine first, because an invitation may work only once.
     check_writable(path.parent().unwrap_or(&path))?;
-    let welcome = redeem(invitation, &Applicant::Renewal(old)).await?;
+    let (allowed, in_use) = (old.pass.domains.clone(), domains_in_use(&config, running.as_ref()).await?);
+    let check_domains = |new: &Domains| check_kept(&in_use, &allowed, new, &old.pass.node.name);
+    check_domains(invitation.domains().unwrap_or(&allowed))
+        .map_err(|error| anyhow!("{error}. The line was not used"))?;
+    let welcome = redeem(invitation, &Applicant::Renewal(old.clone())).await?;
     let Grant::Backend(new) = &welcome.grant else {
         return Err(anyhow!("the balancer has sent no backend key").into());
     };
@@ -39,13 +54,71 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
             anyhow!("the line is for the cluster {theirs}, but this machine is in {ours}: its key stays").into()
         );
     }
+    check_domains(&new.pass.domains)?;
     replace(&path, &scrimp_config::backend_key_text(new))
         .with_context(|| format!("cannot replace {}", path.display()))?;
     print(&format!("wrote the new key to {}. {}", path.display(), super::describe(&new.pass)))?;
     let Some((node, _)) = running else { return print("No backend runs here. It will use the key when it starts.") };
     let reloaded = drain::while_paused(&node, node.post("/v1/reload")).await?;
     print(&reloaded.context("the backend uses its old key until `scrimp reload` succeeds")?)?;
-    wait_until_joined(&node, new.pass.node.name.as_str()).await
+    wait_until_joined(&node, new.pass.node.name.as_str()).await?;
+    // A backend with domains has more rules, for example for its listen ports. Only the balancers can check them.
+    if allowed.is_none() && new.pass.domains.is_some() {
+        let status = node.status().await.map_err(anyhow::Error::new)?;
+        if status.problem_details.iter().any(|problem| problem.kind == scrimp_admin::FEEDBACK_NAME) {
+            let name = &new.pass.node.name;
+            return Err(anyhow!(
+                "the new key is in use, but a balancer does not serve an application: follow `scrimp status`, or go back \
+                 with a line from `scrimp invite --renew {name} --domain '*'`"
+            )
+            .into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the domains in the configuration and in the offer of the running backend, which also has those of flags and
+/// containers. `None` stands for an application without a domain.
+async fn domains_in_use(
+    config: &Config,
+    running: Option<&(Client, NodeView)>,
+) -> anyhow::Result<BTreeSet<Option<DomainPattern>>> {
+    let configured = config.apps.iter().filter(|one| one.backends.is_empty());
+    let mut lists: Vec<Vec<DomainPattern>> = configured.map(|one| one.app.domains.clone()).collect();
+    if let Some((client, node)) = running {
+        for app in client.apps().await?.apps {
+            if !app.domains_hidden && app.backends.iter().any(|backend| backend.node == node.name) {
+                lists.push(app.domains.iter().map(|domain| domain.parse()).collect::<Result<_, _>>()?);
+            }
+        }
+    }
+    let without_domain = lists.iter().any(Vec::is_empty).then_some(None);
+    Ok(lists.into_iter().flatten().map(Some).chain(without_domain).collect())
+}
+
+/// Checks that the domains `new` allow all that is in use and that the domains `old` allow.
+fn check_kept(
+    in_use: &BTreeSet<Option<DomainPattern>>,
+    old: &Domains,
+    new: &Domains,
+    name: &NodeName,
+) -> anyhow::Result<()> {
+    let allows = |allowed: &Domains, used: Option<&DomainPattern>| {
+        allowed.as_ref().is_none_or(|allowed| used.is_some_and(|used| allowed.iter().any(|one| one.covers(used))))
+    };
+    let lost = in_use.iter().map(Option::as_ref).filter(|used| allows(old, *used) && !allows(new, *used));
+    let lost: Vec<String> = lost
+        .map(|used| used.map_or_else(|| "an application without a domain".to_owned(), ToString::to_string))
+        .collect();
+    if !lost.is_empty() {
+        bail!(
+            "this backend offers {}, which the line does not allow, so the old key stays: run `scrimp invite --renew \
+             {name}` with --domain for each old and new domain. To give a domain up, first remove it here and run `scrimp \
+             reload`",
+            lost.join(", ")
+        );
+    }
+    Ok(())
 }
 
 /// Returns the node that runs on this machine. If there are two, this is the balancer.

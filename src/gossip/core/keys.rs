@@ -152,14 +152,15 @@ impl Core {
 
     /// Describes for the user that this node's key is refused, or that several machines use one key.
     pub(super) fn key_problems(&self) -> impl Iterator<Item = Problem> {
+        let renew = crate::renewal_remedy(&self.keyring.credentials.pass);
         let refused = self.key_problems.refused.map(|(_, by, refusal)| match refusal {
             Refusal::Removed => {
                 Problem::new("key", format!("this node was removed from the cluster, says the balancer at {by}"))
-                    .with_remedy("to join again, run `scrimp invite` on a balancer and its line with --renew here")
+                    .with_remedy(format!("to join again, {renew}"))
             }
             Refusal::KeyDeleted => {
                 Problem::new("key", format!("the balancer at {by} no longer accepts the key of this node"))
-                    .with_remedy("run `scrimp invite` on a balancer and its line with --renew here")
+                    .with_remedy(renew)
             }
         });
         refused.into_iter().chain(self.key_problems.clones.iter().cloned())

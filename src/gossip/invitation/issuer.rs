@@ -1,10 +1,11 @@
 //! A balancer's decisions about invitations: which requests are valid, and which name and key a machine gets.
 //!
 //! One-time invitations are kept only in memory, so a restart revokes them. So does adding or removing a cluster key. The
-//! balancer forgets one when it has welcomed a machine with it. An invalid request gets no response, whatever the reason.
+//! balancer remembers why the last ones have ended. A request without the secret of a known invitation gets no response.
 //! This module does no I/O.
 
-use std::net::SocketAddr;
+use std::collections::VecDeque;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::invitation::{Domains, Terms};
@@ -14,6 +15,7 @@ use scrimp_model::name::NodeName;
 use scrimp_model::pass::{Credentials, Origin, Pass, Removals};
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::InvitationReport;
+use scrimp_report::problem::Problem;
 
 use super::wire::{Claim, Grant, Refusal, Request, SEEDS_MAX, Welcome, encode_answer};
 use super::{Invitation, Ticket, encode};
@@ -21,6 +23,12 @@ use crate::KEYS_MAX;
 
 /// Maximum number of unused one-time invitations.
 pub(super) const OPEN_MAX: usize = 64;
+/// Maximum number of remembered one-time invitations that have ended.
+pub(super) const ENDED_MAX: usize = 64;
+/// Maximum number of invitations whose last refusal is remembered.
+pub(super) const REFUSED_MAX: usize = 10;
+/// How long a refusal is a problem in the status.
+pub(super) const REFUSAL_SHOWN: Duration = Duration::from_secs(600);
 /// Maximum length of a seed in a welcome. The largest welcome must fit into one Noise message of 65,535 bytes.
 pub(super) const SEED_BYTES_MAX: usize = 500;
 /// Maximum size of the encoded settings in a welcome.
@@ -55,9 +63,13 @@ pub(crate) struct Issuer {
     started: Instant,
     /// The cluster keys, the one in use first.
     keys: Vec<ClusterKey>,
-    /// The last keys that were deleted. They only show that a backend which is out of the cluster had its name.
+    /// The last keys that were deleted. They only prove the name and the domains of a backend that is out of the cluster.
     retired: Vec<ClusterKey>,
     open: Vec<Open>,
+    /// The newest is the last.
+    ended: VecDeque<(Open, End)>,
+    /// The newest is the last.
+    refused: VecDeque<Refused>,
     reserved: Vec<Reserved>,
 }
 
@@ -66,10 +78,27 @@ struct Open {
     invitation: Invitation,
     ticket: Ticket,
     role: Role,
-    /// See [`Terms::Backend`].
-    domains: Option<Domains>,
+    /// See [`Terms::Renewal`].
+    renews: Option<NodeName>,
     until: Instant,
     report: InvitationReport,
+}
+
+/// Why a one-time invitation has ended.
+enum End {
+    /// The request with this id has used it. Later requests get this refusal.
+    Used([u8; 16], Refusal),
+    Expired,
+    Revoked,
+}
+
+/// The last refused use of an invitation.
+struct Refused {
+    /// See [`Invitation::id`].
+    id: String,
+    from: IpAddr,
+    refusal: Refusal,
+    until: Instant,
 }
 
 /// A pass that was issued recently.
@@ -87,6 +116,10 @@ struct Proved {
     origin: Origin,
     /// See [`Terms::Backend`].
     domains: Option<Domains>,
+    /// See [`Terms::Renewal`].
+    renews: Option<NodeName>,
+    /// The refusal for an invitation that has ended.
+    ended: Option<Refusal>,
     /// The cluster key from which a backend's key is derived. A reusable invitation gives only keys that end together
     /// with it. Otherwise the thief of an old cluster key could get a key that survives the rotation.
     key: ClusterKey,
@@ -109,7 +142,15 @@ pub(crate) struct Admitted {
 
 impl Issuer {
     pub(crate) fn new(started: Instant) -> Self {
-        Self { started, keys: Vec::new(), retired: Vec::new(), open: Vec::new(), reserved: Vec::new() }
+        Self {
+            started,
+            keys: Vec::new(),
+            retired: Vec::new(),
+            open: Vec::new(),
+            ended: VecDeque::new(),
+            refused: VecDeque::new(),
+            reserved: Vec::new(),
+        }
     }
 
     /// Sets the cluster keys. If a key was added or removed, revokes all one-time invitations and returns their ids.
@@ -128,7 +169,7 @@ impl Issuer {
     /// Creates an invitation. `random` becomes the secret of a one-time invitation. The error says what to do.
     pub(crate) fn create(&mut self, terms: Terms, random: [u8; 16], facts: &Facts<'_>) -> Result<Invitation, String> {
         let key = self.keys.first().ok_or(NO_KEY)?;
-        let (role, valid_for, domains) = match terms {
+        let (role, valid_for, domains, renews) = match terms {
             Terms::Reusable(name, domains) => {
                 let name = facts.removals.ok_or(NO_REMOVALS)?.issue(&name);
                 return Invitation::reusable(key, facts.roster.cluster.clone(), facts.seeds.to_vec(), name, domains);
@@ -136,8 +177,9 @@ impl Issuer {
             Terms::Balancer(_) if encode(&facts.settings).len() > SETTINGS_BYTES_MAX => {
                 return Err("the settings of [lb] are too long for an invitation: copy the files by hand".to_owned());
             }
-            Terms::Balancer(valid_for) => (Role::Balancer, valid_for, None),
-            Terms::Backend(valid_for, domains) => (Role::Backend, valid_for, domains),
+            Terms::Balancer(valid_for) => (Role::Balancer, valid_for, None, None),
+            Terms::Backend(valid_for, domains) => (Role::Backend, valid_for, domains, None),
+            Terms::Renewal(valid_for, name, domains) => (Role::Backend, valid_for, domains, Some(name)),
         };
         self.expire(facts.now);
         if self.open.len() >= OPEN_MAX {
@@ -147,13 +189,13 @@ impl Issuer {
         }
         let ends = facts.now.checked_add(valid_for).zip(facts.wall.checked_add(valid_for));
         let (until, expires) = ends.ok_or("this time is too long")?;
-        let invitation = Invitation::once(facts.addresses.to_vec(), role, expires, random);
+        let invitation = Invitation::once(facts.addresses.to_vec(), role, expires, domains, random);
         let report = InvitationReport { id: invitation.id(), expires: expires.into() };
         self.open.push(Open {
             invitation: invitation.clone(),
             ticket: invitation.ticket(),
             role,
-            domains,
+            renews,
             until,
             report,
         });
@@ -168,31 +210,53 @@ impl Issuer {
     /// Revokes the one-time invitation with this id, or all for `None`. Returns the ids of those that were still valid.
     pub(crate) fn revoke(&mut self, id: Option<&str>, now: Instant) -> Vec<String> {
         self.expire(now);
-        let revoked = self.open.extract_if(.., |open| id.is_none_or(|id| open.report.id == id));
-        revoked.map(|open| open.report.id).collect()
+        let is_named = |other: &str| id.is_none_or(|id| other == id);
+        self.refused.retain(|refused| !is_named(&refused.id));
+        self.end(|open| is_named(&open.report.id), || End::Revoked)
+    }
+
+    /// Returns a problem for each invitation that was refused lately, and was not used or revoked since.
+    pub(crate) fn problems(&self, now: Instant) -> Vec<Problem> {
+        let problem = |Refused { id, from, refusal, .. }: &Refused| {
+            let (reason, remedy) = refusal.explain();
+            Problem::new(id, format!("invitation {id} was refused for {from}: {reason}")).with_remedy(remedy)
+        };
+        self.refused.iter().filter(|refused| refused.until > now).map(problem).collect()
     }
 
     fn expire(&mut self, now: Instant) {
-        self.open.retain(|open| open.until > now);
+        self.end(|open| open.until <= now, || End::Expired);
         self.reserved.retain(|reserved| reserved.until > now);
     }
 
-    /// Answers a request. Returns `None` if it is invalid.
-    pub(crate) fn answer(&mut self, request: &Request, facts: &Facts<'_>) -> Option<Answer> {
+    /// Ends the one-time invitations that match, and returns their ids.
+    fn end(&mut self, matches: impl Fn(&Open) -> bool, why: impl Fn() -> End) -> Vec<String> {
+        let mut ids = Vec::new();
+        for open in self.open.extract_if(.., |open| matches(open)) {
+            ids.push(open.report.id.clone());
+            self.ended.push_back((open, why()));
+        }
+        self.ended.drain(..self.ended.len().saturating_sub(ENDED_MAX));
+        ids
+    }
+
+    /// Answers a request from the address `from`. Returns `None` if it is invalid.
+    pub(crate) fn answer(&mut self, request: &Request, from: IpAddr, facts: &Facts<'_>) -> Option<Answer> {
         self.expire(facts.now);
         let (proved, (responder, claim)) = self
-            .candidates(&request.ticket, facts)
+            .candidates(request, facts)
             .into_iter()
             .find_map(|(secret, proved)| Some((proved, request.open(secret)?)))?;
         let is_replay = self.replayed(request).is_some();
         let grant = match self.grant(request, claim, &proved, facts) {
             Ok(grant) => grant,
             Err(refusal) => {
-                return Some(Answer { response: responder.respond(&encode_answer(Err(refusal)))?, admitted: None });
+                let response = responder.respond(&encode_answer(Err(refusal.clone())))?;
+                self.note_refusal(Refused { id: proved.id, from, refusal, until: facts.now + REFUSAL_SHOWN });
+                return Some(Answer { response, admitted: None });
             }
         };
         let response = responder.respond(&encode_answer(Ok(welcome(grant.clone(), facts))))?;
-        self.open.retain(|open| open.ticket != request.ticket);
         let (role, name) = match grant {
             _ if is_replay => return Some(Answer { response, admitted: None }),
             Grant::Balancer { name, .. } => (Role::Balancer, name),
@@ -202,26 +266,51 @@ impl Issuer {
                 (Role::Backend, pass.node.name.clone())
             }
         };
+        let used = || End::Used(request.id(), Refusal::Used(from, role, name.clone()));
+        self.end(|open| open.ticket == request.ticket, used);
+        self.refused.retain(|refused| refused.id != proved.id);
         Some(Answer { response, admitted: Some(Admitted { invitation: proved.id, role, name }) })
     }
 
-    /// Returns the secrets that a request with this ticket may have, each with the terms that it would prove.
-    fn candidates(&self, ticket: &Ticket, facts: &Facts<'_>) -> Vec<([u8; 16], Proved)> {
+    /// Remembers a refusal for the status, unless the machine tries again by itself.
+    fn note_refusal(&mut self, new: Refused) {
+        if new.refusal != Refusal::TryLater {
+            self.refused.retain(|refused| refused.id != new.id);
+            self.refused.push_back(new);
+            self.refused.drain(..self.refused.len().saturating_sub(REFUSED_MAX));
+        }
+    }
+
+    /// Returns the secrets that a request may have, each with the terms that it would prove.
+    fn candidates(&self, request: &Request, facts: &Facts<'_>) -> Vec<([u8; 16], Proved)> {
+        let ticket = &request.ticket;
         match ticket {
             Ticket::Once(_) => {
-                let found = self.open.iter().filter(|open| open.ticket == *ticket).zip(self.keys.first());
-                let candidate = |(open, key): (&Open, &ClusterKey)| {
-                    let (id, domains) = (open.report.id.clone(), open.domains.clone());
-                    let proved = Proved { id, role: open.role, origin: Origin::Invitation, domains, key: key.clone() };
-                    (open.invitation.secret, proved)
+                let ended = self.ended.iter().map(|(open, end)| (open, Some(end)));
+                let all = self.open.iter().map(|open| (open, None)).chain(ended);
+                let candidate = |((open, end), key): ((&Open, Option<&End>), &ClusterKey)| {
+                    let ended = match end {
+                        None => None,
+                        // An eavesdropper can send the same request again.
+                        Some(End::Used(by, _)) if *by == request.id() => return None,
+                        Some(End::Used(_, refusal)) => Some(refusal.clone()),
+                        Some(End::Expired) => Some(Refusal::Expired((facts.now - open.until).as_secs() / 60 + 1)),
+                        Some(End::Revoked) => Some(Refusal::Revoked),
+                    };
+                    let (id, domains) = (open.report.id.clone(), open.invitation.domains().cloned());
+                    let (role, origin, renews) = (open.role, Origin::Invitation, open.renews.clone());
+                    Some((
+                        open.invitation.secret,
+                        Proved { id, role, origin, domains, renews, ended, key: key.clone() },
+                    ))
                 };
-                found.map(candidate).collect()
+                all.filter(|(open, _)| open.ticket == *ticket).zip(self.keys.first()).filter_map(candidate).collect()
             }
             Ticket::Reusable(name, domains) => {
                 let candidate = |key: &ClusterKey| {
                     let (id, origin) = (name.name.to_string(), Origin::Reusable(name.clone()));
-                    let proved =
-                        Proved { id, role: Role::Backend, origin, domains: Some(domains.clone()), key: key.clone() };
+                    let (role, domains) = (Role::Backend, Some(domains.clone()));
+                    let proved = Proved { id, role, origin, domains, renews: None, ended: None, key: key.clone() };
                     (ticket.secret(&facts.roster.cluster, key), proved)
                 };
                 self.keys.iter().map(candidate).collect()
@@ -236,6 +325,15 @@ impl Issuer {
     }
 
     fn grant(&self, request: &Request, claim: Claim, proved: &Proved, facts: &Facts<'_>) -> Result<Grant, Refusal> {
+        if let Some(refusal) = &proved.ended {
+            return Err(refusal.clone());
+        }
+        let is_known_key = |old: &Pass| request.proves(old, &self.keys) || request.proves(old, &self.retired);
+        if let Some(name) = &proved.renews
+            && !matches!(&claim, Claim::Renewal(old) if is_same(&old.node.name, name) && is_known_key(old))
+        {
+            return Err(Refusal::OnlyRenewalOf(name.clone()));
+        }
         let (wanted, old) = match claim {
             Claim::Balancer(_) if proved.role != Role::Balancer => return Err(Refusal::OnlyBackend),
             // A balancer may replace a dead one under the same name.
@@ -261,7 +359,8 @@ impl Issuer {
                 pass(request.id(), &free_name(&wanted, request.id(), is_taken), proved.domains.clone().flatten())
             }
             (None, Some(old)) => {
-                let proves = |keys: &[ClusterKey]| !removals.revokes(&old) && request.proves(&old, keys);
+                let is_valid = !removals.revokes(&old) && !is_superseded(&old, facts.roster);
+                let proves = |keys: &[ClusterKey]| is_valid && request.proves(&old, keys);
                 // With the same id and terms, the backend stays the same member.
                 let id = if proves(&self.keys) {
                     if old.origin == Origin::ClusterKey { request.id() } else { old.id }
@@ -270,7 +369,9 @@ impl Issuer {
                 } else {
                     return Err(Refusal::NameTaken(wanted.clone()));
                 };
-                pass(id, &wanted, proved.domains.clone().unwrap_or(old.domains))
+                // Without a proof, the old pass is only the machine's own word.
+                let kept = || is_known_key(&old).then(|| old.domains.clone());
+                pass(id, &wanted, proved.domains.clone().or_else(kept).ok_or(Refusal::UnknownDomains)?)
             }
         };
         Ok(Grant::Backend(Credentials::invited(pass, &proved.key)))
@@ -320,6 +421,16 @@ fn has_name(member: &Member, name: &NodeName) -> bool {
 
 fn is_living(roster: &Roster, name: &NodeName) -> bool {
     roster.members.iter().any(|member| member.state.is_active() && has_name(member, name))
+}
+
+/// Whether an invited backend runs under the name in `old`, but none with this pass. It may be an earlier pass with more
+/// domains, or one that the thief of a cluster key has made up.
+fn is_superseded(old: &Pass, roster: &Roster) -> bool {
+    let passes =
+        roster.members.iter().filter(|member| member.state.is_active()).filter_map(|member| member.pass.as_deref());
+    let mut namesakes =
+        passes.filter(|pass| pass.origin != Origin::ClusterKey && is_same(&pass.node.name, &old.node.name));
+    namesakes.clone().next().is_some() && namesakes.all(|pass| pass != old)
 }
 
 /// Returns `wanted` if it is free, and else a name like `web-3fa9`. The digits are random, so that two balancers do not

@@ -1,18 +1,21 @@
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Instant;
 
 use scrimp_model::app::Protocol;
 use scrimp_model::invitation::{Terms, parse_domains};
 use scrimp_model::member::{MemberState, Reach, Roster};
 use scrimp_model::name::{NodeName, Port};
-use scrimp_model::pass::{BackendKey, Credentials, Removals};
+use scrimp_model::pass::{BackendKey, Credentials, Pass, Removals};
 use scrimp_model::shared_settings::{SharedSetting, SharedValue};
 
+use super::issuer::{ENDED_MAX, REFUSAL_SHOWN, REFUSED_MAX};
 use super::issuer::{Facts, Issuer, OPEN_MAX, RESERVED_MAX, SEED_BYTES_MAX, SETTINGS_BYTES_MAX, WARM_UP};
 use super::wire::{Applicant, Grant, Refusal, Request, SEEDS_MAX, Welcome};
 use super::*;
 use crate::KEYS_MAX;
 
 const HOUR: Duration = Duration::from_secs(3600);
+const FROM: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 7));
 const OLD: ClusterKey = ClusterKey([7; 32]);
 const NEW: ClusterKey = ClusterKey([8; 32]);
 
@@ -65,12 +68,20 @@ impl Balancer {
         self.create(Terms::Backend(HOUR, None)).unwrap()
     }
 
+    fn renewal(&mut self, of: &str) -> Invitation {
+        self.create(Terms::Renewal(HOUR, name(of), None)).unwrap()
+    }
+
+    fn problems(&self) -> Vec<String> {
+        self.issuer.problems(self.now).iter().map(ToString::to_string).collect()
+    }
+
     fn reusable(&mut self) -> Invitation {
         self.create(Terms::Reusable(name("fleet"), shop())).unwrap()
     }
 
     fn respond(&mut self, request: &[u8]) -> Option<Vec<u8>> {
-        Some(self.with(|issuer, facts| issuer.answer(&Request::decode(request)?, facts))?.response)
+        Some(self.with(|issuer, facts| issuer.answer(&Request::decode(request)?, FROM, facts))?.response)
     }
 
     fn ask(&mut self, invitation: &Invitation, applicant: &Applicant) -> Option<Result<Welcome, Refusal>> {
@@ -101,13 +112,15 @@ impl Balancer {
 }
 
 #[test]
-fn first_valid_request_gets_a_backend_key_and_the_second_gets_nothing() {
+fn first_valid_request_gets_a_backend_key_and_the_second_learns_who_has_it() {
     let mut lb = Balancer::new();
     let invitation = lb.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
     let (pending, request) = Request::create(&invitation, &backend("web"));
-    let (second, another) = Request::create(&invitation, &backend("web"));
+    let (second, _) = Request::create(&invitation, &backend("web"));
     let response = lb.respond(&request).unwrap();
-    assert_eq!([lb.respond(&request), lb.respond(&another)], [None, None]);
+    assert_eq!((lb.respond(&request), lb.problems().len()), (None, 0), "a replay has an effect");
+    let used = Refusal::Used(FROM, Role::Backend, name("web"));
+    assert_eq!(lb.ask(&invitation, &backend("other")), Some(Err(used)));
     assert_eq!(second.open(&response), None, "another holder of the invitation cannot read the response");
     let Grant::Backend(got) = pending.open(&response).unwrap().unwrap().grant else { panic!() };
     assert_eq!((&got.pass.node.name, &got.pass.domains), (&name("web"), &shop()));
@@ -127,11 +140,33 @@ fn only_a_balancers_invitation_gives_the_cluster_key() {
 }
 
 #[test]
-fn expired_invitation_gets_nothing() {
+fn ended_invitation_gets_only_the_reason() {
     let mut lb = Balancer::new();
-    let invitation = lb.once();
+    let (expired, revoked) = (lb.once(), lb.once());
+    lb.issuer.revoke(Some(&revoked.id()), lb.now);
     lb.now += HOUR;
-    assert_eq!(lb.ask(&invitation, &backend("web")), None);
+    assert_eq!(lb.ask(&expired, &backend("web")), Some(Err(Refusal::Expired(1))));
+    assert_eq!(lb.ask(&revoked, &backend("web")), Some(Err(Refusal::Revoked)));
+    for _ in 0..ENDED_MAX {
+        lb.once();
+    }
+    lb.issuer.revoke(None, lb.now);
+    assert_eq!(lb.ask(&expired, &backend("web")), None);
+}
+
+#[test]
+fn refusals_in_the_status_are_few_and_end() {
+    let mut lb = Balancer::new();
+    let all: Vec<Invitation> = (0..=REFUSED_MAX).map(|_| lb.once()).collect();
+    for invitation in all.iter().chain(all.last()) {
+        lb.ask(invitation, &Applicant::Balancer(name("lb-2"))).unwrap().unwrap_err();
+    }
+    assert_eq!(lb.problems().len(), REFUSED_MAX);
+    lb.admit(&all[1], &backend("web"));
+    lb.issuer.revoke(Some(&all[2].id()), lb.now);
+    assert_eq!(lb.problems().len(), REFUSED_MAX - 2);
+    lb.now += REFUSAL_SHOWN;
+    assert_eq!(lb.problems(), [""; 0]);
 }
 
 #[test]
@@ -313,4 +348,40 @@ fn renewal_needs_the_old_key_to_keep_a_members_name() {
     lb.roster.members[1].state = MemberState::Down;
     assert_eq!(lb.ask(&invitation, &forged), taken);
     assert_eq!(lb.admit(&invitation, &Applicant::Renewal(old)).pass.node.name, name("web"));
+}
+
+#[test]
+fn line_for_a_renewal_needs_the_key_of_its_backend() {
+    for keys in [&[NEW, OLD][..], &[NEW]] {
+        let mut lb = Balancer::new();
+        let (other, old) = (lb.join("db"), lb.join("web"));
+        lb.roster.members[1].state = MemberState::Down;
+        lb.issuer.set_keys(keys, lb.now);
+        let invitation = lb.renewal("web");
+        let widened = Credentials { pass: Pass { domains: None, ..Pass::clone(&old.pass) }.into(), ..old.clone() };
+        let balancer = Applicant::Balancer(name("web"));
+        for thief in [backend("web"), balancer, Applicant::Renewal(other), Applicant::Renewal(widened)] {
+            assert_eq!(lb.ask(&invitation, &thief), Some(Err(Refusal::OnlyRenewalOf(name("web")))), "{thief:?}");
+        }
+        let new = lb.admit(&invitation, &Applicant::Renewal(old));
+        assert_eq!((&new.pass.domains, new.key), (&shop(), BackendKey::of(new.pass.digest(), &NEW)));
+    }
+}
+
+#[test]
+fn old_cluster_key_cannot_widen_a_running_backend() {
+    let mut lb = Balancer::new();
+    lb.join("web");
+    lb.issuer.set_keys(&[NEW, OLD], lb.now);
+    let (invitation, made_up) = (lb.renewal("web"), Credentials::self_issued(&[OLD], &name("web"), (FROM, 1).into()));
+    assert_eq!(lb.ask(&invitation, &Applicant::Renewal(made_up)), Some(Err(Refusal::NameTaken(name("web")))));
+}
+
+#[test]
+fn unproved_renewal_gets_only_the_domains_of_its_line() {
+    let unlimited = Credentials::self_issued(&[NEW], &name("web"), (FROM, 1).into());
+    let (mut lb, unknown) = (Balancer::new(), Applicant::Renewal(unlimited));
+    let (plain, limited) = (lb.once(), lb.create(Terms::Backend(HOUR, Some(shop()))).unwrap());
+    assert_eq!(lb.ask(&plain, &unknown), Some(Err(Refusal::UnknownDomains)));
+    assert_eq!(lb.admit(&limited, &unknown).pass.domains, shop());
 }

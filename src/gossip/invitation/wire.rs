@@ -9,8 +9,12 @@
 //! ephemeral key. So another holder of a reusable invitation cannot use a proof that it has recorded. This module does no
 //! I/O.
 
+use std::fmt;
+use std::net::IpAddr;
+
 use scrimp_model::document::digest_of;
 use scrimp_model::key::{ClusterKey, derive};
+use scrimp_model::member::Role;
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::pass::{BackendKey, Credentials, Pass};
 use scrimp_model::shared_settings::SharedSetting;
@@ -90,7 +94,7 @@ impl Request {
     }
 }
 
-fn pre_shared_key(secret: [u8; 16]) -> [u8; 32] {
+pub(super) fn pre_shared_key(secret: [u8; 16]) -> [u8; 32] {
     derive(&secret, "invitation handshake", &[])
 }
 
@@ -137,29 +141,84 @@ pub enum Grant {
     Backend(Credentials),
 }
 
-/// Why a balancer refuses a valid request. A one-time invitation stays valid.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+/// Why a balancer refuses a request that has the secret of an invitation. A refusal does not use the invitation up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
     /// The invitation is for a backend.
-    #[error("this line is for a backend, and was not used: run `scrimp invite --lb` for a balancer's line")]
     OnlyBackend,
     /// The reusable invitation with this name was removed.
-    #[error(
-        "the reusable line {0} was ended by `scrimp remove {0}`: make a new one with `scrimp invite --reusable` on a \
-         running balancer, or with another name"
-    )]
     Removed(NodeName),
     /// Another member has the name that a renewal wants to keep.
-    #[error(
-        "a member has the name {0}, and this machine's key does not prove that it is this member. The line was not used. \
-         If {0} is this machine, run `scrimp remove {0}` on a balancer, and try again"
-    )]
     NameTaken(NodeName),
     /// The balancer does not know the members or the removals yet, or has admitted too many machines just now.
-    #[error(
-        "the balancer has just started and waits for its seeds, or admits too many machines: see `scrimp status` there"
-    )]
     TryLater,
+    /// The invitation renews the backend with this name, and the request does not prove that backend's key.
+    OnlyRenewalOf(NodeName),
+    /// The old key is not proved, and the invitation does not say which domains the new one has.
+    UnknownDomains,
+    /// The machine at this address has used the invitation, and has got this role and name.
+    Used(IpAddr, Role, NodeName),
+    /// The invitation has expired this number of minutes ago.
+    Expired(u64),
+    /// The invitation was revoked.
+    Revoked,
+}
+
+impl Refusal {
+    /// Returns the reason and the remedy. The machine prints them, and the balancer has them in its status.
+    pub(crate) fn explain(&self) -> (String, String) {
+        const NEW_LINE: &str = "run `scrimp invite` on a balancer for a new line";
+        const WITH_DOMAINS: &str =
+            "renew with a line from `scrimp invite --domain DOMAIN`, which names all its domains";
+        match self {
+            Self::OnlyBackend => (
+                "this line is for a backend, and was not used".into(),
+                "run `scrimp invite --lb` for a balancer's line".into(),
+            ),
+            Self::Removed(name) => (
+                format!("the reusable line {name} was ended by `scrimp remove {name}`"),
+                "make a new one with `scrimp invite --reusable` on a running balancer, or with another name".into(),
+            ),
+            Self::NameTaken(name) => (
+                format!("a member has the name {name}, and the machine's key does not prove that it is this member"),
+                format!("if the machine is {name}, run `scrimp remove {name}` on a balancer, and try again"),
+            ),
+            Self::TryLater => (
+                "the balancer has just started and waits for its seeds, or admits too many machines".into(),
+                "see `scrimp status` there".into(),
+            ),
+            Self::OnlyRenewalOf(name) => (
+                format!("this line works only with the old key of {name}, and was not used"),
+                format!(
+                    "run `scrimp join --renew` on {name}. If the balancer was restarted after the old cluster key was \
+                     deleted, it cannot check that key: then {WITH_DOMAINS}"
+                ),
+            ),
+            Self::UnknownDomains => (
+                "the balancer cannot check the machine's old key, and so does not know its domains".into(),
+                format!("if it is your backend, {WITH_DOMAINS}"),
+            ),
+            Self::Used(by, role, name) => {
+                let undo = match role {
+                    Role::Balancer => "replace the cluster key, as `scrimp keygen --help` says".to_owned(),
+                    Role::Backend => format!("run `scrimp remove {name}` on a balancer"),
+                };
+                (
+                    format!("it was used before, by {by}, which got the key of the {} {name}", role.as_str()),
+                    format!("if you did not do that, the line has leaked, so {undo}. Then {NEW_LINE}"),
+                )
+            }
+            Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), NEW_LINE.into()),
+            Self::Revoked => ("it was revoked by a command or by a change of the cluster keys".into(), NEW_LINE.into()),
+        }
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (reason, remedy) = self.explain();
+        write!(f, "{reason}: {remedy}")
+    }
 }
 
 /// A [`Grant`] on the wire. Keys have no `Serialize`, so that they cannot get into a report by mistake.

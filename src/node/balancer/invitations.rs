@@ -18,15 +18,17 @@ use crate::Node;
 const REQUESTS_MAX: usize = 4;
 /// How long a new reusable invitation waits for the removals, which decide its generation.
 const REMOVALS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval in which old refusals are taken out of the status.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts to answer requests for invitations. Returns the channel for them.
 pub(crate) fn serve(node: &mut Node, lines: SeenLines) -> mpsc::Sender<InvitationRequest> {
     let (requests, mut received) = mpsc::channel::<InvitationRequest>(REQUESTS_MAX);
     let (inviter, mut credentials) = (Arc::clone(&node.gossip.inviter), node.credentials.subscribe());
     node.spawn_until_closed(async move {
-        inviter.update_keys();
-        while credentials.changed().await.is_ok() {
-            inviter.update_keys();
+        inviter.update();
+        while !matches!(timeout(UPDATE_INTERVAL, credentials.changed()).await, Ok(Err(_))) {
+            inviter.update();
         }
     });
     let (inviter, mut state) = (Arc::clone(&node.gossip.inviter), node.balancers.own());

@@ -239,8 +239,8 @@ fn backends_and_reusable_line_outlive_all_balancers() {
 
 #[track_caller]
 fn renew(backend: &Node, key: &str, line: &str) {
-    let text = succeed(backend, &format!("join {line} --renew --key {key} --config {}", backend.config.display()));
-    assert!(text.contains("the new backend key is in use"), "{text}");
+    let (status, text) = backend.renew(key, line);
+    assert!(status.success() && text.contains("the new backend key is in use"), "{text}");
 }
 
 fn set_keys(cluster: &Cluster, balancers: &[Node], keys: &str) {
@@ -273,7 +273,7 @@ fn rotate_under_load(via: Via) {
     let new = scrimp_config::keygen();
     set_keys(&cluster, &balancers, &format!("{new}\n{old}"));
     for (backend, key) in backends.iter().zip(&keys) {
-        renew(backend, key, &invite(&balancers[0], ""));
+        renew(backend, key, &invite(&balancers[0], &format!("--renew {}", backend.name)));
         let text = fs::read_to_string(key).unwrap();
         assert!(!text.contains(&new) && !text.contains(old.trim()));
         assert_eq!(fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
@@ -309,11 +309,11 @@ fn backend_is_renewed_after_the_old_key_was_deleted() {
     assert!(!is_done && text.contains("this may be a balancer"), "{text}");
     set_keys(&cluster, &balancers, &scrimp_config::keygen());
     lb.wait_alive(&["lb"]);
-    renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, ""));
+    renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, "--renew web"));
     lb.wait_alive(&["lb", "web"]);
     wait_answer(lb, listen, "shop");
     assert!(succeed(lb, "members").contains("web: may claim shop.example"));
-    renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, "--domain *"));
+    renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, "--renew web --domain *"));
     let key = scrimp_config::read_key_file(&cluster.path("web.key"));
     assert!(matches!(key, Ok(scrimp_config::KeyFile::Backend(new)) if new.pass.domains.is_none()));
 }
@@ -340,10 +340,12 @@ fn reload_refuses_a_new_domain_until_the_pass_allows_it() {
         run(&["check", "--role", "backend", "--config", &file, "--key", &key, "--seed", &cluster.seed]);
     assert!(status.success() && text.contains("not for new.example"), "{text}");
 
-    renew(&backend, &key, &invite(&lb, "--domain shop.example --domain new.example"));
+    renew(&backend, &key, &invite(&lb, "--renew web --domain shop.example --domain new.example"));
     wait_answer(&lb, listen, "new");
-    // A key that allows less than the backend offers already is taken too.
-    renew(&backend, &key, &invite(&lb, "--domain shop.example"));
+    // A domain that is no longer offered can be given up.
+    fs::write(&backend.config, config("'shop.example'")).unwrap();
+    succeed(&backend, "reload");
+    renew(&backend, &key, &invite(&lb, "--renew web --domain shop.example"));
 }
 
 /// The balancer is behind a router and knows only its private address.

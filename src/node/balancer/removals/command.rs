@@ -26,7 +26,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 const REPLACE_THE_KEY: &str = "\
 If that machine is lost or was broken into, replace the key:
   1. Create a key with `scrimp keygen`. On each remaining balancer, put it first in the key file and run `scrimp reload`.
-  2. On each backend, run `scrimp join LINE --renew` with a line from `scrimp invite`.
+  2. For each backend, run `scrimp invite --renew NAME` here, and paste its line into `scrimp join --renew` there.
   3. On each balancer, delete the old key from the file and run `scrimp reload`. In an emergency, do this before step 2.
 scrimp then replaces the automatic certificates and revokes the old ones. Reusable lines end with the old key.
 Replace the machine's other secrets yourself: certificate files, and credentials for DNS, floating address and bucket.";

@@ -73,7 +73,7 @@ fn invited_machines_serve_within_15_s() {
     assert_eq!(mode("scrimp.toml"), 0o644);
 
     // A used line gives nothing away, and a new one makes another balancer.
-    let used = "refuses this invitation: it was used before, or the balancer was restarted";
+    let used = "refuses this invitation: it was used before, by ";
     refuse(&machines, LB_2, &format!("{line} --lb"), used);
     assert!(!directory(LB_2).exists());
     let line = invite(&machines, "--lb --for 10m");
