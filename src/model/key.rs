@@ -38,7 +38,8 @@ impl fmt::Display for KeyId {
 }
 
 /// Derives a key from `secret` with HKDF-SHA256 (RFC 5869). Each use has its own `purpose`, which must not contain a
-/// zero byte. The parts of `context` are joined, so only the last one may vary in length.
+/// zero byte. The parts of `context` are joined, so only the last one may vary in length. Add a new purpose to
+/// `deploy/docs/protocol.md`.
 #[must_use]
 pub fn derive(secret: &[u8], purpose: &str, context: &[&[u8]]) -> [u8; 32] {
     let info = [&[purpose.as_bytes(), &[0]], context].concat();

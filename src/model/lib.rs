@@ -35,5 +35,7 @@ pub mod pool;
 pub mod ready_path;
 pub mod redact;
 pub mod shared_settings;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 pub mod timeouts;
 pub mod tunnel;

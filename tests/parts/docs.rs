@@ -1,6 +1,7 @@
 //! Checks the documentation against the program, and against itself.
 
 mod links;
+mod protocol;
 mod reference;
 
 use std::fs;

@@ -385,3 +385,23 @@ fn unproved_renewal_gets_only_the_domains_of_its_line() {
     assert_eq!(lb.ask(&plain, &unknown), Some(Err(Refusal::UnknownDomains)));
     assert_eq!(lb.admit(&limited, &unknown).pass.domains, shop());
 }
+
+#[test]
+fn invitations_match_the_vectors() {
+    use scrimp_model::testing::{self, CLUSTER_KEY, vector, vector_bytes};
+
+    let (web, cluster, address) = (testing::backend(), "shop".parse::<ClusterName>().unwrap(), "10.0.0.1:7377");
+    let once = Invitation::once(vec![address.parse().unwrap()], Role::Backend, UNIX_EPOCH + HOUR, None, [6; 16]);
+    assert_eq!(vector("one-time line"), once.to_string());
+    assert_eq!(vector_bytes("ticket"), encode(&once.ticket()));
+    assert_eq!(vector_bytes("pre-shared key"), wire::pre_shared_key(once.secret));
+    // The ephemeral key of a request is random, so this one is checked as a balancer does.
+    let request = Request::decode(&vector_bytes("request")).unwrap();
+    assert_eq!(request.open(once.secret).unwrap().1, wire::Claim::Renewal(Pass::clone(&web.pass)));
+    assert!(request.ticket == once.ticket() && request.proves(&web.pass, &[CLUSTER_KEY]));
+    let welcome = Welcome { cluster: cluster.clone(), grant: Grant::Backend(web.clone()), seeds: Vec::new(), time: 0 };
+    assert_eq!(vector_bytes("welcome"), wire::encode_answer(Ok(welcome)));
+    let (fleet, domains) = (Removals::default().issue(&name("fleet")), web.pass.domains.clone());
+    let reusable = Invitation::reusable(&CLUSTER_KEY, cluster, vec![address.to_owned()], fleet, domains).unwrap();
+    assert_eq!(vector("reusable line"), reusable.to_string());
+}

@@ -162,3 +162,35 @@ fn mesh_key_changes_with_removals_and_keys_but_not_their_order() {
     assert_ne!(key, MeshKey::of(&keys(&[2]), &none));
     assert_ne!(key, MeshKey::of(&keys(&[2, 1]), &one));
 }
+
+#[test]
+fn envelopes_match_the_vectors() {
+    use scrimp_model::member::NodeId;
+    use scrimp_model::testing::{self, CLUSTER_KEY, vector_bytes};
+
+    use crate::message::{Message, Stamp, Tag, encode};
+
+    let (web, node) = (Arc::new(testing::backend()), crate::identity::RunSecret([3; 16]).node());
+    assert_eq!(vector_bytes("key id"), CLUSTER_KEY.id().0);
+    assert_eq!(vector_bytes("pass"), web.pass.encode());
+    assert_eq!(vector_bytes("pass digest"), web.pass.digest().0);
+    assert_eq!(vector_bytes("backend key"), web.key.0);
+    assert_eq!(vector_bytes("node id"), node.0.to_be_bytes());
+    let stamp = Stamp { node, to: Tag::of(NodeId(0x5566_7788)), addr: ([10, 0, 0, 11], 7377).into(), version: 1 };
+    let message = encode(&stamp, Message::EchoRequest(7));
+    assert_eq!(vector_bytes("message"), message);
+    let lb = holder("lb", &[CLUSTER_KEY]);
+    for (name, sender, seal) in [
+        ("envelope 0x58", &lb, Seal::Cluster(CLUSTER_KEY.id())),
+        ("envelope 0x59", &web, Seal::ToBalancer),
+        ("envelope 0x5a", &lb, Seal::ToBackend(web.pass.digest(), CLUSTER_KEY.id())),
+        ("envelope 0x5b", &web, Seal::Mesh),
+    ] {
+        let mut cipher = Cipher::new(keyring("shop", Arc::clone(sender), &[5]));
+        let mut session = SendSession::begin(seal, &cipher.keyring).unwrap();
+        session.id.random = [4; SESSION_BYTES];
+        session.key = session.id.key(&session.secret, &cipher.keyring);
+        cipher.sending.insert(seal, session);
+        assert_eq!(Some(vector_bytes(name)), cipher.seal(seal, &message), "{name}");
+    }
+}

@@ -247,7 +247,21 @@ impl ClientCertVerifier for BalancerSide {
 
 #[cfg(test)]
 mod tests {
+    use scrimp_model::testing::{backend, vector, vector_bytes};
+
     use super::*;
+    use crate::tls::Purpose;
+    use crate::wire::{self, Hello};
+
+    #[tokio::test]
+    async fn handshake_matches_the_vectors() {
+        let (side, mut hello) = (NodeSide::new(&backend()).unwrap(), Vec::new());
+        assert_eq!(vector("server name"), side.name.to_string());
+        assert_eq!(vector_bytes("node public key"), side.keys[0].node.cert[0].as_ref());
+        assert_eq!(vector_bytes("balancer public key"), side.keys[0].balancer.cert[0].as_ref());
+        wire::send(&mut hello, &Hello { purpose: Purpose::Spare, pass: (*backend().pass).clone() }).await.unwrap();
+        assert_eq!(vector_bytes("hello"), hello);
+    }
 
     #[test]
     fn each_side_accepts_only_the_key_of_the_other() {
