@@ -42,7 +42,8 @@ pub(crate) struct Answer {
 impl Answer {
     /// Returns the memory of the headers and the body in bytes.
     pub(crate) fn memory(&self) -> usize {
-        self.body.len() + self.headers.as_slice().iter().map(|header| header.value.len()).sum::<usize>()
+        let headers = self.headers.as_slice().iter().map(|header| header.name.len() + header.value.len());
+        self.body.capacity() + headers.sum::<usize>()
     }
 
     /// Creates a response. It is in a box, so that it takes no room in the state of requests that a backend answers.

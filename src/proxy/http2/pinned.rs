@@ -13,18 +13,20 @@ const BUFFER_BYTES: usize = 32 * 1024;
 /// The buffers of one connection.
 #[derive(Debug, Default)]
 pub(crate) struct PinnedBuffers {
-    /// The bytes that arrived before each of the last entries, the oldest first. Entries that are close share a buffer.
+    /// The memory for the bytes that arrived before each of the last entries, the oldest first. Entries that are
+    /// close share a buffer.
     gaps: VecDeque<usize>,
     /// The sum of `gaps`.
     bytes: usize,
-    /// The bytes that have arrived since the last entry.
+    /// The memory for the bytes that have arrived since the last entry.
     gap: usize,
 }
 
 impl PinnedBuffers {
     /// Records that `count` bytes have arrived.
     pub(crate) fn add_bytes(&mut self, count: usize) {
-        self.gap = (self.gap + count).min(BUFFER_BYTES);
+        // A buffer may be only half full, because a frame that does not fit begins a new one.
+        self.gap = (self.gap + 2 * count).min(BUFFER_BYTES);
     }
 
     /// Records a frame that may add a pseudo-header to the table.
@@ -56,6 +58,6 @@ mod tests {
             }
             pinned.memory() / ENTRIES_MAX
         };
-        assert_eq!([after_gaps_of(1 << 20), after_gaps_of(100)], [BUFFER_BYTES, 100]);
+        assert_eq!([after_gaps_of(1 << 20), after_gaps_of(100)], [BUFFER_BYTES, 200]);
     }
 }

@@ -16,7 +16,7 @@ use tokio::task::coop::has_budget_remaining;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
-use crate::io::tls_socket::{BACKEND_BYTES, Carrier, TlsSocket};
+use crate::io::tls_socket::{BACKEND_BYTES, Carrier, TlsSocket, UNSENT_BYTES};
 use crate::io::tunnel::Tunnel;
 
 /// The ALPN identifier of HTTP/2.
@@ -104,13 +104,15 @@ impl Stream {
         }
     }
 
-    /// Returns the memory that is counted for the encryption of a connection to a backend while a client uses it.
+    /// Returns the memory that is counted for the encryption of a connection to a backend while a client uses it. It grows
+    /// while the backend takes no more bytes, so ask again after a write that may be longer than one record.
     pub(crate) fn encryption_bytes(&self) -> usize {
+        let layer = |has_unsent: bool| BACKEND_BYTES + if has_unsent { UNSENT_BYTES } else { 0 };
+        let tunnel = |tunnel: &Tunnel| layer(tunnel.has_unsent()) + READ_AHEAD_BYTES;
         match self {
             Self::Plain(_) => 0,
-            Self::Tls(tls) if tls.get_ref().0.tunnel().is_some() => 2 * BACKEND_BYTES + READ_AHEAD_BYTES,
-            Self::Tls(_) => BACKEND_BYTES,
-            Self::Tunnel(_) => BACKEND_BYTES + READ_AHEAD_BYTES,
+            Self::Tls(tls) => layer(tls.get_ref().1.wants_write()) + tls.get_ref().0.tunnel().map_or(0, tunnel),
+            Self::Tunnel(carrier) => tunnel(carrier),
         }
     }
 }

@@ -17,7 +17,7 @@ const IDLE_BYTES: usize = 14 * 1024;
 const FULL_BYTES: usize = 72 * 1024;
 /// Memory of 64 KiB of records to send. They take up to five blocks if the first one is partly sent, and the allocator
 /// rounds a full record up to 20 KiB.
-const UNSENT_BYTES: usize = 5 * 20 * 1024;
+pub(super) const UNSENT_BYTES: usize = 5 * 20 * 1024;
 /// Memory that is counted for a TLS connection to a backend while a client uses it: the state, and one record each way.
 pub(super) const BACKEND_BYTES: usize = IDLE_BYTES + 2 * 18 * 1024;
 

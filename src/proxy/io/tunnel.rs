@@ -34,6 +34,11 @@ impl Tunnel {
         self.0.tls.get_ref().0.in_use.is_stale()
     }
 
+    /// Whether records wait for room in the socket.
+    pub(crate) fn has_unsent(&self) -> bool {
+        self.0.tls.get_ref().1.wants_write()
+    }
+
     /// Returns the TCP connection below the encryption.
     pub(crate) fn tcp(&self) -> &TcpStream {
         &self.0.tls.get_ref().0.tcp

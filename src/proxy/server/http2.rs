@@ -316,7 +316,7 @@ fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResp
     match Exchange::new(OpenRequest::new(session, bytes), &parts, body, respond) {
         Ok((exchange, phases)) => {
             session.wire.with_meter(|meter| meter.count_accepted(bytes));
-            drop(tokio::task::spawn_local(stream::run(exchange, phases)));
+            stream::spawn(stream::run(exchange, phases));
         }
         Err(Refusal::Malformed) => session.wire.count_cancelled(),
         // Answered, like a request that a backend refuses.

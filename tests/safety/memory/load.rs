@@ -5,12 +5,13 @@
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use socket2::{Domain, Socket, Type};
-use support::frames::{DATA, END_HEADERS, END_STREAM, Frame, HEADERS, block, put_text, request};
-use support::{Origin, PATIENCE, connect_from, promise, short_or_full, tls, until_within};
+use support::frames::{Client, DATA, END_HEADERS, END_STREAM, Frame, HEADERS, block, put_text, request};
+use support::node::Via;
+use support::{Origin, PATIENCE, connect_from, poll_slowly, promise, require, short_or_full, tls, until_within};
 
 use super::MIB;
 use super::site::{ATTACKER, PROXY, Site, VISITOR, h2c_origin, http2_start, on_each_stream, udp_origin};
@@ -86,6 +87,12 @@ fn withstand<T>(site: &Site, attack: impl FnOnce() -> T, visit: impl Fn() -> std
     promise::time("a visitor is served", after.expect("a visitor is served"), Duration::from_secs(1));
 }
 
+fn tunnelled_site(is_tls: bool) -> Site {
+    let site = Site::start(is_tls, &format!("workers = 2\n{}", Via::Tunnel.setting()), "");
+    site.lb.wait_ready_via("web", 1, Via::Tunnel);
+    site
+}
+
 trait Stream: Read + Write {}
 
 impl<T: Read + Write> Stream for T {}
@@ -106,6 +113,12 @@ impl Attack {
     fn run(&self) {
         let site = Site::start(self.tls != Tls::Off, "workers = 2", "");
         withstand(&site, || self.send((self.port)(&site)), || self.visit(site.web));
+    }
+
+    /// Runs the attack against a new site whose backend is behind the tunnel.
+    fn run_in_the_tunnel(&self) {
+        let site = tunnelled_site(self.tls != Tls::Off);
+        withstand(&site, || self.send(site.web), || self.visit(site.web));
     }
 
     /// Runs the attack against an h2c application, which the visitor asks too.
@@ -172,6 +185,9 @@ fn long_cookie() -> String {
 
 /// The HPACK code for the newest header of the dynamic table.
 const NEWEST: u8 = 0x80 | 62;
+/// The HPACK codes for `:method: GET` and `:scheme: http`.
+const GET: u8 = 0x82;
+const HTTP: u8 = 0x86;
 
 /// Returns the start of an HTTP/2 connection with 100 requests. Each has a header of `length` bytes `copies` times, which
 /// HPACK sends once.
@@ -276,6 +292,59 @@ fn unread_http2_responses_are_bounded() {
     Attack::new((100, 600), [http2_start(1 << 20), heads.collect()].concat()).run();
 }
 
+/// Asks 100 times on each HTTP/2 connection for a page that the balancer writes itself, with this status. The client's window
+/// admits no body, and HPACK sends the headers once.
+fn leave_pages_unread(host: &str, path: &str, status: u16) {
+    let error_page = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&error_page, "x".repeat(60_000) + "{status} {message} {request-id}.").unwrap();
+    let site = Site::start(false, &format!("workers = 2\nhold = '0s'\nerror-page = [{:?}]", error_page.path()), "");
+    let (listen, _node) = site.add_pages();
+    let header = if status == 417 { ("expect", "nothing") } else { ("accept", "text/html") };
+    let (mut first, mut later) = (vec![GET, HTTP], vec![GET, HTTP]);
+    for (age, (name, value)) in (0..3).rev().zip([(":authority", host), (":path", path), header]) {
+        first.push(0x40);
+        put_text(&mut first, name.as_bytes());
+        put_text(&mut first, value.as_bytes());
+        later.push(NEWEST + age);
+    }
+    let frame = |id| Frame::new(HEADERS, END_HEADERS | END_STREAM, id, if id == 1 { &first } else { &later }).bytes();
+    let mut client = Client::new(connect_from(ATTACKER, listen).unwrap());
+    client.send_bytes([frame(1), frame(3)].concat());
+    assert!([client.answer(1).status, client.answer(3).status].contains(&status));
+    let attack = Attack::new((200, 1500), [http2_start(0), (1..200).step_by(2).flat_map(frame).collect()].concat());
+    withstand(&site, || attack.send(listen), || attack.visit(listen));
+}
+
+#[test]
+fn unread_pages_for_an_unknown_host_are_bounded() {
+    leave_pages_unread("unknown.example", "/", 404);
+}
+
+#[test]
+fn unread_pages_for_refused_heads_are_bounded() {
+    leave_pages_unread("a.example", "/", 417);
+}
+
+#[test]
+fn unread_redirects_are_bounded() {
+    leave_pages_unread("a.example", &format!("/moved/{}", "x".repeat(3000)), 301);
+}
+
+#[test]
+fn unread_requests_for_a_password_are_bounded() {
+    leave_pages_unread("a.example", "/private", 401);
+}
+
+#[test]
+fn unread_refusals_of_a_rate_are_bounded() {
+    leave_pages_unread("a.example", "/limited", 429);
+}
+
+#[test]
+fn unread_custom_error_pages_are_bounded() {
+    leave_pages_unread("a.example", "/down", 503);
+}
+
 #[test]
 fn unfinished_http1_heads_are_bounded() {
     Attack::new((900, 7000), head("GET /", &long_cookie())).run();
@@ -315,10 +384,48 @@ fn unread_tls_responses_are_bounded() {
     Attack { tls: Tls::Inside, ..Attack::new((400, 2500), head("GET /download", "accept: */*") + "\r\n") }.run();
 }
 
+fn websocket() -> String {
+    head("GET /socket", "connection: upgrade\r\nupgrade: websocket") + "\r\n"
+}
+
 #[test]
 fn unread_websockets_are_bounded() {
-    let bytes = head("GET /socket", "connection: upgrade\r\nupgrade: websocket") + "\r\n";
-    Attack { tls: Tls::Inside, ..Attack::new((400, 2500), bytes) }.run();
+    Attack { tls: Tls::Inside, ..Attack::new((400, 2500), websocket()) }.run();
+}
+
+#[test]
+fn unread_websockets_in_the_tunnel_are_bounded() {
+    Attack { is_paced: true, ..Attack::new((300, 3000), websocket()) }.run_in_the_tunnel();
+}
+
+#[test]
+fn burst_of_unread_websockets_in_the_tunnel_is_bounded() {
+    Attack { tls: Tls::Inside, ..Attack::new((300, 3000), websocket()) }.run_in_the_tunnel();
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn uploads_that_stall_in_the_tunnel_are_bounded() {
+    require::sandbox();
+    // The kernel would take megabytes for each connection.
+    fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 65536 65536").unwrap();
+    fs::write("/proc/sys/net/ipv4/tcp_rmem", "4096 524288 524288").unwrap();
+    let site = tunnelled_site(false);
+    let (listen, _node) = site.add_streamed();
+    let open = |_| {
+        let mut stream = connect_from(ATTACKER, listen).unwrap();
+        let head = head("POST /endless", "content-length: 1000000000") + "\r\nx";
+        let _ = stream.write_all(head.as_bytes()).and_then(|()| stream.read(&mut [0]));
+        stream.set_nonblocking(true).unwrap();
+        stream
+    };
+    let attack = || {
+        let (all, piece): (Vec<TcpStream>, _) = ((0..short_or_full(120, 1000)).map(open).collect(), vec![0; 400_000]);
+        let send = || all.iter().filter_map(|mut stream| stream.write(&piece).ok()).sum::<usize>();
+        poll_slowly(12 * PATIENCE, "all uploads stall", String::new, || (send() == 0).then_some(()));
+        all
+    };
+    withstand(&site, attack, || Attack::new((0, 0), "").visit(site.web));
 }
 
 #[test]

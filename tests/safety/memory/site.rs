@@ -10,8 +10,9 @@ use support::frames::{
     self, ACK, Client, DATA, END_HEADERS, END_STREAM, Frame, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, setting,
 };
 use support::node::{Cluster, Node, run};
+use support::site::app;
 use support::tls::Authority;
-use support::{Origin, PATIENCE, Wire, ok, poll_slowly};
+use support::{Origin, PATIENCE, Wire, free_port, ok, poll_slowly};
 
 pub(super) const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 66);
 pub(super) const VISITOR: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 7);
@@ -33,7 +34,8 @@ pub(super) struct Site {
     pub(super) by_name: SocketAddr,
     /// The balancer's configuration, which ends in `[lb.limits]`.
     config: String,
-    _parts: (Node, Origin, Authority),
+    origin: Origin,
+    _parts: (Node, Authority),
     cluster: Cluster,
 }
 
@@ -44,8 +46,9 @@ impl Site {
         let [web, narrow, tcp, by_name] = [(); 4].map(|()| cluster.listen());
         let files = authority.site("site", &["a.example"]).files;
         let certificate = format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}", files.chain, files.key);
+        let hold = if lb.contains("hold =") { "" } else { "hold = \"1m\"" };
         let config = format!(
-            "{lb}\nhold = \"1m\"\ntrusted-proxies = [\"{PROXY}/32\"]\nproxy-protocol = [{}]\n{}\n\
+            "{lb}\n{hold}\ntrusted-proxies = [\"{PROXY}/32\"]\nproxy-protocol = [{}]\n{}\n\
              [lb.timeouts]\nfirst-byte = \"5m\"\nheader = \"5m\"\nbody-progress = \"5m\"\n[lb.limits]\n{limits}\n",
             web.port(),
             if is_tls { &certificate } else { "" },
@@ -61,7 +64,7 @@ impl Site {
         let backend = cluster.backend("one", &apps.each_ref().map(String::as_str));
         ["web", "narrow", "plain", "named"].into_iter().for_each(|app| lb.wait_ready_backends(app, 1));
         let config = fs::read_to_string(&lb.config).unwrap();
-        Self { lb, web, narrow, tcp, by_name, config, _parts: (backend, origin, authority), cluster }
+        Self { lb, web, narrow, tcp, by_name, config, origin, _parts: (backend, authority), cluster }
     }
 
     /// Adds an application of the kind `protocol` on a node of its own. Returns its listen address and that node.
@@ -69,6 +72,27 @@ impl Site {
         let listen = self.cluster.listen();
         let node = self.cluster.backend(name, &[&format!("{name}:{port}/{protocol},listen={}", listen.port())]);
         self.lb.wait_ready_backends(name, 1);
+        (listen, node)
+    }
+
+    /// Like [`Site::add`], for an application that gets its uploads as they arrive.
+    pub(super) fn add_streamed(&self) -> (SocketAddr, Node) {
+        self.add("streamed", self.origin.port(), "http,buffer-requests=false")
+    }
+
+    /// Adds an application on a node of its own, with paths that the balancer answers itself: `/moved`, `/private`,
+    /// `/limited` and `/down`. Returns its listen address and that node.
+    pub(super) fn add_pages(&self) -> (SocketAddr, Node) {
+        let (listen, users) = (self.cluster.listen(), self.cluster.path("users"));
+        fs::write(&users, format!("ann:$2b$04${}\n", ".".repeat(53))).unwrap();
+        let rules = format!(
+            "domains = ['a.example']\nrule = [{{ path = '/moved', redirect = 'https://b.example/*' }}, \
+             {{ path = '/private', users = {users:?} }}, {{ path = '/limited', rate = '1/h' }}]"
+        );
+        let apps = app("pages", "http", self.origin.port(), listen.port(), &rules)
+            + &app("down", "http", free_port(), listen.port(), "domains = ['a.example']\npath = '/down'");
+        let node = self.cluster.start("backend", "pages", &apps, &[]);
+        self.lb.wait_ready_backends("pages", 1);
         (listen, node)
     }
 
@@ -103,6 +127,10 @@ fn serve(mut stream: TcpStream) {
     let Some(request) = stream.try_clone().ok().and_then(|copy| Wire::new(copy).head()) else { return };
     let head = match request.line.split(' ').nth(1).unwrap_or_default() {
         "/hang" => return drop(io::copy(&mut stream, &mut io::sink())),
+        "/endless" => {
+            let head = b"HTTP/1.1 200 OK\r\ncontent-length: 1000000000\r\n\r\n";
+            return drop(io::copy(&mut head.chain(io::repeat(0)), &mut stream));
+        }
         "/download" => "200 OK\r\ncontent-length: 500000",
         "/text" => "200 OK\r\ncontent-length: 500000\r\ncontent-type: text/plain",
         "/page" => "200 OK\r\ncontent-length: 5000\r\ncontent-type: text/html\r\nconnection: close",

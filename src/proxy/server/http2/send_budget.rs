@@ -10,6 +10,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::{Buf, Bytes};
 use tokio::time::Instant;
 
+use super::STREAMS_MAX;
 use crate::limit::memory::{Account, Charge};
 
 /// Maximum number of bytes that `h2` holds for writing: enough to keep a fast client busy.
@@ -21,8 +22,8 @@ const HELD_BYTES_MAX: usize = 256 * 1024;
 const BYTES_MIN: usize = 8 * 1024;
 /// Each connection may hold this part of its address's spare memory. An unused budget of 128 MiB allows the maximum.
 const MEMORY_PART: usize = 512;
-/// Memory of a piece besides its bytes: its frame, and the stream that it keeps open.
-const PIECE_STATE_BYTES: usize = 768;
+/// Memory of a piece besides its bytes: its frame, and the stream and the ended task that it keeps.
+const PIECE_STATE_BYTES: usize = 1024;
 
 /// Counts the bytes that `h2` holds for writing, and the bytes that were read for streams which cannot send now.
 pub(crate) struct SendBudget {
@@ -57,6 +58,10 @@ impl SendBudget {
             return Poll::Ready(());
         }
         let mut waiting = self.waiting.borrow_mut();
+        // Streams that the client has reset leave their wakers here. The others register again.
+        if waiting.len() >= 2 * STREAMS_MAX as usize {
+            waiting.drain(..).for_each(Waker::wake);
+        }
         if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
             waiting.push(cx.waker().clone());
         }
@@ -128,12 +133,12 @@ pub(crate) struct Piece {
 }
 
 impl Piece {
-    pub(crate) fn new(bytes: Bytes, budget: &Rc<SendBudget>) -> Self {
-        let counted = bytes.len();
+    pub(crate) fn new(bytes: Vec<u8>, budget: &Rc<SendBudget>) -> Self {
+        let counted = bytes.capacity();
         budget.bytes.set(budget.bytes.get() + counted);
         budget.charge.set(budget.charge.bytes() + counted + PIECE_STATE_BYTES);
         budget.moved.set(Some(Instant::now()));
-        Self { bytes, counted, budget: Rc::clone(budget) }
+        Self { bytes: bytes.into(), counted, budget: Rc::clone(budget) }
     }
 }
 
@@ -168,9 +173,7 @@ mod tests {
         let budget = Rc::new(SendBudget::new(&memory));
         let mut cx = Context::from_waker(Waker::noop());
         let pieces: Vec<Piece> = (0..)
-            .map_while(|_| {
-                budget.poll_room(&mut cx).is_ready().then(|| Piece::new(Bytes::from_static(&[0; 16384]), &budget))
-            })
+            .map_while(|_| budget.poll_room(&mut cx).is_ready().then(|| Piece::new(vec![0; 16384], &budget)))
             .collect();
         assert_eq!(pieces.len(), 12);
         assert_eq!((budget.room(), budget.head_room()), (HELD_BYTES_MAX / 4, 0));
@@ -197,7 +200,7 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let all_memory = memory.spare();
         let fill = |budget: Rc<SendBudget>| {
-            let piece = || Piece::new(Bytes::from_static(&[0; 16384]).slice(..budget.room().min(16384)), &budget);
+            let piece = || Piece::new(vec![0; budget.room().min(16384)], &budget);
             (0..).map_while(|_| budget.poll_room(&mut cx).is_ready().then(piece)).collect::<Vec<Piece>>()
         };
         let pieces: Vec<Vec<Piece>> = (0..3000).map(|_| Rc::new(SendBudget::new(&memory))).map(fill).collect();

@@ -38,6 +38,12 @@ use crate::server::http2::validate::Refusal;
 /// Maximum length of trailers, as for HTTP/1.1.
 const TRAILER_BYTES_MAX: usize = 8 * 1024;
 
+/// Starts the task of a stream. The task's own memory stays until its last waker is dropped, and `h2` keeps one until the client
+/// has taken the response. So the future is in a box, which is freed when it ends, together with its charges.
+pub(super) fn spawn(future: impl Future<Output = ()> + 'static) {
+    drop(tokio::task::spawn_local(Box::pin(future)));
+}
+
 /// Runs the rest of a request, and ends its stream.
 pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exchange>>) {
     let session = Rc::clone(&exchange.open.session);
@@ -131,7 +137,7 @@ impl Exchange {
                         send_answer(session, &mut respond, *answer);
                         let body = RefCell::new(IncomingBody::new(body, &session.window, &session.client.account));
                         let task = session.client.account.charge(2 * TASK_BYTES);
-                        tokio::task::spawn_local(async move {
+                        spawn(async move {
                             discard_body(&body).await;
                             drop(task);
                         });
@@ -334,8 +340,7 @@ impl Downstream for Exchange {
         let wanted = bytes.len().min(PIECE_BYTES);
         let count = ready!(poll_capacity(send, wanted, cx))?.min(wanted);
         self.held.set(bytes.len() - count);
-        let piece =
-            Piece::new(Bytes::copy_from_slice(bytes.get(..count).unwrap_or_default()), &self.open.session.budget);
+        let piece = Piece::new(bytes.get(..count).unwrap_or_default().to_vec(), &self.open.session.budget);
         if let Some(left) = &mut self.left {
             *left = left.saturating_sub(count as u64);
             self.is_ended = *left == 0 && !self.may_trail;
@@ -363,7 +368,7 @@ impl Downstream for Exchange {
             let send = self.send.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
             let trailers = read_lines(trailers);
             let sent = if trailers.is_empty() {
-                send.send_data(Piece::new(Bytes::new(), &self.open.session.budget), true)
+                send.send_data(Piece::new(Vec::new(), &self.open.session.budget), true)
             } else {
                 send.send_trailers(trailers)
             };
@@ -411,12 +416,12 @@ fn send_answer(session: &Session, respond: &mut SendResponse<Piece>, answer: Ans
     }
     fields.insert(CONTENT_LENGTH, HeaderValue::from(answer.body.len()));
     put_our_date(fields);
-    session.footprint.head_queued(answer.memory() - answer.body.len() + fields.len() * FIELD_BYTES);
+    session.footprint.head_queued(answer.memory() - answer.body.capacity() + fields.len() * FIELD_BYTES);
     // An error means that the client is gone.
     if let Ok(mut send) = respond.send_response(response, answer.omits_body)
         && !answer.omits_body
     {
-        let _ = send.send_data(Piece::new(Bytes::from(answer.body), &session.budget), true);
+        let _ = send.send_data(Piece::new(answer.body.into_bytes(), &session.budget), true);
     }
 }
 
