@@ -208,6 +208,11 @@ impl Chains {
         self.keys.first()
     }
 
+    /// Returns a text that changes with the keys that prove certificates.
+    pub(super) fn key_tags(&self) -> String {
+        self.keys.iter().map(|keys| keys.tag()).collect()
+    }
+
     /// Returns the other keys that the account may have.
     pub(super) fn old_keys(&self) -> Vec<Arc<Keys>> {
         self.keys.iter().skip(1).chain(&self.deleted_keys).cloned().collect()

@@ -43,7 +43,7 @@ pub struct Index {
     pub(super) key: Option<String>,
 }
 
-/// The indexes of the other balancers, each with its digest.
+/// The indexes of the other balancers, each with a digest of itself and of the keys with which it was read.
 pub(super) type Others = BTreeMap<NodeId, (DocumentDigest, Arc<Index>)>;
 
 /// The digests that answer this balancer's pending TLS-ALPN-01 challenges.
@@ -79,6 +79,7 @@ pub(super) fn seconds(time: SystemTime) -> u64 {
 pub struct Inbox {
     pub(super) chains: watch::Sender<Arc<Chains>>,
     pub(super) others: watch::Sender<Arc<Others>>,
+    pub(super) documents: watch::Sender<Arc<Documents>>,
     pub(super) may_order: watch::Sender<bool>,
     pub(super) keys: KeySource,
 }
@@ -155,10 +156,18 @@ impl Inbox {
         self.chains.get().dates().next().is_none()
     }
 
-    /// Replaces the cluster keys. New certificates use the first one.
+    /// Replaces the cluster keys. New certificates use the first one. If the keys have changed, the other balancers and the
+    /// stores are read again: they may have certificates that the former keys could not prove.
     pub fn rekey(&self, secrets: &[ClusterKey]) {
         let keys = self.keys.derive(secrets);
         self.chains.send_modify(|chains| Arc::make_mut(chains).set_keys(keys));
+        // Wakes the tasks that read them.
+        self.documents.send_modify(|_| ());
+    }
+
+    /// Returns a text that changes with the keys.
+    pub(super) fn key_tags(&self) -> String {
+        self.chains.get().key_tags()
     }
 
     /// Allows orders. Call it after the certificate stores were read, so that no stored certificate is ordered again.

@@ -210,6 +210,7 @@ impl Https {
         Inbox {
             chains: self.chains.clone(),
             others: self.others.clone(),
+            documents: self.documents.clone(),
             may_order: self.may_order.clone(),
             keys: self.keys.clone(),
         }

@@ -10,6 +10,11 @@ use tracing::{debug, warn};
 
 use crate::Inbox;
 
+/// Combines the digest of an index with the keys that it is read with. Other keys make the index outdated.
+fn read_with(index: DocumentDigest, key_tags: &str) -> DocumentDigest {
+    digest_of(&[&index, key_tags.as_bytes()].concat())
+}
+
 impl Reader for Inbox {
     const TOPIC: Topic = Topic::Certificates;
 
@@ -22,20 +27,23 @@ impl Reader for Inbox {
             }
             is_gone
         });
-        let others = self.others.get();
+        let (others, keys) = (self.others.get(), self.key_tags());
         let held = |node: &NodeId| others.get(node).map(|(digest, _)| *digest);
-        announced.iter().map(|(node, digest)| (*node, *digest)).filter(|(node, new)| held(node) != Some(*new)).collect()
+        let all = announced.iter().map(|(node, digest)| (*node, *digest));
+        all.filter(|(node, new)| held(node) != Some(read_with(*new, &keys))).collect()
     }
 
     /// Fetches the certificates that are missing here, and then records the index.
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
+        // The keys may change during the fetches.
+        let digest = read_with(digest_of(bytes), &self.key_tags());
         let (index, wanted) = self.read(bytes)?;
         for wanted in wanted {
             if let Err(error) = self.add(&gossip.fetch(node, Self::TOPIC, Some(wanted)).await?) {
                 warn!("cannot use a certificate of another balancer: {error}");
             }
         }
-        self.note(node, digest_of(bytes), index);
+        self.note(node, digest, index);
         Ok(())
     }
 

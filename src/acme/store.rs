@@ -64,7 +64,7 @@ pub async fn run(
     documents: watch::Receiver<Arc<Documents>>,
     closed: CancellationToken,
 ) {
-    let mut reads = JoinSet::new();
+    let (mut reads, keys) = (JoinSet::new(), inbox.key_tags());
     for store in &stores {
         let (store, inbox) = (store.clone(), inbox.clone());
         reads.spawn(async move { read(&store, &inbox).await });
@@ -75,7 +75,7 @@ pub async fn run(
     inbox.start_orders();
     let mut tasks = JoinSet::new();
     for store in stores {
-        tasks.spawn(keep(store, me.clone(), inbox.clone(), documents.clone()));
+        tasks.spawn(keep(store, me.clone(), inbox.clone(), keys.clone(), documents.clone()));
     }
     closed.cancelled().await;
 }
@@ -92,13 +92,24 @@ async fn read(store: &Store, inbox: &Inbox) {
     }
 }
 
-/// Writes the certificates to one store after each change, and reads those of other balancers now and then.
-async fn keep(store: Store, me: NodeName, inbox: Inbox, mut documents: watch::Receiver<Arc<Documents>>) {
+/// Writes the certificates to one store after each change, and reads those of other balancers each hour and after a
+/// change of the keys. `keys` are those of the last read.
+async fn keep(
+    store: Store,
+    me: NodeName,
+    inbox: Inbox,
+    mut keys: String,
+    mut documents: watch::Receiver<Arc<Documents>>,
+) {
     // The digest of the last object: all certificates together take memory.
     let mut written = None;
     let mut read_at = Instant::now() + READ_INTERVAL;
     loop {
         documents.get_and_update();
+        if std::mem::replace(&mut keys, inbox.key_tags()) != keys || Instant::now() >= read_at {
+            read(&store, &inbox).await;
+            read_at = Instant::now() + READ_INTERVAL;
+        }
         let retry_at = match write(&store, &me, &inbox, &mut written).await {
             Ok(()) => read_at,
             Err(error) => {
@@ -109,10 +120,6 @@ async fn keep(store: Store, me: NodeName, inbox: Inbox, mut documents: watch::Re
         tokio::select! {
             changed = documents.changed() => if changed.is_err() { return } else { sleep(WRITE_DELAY).await },
             () = sleep_until(retry_at) => {}
-        }
-        if Instant::now() >= read_at {
-            read(&store, &inbox).await;
-            read_at = Instant::now() + READ_INTERVAL;
         }
     }
 }

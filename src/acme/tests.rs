@@ -83,6 +83,7 @@ impl Balancer {
         let inbox = Inbox {
             chains: watch::Sender::new(Arc::new(Chains::new(keys.derive(&[ClusterKey([7; 32])])))),
             others: watch::Sender::new(Arc::<Others>::default()),
+            documents: watch::Sender::default(),
             may_order: watch::Sender::new(true),
             keys,
         };

@@ -462,6 +462,30 @@ fn new_key_waits_for_all_balancers_and_then_revokes_the_old_certificate() {
 
 #[test]
 #[ignore = "needs pebble"]
+fn balancer_that_gets_the_new_key_late_fetches_the_new_certificate() {
+    let mut shop = Shop::start();
+    let (old_key, new_key) = (fs::read_to_string(&shop.cluster.key).unwrap(), scrimp_config::keygen());
+    let late_file = write_key(shop.cluster.directory.path(), "late.key");
+    fs::write(&late_file, &old_key).unwrap();
+    let first = shop.balancer(1, &["--app", &shop.app()]);
+    let old = shop.wait_served(1, &first);
+    let keys = format!("{}\n{old_key}", new_key.trim());
+    set_keys(&shop.cluster, &first, &keys);
+    shop.wait_revoked(&old);
+    let new = shop.served(1).unwrap();
+
+    // It shares no store, so the certificate can only come from the other balancer.
+    let seed = first.json("/v1/members")["members"][0]["address"].as_str().unwrap().to_owned();
+    shop.cluster.env.push(("STATE_DIRECTORY".to_owned(), shop.cluster.path("late").display().to_string()));
+    let late = shop.balancer(2, &["--key", late_file.to_str().unwrap(), "--seed", &seed]);
+    eventually("the certificate is refused", || late.log().contains("not from a balancer that has the same key"));
+    fs::write(&late_file, keys).unwrap();
+    expect(&late, "reload", 0, &[]);
+    assert!(shop.wait_served(2, &late) == new, "a second certificate was ordered");
+}
+
+#[test]
+#[ignore = "needs pebble"]
 fn deleted_key_loses_its_account_and_its_certificate() {
     let shop = Shop::start();
     let lb = shop.balancer(1, &["--app", &shop.app()]);
