@@ -176,10 +176,10 @@ impl Tls {
         }
     }
 
-    /// Returns the answer to the HTTP-01 challenge with this token (RFC 8555, 8.1), or `None` if this balancer gets no
-    /// certificates by ACME.
-    pub(super) fn key_authorization(&self, token: &str) -> Option<String> {
-        Some(format!("{token}.{}", self.server.table().thumbprint()?))
+    /// Returns the thumbprint that ends the answer to an HTTP-01 challenge (RFC 8555, 8.1), or `None` if this balancer gets
+    /// no certificates by ACME.
+    pub(super) fn thumbprint(&self) -> Option<String> {
+        self.server.table().thumbprint().map(str::to_owned)
     }
 
     /// Whether the certificate for this host comes from ACME. That is so for all IP addresses.

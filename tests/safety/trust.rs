@@ -1,4 +1,5 @@
 //! Attacks on the promises of the threat model.
 
+mod challenges;
 mod renewal;
 mod replay;

@@ -1,15 +1,18 @@
 //! Answers the ACME HTTP-01 challenges with which a CA validates a name (RFC 8555, 8.3).
+//!
+//! No backend gets a request for a CA's file under such a name. Otherwise it could get a certificate of its own.
 
 use crate::http::answer::Answer;
 use crate::rules::{RequestContext, Verdict};
 
 /// The directory of all challenges.
 const DIRECTORY: &str = "/.well-known/acme-challenge/";
+/// The directory in which a CA looks for a file without ACME (Baseline Requirements, 3.2.2.4.18).
+const OTHER_DIRECTORY: &str = "/.well-known/pki-validation/";
 /// Maximum length of a token. Let's Encrypt's have 43 characters.
 const TOKEN_BYTES_MAX: usize = 128;
 
 /// Returns the token in the path of a challenge, or `None` if the path is another one.
-#[inline]
 fn token(path: &str) -> Option<&str> {
     let token = path.strip_prefix(DIRECTORY)?;
     let is_token = (1..=TOKEN_BYTES_MAX).contains(&token.len())
@@ -17,17 +20,22 @@ fn token(path: &str) -> Option<&str> {
     is_token.then_some(token)
 }
 
-/// Answers a challenge on port 80 or 443, if this balancer gets certificates by ACME and the challenge is its own.
+/// Answers a request for a CA's file on port 80 or 443, if this balancer gets certificates by ACME and the host is its own.
 #[inline]
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
-    let Some(token) = token(&request.target.path) else { return Verdict::Continue(()) };
+    let path = &request.target.path;
+    if !path.starts_with(DIRECTORY) && !path.starts_with(OTHER_DIRECTORY) {
+        return Verdict::Continue(());
+    }
     let (client, https) = (request.client, &request.client.config.https);
-    if request.head.is_get_or_head()
-        && [https.clear_port, https.tls_port].contains(&client.port)
-        && let Some(key_authorization) = client.worker.shared.tls.key_authorization(token)
+    if [https.clear_port, https.tls_port].contains(&client.port)
+        && let Some(thumbprint) = client.worker.shared.tls.thumbprint()
         && is_for_balancer(request)
     {
-        return Verdict::Break(Answer::new(200, "text/plain", key_authorization));
+        return Verdict::Break(match token(path).filter(|_| request.head.is_get_or_head()) {
+            Some(token) => Answer::new(200, "text/plain", format!("{token}.{thumbprint}")),
+            None => Answer::message(404, "this path is reserved for certificate authorities"),
+        });
     }
     Verdict::Continue(())
 }

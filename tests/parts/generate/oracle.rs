@@ -160,6 +160,7 @@ const SERVER: &[&str] = &[
     "grpc_hide_header",
     "error_page",
     "location",
+    "if",
 ];
 const LOCATION: &[&str] = &[
     "if",
@@ -239,6 +240,9 @@ pub(crate) fn check(directives: &[Directive], stream: bool) -> Result<(), String
             "server" if stream => only(inside, STREAM_SERVER, "server")?,
             "server" => {
                 only(inside, SERVER, "server")?;
+                for condition in directive.children("if") {
+                    only(condition.block.as_deref().unwrap_or_default(), &["return"], "if")?;
+                }
                 for location in directive.children("location") {
                     let allowed = if is_for_ready_path(location) { READY_LOCATION } else { LOCATION };
                     only(location.block.as_deref().unwrap_or_default(), allowed, "location")?;
