@@ -406,12 +406,12 @@ impl Apply {
     async fn reload(&mut self) -> Result<(), Error> {
         // Until the reload has succeeded, it is unknown which configuration is running. `apply` sets this again.
         self.in_use = false;
-        let workers = self.present_workers();
+        let mut workers = self.present_workers();
         match &self.reload {
             Some(words) => program::run(words).await.map(|_| ()).map_err(|error| self.reload_error(&error))?,
             None => haproxy::reload(&self.target.path)?,
         }
-        if let Some(workers) = &workers {
+        if let Some(workers) = &mut workers {
             workers.wait_for_new(self.check_time).await.map_err(Error::Reload)?;
         }
         self.counters.reloads.inc();

@@ -11,6 +11,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use scrimp_sys::procfs;
 
 use super::Error;
+use super::workers::{Worker, has_trusted_user};
 
 /// HAProxy's own configuration file in the packages of all distributions.
 pub const MAIN_FILE: &str = "/etc/haproxy/haproxy.cfg";
@@ -25,20 +26,21 @@ struct Process {
     loads_target: bool,
 }
 
-/// Returns the process ids of the workers of the HAProxy that loads `target`. With `is_old`, returns the workers that
+/// Returns the workers of the HAProxy that loads `target`. With `is_old`, returns the workers that
 /// drain connections with an earlier configuration, otherwise the newest one of each master.
-pub fn workers(target: &Path, is_old: bool) -> BTreeSet<u32> {
+pub(crate) fn workers(target: &Path, is_old: bool) -> BTreeSet<Worker> {
     select(&processes(target), is_old)
 }
 
-fn select(processes: &[Process], is_old: bool) -> BTreeSet<u32> {
+fn select(processes: &[Process], is_old: bool) -> BTreeSet<Worker> {
     let ours = || processes.iter().filter(|process| process.loads_target);
     let is_worker = |process: &&Process| ours().any(|master| master.id == process.parent);
     let is_newest = |worker: &Process| {
         let siblings = ours().filter(|other| other.parent == worker.parent);
         siblings.map(|other| (other.started, other.id)).max() == Some((worker.started, worker.id))
     };
-    ours().filter(is_worker).filter(|worker| is_newest(worker) != is_old).map(|worker| worker.id).collect()
+    let selected = ours().filter(is_worker).filter(|worker| is_newest(worker) != is_old);
+    selected.map(|worker| Worker { master: worker.parent, id: worker.id }).collect()
 }
 
 /// Sends SIGUSR2 to the HAProxy that loads `target`. Returns before the reload has finished.
@@ -48,9 +50,7 @@ fn select(processes: &[Process], is_old: bool) -> BTreeSet<u32> {
 pub fn reload(target: &Path) -> Result<(), Error> {
     let processes = processes(target);
     check_is_loaded_by(&processes, target).map_err(Error::NotRunning)?;
-    let workers = select(&processes, false);
-    let masters: BTreeSet<u32> =
-        processes.iter().filter(|process| workers.contains(&process.id)).map(|worker| worker.parent).collect();
+    let masters: BTreeSet<u32> = select(&processes, false).iter().map(|worker| worker.master).collect();
     if masters.is_empty() {
         return Err(Error::Reload(
             "HAProxy can be reloaded only in master-worker mode: start it with the option -W or -Ws, or set \
@@ -77,7 +77,7 @@ fn check_is_loaded_by(processes: &[Process], target: &Path) -> Result<(), String
         return Ok(());
     }
     Err(if processes.is_empty() {
-        format!("HAProxy is not running: start it with -f {target} (systemctl start haproxy)")
+        format!("HAProxy is not running: start it as root with -f {target} (systemctl start haproxy)")
     } else {
         format!(
             "HAProxy runs without {target}: write EXTRAOPTS=\"-S /run/haproxy-master.sock -f {target}\" to \
@@ -95,14 +95,20 @@ pub fn check_is_loaded(target: &Path) -> Result<(), String> {
     if processes.is_empty() { Ok(()) } else { check_is_loaded_by(&processes, target) }
 }
 
-/// Returns the running HAProxy processes.
+/// Returns the HAProxy processes of root and of scrimp's user, and their workers, which may have another user.
 fn processes(target: &Path) -> Vec<Process> {
     let read = |process: procfs::Process| {
         let stat = process.stat().filter(|stat| stat.name == "haproxy")?;
         let loads_target = loads(&process.command_line(), || process.working_directory().unwrap_or_default(), target);
-        Some(Process { id: process.id(), parent: stat.parent, started: stat.started, loads_target })
+        let is_trusted = has_trusted_user(&process);
+        Some((Process { id: process.id(), parent: stat.parent, started: stat.started, loads_target }, is_trusted))
     };
-    procfs::processes().filter_map(read).collect()
+    let all: Vec<(Process, bool)> = procfs::processes().filter_map(read).collect();
+    let trusted: BTreeSet<u32> = all.iter().filter(|(_, is_trusted)| *is_trusted).map(|(one, _)| one.id).collect();
+    all.into_iter()
+        .map(|(one, _)| one)
+        .filter(|one| trusted.contains(&one.id) || trusted.contains(&one.parent))
+        .collect()
 }
 
 /// Whether the words of a command line name `target` or its directory as a file to load.
@@ -191,8 +197,9 @@ mod tests {
             process(20, 1, 5, false),
             process(21, 20, 9, false),
         ];
-        assert_eq!(select(&all, false), BTreeSet::from([3]));
-        assert_eq!(select(&all, true), BTreeSet::from([98, 99]));
+        let worker = |id| Worker { master: 10, id };
+        assert_eq!(select(&all, false), [3].map(worker).into());
+        assert_eq!(select(&all, true), [98, 99].map(worker).into());
     }
 
     #[test]

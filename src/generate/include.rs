@@ -142,6 +142,14 @@ impl<'a> Directive<'a> {
     }
 }
 
+/// Returns the path in the directive `pid` of a configuration.
+pub fn pid_file(text: &str) -> Option<&str> {
+    directives(text).into_iter().find_map(|directive| match directive.words[..] {
+        ["pid", path] if directive.blocks.is_empty() => Some(path),
+        _ => None,
+    })
+}
+
 /// Resolves symbolic links in the directory of a path. Returns the path unchanged if the directory does not exist.
 fn canonical(path: &Path) -> PathBuf {
     let directory = path.parent().and_then(|directory| directory.canonicalize().ok());

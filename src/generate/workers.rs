@@ -3,25 +3,40 @@
 //! A reload returns before the configuration is loaded. If loading fails, for example because another program uses a
 //! listen port, the old configuration stays in use, and the reason is only in an error log. If it succeeds, there are new
 //! workers. They are recognized in `/proc`. If no worker is visible there, the reload counts as successful.
+//!
+//! Only the children of the reloaded master count. Another nginx or HAProxy may run here, and any user can imitate one.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use scrimp_sys::procfs;
 
-use super::{Config, TemplateSource, haproxy};
+use super::{Config, TemplateSource, haproxy, include};
 
 /// Timeout for new workers to start after a reload, and for old ones to stop accepting clients.
 const WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval for the process list.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// nginx's configuration and pid file in the packages of most distributions.
+const NGINX_MAIN_FILE: &str = "/etc/nginx/nginx.conf";
+const NGINX_PID_FILE: &str = "/run/nginx.pid";
+/// The reload commands that reach an nginx of this machine, outside of containers.
+const LOCAL_COMMANDS: [&str; 4] = ["nginx", "systemctl", "service", "rc-service"];
+
+/// The process ids of a worker and its master.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Worker {
+    pub(crate) master: u32,
+    pub(crate) id: u32,
+}
 
 /// The program that serves clients with the generated file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Program {
-    /// nginx. If several run, the file after `-c` in the reload command identifies one.
-    Nginx(Option<String>),
+    /// The nginx that the reload command is for.
+    Nginx(Nginx),
     /// The HAProxy that loads this file.
     Haproxy(PathBuf),
 }
@@ -35,7 +50,7 @@ impl Program {
         if config.template == TemplateSource::Haproxy || reload.iter().any(|word| word.contains("haproxy")) {
             return Self::Haproxy(std::path::absolute(&config.target).unwrap_or_else(|_| config.target.clone()));
         }
-        Self::Nginx(reload.iter().skip_while(|word| *word != "-c").nth(1).cloned())
+        Self::Nginx(Nginx::of(reload))
     }
 
     /// Returns the name for messages.
@@ -53,11 +68,10 @@ impl Program {
         u32::try_from(self.workers(true).len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the process ids of the workers. With `is_old`, returns the workers that are shutting down, otherwise all
-    /// others.
-    fn workers(&self, is_old: bool) -> BTreeSet<u32> {
+    /// Returns the workers. With `is_old`, returns those that are shutting down, otherwise all others.
+    fn workers(&self, is_old: bool) -> BTreeSet<Worker> {
         match self {
-            Self::Nginx(configuration) => nginx_workers(configuration.as_deref(), is_old),
+            Self::Nginx(nginx) => nginx.workers(is_old),
             Self::Haproxy(target) => haproxy::workers(target, is_old),
         }
     }
@@ -67,7 +81,7 @@ impl Program {
 #[derive(Debug, PartialEq, Eq)]
 pub struct Workers {
     program: Program,
-    pids: BTreeSet<u32>,
+    pids: BTreeSet<Worker>,
 }
 
 impl Workers {
@@ -79,14 +93,17 @@ impl Workers {
     }
 
     /// Waits until there is a new worker. The program needs about as long to load the configuration as it took to `check` it.
+    /// Then forgets the workers of the masters that were not reloaded.
     ///
     /// # Errors
     /// If there is none after 5 s plus three times `check`. The message is for the administrator.
-    pub async fn wait_for_new(&self, check: Duration) -> Result<(), String> {
+    pub async fn wait_for_new(&mut self, check: Duration) -> Result<(), String> {
         let limit = WORKERS_TIMEOUT + 3 * check;
         let deadline = tokio::time::Instant::now() + limit;
         while tokio::time::Instant::now() < deadline {
-            if !self.program.workers(false).is_subset(&self.pids) {
+            let new = &self.program.workers(false) - &self.pids;
+            if !new.is_empty() {
+                self.pids.retain(|old| new.iter().any(|new| new.master == old.master));
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -108,20 +125,85 @@ impl Workers {
     }
 }
 
-/// Returns the process ids of nginx's workers. With `is_old`, returns the workers that are shutting down, otherwise all
-/// others. With a `configuration`, only the workers of the nginx with that file on its command line count.
-fn nginx_workers(configuration: Option<&str>, is_old: bool) -> BTreeSet<u32> {
-    let mut masters = BTreeSet::new();
-    let mut workers = Vec::new();
-    for process in procfs::processes() {
-        let title = process.command_line().join(" ");
-        if let Some(command) = title.strip_prefix("nginx: master process") {
-            if configuration.is_none_or(|file| command.contains(file)) {
-                masters.insert(process.id());
-            }
-        } else if title.starts_with("nginx: worker process") && title.contains("shutting down") == is_old {
-            workers.extend(process.stat().map(|stat| (process.id(), stat.parent)));
-        }
+/// Whether a process belongs to root or to scrimp's user. Each user can start a process with any name and arguments.
+pub(crate) fn has_trusted_user(process: &procfs::Process) -> bool {
+    process.user().is_some_and(|user| user == 0 || user == rustix::process::geteuid().as_raw())
+}
+
+/// The nginx that a reload command is for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Nginx {
+    /// The file after `-c`.
+    configuration: Option<String>,
+    /// The directives after `-g`.
+    directives: String,
+    /// Whether the command is nginx itself or a service manager. Another one may reload an nginx in a container.
+    is_local: bool,
+}
+
+impl Nginx {
+    fn of(reload: &[String]) -> Self {
+        let option = |name: &str| reload.iter().skip_while(|word| *word != name).nth(1).cloned();
+        let program = reload.iter().find(|word| *word != "sudo" && *word != "-n");
+        let is_local =
+            program.is_none_or(|program| LOCAL_COMMANDS.iter().any(|name| Path::new(program).ends_with(name)));
+        Self { configuration: option("-c"), directives: option("-g").unwrap_or_default(), is_local }
     }
-    workers.into_iter().filter(|(_, parent)| masters.contains(parent)).map(|(worker, _)| worker).collect()
+
+    /// Reads the id of the master from the pid file, as `nginx -s reload` does. `None` if that file is not found.
+    fn master(&self) -> Option<u32> {
+        let text = fs::read_to_string(self.configuration.as_deref().unwrap_or(NGINX_MAIN_FILE)).unwrap_or_default();
+        let path = include::pid_file(&self.directives).or_else(|| include::pid_file(&text));
+        fs::read_to_string(path.unwrap_or(NGINX_PID_FILE)).ok()?.trim().parse().ok()
+    }
+
+    /// See [`Program::workers`]. The master is the process in the pid file. If that names none, for example because nginx was
+    /// built with other paths, each master of root or of scrimp's user counts.
+    fn workers(&self, is_old: bool) -> BTreeSet<Worker> {
+        let named = self.is_local.then(|| self.master()).flatten();
+        let (mut masters, mut workers) = (BTreeSet::new(), BTreeSet::new());
+        for process in procfs::processes() {
+            let title = process.command_line().join(" ");
+            if let Some(command) = title.strip_prefix("nginx: master process") {
+                let may_be_ours = || has_trusted_user(&process) && !(self.is_local && process.is_in_container());
+                if self.configuration.as_ref().is_none_or(|file| command.contains(file))
+                    && (named == Some(process.id()) || may_be_ours())
+                {
+                    masters.insert(process.id());
+                }
+            } else if title.starts_with("nginx: worker process") && title.contains("shutting down") == is_old {
+                workers.extend(process.stat().map(|stat| Worker { master: stat.parent, id: process.id() }));
+            }
+        }
+        if let Some(named) = named.filter(|named| masters.contains(named)) {
+            masters = BTreeSet::from([named]);
+        }
+        workers.retain(|worker| masters.contains(&worker.master));
+        workers
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nginx(reload: &[&str]) -> Nginx {
+        Nginx::of(&reload.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn reload_command_leads_to_the_pid_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, text: &str| {
+            fs::write(directory.path().join(name), text).unwrap();
+            directory.path().join(name).display().to_string()
+        };
+        let main = write("nginx.conf", &format!("# pid /old;\npid \"{}\";\nevents {{}}", write("a.pid", "12\n")));
+        assert_eq!(nginx(&["nginx", "-s", "reload", "-c", &main]).master(), Some(12));
+        assert_eq!(nginx(&["nginx", "-g", &format!("pid {};", write("b.pid", "34"))]).master(), Some(34));
+        for local in [&[][..], &["sudo", "-n", "/usr/sbin/nginx", "-s", "reload"], &["systemctl", "reload", "nginx"]] {
+            assert!(nginx(local).is_local, "{local:?}");
+        }
+        assert!(!nginx(&["docker", "exec", "web", "nginx", "-s", "reload"]).is_local);
+    }
 }

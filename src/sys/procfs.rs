@@ -204,6 +204,18 @@ impl Process {
         self.0.cmdline().unwrap_or_default()
     }
 
+    /// Returns the id of the real user.
+    #[must_use]
+    pub fn user(&self) -> Option<u32> {
+        Some(self.0.status().ok()?.ruid)
+    }
+
+    /// Returns whether the process has a PID namespace of its own, as in a container.
+    #[must_use]
+    pub fn is_in_container(&self) -> bool {
+        self.0.status().is_ok_and(|status| status.nspid.is_some_and(|ids| ids.len() > 1))
+    }
+
     /// Returns the working directory.
     #[must_use]
     pub fn working_directory(&self) -> Option<PathBuf> {

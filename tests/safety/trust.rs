@@ -3,3 +3,4 @@
 mod challenges;
 mod renewal;
 mod replay;
+mod workers;
