@@ -23,6 +23,8 @@ pub struct PoolModel {
     pub name: String,
     /// The application.
     pub app: String,
+    /// Its name and site, as the key for tables that count its clients. See [`Pool::scope`].
+    pub scope: String,
     /// `http`, `tcp` or `udp`.
     pub transport: &'static str,
     /// `round-robin`, `random`, `least-connections`, `two-choices` or `hash`. The policy `cookie` is `hash` with a `cookie`,
@@ -223,8 +225,17 @@ pub(super) fn route_key(route: &Route) -> (u16, Transport, Option<DomainPattern>
 
 fn pool_key(route: &Route) -> PoolKey {
     // A last resort is not marked in the file. So nginx is not reloaded when all backends are suspected at once.
-    let Pool { app, settings, rules: _, backends: _, spares: _, balancer: _, is_last_resort: _, ejection: _ } =
-        &*route.pool;
+    let Pool {
+        app: _,
+        site: _,
+        settings,
+        rules: _,
+        backends: _,
+        spares: _,
+        balancer: _,
+        is_last_resort: _,
+        ejection: _,
+    } = &*route.pool;
     let key = |backend: &Arc<Backend>| {
         let weight = backend.weight.get();
         let (node, strips) = (backend.node_name.clone(), backend.settings.strip_path);
@@ -234,11 +245,19 @@ fn pool_key(route: &Route) -> PoolKey {
     (
         route.listen.get(),
         route.transport,
-        app.to_string(),
+        scope_text(&route.pool),
         Arc::clone(settings),
         rules::table(&route.pool).cloned(),
         backends,
     )
+}
+
+/// Returns [`Pool::scope`] as `APP` or `APP/DOMAIN`.
+pub(super) fn scope_text(pool: &Pool) -> String {
+    match pool.scope() {
+        (app, Some(site)) => format!("{app}/{site}"),
+        (app, None) => app.to_string(),
+    }
 }
 
 /// Returns the backends of a pool, and the spares with the smallest priority number. nginx would use all spares alike.
@@ -276,6 +295,7 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     PoolModel {
         name,
         app: route.pool.app.to_string(),
+        scope: scope_text(&route.pool),
         transport: route.transport.as_str(),
         policy: policy.as_str(),
         cookie: if has_cookies && route.transport == Transport::Http {

@@ -14,7 +14,7 @@ use scrimp_model::pool::Pool;
 use serde::{Serialize, Serializer};
 
 use crate::paths;
-use crate::pools::fnv1a;
+use crate::pools::{fnv1a, scope_text};
 use crate::settings::networks_text;
 
 /// Maximum length of a header's value with its escapes. nginx reads no word of more than 4096 bytes.
@@ -66,6 +66,9 @@ pub struct RateModel {
     pub number: usize,
     /// A name that stays while the rule does. nginx keeps the counters of a name in a reload.
     pub name: String,
+    /// The application, its site, the rule and the limit. Equal keys share counters.
+    #[serde(skip)]
+    pub key: String,
     /// The number of requests at once.
     pub burst: u32,
     /// The time between two requests in nanoseconds, at least 1000.
@@ -242,15 +245,23 @@ impl Shared {
 
     fn rate(&mut self, pool: &Pool, limit: &RateLimit) -> RateModel {
         let (count, period, burst) = (limit.rate.count().get(), limit.rate.period(), limit.burst.get());
-        let rule = fnv1a(limit.rule.as_str());
-        let name = format!("scrimp-rate-{}-{rule:08x}-{count}{}-{burst}", pool.app, period.as_str());
-        if let Some(known) = self.rates.iter().find(|rate| rate.name == name) {
+        let (rule, amount) =
+            (format!("{} {}", scope_text(pool), limit.rule), format!("{count}{}-{burst}", period.as_str()));
+        let key = format!("{rule} {amount}");
+        if let Some(known) = self.rates.iter().find(|rate| rate.key == key) {
             return known.clone();
+        }
+        let number = self.rates.len() + 1;
+        let mut name = format!("scrimp-rate-{}-{:08x}-{amount}", pool.app, fnv1a(&rule));
+        // A backend can choose a path that has the hash of another site's rule.
+        if self.rates.iter().any(|rate| rate.name == name) {
+            name = format!("{name}-{number}");
         }
         let interval_ns = limit.rate.interval().as_nanos();
         let rate = RateModel {
-            number: self.rates.len() + 1,
+            number,
             name,
+            key,
             burst,
             interval_ns,
             pause: interval_ns.div_ceil(1_000_000_000),

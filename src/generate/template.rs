@@ -334,6 +334,7 @@ fn sample_pool(name: &str, transport: &'static str, protocol: &'static str) -> P
     PoolModel {
         name: name.to_owned(),
         app: "web".to_owned(),
+        scope: "web/example.com".to_owned(),
         transport,
         policy: "round-robin",
         cookie: "scrimp-web".to_owned(),

@@ -89,7 +89,7 @@ use crate::app::{App, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, Polic
 use crate::backend::{AppLoad, Backend, BackendHealth, Condition, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::{Balancer, CookieKey};
 use crate::member::{Member, NodeId, Role, Roster};
-use crate::name::{AppName, Port};
+use crate::name::{AppName, DomainPattern, Port};
 use crate::outlier::Findings;
 use crate::pass::{Pass, PassDigest};
 use crate::ready_path::Identity;
@@ -178,6 +178,9 @@ pub struct ListedBackend {
 pub struct Pool {
     /// The application that the route belongs to.
     pub app: AppName,
+    /// The first domain of the application in alphabetical order, if all backends of the route are limited. See
+    /// [`Pool::scope`].
+    pub site: Option<DomainPattern>,
     /// The settings that hold for the whole pool, before a backend is chosen: see [`AppSettings::of_pool`].
     pub settings: Arc<AppSettings>,
     /// The values of the keys that can differ by path, and of `canonical` and `strip-path`. `None` if no backend has one.
@@ -196,7 +199,17 @@ pub struct Pool {
     pub balancer: Balancer,
 }
 
+/// The key of an application in a table of limits: its name and its site.
+pub type Scope<'a> = (&'a AppName, Option<&'a DomainPattern>);
+
 impl Pool {
+    /// Returns the key under which the application's clients are counted. The name alone is not enough: a limited backend
+    /// could use up the limits of another site by choosing its name. It cannot choose another site's domain.
+    #[must_use]
+    pub fn scope(&self) -> Scope<'_> {
+        (&self.app, self.site.as_ref())
+    }
+
     /// Returns how many requests and connections of the application are open, at all its addresses.
     #[must_use]
     pub fn app_uses(&self) -> u32 {

@@ -1,6 +1,7 @@
 //! Attacks on the promises of the threat model.
 
 mod challenges;
+mod limits;
 mod renewal;
 mod replay;
 mod workers;

@@ -43,6 +43,8 @@ pub(super) struct Claim {
     pub(super) names: BTreeSet<NodeName>,
     /// Whether service discovery makes the claim, or a node that is not limited, even if it is down.
     pub(super) has_unlimited: bool,
+    /// The first of all domains that the limited nodes offer the application for.
+    pub(super) first_domain: Option<DomainPattern>,
 }
 
 /// The right of a claim to decide the transport of its port, the strongest first. It does not depend on the order of
@@ -262,7 +264,8 @@ impl<'a> Assignment<'a> {
         let tcp: HashSet<Port> =
             self.routes.iter().filter(|route| route.transport == Transport::Tcp).map(|route| route.listen).collect();
         for route in kept.into_iter().filter(|route| !tcp.contains(&route.listen) && !used.contains(&route.key())) {
-            let claim = Claim { offered: vec![Arc::clone(&route.pool.settings)], ..Claim::default() };
+            let (offered, first_domain) = (vec![Arc::clone(&route.pool.settings)], route.pool.site.clone());
+            let claim = Claim { offered, first_domain, ..Claim::default() };
             let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
             let ends_at = Some(route.ends_at.unwrap_or(now + ROUTE_KEPT));
             self.routes.push(Route { pool, ends_at, https: AutoHttps::None, ..route.clone() });
@@ -324,8 +327,10 @@ impl<'a> Assignment<'a> {
             self.slow_start(&mut ready);
         }
         let backends: Vec<Arc<Backend>> = ready.into_iter().map(|ready| ready.backend).collect();
+        let site = claim.first_domain.filter(|_| !claim.has_unlimited);
         let is_same = |pool: &Pool| {
             *pool.settings == settings
+                && pool.site == site
                 && pool.rules == rules
                 && pool.is_last_resort == is_last_resort
                 && (&pool.backends, &pool.spares, &pool.ejection) == (&backends, &spares, &ejection)
@@ -345,6 +350,7 @@ impl<'a> Assignment<'a> {
                 };
                 Arc::new(Pool {
                     app,
+                    site,
                     settings: Arc::new(settings),
                     rules,
                     backends,

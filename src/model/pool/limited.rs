@@ -5,7 +5,8 @@
 //! - It keeps no port from an unlimited backend, and its TCP applications keep none from HTTP (`claims`, `https`). It
 //!   reserves no port of a balancer's machine (`local_ports`).
 //! - It is none of the `members` in the setting `clients` (`access`).
-//! - It shares an application's limits only with backends that have one of its domains (`endpoint`).
+//! - It shares an application's limits only with backends that have one of its domains (`endpoint`,
+//!   [`Pool::scope`](super::Pool::scope)).
 
 use std::collections::HashSet;
 

@@ -125,6 +125,7 @@ impl Offers<'_> {
             let backend = Arc::new(backend);
             ReadyBackend { health: reason.health(), since, backend }
         });
+        let first_domain = app.domains.iter().min().filter(|_| member.is_limited());
         for (host, path) in claimed_routes(app) {
             if let Some(allow) = allow.filter(|allow| !allow.allows(ip, app.listen, host.as_ref())) {
                 let host = host.map_or_else(|| "any host".to_owned(), |host| host.to_string());
@@ -132,6 +133,7 @@ impl Offers<'_> {
                 continue;
             }
             let claim = self.claim(app, &offered, host, path, member.is_limited());
+            claim.first_domain = claim.first_domain.iter().chain(first_domain).min().cloned();
             if reason.health() != BackendHealth::Down {
                 claim.nodes.push(member.id);
                 claim.names.insert(node_name.clone());

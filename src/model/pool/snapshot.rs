@@ -42,6 +42,8 @@ struct SavedRoute {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct SavedPool {
     app: AppName,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    site: Option<DomainPattern>,
     settings: AppSettings,
     /// The rules without the password hashes, so each login to a restored pool fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -103,10 +105,11 @@ impl Snapshot {
 
 impl SavedPool {
     fn of(pool: &Pool) -> Self {
-        let Pool { app, settings, rules, backends, spares, is_last_resort, ejection: _, balancer: _ } = pool;
+        let Pool { app, site, settings, rules, backends, spares, is_last_resort, ejection: _, balancer: _ } = pool;
         let copy = |backends: &[Arc<Backend>]| backends.iter().map(|backend| Backend::clone(backend)).collect();
         Self {
             app: app.clone(),
+            site: site.clone(),
             settings: AppSettings::clone(settings),
             rules: rules.as_deref().cloned(),
             backends: copy(backends),
@@ -116,11 +119,12 @@ impl SavedPool {
     }
 
     fn restore(self) -> Pool {
-        let Self { app, settings, rules, backends, spares, is_last_resort } = self;
+        let Self { app, site, settings, rules, backends, spares, is_last_resort } = self;
         let [backends, spares] = [backends, spares].map(|all| all.into_iter().map(Arc::new).collect::<Vec<_>>());
         let balancer = Balancer::new(settings.policy.unwrap_or_default(), &backends);
         Pool {
             app,
+            site,
             settings: Arc::new(settings),
             rules: rules.map(Arc::new),
             backends,

@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use scrimp_model::app::{User, Users};
-use scrimp_model::name::AppName;
+use scrimp_model::pool::Scope;
 use tokio::sync::Mutex as Turns;
 use tokio::time::timeout_at;
 
@@ -134,7 +134,7 @@ impl Logins {
     /// Why there is none. A blocked client does not learn whether its password is right.
     pub(crate) async fn check(
         self: &Arc<Self>,
-        app: &AppName,
+        (app, site): Scope<'_>,
         users: &Users,
         client: IpAddr,
         credentials: Option<Credentials>,
@@ -145,7 +145,7 @@ impl Logins {
         // A late turn would only count as one more wrong password.
         let turn = turn.ok().filter(|_| tokio::time::Instant::now() < deadline).ok_or(LoginError::Busy)?;
 
-        let (key, now) = ((app.clone(), place.client), Instant::now());
+        let (key, now) = ((app.clone(), site.cloned(), place.client), Instant::now());
         if let Some(wait) = self.wrong.update_known(&key, now, WrongPasswords::wait).filter(|wait| !wait.is_zero()) {
             return Err(LoginError::Blocked(wait));
         }
@@ -241,7 +241,8 @@ mod tests {
     async fn check(logins: &Arc<Logins>, client: u8, password: &str) -> Result<(), LoginError> {
         let users = format!("ann:{}", bcrypt::hash_with_salt("right", 4, [7; 16]).unwrap()).parse().unwrap();
         let credentials = Credentials { name: "ann".to_owned(), password: password.into() };
-        logins.check(&"web".parse().unwrap(), &users, [10, 0, 0, client].into(), Some(credentials)).await.map(drop)
+        let app = "web".parse().unwrap();
+        logins.check((&app, None), &users, [10, 0, 0, client].into(), Some(credentials)).await.map(drop)
     }
 
     #[test]

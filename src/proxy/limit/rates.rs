@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::RateLimit;
-use scrimp_model::name::AppName;
+use scrimp_model::pool::Scope;
 
 use crate::limit::allowances::{Allowance, Allowances};
 use crate::limit::hosts::network;
@@ -37,7 +37,7 @@ impl Rates {
     ///
     /// # Errors
     /// The time until the client may send its next request.
-    pub(crate) fn take(&self, app: &AppName, limit: &RateLimit, client: IpAddr, now: Instant) -> Result<(), Duration> {
+    pub(crate) fn take(&self, app: Scope<'_>, limit: &RateLimit, client: IpAddr, now: Instant) -> Result<(), Duration> {
         let interval = limit.rate.interval();
         let capacity = interval.saturating_mul(limit.burst.get());
         // A limit that changes gets new buckets: the debts of a slow rate would block clients for hours.
@@ -67,7 +67,7 @@ mod tests {
     fn client_gets_its_burst_and_then_its_rate() {
         let (start, app, limit) = (Instant::now(), "web".parse().unwrap(), limit("100/s", 30, "/"));
         let rates = Rates::new(start);
-        let take = |ms: u64| rates.take(&app, &limit, [10, 0, 0, 1].into(), start + Duration::from_millis(ms));
+        let take = |ms: u64| rates.take((&app, None), &limit, [10, 0, 0, 1].into(), start + Duration::from_millis(ms));
         assert_eq!((0..100).filter(|_| take(0).is_ok()).count(), 30);
         assert_eq!(take(3), Err(Duration::from_millis(7)));
         assert_eq!((1..=10_000).filter(|ms| take(*ms).is_ok()).count(), 1000);
@@ -88,7 +88,7 @@ mod tests {
             ("a", "/", "2001:db8:0:1:ffff::2", false),
             ("a", "/", "2001:db8:0:2::1", true),
         ] {
-            let taken = rates.take(&app.parse().unwrap(), &limit("1/h", 1, rule), client.parse().unwrap(), now);
+            let taken = rates.take((&app.parse().unwrap(), None), &limit("1/h", 1, rule), client.parse().unwrap(), now);
             assert_eq!(taken.is_ok(), is_admitted, "{app} {rule} {client}");
         }
     }
@@ -98,10 +98,10 @@ mod tests {
         let (now, app) = (Instant::now(), "web".parse().unwrap());
         let (rates, fast, slow) = (Rates::new(now), limit("100/s", 100, "/"), limit("5/h", 5, "/login"));
         assert_eq!(rates.memory(), 0);
-        let heavy = || rates.take(&app, &fast, [1, 1, 1, 1].into(), now).is_ok();
+        let heavy = || rates.take((&app, None), &fast, [1, 1, 1, 1].into(), now).is_ok();
         assert_eq!((0..200).filter(|_| heavy()).count(), 100);
         for number in 0..1_000_000_u32 {
-            assert_eq!(rates.take(&app, &slow, (10 << 24 | number).to_be_bytes().into(), now), Ok(()));
+            assert_eq!(rates.take((&app, None), &slow, (10 << 24 | number).to_be_bytes().into(), now), Ok(()));
         }
         assert!(!heavy(), "the empty bucket was forgotten");
         assert!(rates.memory() < 3 << 20, "{} bytes", rates.memory());

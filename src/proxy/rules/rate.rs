@@ -14,7 +14,7 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request) -> Verdict 
         return Verdict::Continue(());
     };
     request.has_paid_rate = true;
-    match route.client.worker.shared.rates.take(&route.pool.app, limit, request.client, Instant::now()) {
+    match route.client.worker.shared.rates.take(route.pool.scope(), limit, request.client, Instant::now()) {
         Ok(()) => Verdict::Continue(()),
         Err(wait) => Verdict::Break(too_many("too many requests from your address", wait).by_step(RuleStep::Rate)),
     }
