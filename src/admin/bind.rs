@@ -117,6 +117,8 @@ fn bind_unix(path: &Path) -> Result<Listener, AdminError> {
     let fail = |source: io::Error| AdminError::Socket { path: path.to_owned(), remedy: remedy(&source), source };
     let name = SockAddr::unix(path).map_err(fail)?;
     if let Some(PassedSocket { socket, is_kept }) = inherited::take(Type::STREAM, &name) {
+        // Clients then see this process as their peer. So no node takes the socket for that of an application.
+        socket.listen(BACKLOG).map_err(fail)?;
         return unix_listener(socket, path, is_kept).map_err(fail);
     }
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));

@@ -7,6 +7,7 @@ use std::path::Path;
 use scrimp_model::member::{MemberState, Roster};
 use scrimp_report::ConfigReport;
 use scrimp_report::problem::Problem;
+use scrimp_sys::paths;
 
 /// Maximum length of the reason for a refusal. `scrimp check` prints the whole one.
 const REASON_CHARS_MAX: usize = 600;
@@ -14,7 +15,7 @@ const REASON_CHARS_MAX: usize = 600;
 /// Returns the content of a file, or `None` if it is not a regular file or cannot be read.
 #[must_use]
 pub fn read_regular(path: &Path) -> Option<Vec<u8>> {
-    fs::metadata(path).ok().filter(fs::Metadata::is_file).and_then(|_| fs::read(path).ok())
+    fs::metadata(path).ok().filter(fs::Metadata::is_file).and_then(|_| paths::read(path, u64::MAX).ok())
 }
 
 /// Returns whether two versions of a configuration file have the same settings outside of `[program]`.

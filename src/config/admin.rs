@@ -71,7 +71,7 @@ pub(super) fn read(
     section.finish();
     let is_default = listen.is_none();
     let mut hasher = DefaultHasher::new();
-    token.as_ref().filter(|_| is_checked).map(|file| std::fs::read(file).ok()).hash(&mut hasher);
+    token.as_ref().filter(|_| is_checked).map(|file| scrimp_sys::paths::read(file, u64::MAX).ok()).hash(&mut hasher);
     let listen = match (listen, role) {
         (Some(listen), _) => listen.into_iter().map(|(_, address)| address).collect(),
         (None, Some(role)) => vec![admin_socket(role)],

@@ -94,7 +94,7 @@ fn is_missing(file: &Path) -> bool {
 /// Opens a file that holds a secret. Fails if users other than its owner and group can access it.
 pub(super) fn open_secret(file: &Path) -> Result<File, String> {
     let shown = file.display();
-    let opened = File::open(file).map_err(|error| format!("cannot read {shown}: {error}"))?;
+    let opened = scrimp_sys::paths::open(file).map_err(|error| format!("cannot read {shown}: {error}"))?;
     let metadata = opened.metadata().map_err(|error| format!("cannot read {shown}: {error}"))?;
     if metadata.is_dir() {
         return Err(format!("{shown} is a directory"));

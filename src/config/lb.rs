@@ -1,6 +1,5 @@
 //! Reads `[lb]`: the settings of a balancer.
 
-use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -15,6 +14,7 @@ use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::name::{AppName, DomainPattern};
 use scrimp_model::pool::{Allow, AllowRule, PoolSettings};
 use scrimp_proxy::{Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
+use scrimp_sys::paths::{self, Purpose, Resolved};
 
 use super::app::policy;
 use super::error::SourcePosition;
@@ -185,7 +185,8 @@ fn html_file(node: &Node) -> Result<Arc<str>, String> {
     const BYTES_MAX: u64 = 64 * 1024;
     let path = value::path(node)?;
     let mut bytes = Vec::new();
-    File::open(&path)
+    Resolved::new(&path, Purpose::Publish)
+        .and_then(|found| found.open_regular())
         .and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes))
         .map_err(|error| format!("cannot read {}: {error}{}", path.display(), remedy(&path)))?;
     if bytes.len() as u64 > BYTES_MAX {
@@ -440,8 +441,21 @@ fn read_generate(
     };
     let check = section.take("check", command);
     let reload = section.take("reload", command);
+    let user = section.take("user", |node| user(node, is_used)).flatten();
     section.finish();
-    Some(scrimp_generate::Config { check, reload, ..generate_config(template?, target?, proxy) })
+    let config = generate_config(template?, target?, proxy);
+    Some(scrimp_generate::Config { check, reload, lb: LbSettings { user, ..config.lb }, ..config })
+}
+
+/// Reads the name or the number of a user. Returns `None` for an unknown name if it is not `is_used`.
+fn user(node: &Node, is_used: bool) -> Result<Option<u32>, String> {
+    let given = value::text(node, "the name or the number of a user in quotes, like \"www-data\"")?;
+    match given.parse().ok().or_else(|| scrimp_sys::users::user(given).map(|user| user.id)) {
+        None if is_used => {
+            Err(format!("there is no user {}: for a user in a container, write its number", quote(given)))
+        }
+        id => Ok(id),
+    }
 }
 
 /// Returns settings of generate mode with the template's default commands.
@@ -459,6 +473,7 @@ fn generate_config(template: TemplateSource, target: PathBuf, proxy: &scrimp_pro
             https_redirect: proxy.https.redirect,
             timeouts: proxy.timeouts.clone(),
             needs_ready_path: false,
+            user: None,
         },
     }
 }
@@ -471,7 +486,7 @@ fn template(node: &Node, is_used: bool) -> Result<TemplateSource, String> {
         given if given.contains('/') || Path::new(given).extension().is_some() => {
             let path = value::path(node)?;
             if is_used {
-                File::open(&path)
+                paths::open(&path)
                     .map_err(|error| format!("cannot read {}: {error}{}", path.display(), remedy(&path)))?;
             }
             Ok(TemplateSource::File(path))

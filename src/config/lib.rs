@@ -248,7 +248,7 @@ pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
     let elsewhere = ErrorCollector::default();
     let named = sources.named();
     let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &elsewhere);
-    let is_closed = named.is_none() && files.main.as_deref().is_some_and(|file| std::fs::File::open(file).is_err());
+    let is_closed = named.is_none() && files.main.as_deref().is_some_and(|file| scrimp_sys::paths::open(file).is_err());
     let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &elsewhere);
     let is_empty = parsed.is_empty() && !is_closed;
     let mut root = Section::new(parsed.root, &elsewhere);

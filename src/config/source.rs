@@ -1,9 +1,10 @@
 //! Finds and reads the configuration files, and reads settings from flags and environment variables.
 
-use std::fs::File;
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+use scrimp_sys::paths;
 
 use super::error::{ErrorCollector, SourcePosition};
 use super::tree::{self, Node, Parsed, quote};
@@ -134,7 +135,7 @@ fn is_app_file(path: &Path) -> bool {
 
 /// Returns what to do about a file that cannot be read, to be appended to the error.
 pub(super) fn remedy(path: &Path) -> &'static str {
-    match File::open(path).map_err(|error| error.kind()) {
+    match paths::open(path).map_err(|error| error.kind()) {
         Err(ErrorKind::NotFound) => ": check the path",
         Err(ErrorKind::PermissionDenied) => ": run scrimp as a user that may read it, or give that user the right to",
         Ok(_) if path.is_dir() => ": name a file in it",
@@ -144,11 +145,6 @@ pub(super) fn remedy(path: &Path) -> &'static str {
 
 /// Reads a text file of at most 1 MiB.
 pub(super) fn read_text(path: &Path) -> Result<String, String> {
-    let mut bytes = Vec::new();
-    let file = File::open(path).map_err(|error| error.to_string())?;
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| error.to_string())?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("the file has more than {FILE_BYTES_MAX} bytes"));
-    }
+    let bytes = paths::read(path, FILE_BYTES_MAX).map_err(|error| error.to_string())?;
     String::from_utf8(bytes).map_err(|error| format!("byte {} is not UTF-8 text", error.utf8_error().valid_up_to() + 1))
 }

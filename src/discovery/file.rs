@@ -5,8 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use scrimp_sys::paths;
 use tokio::fs;
-use tokio::io::AsyncReadExt as _;
 use tokio::time::sleep;
 
 use super::TOO_LONG;
@@ -42,11 +42,12 @@ impl File {
     async fn text(&mut self) -> io::Result<String> {
         self.read = None;
         let stamp = self.stamp().await?;
-        let (mut text, file) = (String::new(), fs::File::open(&self.path).await?);
-        file.take(BYTES_MAX as u64 + 1).read_to_string(&mut text).await?;
-        if text.len() > BYTES_MAX {
-            return Err(io::Error::other(TOO_LONG));
-        }
+        let too_long = |error: io::Error| match error.kind() {
+            io::ErrorKind::FileTooLarge => io::Error::other(TOO_LONG),
+            _ => error,
+        };
+        let bytes = paths::read_async(&self.path, BYTES_MAX as u64).await.map_err(too_long)?;
+        let text = io::read_to_string(bytes.as_slice())?;
         self.read = Some(stamp);
         Ok(text)
     }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use http::{Method, Request, Response};
 use scrimp_model::certificate;
 use scrimp_sys::http_client::{Body, Client, Route};
+use scrimp_sys::paths;
 use scrimp_sys::tls_client::Trust;
-use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 
@@ -118,9 +118,5 @@ pub(super) async fn system_trust() -> Result<Trust, String> {
 }
 
 async fn read_file(path: &Path) -> Result<Vec<u8>, String> {
-    let failed = |error: std::io::Error| format!("cannot read {}: {error}", path.display());
-    let file = tokio::fs::File::open(path).await.map_err(failed)?;
-    let mut bytes = Vec::new();
-    file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).await.map_err(failed)?;
-    Ok(bytes)
+    paths::read_async(path, FILE_BYTES_MAX).await.map_err(|error| format!("cannot read {}: {error}", path.display()))
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use http::header::{ACCEPT, ALLOW, CACHE_CONTROL, ETAG, IF_RANGE, LAST_MODIFIED, RANGE};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use tokio::io::{AsyncRead, AsyncSeek, ReadBuf};
 use tower::ServiceExt as _;
 use tower_http::services::ServeDir;
@@ -23,6 +24,9 @@ use crate::site::{Found, Miss, Site, Wanted};
 const CHUNK_BYTES_MAX: u64 = 64 * 1024;
 /// The time from 1970 to the year 10000, at which HTTP dates end.
 const DATES_END: Duration = Duration::from_secs(253_402_300_800);
+
+/// A visitor has asked for a file that is not for visitors.
+const REFUSED: Kind = Kind::new("refused-file", Alerting::Never);
 
 /// Returns the response to a request. Errors have no body, so a balancer that retries a 404 can keep its connection.
 ///
@@ -37,6 +41,14 @@ pub(crate) async fn respond(site: &Site, mut request: Request<()>) -> io::Result
     let found = match site.find(wanted(&request)) {
         Ok(found) => Arc::new(found),
         Err(Miss::Absent | Miss::Refused) => return Ok(empty(StatusCode::NOT_FOUND)),
+        Err(Miss::Private(error)) => {
+            let directory = site.directory.display();
+            // The name of the file may have control characters.
+            let text =
+                || format!("a file of {directory} gets 404: {}", error.to_string().replace(char::is_control, "?"));
+            REFUSED.note(&directory, || Problem::new(&directory, text()));
+            return Ok(empty(StatusCode::NOT_FOUND));
+        }
         Err(Miss::Failed(error)) => return Err(error),
     };
     // The library takes the media type from the path.

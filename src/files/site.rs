@@ -2,14 +2,13 @@
 
 use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cap_std::fs::{Dir, OpenOptions, OpenOptionsExt as _};
 use percent_encoding::percent_decode_str;
-use rustix::fs::OFlags;
 use rustix::io::Errno;
 use scrimp_model::app::{AppSettings, Rule};
+use scrimp_sys::paths::{Purpose, Refused, Resolved};
 
 /// The only name with a leading dot that is served (RFC 8615).
 const WELL_KNOWN: &str = ".well-known";
@@ -54,8 +53,11 @@ pub struct Found {
 pub enum Miss {
     /// No file has this name. The fallback may answer.
     Absent,
-    /// The name is hidden or malformed, leaves the directory, or is not a readable regular file.
+    /// The name is hidden or malformed, or is not a readable regular file.
     Refused,
+    /// The file is not for visitors: it is closed to other users, or a link leads out of the directory. The error has the
+    /// remedy.
+    Private(io::Error),
     /// The machine has failed, for example because no file descriptor is free.
     Failed(io::Error),
 }
@@ -64,9 +66,8 @@ impl From<io::Error> for Miss {
     fn from(error: io::Error) -> Self {
         match (error.kind(), Errno::from_io_error(&error)) {
             (ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename, _) => Self::Absent,
-            // cap-std reports a path that leaves the directory as denied. The others are a loop of links, a socket and a
-            // device.
-            (ErrorKind::PermissionDenied, _) | (_, Some(Errno::LOOP | Errno::NXIO | Errno::NODEV)) => Self::Refused,
+            (ErrorKind::PermissionDenied | ErrorKind::InvalidInput, _) | (_, Some(Errno::LOOP)) => Self::Refused,
+            _ if Refused::is_in(&error) => Self::Private(error),
             _ => Self::Failed(error),
         }
     }
@@ -80,7 +81,7 @@ impl Site {
     /// If there is no such file, or if it must not be served.
     pub fn find(&self, wanted: Wanted<'_>) -> Result<Found, Miss> {
         let path = decode(wanted.path).ok_or(Miss::Refused)?;
-        let directory = Dir::open_ambient_dir(&self.directory, cap_std::ambient_authority())?;
+        let directory = Resolved::new(&self.directory, Purpose::Publish)?;
         let names_file = !wanted.path.ends_with('/');
         let has_extension = names_file && path.rsplit('/').next().is_some_and(|last| last.contains('.'));
         let fallback = self.fallback.as_deref().filter(|_| !has_extension || wanted.accepts_html);
@@ -91,13 +92,21 @@ impl Site {
             fallback.map(|fallback| (fallback, "")),
         ];
         for (stem, suffix) in candidates.into_iter().flatten() {
-            let found = match open(&directory, stem.to_owned() + suffix) {
-                Err(Miss::Absent) => continue,
-                other => other?,
+            let name = format!("{stem}{suffix}").trim_start_matches('/').to_owned();
+            let found = match directory.below(name.as_ref()).map_err(Miss::from) {
+                Ok(found) if !found.metadata().is_dir() => found,
+                Ok(_) | Err(Miss::Absent) => continue,
+                Err(miss) => return Err(miss),
             };
             let is_bypass = self.settings.rules.iter().any(Rule::protects)
-                && self.bypasses_rule(&format!("{}{path}", self.prefix(wanted)), &directory, &found.name)?;
-            return if is_bypass { Err(Miss::Refused) } else { Ok(found) };
+                && found
+                    .path()
+                    .strip_prefix(directory.path())
+                    .map_or(true, |real| self.bypasses_rule(&format!("{}{path}", self.prefix(wanted)), &name, real));
+            if is_bypass {
+                return Err(Miss::Refused);
+            }
+            return Ok(Found { name, file: found.open_regular()?, metadata: found.metadata().clone() });
         }
         Err(Miss::Absent)
     }
@@ -112,14 +121,14 @@ impl Site {
 
     /// Returns whether a rule gives one of the URLs of a file a protection that `url` lacks. Balancers see only the URL of
     /// the request, but a file has several: with and without `.html`, behind each stripped prefix, and through links.
-    fn bypasses_rule(&self, url: &str, directory: &Dir, name: &str) -> io::Result<bool> {
-        let real = directory.canonicalize(name)?;
+    /// `real` is its `name` without links.
+    fn bypasses_rule(&self, url: &str, name: &str, real: &Path) -> bool {
         let paths = [format!("/{name}"), format!("/{}", real.display())];
         let mut paths = paths.iter().flat_map(|path| [path.as_str(), path.strip_suffix(".html").unwrap_or(path)]);
-        Ok(paths.any(|path| match self.stripped.as_slice() {
+        paths.any(|path| match self.stripped.as_slice() {
             [] => self.settings.bypasses(url, path),
             prefixes => prefixes.iter().any(|prefix| self.settings.bypasses(url, &format!("{prefix}{path}"))),
-        }))
+        })
     }
 }
 
@@ -136,23 +145,4 @@ fn decode(path: &str) -> Option<String> {
         decoded.push_str(&name);
     }
     Some(decoded)
-}
-
-/// Opens the regular file at `path`, which begins with a slash. A directory counts as absent.
-fn open(directory: &Dir, mut path: String) -> Result<Found, Miss> {
-    // Otherwise a named pipe would block the thread.
-    const FLAGS: OFlags = OFlags::NONBLOCK.union(OFlags::NOCTTY);
-    if path.starts_with('/') {
-        path.remove(0);
-    }
-    let file = directory.open_with(&path, OpenOptions::new().read(true).custom_flags(FLAGS.bits().cast_signed()))?;
-    let file = file.into_std();
-    let metadata = file.metadata()?;
-    if metadata.is_dir() {
-        return Err(Miss::Absent);
-    }
-    if !metadata.is_file() {
-        return Err(Miss::Refused);
-    }
-    Ok(Found { name: path, file, metadata })
 }

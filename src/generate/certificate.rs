@@ -28,7 +28,7 @@ impl CertificateNames {
     /// The file is missing or holds no certificate, or a path has a character with a special meaning in nginx.
     pub fn load(files: &Certificate) -> Result<Self, Error> {
         let files = Certificate { chain: literal_path(&files.chain)?, key: literal_path(&files.key)? };
-        let names = match std::fs::read(&files.chain) {
+        let names = match scrimp_sys::paths::read(&files.chain, u64::MAX) {
             Ok(pem) if certificate::lacks_line_end(&pem) => return Err(no_line_end(&files.chain)),
             Ok(pem) => leaf_names(&pem).ok_or_else(|| {
                 Error::Certificate(format!(
@@ -125,7 +125,7 @@ pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
 
 /// Checks a CA bundle. The proxy trusts each certificate in it, but nginx only the self-signed ones.
 fn check_ca_bundle(file: &Path) -> Result<(), Error> {
-    let chain = match std::fs::read(file) {
+    let chain = match scrimp_sys::paths::read(file, u64::MAX) {
         Ok(pem) if certificate::lacks_line_end(&pem) => return Err(no_line_end(file)),
         Ok(pem) => certificate::read_chain(&pem),
         // nginx reads the file as root. This process may lack the permission.

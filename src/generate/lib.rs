@@ -8,21 +8,25 @@
 //! Changes within 0.1 s lead to one reload. Many changes in a row lead to about one reload in 2 s ([`reload_limiter`]).
 //!
 //! - Rendering: `template.rs`, with the variables of `variables.rs`, `pools.rs`, `rules.rs` and `paths.rs`. `omitted.rs`
-//!   warns of what a template cannot serve. `settings.rs` and `probe.rs` find the settings that it ignores.
+//!   warns of what a template cannot serve. `settings.rs` and `probe.rs` find the settings that it ignores. `oversize.rs`
+//!   keeps the file within its limit.
 //! - Applying: `apply.rs`, which uses `target.rs` (atomic file replacement), `program.rs` (subprocesses) and
 //!   `workers.rs` (confirms the reload).
 //! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`.
 //! - TLS: `certificate.rs` (configured files) and `managed.rs` (certificates from ACME).
+//! - `direct.rs` tells `scrimp remove` which backends are still in use.
 //! - `passwords.rs` writes the files of users for nginx.
 //! - `ready_path.rs` answers the requests for the ready path that nginx or HAProxy passes on.
 
 pub mod apply;
 pub mod certificate;
+mod direct;
 pub mod haproxy;
 pub mod include;
 mod managed;
 pub mod nginx;
 pub mod omitted;
+mod oversize;
 mod passwords;
 pub mod paths;
 pub mod pools;
@@ -64,6 +68,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::variables::Environment;
 pub use crate::variables::Model;
+use crate::workers::Program;
 
 /// Settings of generate mode (`[lb.generate]`, `[[lb.certificate]]` and `[lb.backend-tls]`).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -106,9 +111,6 @@ pub enum Error {
     /// The template has an error.
     #[error(transparent)]
     Template(#[from] TemplateError),
-    /// There are too many routes.
-    #[error(transparent)]
-    Routes(#[from] variables::TooManyRoutes),
     /// The file or its directory cannot be written.
     #[error("{0}")]
     Target(String),
@@ -164,6 +166,7 @@ pub struct Generator {
     target: PathBuf,
     renderer: Arc<Renderer>,
     apply: Apply,
+    program: Program,
     /// The directory for the certificates from ACME.
     directory: CertificateDirectory,
     counters: Arc<GenerateCounters>,
@@ -212,9 +215,23 @@ impl Renderer {
         environment.certificates.extend_from_slice(&own.certificates);
         (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
         environment.challenged = own.challenged.clone();
-        let model = Model::new(pools, &environment)?;
-        let omitted = omitted::warnings(&self.source, &model, &self.probe().ignored_keys(pools));
-        Ok(Rendered { omitted, text: self.template.render(&model)?, user_lists: model.shared.user_lists })
+        let (mut routes, mut omitted): (Vec<&Route>, _) = (pools.routes.iter().collect(), Vec::new());
+        loop {
+            let model = Model::with_routes(pools, routes.clone(), &environment).ok();
+            let fitting = model.as_ref().filter(|model| !oversize::is_too_large(model));
+            let text = fitting.map(|model| self.template.render_within_limit(model)).transpose()?.flatten();
+            match (model, text) {
+                (Some(model), Some(text)) => {
+                    omitted.extend(omitted::warnings(&self.source, &model, &self.probe().ignored_keys(pools)));
+                    return Ok(Rendered { omitted, text, user_lists: model.shared.user_lists });
+                }
+                (model, _) => {
+                    let nodes = oversize::largest(&routes, model.as_ref()).ok_or_else(|| self.template.too_large())?;
+                    routes.retain(|route| *route.nodes != *nodes);
+                    omitted.push(oversize::warning(nodes));
+                }
+            }
+        }
     }
 
     fn probe(&self) -> Probe<'_> {
@@ -229,7 +246,7 @@ fn hash_files(config: &Config) -> u64 {
     let certificates = config.certificates.iter().flat_map(|one| [&one.chain, &one.key]);
     for file in certificates.chain(&config.backend_tls.ca) {
         let modified = |_| file.metadata().and_then(|found| found.modified()).ok();
-        std::fs::read(file).map_err(modified).hash(&mut hasher);
+        scrimp_sys::paths::read(file, u64::MAX).map_err(modified).hash(&mut hasher);
     }
     hasher.finish()
 }
@@ -261,6 +278,7 @@ impl Generator {
         Ok(Self {
             renderer: Arc::new(Renderer::load(&config, template)?),
             apply: Apply::new(&config, Arc::clone(&counters))?,
+            program: Program::of(&config),
             directory: CertificateDirectory::beside(&config.target),
             counters,
             files_hash: hash_files(&config),
@@ -375,6 +393,9 @@ impl Run {
         let last_ok = last.last_ok.filter(|_| last.target == target);
         let ok = last_ok.is_some() && last.error.is_none();
         report.send_replace(Arc::new(GenerateReport { target, ok, last_ok, ..GenerateReport::clone(&last) }));
+        if is_first && !generator.apply.has_file() {
+            direct::change(&report, |backends| backends.in_file = Some(Vec::new()));
+        }
         let now = Instant::now();
         let hold_until = (is_first && generator.apply.has_file()).then(|| now + START_GRACE);
         let limiter = ReloadLimiter::new(now);
@@ -434,7 +455,8 @@ impl Run {
     fn is_discovered(&self, pools: &Pools) -> bool {
         let is_listed = |route: &&Route| pools.listed.iter().any(|listed| listed.app.name == route.pool.app);
         let (listed, others): (Vec<&Route>, Vec<&Route>) = pools.routes.iter().partition(is_listed);
-        let has_members = !others.is_empty() || !listed.is_empty() && !self.generator.expects_members;
+        let has_offers = !others.is_empty() || !pools.refused.is_empty();
+        let has_members = has_offers || !listed.is_empty() && !self.generator.expects_members;
         has_members && listed.iter().all(|route| !route.pool.backends.is_empty())
     }
 
@@ -452,6 +474,7 @@ impl Run {
         // From here on, nginx may use the backends that are ready, so record that in their loads before the reload.
         let ready = pools.endpoints.values().filter(|endpoint| endpoint.condition.app_state == AppState::Ready);
         ready.for_each(|endpoint| endpoint.load.set_condition(&endpoint.condition));
+        let direct = direct::note_loading(&self.report, &pools);
         // The last backend stays in the file while it drains. A reload leaves its open requests to old workers, whose end
         // shows that they have finished.
         let is_last = |drain: Option<Drain>| drain.is_some_and(|drain| drain.is_last);
@@ -487,6 +510,7 @@ impl Run {
         if matches!(outcome, Ok(_) | Err(Error::NotRunning(_))) {
             // From here on, nginx does not use the backends that are not ready.
             Pools::default().update_loads(&pools);
+            direct::note_loaded(&self.report, direct, &self.generator.program);
         }
         self.report(outcome, warnings);
     }

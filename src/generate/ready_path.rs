@@ -14,10 +14,11 @@ use std::time::Duration;
 use scrimp_model::key::derive;
 use scrimp_model::pool::Pools;
 use scrimp_model::ready_path::{Identity, PATH};
-use scrimp_model::tunnel::ALIAS_PORT;
+use scrimp_model::tunnel::alias_port;
 use scrimp_report::balancers::BalancerState;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::inherited::{self, PassedSocket};
+use scrimp_sys::local_address::has_low_ports;
 use scrimp_sys::watch::Watched as _;
 use serde::Serialize;
 use socket2::Type;
@@ -62,17 +63,20 @@ impl ReadyModel {
 
 /// A loopback address in 127.78.0.0/16, beside the aliases of the tunnel and with their port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Address([u8; 2]);
+pub struct Address {
+    number: [u8; 2],
+    has_low_ports: bool,
+}
 
 impl Address {
     /// Derives the address from `lb.generate.target`. So it survives a restart, and each scrimp of a machine has its own.
     pub(crate) fn of(target: &Path) -> Self {
         let [high, low, ..] = derive(&[], "ready path", &[target.as_os_str().as_bytes()]);
-        Self([high, low])
+        Self { number: [high, low], has_low_ports: has_low_ports() }
     }
 
     fn socket(self) -> SocketAddr {
-        (Ipv4Addr::new(127, 78, self.0[0], self.0[1]), ALIAS_PORT).into()
+        (Ipv4Addr::new(127, 78, self.number[0], self.number[1]), alias_port(self.has_low_ports)).into()
     }
 }
 

@@ -27,6 +27,8 @@ pub struct LbSettings {
     pub timeouts: Timeouts,
     /// Whether the template must have the ready path, because the failover is on.
     pub needs_ready_path: bool,
+    /// The id of the user that runs the workers (`lb.generate.user`). With `None`, their processes tell it.
+    pub user: Option<u32>,
 }
 
 impl Default for LbSettings {
@@ -37,6 +39,7 @@ impl Default for LbSettings {
             https_redirect: true,
             timeouts: Timeouts::default(),
             needs_ready_path: false,
+            user: None,
         }
     }
 }

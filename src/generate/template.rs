@@ -102,18 +102,25 @@ impl Template {
     /// # Errors
     /// The template uses an unknown name or an invalid operation, or the result exceeds [`RENDERED_BYTES_MAX`].
     pub fn render(&self, model: &Model) -> Result<String, TemplateError> {
+        self.render_within_limit(model)?.ok_or_else(|| self.too_large())
+    }
+
+    /// Like [`Template::render`], but returns `None` if the result exceeds the limit.
+    pub(crate) fn render_within_limit(&self, model: &Model) -> Result<Option<String>, TemplateError> {
         let mut out = Bounded::default();
         let result =
             Context::from_serialize(model).and_then(|context| self.tera.render_to(&self.file, &context, &mut out));
         match result {
-            _ if out.overflown => {
-                Err(self.error("it renders to more than 16 MiB", "look for a loop that repeats too much"))
-            }
+            _ if out.overflown => Ok(None),
             Err(error) => Err(explain(&self.file, &error)),
-            Ok(()) => {
-                String::from_utf8(out.bytes).map_err(|_| self.error("it does not render to text", "use UTF-8 only"))
-            }
+            Ok(()) => String::from_utf8(out.bytes)
+                .map(Some)
+                .map_err(|_| self.error("it does not render to text", "use UTF-8 only")),
         }
+    }
+
+    pub(crate) fn too_large(&self) -> TemplateError {
+        self.error("it renders to more than 16 MiB", "look for a loop that repeats too much")
     }
 
     /// Checks that the template uses all configured settings for backends' certificates.
@@ -179,7 +186,7 @@ fn read_source(path: &std::path::Path) -> Result<String, TemplateError> {
     if length > SOURCE_BYTES_MAX {
         return Err(error(format!("it has {length} bytes"), "a template may have 1 MiB at most"));
     }
-    std::fs::read_to_string(path).map_err(unreadable)
+    scrimp_sys::paths::open(path).and_then(std::io::read_to_string).map_err(unreadable)
 }
 
 fn explain(file: &str, error: &tera::Error) -> TemplateError {

@@ -231,7 +231,15 @@ impl Model {
     /// # Errors
     /// There are too many routes.
     pub fn new(pools: &Pools, environment: &Environment) -> Result<Self, TooManyRoutes> {
-        let mut routes: Vec<&Route> = pools.routes.iter().collect();
+        Self::with_routes(pools, pools.routes.iter().collect(), environment)
+    }
+
+    /// Like [`Model::new`], with only some routes of `pools`.
+    pub(crate) fn with_routes(
+        pools: &Pools,
+        mut routes: Vec<&Route>,
+        environment: &Environment,
+    ) -> Result<Self, TooManyRoutes> {
         routes.sort_by_cached_key(|route| route_key(route));
         let mut table =
             PoolTable::new(&pools.members, environment.backend_tls.server_name.as_ref(), &environment.passwords);

@@ -68,6 +68,13 @@ impl Program {
         u32::try_from(self.workers(true).len()).unwrap_or(u32::MAX)
     }
 
+    /// Returns the ids of the users that run the workers.
+    #[must_use]
+    pub fn users(&self) -> Vec<u32> {
+        let workers = [false, true].into_iter().flat_map(|is_old| self.workers(is_old));
+        workers.filter_map(|worker| procfs::Process::with_id(worker.id)?.user()).collect()
+    }
+
     /// Returns the workers. With `is_old`, returns those that are shutting down, otherwise all others.
     fn workers(&self, is_old: bool) -> BTreeSet<Worker> {
         match self {

@@ -266,7 +266,7 @@ impl Simulation {
             times_heard: 0,
             store_reads: matches!(start.seeds, Seeds::Store).then_some(0),
             pools: (is_balancer && self.keeps_pools).then(Pools::default),
-            pools_emptied: 0,
+            routes_lost: 0,
         }));
         if let Some(other) = start.twin_of {
             self.twins.insert(other, host);

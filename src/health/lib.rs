@@ -35,12 +35,13 @@ use scrimp_model::redact;
 use scrimp_model::tunnel::{LocalAddress, Location};
 use scrimp_report::LocalAppReport;
 use scrimp_sys::local_address::is_local;
+use scrimp_sys::paths::{self, Purpose, Refused, Resolved};
 use scrimp_sys::probe::test_connect;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use scrimp_sys::{http_client, tls_client};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -410,12 +411,12 @@ fn split(target: &Target, port: Port) -> (Target, Target) {
 
 /// Checks that this process can list a directory and open its files.
 async fn check_directory(directory: &Path) -> Result<(), ProbeError> {
+    let path = directory.to_owned();
     // The final dot needs the permission to enter the directory.
-    tokio::fs::read_dir(directory.join(".")).await.map(drop).map_err(|error| {
-        let directory = directory.display();
-        ProbeError::Failed(format!(
-            "cannot read the directory {directory}: {error}: scrimp's user must be able to read it"
-        ))
+    let list = move || std::fs::read_dir(Resolved::new(&path, Purpose::Publish)?.stable_path().join(".")).map(drop);
+    tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into())).map_err(|error| {
+        let remedy = if Refused::is_in(&error) { "" } else { ": scrimp's user must be able to read it" };
+        ProbeError::Failed(format!("cannot read the directory {}: {error}{remedy}", directory.display()))
     })
 }
 
@@ -434,10 +435,10 @@ async fn check(target: &Target, address: &LocalAddress) -> Result<(), ProbeError
             check_path(TcpStream::connect(ip).await.map_err(failed)?, target, address, path).await
         }
         (Check::Http { path }, LocalAddress::Unix(socket)) if has_path => {
-            check_path(UnixStream::connect(socket).await.map_err(failed)?, target, address, path).await
+            check_path(paths::connect(socket).await.map_err(failed)?, target, address, path).await
         }
         (_, LocalAddress::Ip(ip)) => test_connect(*ip).await.map_err(failed),
-        (_, LocalAddress::Unix(socket)) => UnixStream::connect(socket).await.map(drop).map_err(failed),
+        (_, LocalAddress::Unix(socket)) => paths::connect(socket).await.map(drop).map_err(failed),
     }
 }
 

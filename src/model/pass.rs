@@ -174,6 +174,12 @@ impl Removals {
         changed
     }
 
+    /// Whether nothing was removed.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Whether this list has every removal of `other`.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {

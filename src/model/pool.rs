@@ -12,7 +12,7 @@
 //! - A backend is also suspected while this balancer cannot connect to the application.
 //! - A backend is busy while its health check times out, or while the application answers nothing.
 //! - If a route has no healthy backend left, the busy ones serve it as a last resort, or else the suspected ones, or else
-//!   those that are down.
+//!   those that are down and have the tunnel. On the direct path, the address of a node that is down may be a stranger's.
 //!
 //! A backend that begins to drain still serves the routes that have no other working backend, while its open requests
 //! finish ([`AppState::Finishing`]).
@@ -34,8 +34,9 @@
 //! A backend is reached directly or through the tunnel ([`Path`]). It is suspected while it lacks a tunnel that it needs.
 //!
 //! Offers are also refused if they lead to an address that a balancer must not connect to (`destination`), if
-//! `lb.allow` or the node's pass (`limited`) forbids them, if they require a setting that this version does not know, or if an
-//! application on the balancer's own machine has the listen port ([`Pools::local_ports`]).
+//! `lb.allow` or the node's pass (`limited`) forbids them, if they require a setting that this version does not know, if an
+//! application on the balancer's own machine has the listen port ([`Pools::local_ports`]), or if they take too much memory
+//! (`budget`).
 //!
 //! The setting `clients` decides who may use a pool ([`Pools::admits`]). The keys that can differ by path are in
 //! [`Pool::rules`].
@@ -46,6 +47,7 @@
 mod access;
 mod alias;
 mod allow;
+mod budget;
 mod claims;
 mod destination;
 mod ejection;
@@ -69,6 +71,7 @@ use std::time::Instant;
 
 pub use alias::Aliases;
 pub use allow::{Allow, AllowRule};
+use budget::Prices;
 use claims::Assignment;
 use destination::ClusterMap;
 pub use destination::{Machine, forbidden, plain, receives};
@@ -128,6 +131,12 @@ impl Default for PoolSettings {
     }
 }
 
+impl PoolSettings {
+    fn prices(&self) -> Prices {
+        if self.can_hold { Prices::PROXY } else { Prices::GENERATE }
+    }
+}
+
 /// All that [`Pools::next`] needs besides the roster: the balancer's settings, and its observations.
 ///
 /// Each field has one source. The node collects their newest values for each computation.
@@ -145,6 +154,8 @@ pub struct PoolInputs {
     pub tunnels: Arc<HashSet<PassDigest>>,
     /// The tunnelled endpoints whose port also accepts connections at their node's address.
     pub open_ports: Arc<HashSet<EndpointKey>>,
+    /// The aliases at which another process listens.
+    pub taken_aliases: Arc<HashSet<SocketAddr>>,
     /// The addresses of this balancer's own applications.
     pub local_apps: Arc<LocalApps>,
     /// The result of outlier detection.
@@ -417,7 +428,7 @@ impl Pools {
             refused: Vec::new(),
             balancers: roster.active(Role::Balancer),
         };
-        offers.add_all(&members);
+        offers.add_all(&members, inputs.settings.prices());
         offers.add_listed(&inputs.listed, roster.me);
         let mut assignment = Assignment::new(self, &offers.claims, inputs, offers.refused, now);
         let (hosts, https_redirect) = (&inputs.secure_hosts, inputs.settings.https_redirect);
@@ -427,7 +438,7 @@ impl Pools {
         }
         hosts.refuse_rivals(self, &mut assignment, &mut offers.claims, &mut local_ports, https_redirect);
         assignment.add_routes(offers.claims, &local_ports);
-        assignment.keep_routes(&local_ports);
+        assignment.keep_routes(&local_ports, inputs.settings.prices());
         let Assignment { mut routes, mut refused, recheck_at: grows_at, .. } = assignment;
         hosts.add_copies(&mut routes, &local_ports);
         if https_redirect {

@@ -15,14 +15,21 @@ pub const SOCKET_PORT: Port = Port::new(1).unwrap();
 
 /// The first two bytes of each alias. An alias is a loopback address that stands for a [`TunnelTarget`].
 pub const ALIAS_PREFIX: [u8; 2] = [127, 77];
-/// The port of each alias.
-pub const ALIAS_PORT: u16 = 7376;
+/// The two ports that aliases can have: see [`alias_port`]. No application may have one as its listen port.
+pub const ALIAS_PORTS: [u16; 2] = [737, 7376];
+
+/// Returns the port of all aliases of a balancer. It is below 1024 if the balancer may open such ports. Then no other user
+/// can listen there, also not while scrimp is stopped. IANA has assigned neither port.
+#[must_use]
+pub fn alias_port(has_low_ports: bool) -> u16 {
+    ALIAS_PORTS[usize::from(!has_low_ports)]
+}
 
 /// Whether an address is in the range of aliases.
 #[must_use]
 pub fn is_alias(address: SocketAddr) -> bool {
     let has_prefix = matches!(address.ip().to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&ALIAS_PREFIX));
-    has_prefix && address.port() == ALIAS_PORT
+    has_prefix && ALIAS_PORTS.contains(&address.port())
 }
 
 /// An application that a balancer reaches through the tunnel.

@@ -22,7 +22,7 @@ use pools::{InputChannels, Publisher, update_pools};
 use renewals::{Renewals, Stamps};
 use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
 use scrimp_admin::ReloadAnswer;
-use scrimp_config::{AppConfig, Config, Mode};
+use scrimp_config::{AppConfig, Config, LbConfig, Mode};
 use scrimp_discovery::saved_lists::SavedLists;
 use scrimp_generate::workers::Program;
 use scrimp_health::{connect_probes, open_ports, outliers};
@@ -39,7 +39,7 @@ use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{ConfigReport, ListReport, changes, problem};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_tunnel::AliasListeners;
+use scrimp_tunnel::{AliasListeners, FindUsers};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -156,9 +156,9 @@ impl Balancer {
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
-        let lines = removals::SeenLines::default();
-        let (removal_requests, trust) = removals::start(&mut node, lines.clone());
-        let open_ports = watch::Sender::default();
+        let (lines, effect) = (removals::SeenLines::default(), removals::Effect::default());
+        let (removal_requests, trust) = removals::start(&mut node, lines.clone(), effect.clone());
+        let (open_ports, taken_aliases) = (watch::Sender::default(), watch::Sender::default());
         let (listed_backends, listed_pools) = watch::channel(Arc::default());
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
         let (listed, lists) = start_lists(&mut node, listed_backends)?;
@@ -170,6 +170,7 @@ impl Balancer {
             connect_failures: connect_failures.subscribe(),
             open_ports: open_ports.subscribe(),
             tunnels: node.tunnels.connected(),
+            taken_aliases: taken_aliases.subscribe(),
             local_apps: offering.local_apps(),
             findings: findings.subscribe(),
             secure_hosts: hosts.subscribe(),
@@ -200,7 +201,8 @@ impl Balancer {
         sources.backend = Some(requests);
         let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
         let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone(), udp_idle);
-        node.spawn_until_closed(aliases.clone().run(pools.clone()));
+        aliases.set_users(worker_users(&node.config.lb));
+        node.spawn_until_closed(aliases.clone().run(pools.clone(), taken_aliases));
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
         node.spawn(changes::deploys::run(node.gossip.roster.clone(), Arc::clone(&events), node.closed.clone()));
@@ -213,6 +215,9 @@ impl Balancer {
         node.spawn(secure_hosts::watch(managed, files, hosts, events, closed));
         let inbox = https.as_ref().map(Https::inbox);
         let (generate, settings) = watch::channel(node.config.lb.generate.clone());
+        let file = sources.generate.clone();
+        effect.follow(removals::Senders { pools: pools.clone(), file, settings: settings.clone() });
+        node.balancers.publish(|state| state.generates = is_generating);
         if let Some(https) = https {
             let files = certificate_reports.clone();
             acme::start(https, &mut node, &mut sources, pools.clone(), files, output.visited(), settings, &failover);
@@ -282,6 +287,7 @@ impl Balancer {
         self.failover.settings.send_replace(lb.failover.clone());
         self.node.floating.send_replace(lb.failover.floating_address());
         self.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
+        self.aliases.set_users(worker_users(lb));
         self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);
         Ok((format!("rules and limits are in use{keys}{note}"), report))
@@ -364,6 +370,13 @@ fn share_settings(node: &Node) {
     node.balancers.publish(|state| state.settings = settings.iter().map(SharedSetting::brief).collect());
     let seeds = node.config.cluster.seed_urls().map(str::to_owned).collect();
     node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
+}
+
+/// Returns the search for the users of nginx or HAProxy, or `None` in proxy mode.
+fn worker_users(lb: &LbConfig) -> Option<FindUsers> {
+    let generate = lb.generate.as_ref().filter(|_| lb.mode == Mode::Generate)?;
+    let (program, named) = (Program::of(generate), generate.lb.user);
+    Some(Arc::new(move || named.map_or_else(|| program.users(), |user| vec![user])))
 }
 
 /// Returns the applications whose backends run no scrimp.

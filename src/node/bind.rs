@@ -8,13 +8,14 @@ use scrimp_config::Config;
 use scrimp_gossip::Bound;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::member::Role;
-use scrimp_sys::inherited;
+use scrimp_sys::{inherited, paths};
 use socket2::Type;
 use tracing::{info, warn};
 
 pub(super) fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
     let token = config.admin.token.as_ref().map(|path| {
-        std::fs::read_to_string(path)
+        paths::open(path)
+            .and_then(std::io::read_to_string)
             .map(|text| text.lines().next().unwrap_or_default().trim().to_owned())
             .with_context(|| format!("admin.token: cannot read {}", path.display()))
     });

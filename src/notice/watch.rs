@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 use std::time::Duration;
@@ -253,7 +252,7 @@ fn read_file(path: &Path) -> Result<Vec<Notice>, String> {
         Ok(_) => {
             let mut bytes = Vec::new();
             // The file counts even if this user may not read it.
-            let _ = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
+            let _ = scrimp_sys::paths::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
             let text = String::from_utf8_lossy(&bytes);
             text.lines().next().unwrap_or_default().trim().chars().filter(|c| !c.is_control()).take(200).collect()
         }

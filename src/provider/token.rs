@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use tokio::io::AsyncReadExt as _;
+use scrimp_sys::paths;
 
 use crate::{ErrorKind, ProviderError};
 
@@ -19,9 +19,9 @@ impl TokenFile {
     /// # Errors
     /// If the file cannot be read, or if its first line is empty or has other than visible ASCII characters.
     pub(crate) async fn read(&self) -> Result<String, ProviderError> {
-        let mut text = String::new();
-        let read = async { tokio::fs::File::open(&self.0).await?.take(BYTES_MAX).read_to_string(&mut text).await };
-        read.await.map_err(|error| self.refusal(&format!("cannot be read: {error}")))?;
+        let read = paths::read_async(&self.0, BYTES_MAX).await;
+        let bytes = read.map_err(|error| self.refusal(&format!("cannot be read: {error}")))?;
+        let text = String::from_utf8_lossy(&bytes);
         let token = text.trim().lines().next().unwrap_or_default().trim();
         if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(self.refusal("is empty or malformed"));

@@ -52,6 +52,8 @@ pub struct BalancerState {
     pub alerts: Option<AlertState>,
     /// Whether it has learned which backends were removed. After an upgrade, the new process need not wait for that.
     pub knows_removals: bool,
+    /// Whether it is in generate mode. Then nginx or HAProxy serves on after it has left.
+    pub generates: bool,
     /// Whether it wants its clients to move to other balancers: after a stop signal, `scrimp drain` or a notice.
     pub is_leaving: bool,
     /// Its part in the failover.

@@ -15,7 +15,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 use scrimp_model::app::{App, AppState};
@@ -23,6 +23,7 @@ use scrimp_model::deploy::TrafficReport;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{AppName, NodeName, Port};
+use scrimp_model::pass::Pass;
 use scrimp_model::tunnel::Location;
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
@@ -609,6 +610,18 @@ pub struct GenerateReport {
     /// Applications and sites that are not served although the newest configuration is in use.
     #[serde(default)]
     pub warnings: Vec<String>,
+    /// The backends that nginx or HAProxy may use without scrimp.
+    #[serde(skip)]
+    pub direct: Arc<DirectBackends>,
+}
+
+/// The passes of the backends that generated files reach on the direct path.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DirectBackends {
+    /// Those of the file in use, and of the one that is being loaded. `None` while the file is from an earlier run.
+    pub in_file: Option<Vec<Arc<Pass>>>,
+    /// Those of earlier files only, which old workers may still use.
+    pub in_old_workers: Vec<Arc<Pass>>,
 }
 
 /// The reaction of a node to a notice that its machine stops or pauses.

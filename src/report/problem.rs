@@ -39,6 +39,9 @@ const SHOWN_MAX: usize = 10;
 /// Maximum length of a subject, a text and a remedy. Longer ones are cut.
 const TEXT_BYTES_MAX: usize = 2000;
 
+/// How long the status shows a problem of [`Kind::note`].
+const NOTE_SHOWN: Duration = Duration::from_secs(60);
+
 /// Returns the board of this node.
 #[must_use]
 pub fn board() -> &'static Arc<Board> {
@@ -86,6 +89,12 @@ impl Kind {
     /// Replaces the problems of this kind on the board of this node. See [`Board::set`].
     pub fn set(self, problems: impl IntoIterator<Item = Problem>) {
         board().set(self, problems);
+    }
+
+    /// Shows a single event, such as a refusal, as a problem for a minute. Further ones change nothing meanwhile if they have
+    /// the same `subject`, or if 10 are shown. So an attacker may cause any number of them.
+    pub fn note(self, subject: impl fmt::Display, problem: impl FnOnce() -> Problem) {
+        board().note_at(self, &subject.to_string(), problem, Instant::now());
     }
 
     /// Ends all problems of this kind on the board of this node.
@@ -248,6 +257,8 @@ pub struct Summary {
 pub struct Board {
     /// The kinds, in the order in which they got their present problems.
     sections: Mutex<Vec<Section>>,
+    /// The problems of [`Kind::note`], each with the time at which it ends.
+    notes: Mutex<Vec<(Kind, Problem, Instant)>>,
     impacts: watch::Sender<Arc<Vec<Impact>>>,
     events: Arc<EventLog>,
 }
@@ -296,9 +307,27 @@ impl Board {
         self.announce(sections, now);
     }
 
+    fn note_at(&self, kind: Kind, subject: &str, problem: impl FnOnce() -> Problem, now: Instant) {
+        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let shown = || notes.iter().filter(|(other, ..)| other.name == kind.name);
+        if shown().count() < SHOWN_MAX && shown().all(|(_, shown, _)| shown.subject != subject) {
+            notes.push((kind, problem(), now + NOTE_SHOWN));
+            self.show_notes(&notes, kind, now);
+        }
+    }
+
+    fn show_notes(&self, notes: &[(Kind, Problem, Instant)], kind: Kind, now: Instant) {
+        let shown = notes.iter().filter(|(other, ..)| other.name == kind.name);
+        self.set_at(kind, shown.map(|(_, problem, _)| problem.clone()), |_| None, now);
+    }
+
     /// Logs the lines that were delayed and are due at `now`. Returns when to call this again, or `None` if no line
     /// waits.
     pub fn log_due(&self, now: Instant) -> Option<Instant> {
+        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let ended: Vec<_> = notes.extract_if(.., |(.., end)| *end <= now).collect();
+        ended.into_iter().for_each(|(kind, ..)| self.show_notes(&notes, kind, now));
+        drop(notes);
         self.announce(self.lock(), now)
     }
 
@@ -493,6 +522,19 @@ mod tests {
             (summary.counts["disk"], summary.sentences.len())
         };
         assert_eq!([shown(8), shown(9)], [(0, 0), (1, 1)]);
+    }
+
+    #[test]
+    fn notes_are_bounded_and_end_by_themselves() {
+        let (board, start) = (Board::default(), Instant::now());
+        for subject in (0..100).map(|number| (number / 2).to_string()) {
+            board.note_at(DISK, &subject, || Problem::new(&subject, format!("{subject} is refused")), start);
+        }
+        let count = |now| {
+            board.log_due(now);
+            board.summary_at(now).counts["disk"]
+        };
+        assert_eq!([count(start + NOTE_SHOWN / 2), count(start + NOTE_SHOWN)], [SHOWN_MAX, 0]);
     }
 
     #[test]

@@ -1,12 +1,16 @@
 //! A directory as a seed store, on a local disk or on one that several machines share.
+//!
+//! Other users may write to it, so no link in it leads anywhere else.
 
-use std::fs::{self, File, Permissions};
+use std::ffi::OsStr;
+use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_sys::paths::{Purpose, Refused, Resolved};
 use scrimp_sys::state_file::write_atomic;
 
 use super::{
@@ -23,60 +27,40 @@ pub(super) struct FileStore {
     /// The configured directory. It must exist: if a shared disk is not mounted, a new directory in its place would be
     /// seen by this machine only.
     root: PathBuf,
-    /// The directory of this cluster's objects below it.
+    /// The directory of this cluster's objects, relative to it.
     directory: PathBuf,
     disk: Blocking,
 }
 
 impl FileStore {
     pub(super) fn new(root: &Path, cluster: &ClusterName) -> Self {
-        let directory = root.join("clusters").join(cluster.as_str()).join("seeds");
+        let directory = Path::new("clusters").join(cluster.as_str()).join("seeds");
         Self { root: root.to_owned(), directory, disk: Blocking::default() }
     }
 
     pub(super) async fn list(&self) -> Result<Listing, SeedError> {
-        let (root, directory) = (self.root.clone(), self.directory.clone());
-        self.disk
-            .run(move || {
-                check_exists(&root).and_then(|()| list(&directory).map_err(|error| explain("read", &directory, &error)))
-            })
-            .await
+        self.work_in("read", self.directory.clone(), None, list).await
     }
 
     pub(super) async fn read(&self, node: &NodeName) -> FetchResult {
-        let (path, node) = (self.path(node), node.clone());
-        self.disk
-            .run(move || match read(&path) {
-                Ok(bytes) => Ok(Some(SeedObject::read(&node, &bytes))),
-                Err(error) if is_absent(&error) => Ok(None),
-                Err(error) => Err(explain("read", &path, &error)),
-            })
-            .await
+        let (name, node) = (file_name_of(node), node.clone());
+        let read = move |directory: &Resolved| Ok(Some(SeedObject::read(&node, &read(directory, &node)?)));
+        self.work_in("read", self.directory.clone(), Some(name), read).await
     }
 
     pub(super) async fn write(&self, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
-        let (root, path) = (self.root.clone(), self.path(node));
-        self.disk
-            .run(move || {
-                check_exists(&root).and_then(|()| write(&path, &bytes).map_err(|error| explain("write", &path, &error)))
-            })
-            .await
+        self.write_in(self.directory.clone(), node, bytes).await
     }
 
     pub(super) async fn remove(&self, node: &NodeName) -> Result<(), SeedError> {
-        let path = self.path(node);
-        self.disk
-            .run(move || match fs::remove_file(&path) {
-                Err(error) if !is_absent(&error) => Err(explain("remove", &path, &error)),
-                _ => Ok(()),
-            })
-            .await
+        let name = file_name_of(node);
+        let file = Some(name.clone());
+        let remove = move |directory: &Resolved| fs::remove_file(directory.stable_path().join(name));
+        self.work_in("remove", self.directory.clone(), file, remove).await
     }
 
     pub(super) async fn read_collection(&self, collection: Collection) -> Result<Vec<Vec<u8>>, SeedError> {
-        let (root, directory) = (self.root.clone(), self.directory_of(collection));
-        let read = move || read_newest(&directory).map_err(|error| explain("read", &directory, &error));
-        self.disk.run(move || check_exists(&root).and_then(|()| read())).await
+        self.work_in("read", self.directory_of(collection), None, read_newest).await
     }
 
     pub(super) async fn write_to(
@@ -85,20 +69,46 @@ impl FileStore {
         node: &NodeName,
         bytes: Vec<u8>,
     ) -> Result<(), SeedError> {
-        let (root, path) = (self.root.clone(), self.directory_of(collection).join(file_name_of(node)));
-        self.disk
-            .run(move || {
-                check_exists(&root).and_then(|()| write(&path, &bytes).map_err(|error| explain("write", &path, &error)))
-            })
-            .await
+        self.write_in(self.directory_of(collection), node, bytes).await
+    }
+
+    /// Replaces a file atomically: readers see either the old content or the new one, even after a power failure.
+    async fn write_in(&self, directory: PathBuf, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
+        let name = file_name_of(node);
+        let file = Some(name.clone());
+        let write = move |directory: &Resolved| write_atomic(&directory.stable_path().join(name), &bytes, 0o644);
+        self.work_in("write", directory, file, write).await
+    }
+
+    /// Runs `work` in a directory of the store. The `operation` "write" creates missing directories. For the others, a
+    /// missing directory or file gives the default. `file` is the name for errors.
+    async fn work_in<T: Default + Send + 'static>(
+        &self,
+        operation: &'static str,
+        directory: PathBuf,
+        file: Option<String>,
+        work: impl FnOnce(&Resolved) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, SeedError> {
+        let (root, is_write) = (self.root.clone(), operation == "write");
+        let run = move || {
+            check_exists(&root)?;
+            let top = Resolved::new(&root, if operation == "read" { Purpose::Read } else { Purpose::Write });
+            let opened =
+                top.and_then(|top| directory.iter().try_fold(top, |above, name| enter(&above, name, is_write)));
+            match opened.and_then(|opened| work(&opened)) {
+                Err(error) if is_absent(&error) && !is_write => Ok(T::default()),
+                outcome => outcome.map_err(|error| {
+                    let mut path = root.join(directory);
+                    path.extend(file);
+                    explain(operation, &path, &error)
+                }),
+            }
+        };
+        self.disk.run(run).await
     }
 
     fn directory_of(&self, collection: Collection) -> PathBuf {
         self.directory.with_file_name(collection.directory())
-    }
-
-    fn path(&self, node: &NodeName) -> PathBuf {
-        self.directory.join(file_name_of(node))
     }
 }
 
@@ -116,30 +126,26 @@ fn check_exists(root: &Path) -> Result<(), SeedError> {
     }
 }
 
-fn list(directory: &Path) -> io::Result<Listing> {
-    let mut listing = Listing::default();
-    let entries = match fs::read_dir(directory) {
-        Err(error) if is_absent(&error) => return Ok(listing),
-        entries => entries?,
-    };
-    let mut candidates: Vec<(SystemTime, NodeName, PathBuf)> = Vec::new();
+fn list(directory: &Resolved) -> io::Result<Listing> {
+    let (mut listing, entries) = (Listing::default(), fs::read_dir(directory.stable_path())?);
+    let mut candidates: Vec<(SystemTime, NodeName)> = Vec::new();
     for entry in entries.take(ENTRIES_MAX) {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        match (node_of(&name), fs::metadata(&path)) {
+        match (node_of(&name), fs::symlink_metadata(&path)) {
             // The file was removed since the directory was read.
             (_, Err(_)) => {}
             // Hidden files are temporary files of writes in progress.
             (None, _) if name.starts_with('.') => {}
             (Some(node), Ok(data)) if data.is_file() => {
-                candidates.push((data.modified().unwrap_or(SystemTime::UNIX_EPOCH), node, path.clone()));
+                candidates.push((data.modified().unwrap_or(SystemTime::UNIX_EPOCH), node));
             }
             _ => listing.invalid.push(InvalidObject::new(&name, "not a seed object")),
         }
     }
     candidates.sort_by(|one, other| other.cmp(one));
-    for (stored_at, node, path) in candidates.into_iter().take(OBJECTS_MAX) {
-        match read(&path).map(|bytes| SeedObject::read(&node, &bytes)) {
+    for (stored_at, node) in candidates.into_iter().take(OBJECTS_MAX) {
+        match read(directory, &node).map(|bytes| SeedObject::read(&node, &bytes)) {
             Ok(Ok(object)) => listing.objects.push(ListedObject { object, stored_at }),
             Ok(Err(problem)) => listing.invalid.push(InvalidObject::new(&file_name_of(&node), &problem)),
             Err(error) if is_absent(&error) => {}
@@ -150,56 +156,46 @@ fn list(directory: &Path) -> io::Result<Listing> {
 }
 
 /// Returns the content of the newest objects of a collection.
-fn read_newest(directory: &Path) -> io::Result<Vec<Vec<u8>>> {
-    let entries = match fs::read_dir(directory) {
-        Err(error) if is_absent(&error) => return Ok(Vec::new()),
-        entries => entries?,
-    };
-    let mut files: Vec<(SystemTime, PathBuf)> = entries
+fn read_newest(directory: &Resolved) -> io::Result<Vec<Vec<u8>>> {
+    let mut files: Vec<(SystemTime, NodeName)> = fs::read_dir(directory.stable_path())?
         .take(ENTRIES_MAX)
         .filter_map(|entry| {
             let entry = entry.ok()?;
-            node_of(&entry.file_name().to_string_lossy())?;
-            Some((entry.metadata().ok().filter(fs::Metadata::is_file)?.modified().ok()?, entry.path()))
+            let node = node_of(&entry.file_name().to_string_lossy())?;
+            Some((entry.metadata().ok().filter(fs::Metadata::is_file)?.modified().ok()?, node))
         })
         .collect();
     files.sort_by(|one, other| other.cmp(one));
     let newest = files.into_iter().take(COLLECTED_OBJECTS_MAX);
-    let contents = newest.map(|(_, path)| read_up_to(&path, COLLECTED_BYTES_MAX));
+    let contents = newest.map(|(_, node)| read_up_to(directory, &node, COLLECTED_BYTES_MAX));
     contents.filter(|content| !content.as_ref().is_err_and(is_absent)).collect()
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
-    read_up_to(path, OBJECT_BYTES_MAX)
+fn read(directory: &Resolved, node: &NodeName) -> io::Result<Vec<u8>> {
+    read_up_to(directory, node, OBJECT_BYTES_MAX)
 }
 
-/// Reads a file, but at most one byte more than an object may have, so that the caller notices larger ones.
-fn read_up_to(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
+/// Reads the file of a node, but at most one byte more than an object may have, so that the caller notices larger ones.
+fn read_up_to(directory: &Resolved, node: &NodeName, bytes_max: usize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;
+    directory.below(file_name_of(node).as_ref())?.open_regular()?.take(bytes_max as u64 + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-/// Replaces the file atomically: readers see either the old content or the new one, even after a power failure.
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    create_directories(path.parent().ok_or(ErrorKind::InvalidInput)?)?;
-    write_atomic(path, bytes, 0o644)
-}
-
-/// Creates missing directories. Other users may read them and the objects, which hold no secrets: another node on this
-/// machine or on the same disk may run as another user.
-fn create_directories(directory: &Path) -> io::Result<()> {
-    if directory.is_dir() {
-        return Ok(());
+/// Opens a directory in `above`, and with `may_create` creates it if it is missing. Other users may read it and the objects,
+/// which hold no secrets: another node on this machine or on the same disk may run as another user.
+fn enter(above: &Resolved, name: &OsStr, may_create: bool) -> io::Result<Resolved> {
+    match above.below(name.as_ref()) {
+        Err(error) if may_create && is_absent(&error) => {}
+        outcome => return outcome,
     }
-    if let Some(parent) = directory.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        create_directories(parent)?;
-    }
-    match fs::create_dir(directory) {
-        Ok(()) => fs::set_permissions(directory, Permissions::from_mode(0o755)),
+    match fs::create_dir(above.stable_path().join(name)) {
         // Another node was faster.
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        Err(error) => Err(error),
+        Err(error) if error.kind() == ErrorKind::AlreadyExists => above.below(name.as_ref()),
+        created => {
+            let directory = created.and_then(|()| above.below(name.as_ref()))?;
+            fs::set_permissions(directory.stable_path(), Permissions::from_mode(0o755)).map(|()| directory)
+        }
     }
 }
 
@@ -210,6 +206,7 @@ fn is_absent(error: &io::Error) -> bool {
 /// Adds what to do to a file error. `operation` is a verb such as "read".
 fn explain(operation: &str, path: &Path, error: &io::Error) -> SeedError {
     let (kind, remedy) = match error.kind() {
+        _ if Refused::is_in(error) => (SeedErrorKind::Forbidden, "find out who can write to the store"),
         ErrorKind::PermissionDenied => {
             (SeedErrorKind::Forbidden, "give the user that scrimp runs as permission to read and write it")
         }

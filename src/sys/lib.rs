@@ -7,6 +7,7 @@ pub mod heartbeat;
 pub mod http_client;
 pub mod inherited;
 pub mod local_address;
+pub mod paths;
 pub mod permissions;
 pub mod probe;
 pub mod procfs;

@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use scrimp_model::pool::plain;
+use scrimp_model::tunnel::alias_port;
 
 /// Returns the local address from which this machine sends to `target`. This sends nothing: connecting a UDP socket
 /// only looks into the kernel's routing table.
@@ -23,6 +24,13 @@ pub fn source_for(target: SocketAddr) -> io::Result<IpAddr> {
 pub fn is_local(ip: IpAddr) -> bool {
     // Packets to 127.0.0.2 and the like come from 127.0.0.1.
     ip.is_loopback() || source_for(SocketAddr::new(ip, 9)).is_ok_and(|source| source == ip)
+}
+
+/// Whether this process may open ports below 1024.
+#[must_use]
+pub fn has_low_ports() -> bool {
+    let bound = UdpSocket::bind((Ipv4Addr::LOCALHOST, alias_port(true)));
+    !bound.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
 /// The addresses at which a connection reaches this machine.

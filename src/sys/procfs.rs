@@ -75,6 +75,17 @@ pub fn sockets_at(port: u16) -> io::Result<Vec<Socket>> {
     Ok(entries_at("tcp", port)?.chain(entries_at("udp", port)?).map(Socket::from).collect())
 }
 
+/// Returns the socket at `own` that is connected to `peer`. `protocol` is `tcp` or `udp`. Reads a line for each socket of the
+/// machine.
+///
+/// # Errors
+/// If `/proc` cannot be read.
+pub fn connected_socket(protocol: &str, own: SocketAddr, peer: SocketAddr) -> io::Result<Option<Socket>> {
+    let is = |one: SocketAddr, other: SocketAddr| one.ip().to_canonical() == other.ip() && one.port() == other.port();
+    let mut entries = entries_at(protocol, own.port())?;
+    Ok(entries.find(|entry| is(entry.local_address, own) && is(entry.remote_address, peer)).map(Socket::from))
+}
+
 /// Returns the lines of the IPv4 table and of the IPv6 table of `protocol`, without their headings.
 fn tables(protocol: &str) -> io::Result<impl Iterator<Item = impl Iterator<Item = String>>> {
     let ipv4 = File::open(format!("/proc/self/net/{protocol}"))?;

@@ -11,12 +11,15 @@ use std::time::{Duration, Instant};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
-use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, AF_NETLINK, IPPROTO_TCP};
+use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, AF_NETLINK, IPPROTO_TCP, IPPROTO_UDP};
 use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
 use rustix::time::{ClockId, clock_gettime};
+use scrimp_model::app::IpProtocol;
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;
+
+use crate::procfs;
 
 /// Shortest time between two questions.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -135,6 +138,36 @@ pub fn clients(port: u16, mut found: impl FnMut(SocketAddr, SocketAddr)) -> io::
 /// # Errors
 /// If the connection has ended, or the kernel refuses the request.
 pub fn send_queue(own: SocketAddr, peer: SocketAddr) -> io::Result<usize> {
+    let mut bytes = 0;
+    find(IPPROTO_TCP, own, peer, |socket| bytes = socket.header.send_queue as usize)?;
+    Ok(bytes)
+}
+
+/// Returns the user of the socket at `client`, which is on this machine and connected to `server`. Returns `None` if there
+/// is no such socket, or if its process has closed it: the kernel then names root.
+#[must_use]
+pub fn user_of_client(protocol: IpProtocol, client: SocketAddr, server: SocketAddr) -> Option<u32> {
+    // For UDP, the kernel reads the addresses as those of a datagram that the socket receives.
+    let (number, source, destination) = match protocol {
+        IpProtocol::Tcp => (IPPROTO_TCP, client, server),
+        IpProtocol::Udp => (IPPROTO_UDP, server, client),
+    };
+    let mut user = None;
+    let asked = find(number, source, destination, |socket| {
+        // Without the connection, the kernel names a socket that listens at the port.
+        let is_it = (address(socket, Side::Own), address(socket, Side::Remote)) == (client, server);
+        user = (is_it && socket.header.inode != 0).then_some(socket.header.uid);
+    });
+    if asked.is_ok() {
+        return user;
+    }
+    // Some kernels lack the modules `tcp_diag` and `udp_diag`.
+    let table = if protocol == IpProtocol::Tcp { "tcp" } else { "udp" };
+    procfs::connected_socket(table, client, server).ok()?.filter(|socket| socket.inode != 0).map(|socket| socket.user)
+}
+
+/// Calls `found` for the one socket with these addresses.
+fn find(protocol: u8, own: SocketAddr, peer: SocketAddr, found: impl FnMut(&InetResponse)) -> io::Result<()> {
     let (own, peer) = (canonical(own), canonical(peer));
     let socket_id = SocketId {
         source_address: own.ip(),
@@ -146,10 +179,7 @@ pub fn send_queue(own: SocketAddr, peer: SocketAddr) -> io::Result<usize> {
     };
     let family = if own.is_ipv4() { AF_INET } else { AF_INET6 };
     let (extensions, states) = (ExtensionFlags::empty(), StateFlags::all());
-    let request = InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id };
-    let mut bytes = 0;
-    list(&encode(request, NLM_F_ACK), |socket| bytes = socket.header.send_queue as usize)?;
-    Ok(bytes)
+    list(&encode(InetRequest { family, protocol, extensions, states, socket_id }, NLM_F_ACK), found)
 }
 
 /// Sends a request, and calls `found` for each socket in the answer.

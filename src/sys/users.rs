@@ -35,6 +35,12 @@ pub fn user(name: &str) -> Option<User> {
     Some(User { id: user.uid.as_raw(), group: user.gid.as_raw() })
 }
 
+/// Returns the name of the user with this id, or the id itself if it has none.
+#[must_use]
+pub fn name_of(id: u32) -> String {
+    unistd::User::from_uid(id.into()).ok().flatten().map_or_else(|| id.to_string(), |user| user.name)
+}
+
 /// Returns the home directory of a user, or `None` if the user does not exist.
 #[must_use]
 pub fn home(name: &str) -> Option<PathBuf> {

@@ -5,24 +5,28 @@
 //! open for 10 s after its endpoint has left the pools, because nginx uses it until it has reloaded.
 //!
 //! The alias of a UDP application is a UDP socket, which the proxy uses too: see [`udp`].
+//!
+//! Other users of the machine gain nothing from an alias. `gate` refuses their connections. If one of them listens at an
+//! alias, the pools are told, and choose another.
 
+pub(crate) mod gate;
 pub(crate) mod room;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use scrimp_model::app::Protocol;
-use scrimp_model::pool::Pools;
+use scrimp_model::app::{APPS_MAX, IpProtocol, Transport};
+use scrimp_model::pool::{Endpoint, Pools};
 use scrimp_model::tunnel::TunnelTarget;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::inherited::{self, PassedSocket};
 use scrimp_sys::sock_diag::KernelSockets;
 use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
@@ -30,6 +34,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::debug;
 
+use self::gate::{FindUsers, Gate};
 use self::room::{Place, Room};
 use crate::relay::{self, reset_on_close};
 use crate::socket::KEEPALIVE;
@@ -43,6 +48,8 @@ const LINGER: Duration = Duration::from_secs(10);
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Time until a failed bind or accept is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Interval of the checks whether another process has an alias at which this one does not listen.
+const TAKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without data from an application after which its responses count as complete.
 const QUIET: Duration = Duration::from_secs(1);
 /// Length of the listen queue. The kernel's `somaxconn` may lower it.
@@ -61,6 +68,7 @@ pub struct AliasListeners {
     sockets: watch::Sender<Vec<Published>>,
     relays: TaskTracker,
     udp_idle: watch::Sender<Duration>,
+    gate: Arc<Gate>,
     /// Set for the first TCP alias, because that raises the limit of file descriptors.
     pub(crate) room: Arc<OnceLock<Arc<Room>>>,
     /// [`LINGER`], except in tests.
@@ -90,10 +98,25 @@ impl AsFd for AliasSocket {
     }
 }
 
+impl AliasSocket {
+    /// Returns a handle that shows whether the socket is still open.
+    fn downgrade(&self) -> Weak<dyn Send + Sync> {
+        match self {
+            Self::Tcp(socket) => Arc::<TcpListener>::downgrade(socket),
+            Self::Udp(socket) => Arc::<UdpSocket>::downgrade(socket),
+        }
+    }
+}
+
+/// The address of an alias, and the protocol of its socket.
+type Key = (SocketAddr, IpProtocol);
+
 /// An alias that accepts connections until it is dropped.
 struct Listening {
     socket: AliasSocket,
     target: watch::Sender<Arc<TunnelTarget>>,
+    /// See [`is_open_to_this_machine`].
+    is_open: watch::Sender<bool>,
     /// `None` while its endpoint is in the pools.
     closes_at: Option<Instant>,
     /// `None` for UDP. That task ends by itself when `target` is dropped.
@@ -105,7 +128,7 @@ impl AliasListeners {
     #[must_use]
     pub fn new(tunnels: Arc<Tunnels>, relays: TaskTracker, udp_idle: Duration) -> Self {
         let (sockets, udp_idle) = (watch::Sender::default(), watch::Sender::new(udp_idle));
-        Self { tunnels, sockets, relays, udp_idle, room: Arc::default(), linger: LINGER }
+        Self { tunnels, sockets, relays, udp_idle, gate: Arc::default(), room: Arc::default(), linger: LINGER }
     }
 
     /// Sets the time after which an idle UDP flow ends. A tunnel connection keeps its value until its last flow has ended.
@@ -113,46 +136,57 @@ impl AliasListeners {
         self.udp_idle.send_replace(udp_idle);
     }
 
-    /// Listens at the aliases in `pools`. Dropping the future closes the listeners, but not their connections.
-    pub async fn run(self, mut pools: watch::Receiver<Arc<Pools>>) {
+    /// Lets the users that `find` returns connect, in generate mode. Root and the user of this process always may.
+    pub fn set_users(&self, find: Option<FindUsers>) {
+        self.gate.set(find);
+    }
+
+    /// Listens at the aliases in `pools`, and publishes in `taken` those that another process has. Dropping the future closes
+    /// the listeners, but not their connections.
+    pub async fn run(self, mut pools: watch::Receiver<Arc<Pools>>, taken: watch::Sender<Arc<HashSet<SocketAddr>>>) {
         let _sockets = ClearOnDrop(&self);
-        let (mut connected, mut open) = (self.tunnels.connected(), HashMap::<_, Listening>::new());
+        let (mut connected, mut open) = (self.tunnels.connected(), HashMap::<Key, Listening>::new());
+        let (mut own, mut foreign) = (HashMap::new(), HashSet::<Key>::new());
         loop {
             let (pools_now, nodes) = (pools.get_and_update(), connected.get_and_update());
-            let targets = pools_now.endpoints.iter().filter_map(|((_, alias), endpoint)| {
-                Some(((*alias, endpoint.protocol == Protocol::Udp), endpoint.tunnel.as_ref()?))
-            });
-            let (mut last, mut problems) = (std::mem::take(&mut open), Vec::new());
-            for (key @ (alias, is_udp), target) in targets.filter(|(_, target)| nodes.contains(&target.node)) {
-                let known =
-                    last.remove(&key).inspect(|known: &Listening| drop(known.target.send_replace(Arc::clone(target))));
-                let listening = match known {
-                    Some(known) => Ok(Listening { closes_at: None, ..known }),
-                    None if is_udp => self.listen_udp(alias, target),
-                    None => self.listen(alias, target),
-                };
-                match listening {
-                    Ok(listening) => drop(open.insert(key, listening)),
-                    Err(error) => problems.push(cannot_listen(alias, target, &error)),
+            let (mut last, mut failures, mut closed) = (std::mem::take(&mut open), Vec::new(), Vec::new());
+            for ((_, alias), endpoint) in &pools_now.endpoints {
+                let Some(target) = &endpoint.tunnel else { continue };
+                let key = (*alias, endpoint.protocol.transport().ip_protocol());
+                if !nodes.contains(&target.node) {
+                    // It can be in nginx's file as a last resort.
+                    closed.extend(Some(key).filter(|_| alias.port() >= 1024));
+                    continue;
+                }
+                match last.remove(&key).map_or_else(|| self.listen(key, target), Ok) {
+                    Ok(listening) => {
+                        listening.target.send_replace(Arc::clone(target));
+                        listening.is_open.send_replace(is_open_to_this_machine(endpoint, &pools_now));
+                        own.insert(key, listening.socket.downgrade());
+                        open.insert(key, Listening { closes_at: None, ..listening });
+                    }
+                    Err(error) => failures.push((key, cannot_listen(*alias, target, &error))),
                 }
             }
             drop(pools_now);
             let now = Instant::now();
-            for (key, mut former) in last {
-                if nodes.contains(&former.target.get().node) && now < *former.closes_at.get_or_insert(now + self.linger)
-                {
-                    open.insert(key, former);
-                }
-            }
+            last.retain(|_, former| nodes.contains(&former.target.get().node));
+            open.extend(self.lingering(last, now));
             let sockets = open.iter().map(|((alias, _), one)| Published {
                 alias: *alias,
                 socket: one.socket.clone(),
                 is_in_pools: one.closes_at.is_none(),
             });
             self.sockets.send_replace(sockets.collect());
-            let retry_at = (!problems.is_empty()).then(|| now + RETRY_DELAY);
-            let due = open.values().filter_map(|one| one.closes_at).chain(retry_at).min();
-            CANNOT_LISTEN.set(problems);
+
+            own.retain(|_, socket| socket.strong_count() > 0);
+            foreign.extend(failures.iter().map(|(key, _)| key).chain(&closed));
+            foreign.retain(|key| !own.contains_key(key) && is_taken(*key));
+            taken.send_if_new(Arc::new(foreign.iter().map(|(alias, _)| *alias).collect()));
+            let check_at = (!closed.is_empty() || !foreign.is_empty()).then(|| now + TAKEN_CHECK_INTERVAL);
+            let retry_at = (!failures.is_empty()).then(|| now + RETRY_DELAY);
+            let due = open.values().filter_map(|one| one.closes_at).chain(retry_at).chain(check_at).min();
+            CANNOT_LISTEN.set(failures.into_iter().filter(|(key, _)| !foreign.contains(key)).map(|(_, text)| text));
             tokio::select! {
                 Ok(()) = pools.changed() => {}
                 Ok(()) = connected.changed() => {}
@@ -161,33 +195,53 @@ impl AliasListeners {
         }
     }
 
-    fn listen(&self, alias: SocketAddr, target: &Arc<TunnelTarget>) -> io::Result<Listening> {
-        let (socket, (target, newest)) = (Arc::new(bind(alias)?), watch::channel(Arc::clone(target)));
-        let task = tokio::spawn(self.clone().accept(Arc::clone(&socket), newest));
-        Ok(Listening {
-            socket: AliasSocket::Tcp(socket),
-            target,
-            closes_at: None,
-            _task: Some(AbortOnDropHandle::new(task)),
-        })
+    /// Returns the former aliases that stay open. A node keeps at most as many as one offer can have, the newest ones.
+    fn lingering(&self, former: HashMap<Key, Listening>, now: Instant) -> Vec<(Key, Listening)> {
+        let (mut former, mut counts) = (Vec::from_iter(former), HashMap::<_, usize>::new());
+        former.retain_mut(|(_, one)| now < *one.closes_at.get_or_insert(now + self.linger));
+        former.sort_by_key(|(_, one)| std::cmp::Reverse(one.closes_at));
+        former.retain(|(_, one)| {
+            let count = counts.entry(one.target.get().node).or_default();
+            *count += 1;
+            *count <= APPS_MAX
+        });
+        former
     }
 
-    fn listen_udp(&self, alias: SocketAddr, target: &Arc<TunnelTarget>) -> io::Result<Listening> {
-        let (socket, (target, newest)) = (Arc::new(bind_udp(alias)?), watch::channel(Arc::clone(target)));
-        let (tunnels, idle) = (Arc::clone(&self.tunnels), self.udp_idle.subscribe());
-        self.relays.spawn(udp::forward(Arc::clone(&socket), tunnels, newest, idle));
-        Ok(Listening { socket: AliasSocket::Udp(socket), target, closes_at: None, _task: None })
+    fn listen(&self, (alias, protocol): Key, target: &Arc<TunnelTarget>) -> io::Result<Listening> {
+        let ((target, newest), is_open) = (watch::channel(Arc::clone(target)), watch::Sender::new(false));
+        let (socket, task) = if protocol == IpProtocol::Udp {
+            let (socket, tunnels) = (Arc::new(bind_udp(alias)?), Arc::clone(&self.tunnels));
+            let gate = Arc::clone(&self.gate);
+            self.relays.spawn(udp::forward(Arc::clone(&socket), gate, tunnels, newest, self.udp_idle.subscribe()));
+            (AliasSocket::Udp(socket), None)
+        } else {
+            let socket = Arc::new(bind(alias)?);
+            let task = tokio::spawn(self.clone().accept(Arc::clone(&socket), alias, newest, is_open.subscribe()));
+            (AliasSocket::Tcp(socket), Some(AbortOnDropHandle::new(task)))
+        };
+        Ok(Listening { socket, target, is_open, closes_at: None, _task: task })
     }
 
-    async fn accept(self, socket: Arc<TcpListener>, target: watch::Receiver<Arc<TunnelTarget>>) {
+    async fn accept(
+        self,
+        socket: Arc<TcpListener>,
+        alias: SocketAddr,
+        target: watch::Receiver<Arc<TunnelTarget>>,
+        is_open: watch::Receiver<bool>,
+    ) {
         let room = self.room.get_or_init(room_for_descriptors);
         loop {
-            let Ok((client, _)) = socket.accept().await else {
+            let Ok((client, from)) = socket.accept().await else {
                 sleep(RETRY_DELAY).await;
                 continue;
             };
             // The reset also comes if this process exits, so that a cut response does not look complete.
             reset_on_close(&client);
+            // After a reset, another socket may have the client's port.
+            if !self.gate.admits(IpProtocol::Tcp, from, alias, is_open.get()) || client.peer_addr().is_err() {
+                continue;
+            }
             let (tunnels, target) = (Arc::clone(&self.tunnels), target.get());
             // Further clients wait in the listen queue meanwhile.
             let place = room.enter(target.node).await;
@@ -250,6 +304,23 @@ fn room_for_descriptors() -> Arc<Room> {
     Arc::new(Room::new(usize::try_from(connections).unwrap_or(usize::MAX)))
 }
 
+/// Whether a TCP application admits each process of this machine at its listen port, and believes no address that it sends.
+fn is_open_to_this_machine(Endpoint { protocol, settings, .. }: &Endpoint, pools: &Pools) -> bool {
+    let admits = settings.clients.as_ref().is_none_or(|clients| pools.is_listed(clients, Ipv4Addr::LOCALHOST.into()));
+    protocol.transport() == Transport::Tcp && settings.proxy_protocol.is_none() && admits
+}
+
+/// Whether an alias is in use, and not by a socket that the process before this one has passed on.
+fn is_taken((alias, protocol): Key) -> bool {
+    let kind = if protocol == IpProtocol::Udp { Type::DGRAM } else { Type::STREAM };
+    let bind = || {
+        let socket = Socket::new(Domain::IPV4, kind, None)?;
+        socket.set_reuse_address(protocol == IpProtocol::Tcp)?;
+        socket.bind(&alias.into())
+    };
+    !inherited::has(kind, &alias.into()) && bind().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
 /// Takes the socket of the process before this one, or opens a new one.
 fn bind(alias: SocketAddr) -> io::Result<TcpListener> {
     let socket = match inherited::take(Type::STREAM, &alias.into()) {
@@ -282,7 +353,7 @@ fn bind_udp(alias: SocketAddr) -> io::Result<UdpSocket> {
 
 fn cannot_listen(alias: SocketAddr, target: &TunnelTarget, error: &io::Error) -> Problem {
     let text = format!("cannot listen at {alias} for the tunnel to {} at {}: {error}", target.app, target.node_address);
-    Problem::new(alias, text).with_remedy(format!("let no other program use port {} of this machine", alias.port()))
+    Problem::new(alias, text)
 }
 
 /// Relays one connection. A failure reaches the client as a reset.

@@ -102,7 +102,7 @@ async fn connect_tcp(protocol: Protocol, address: SocketAddr) -> io::Result<TcpS
 /// Connects to a Unix socket. Waits while its listen queue is full, as a TCP connect does.
 async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     loop {
-        match UnixStream::connect(path).await {
+        match scrimp_sys::paths::connect(path).await {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => tokio::time::sleep(FULL_QUEUE_INTERVAL).await,
             outcome => return outcome,
         }

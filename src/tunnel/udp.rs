@@ -19,7 +19,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
-use scrimp_model::app::Protocol;
+use scrimp_model::app::{IpProtocol, Protocol};
 use scrimp_model::tunnel::TunnelTarget;
 use scrimp_sys::watch::Watched as _;
 use socket2::SockRef;
@@ -34,6 +34,7 @@ use tracing::debug;
 pub use self::frame::check_frames;
 use self::frame::{Flow, REFUSED};
 use self::link::Link;
+use crate::aliases::gate::Gate;
 use crate::relay::source_for;
 use crate::wire::{Status, answer};
 use crate::{Tunnels, raise_descriptor_limit};
@@ -56,10 +57,14 @@ const REFUSAL_TIME: Duration = Duration::from_millis(250);
 /// How long answers are still delivered after an alias has stopped reading, for example in an upgrade.
 const LAST_ANSWERS_TIME: Duration = Duration::from_millis(500);
 
+/// Time after which the user of a flow is checked again. Another user may have taken the port of a closed socket.
+const ADMISSION_TIME: Duration = Duration::from_secs(1);
+
 /// Carries the datagrams that arrive at an alias to `target`, and its answers back. A flow ends after the time `idle`
 /// without a datagram. Returns when `target` has lost its sender, after the last answers.
 pub(crate) async fn forward(
     alias: Arc<UdpSocket>,
+    gate: Arc<Gate>,
     tunnels: Arc<Tunnels>,
     mut target: watch::Receiver<Arc<TunnelTarget>>,
     idle: watch::Receiver<Duration>,
@@ -67,7 +72,7 @@ pub(crate) async fn forward(
     while target.has_changed().is_ok() && !tunnels.is_closed() {
         let current = target.get();
         let outdated = async { drop(target.wait_for(|newest| *newest != current).await) };
-        if let Err(error) = connect_and_forward(&alias, &tunnels, &current, &idle, outdated).await
+        if let Err(error) = connect_and_forward(&alias, &gate, &tunnels, &current, &idle, outdated).await
             && !tunnels.is_closed()
         {
             debug!("a tunnel connection to {} at {} has failed: {error}", current.app, current.node_address);
@@ -82,6 +87,7 @@ pub(crate) async fn forward(
 /// Waits for a datagram, opens a connection, and uses it until the last flow has ended or `outdated` completes.
 async fn connect_and_forward(
     alias: &UdpSocket,
+    gate: &Gate,
     tunnels: &Tunnels,
     target: &TunnelTarget,
     idle: &watch::Receiver<Duration>,
@@ -117,7 +123,7 @@ async fn connect_and_forward(
     };
     let use_alias = async {
         tokio::select! {
-            failed = read_alias(alias, &link) => return failed,
+            failed = read_alias(alias, gate, &link) => return failed,
             () = async { while link.sweep(Duration::from_secs(seconds.into())).await {} } => return Ok(()),
             () = pass_on_refusals => {}
             () = outdated => {}
@@ -133,13 +139,18 @@ async fn connect_and_forward(
     Ok(())
 }
 
-async fn read_alias(alias: &UdpSocket, link: &Link<()>) -> io::Result<()> {
-    let mut buffer = vec![0; DATAGRAM_BYTES];
+/// Sends the datagrams of admitted clients. The value of a flow is the time of its last admission.
+async fn read_alias(alias: &UdpSocket, gate: &Gate, link: &Link<Instant>) -> io::Result<()> {
+    let (mut buffer, own) = (vec![0; DATAGRAM_BYTES], alias.local_addr()?);
     loop {
         let (length, SocketAddr::V4(flow)) = alias.recv_from(&mut buffer).await? else { continue };
         let (mut flows, now) = (link.flows(), Instant::now());
-        if flows.touch(flow, now).is_none() {
-            flows.add(flow, (), now);
+        if flows.touch(flow, now).is_none_or(|admitted| now - *admitted >= ADMISSION_TIME) {
+            flows.remove(flow);
+            if !gate.admits(IpProtocol::Udp, flow.into(), own, false) {
+                continue;
+            }
+            flows.add(flow, now, now);
         }
         link.send(flow, &buffer[..length]);
     }

@@ -312,15 +312,13 @@ fn killed_backend_causes_no_failed_request() {
     place.await_text(&lb, "the backend is removed", |text| !text.contains(&gone));
     place.await_served(&lb, "site.example", &["a", "c"]);
     assert_eq!(load.end(), [""; 0]);
-    // If no backend answers, all of them are a last resort.
+    // The addresses of nodes that are down may soon be those of strangers.
     backends[0].node.kill();
     backends[2].node.kill();
-    await_problem(&lb, &["application web on port", "has no backend that answers this balancer"]);
-    place.await_served(&lb, "site.example", &["502"]);
+    await_problem(&lb, &["application web on port", "has no ready backend"]);
+    place.await_served(&lb, "site.example", &["503"]);
     let all = [0, 1, 2].map(|at| format!("127.0.0.1:{}", backends[at].port));
-    let text = place.await_text(&lb, "all are listed", |text| all.iter().all(|address| text.contains(address)));
-    assert!(!text.contains("No server is ready"), "{text}");
-    // A new backend replaces the last resort.
+    place.await_text(&lb, "none is listed", |text| all.iter().all(|address| !text.contains(address)));
     let again = place.backend("d", &["site.example"]);
     place.await_served(&lb, "site.example", &["d"]);
     let text = place.await_text(&lb, "the dead backends are removed", |text| !text.contains(&gone));
@@ -909,8 +907,8 @@ fn render_prints_the_content_of_the_file() {
     place.await_served(&lb, "site.example", &["a", "b"]);
     place.await_text(&lb, "all are there", |text| text.contains("# gone\n") && text.contains("silent.example"));
     gone.node.kill();
-    await_problem(&lb, &["application web on port", "has no backend that answers this balancer"]);
-    let text = place.await_text(&lb, "a last resort", |text| text.contains("# gone\n"));
+    await_problem(&lb, &["application web on port", "has no ready backend"]);
+    let text = place.await_text(&lb, "it is left out", |text| !text.contains("# gone\n"));
     assert!(text.contains("gone.example") && text.contains("random two least_conn;"), "{text}");
 
     let admin = format!("unix:{}", lb.socket.display());

@@ -353,9 +353,9 @@ async fn apps_have_the_documented_json() {
     let names: Vec<_> = view["apps"].as_array().unwrap().iter().map(|app| app["name"].as_str().unwrap()).collect();
     assert_eq!(names, ["lost", "new", "web"]);
     let last = &view["apps"][0]["backends"][0];
-    assert_eq!((&last["node"], &last["state"]), (&json!("node-4"), &json!("suspected")));
+    assert_eq!((&last["node"], &last["state"]), (&json!("node-4"), &json!("down")));
     let reason = last["reason"].as_str().unwrap();
-    assert_eq!(reason, "its node is down; last resort, no other is left");
+    assert_eq!(reason, "its node is down");
     assert_eq!(view["apps"][1]["backends"][0]["state"], "starting");
     let web = &view["apps"][2];
     assert_eq!(
@@ -432,10 +432,10 @@ async fn each_backend_state_has_its_reason() {
     let problems = server.client().status().await.unwrap().problems;
     assert!(problems.iter().any(|text| text.contains("web on port 80 has no backend that answers")), "{problems:?}");
     let seen = show(&[(Down, Reach::Silent)], false).await;
-    assert_eq!(seen, ["node-2 suspected: its node is down; last resort, no other is left"]);
+    assert_eq!(seen, ["node-2 down: its node is down"]);
     let seen = show(&[(Alive, Reach::Silent), (Down, Reach::Silent)], true).await;
     let held = "it does not answer this balancer's probes, but has served within the last second";
-    assert_eq!(seen, [format!("node-2 ready: {held}"), format!("node-3 ready: {held}")]);
+    assert_eq!(seen, [format!("node-2 ready: {held}"), "node-3 down: its node is down".to_owned()]);
     assert_eq!(server.number("scrimp_last_resort_routes").await, Some(0.0));
 }
 
@@ -461,9 +461,8 @@ async fn status_of_a_healthy_node_lists_only_missing_backends() {
     assert_eq!((status.node.id.as_str(), status.node.address.as_deref()), ("0000000000000001", Some("10.0.0.1:7377")));
     let counts = &status.members;
     assert_eq!((counts.balancers, counts.backends, counts.suspect, counts.down, counts.silent), (1, 2, 1, 1, 1));
-    let lost = "application lost on port 80 has no backend that answers this balancer: the remaining backends get \
-                requests as a last resort";
-    assert_eq!(status.problems[..2], ["application new on port 80 has no ready backend", lost]);
+    let unserved = ["lost", "new"].map(|app| format!("application {app} on port 80 has no ready backend"));
+    assert_eq!(status.problems[..2], unserved);
     assert!(status.problems[2].starts_with("backend node-4 (10.0.0.4) has vanished") && status.problem_count == 3);
     let text = table::status(&status, SystemTime::now(), 100);
     assert!(text.starts_with("node-1: balancer of cluster default, running\n"), "{text}");
@@ -646,10 +645,11 @@ async fn metrics_support_both_text_formats() {
         "scrimp_connections_open 5.0",
         "scrimp_cluster_members{role=\"backend\",state=\"suspect\"} 1.0",
         "scrimp_backends{state=\"ready\"} 1.0",
-        "scrimp_backends{state=\"suspected\"} 2.0",
+        "scrimp_backends{state=\"suspected\"} 1.0",
+        "scrimp_backends{state=\"down\"} 1.0",
         "scrimp_cluster_reach{reach=\"silent\"} 1.0",
         "scrimp_cluster_reach{reach=\"unknown\"} 1.0",
-        "scrimp_last_resort_routes 1.0",
+        "scrimp_last_resort_routes 0.0",
         "scrimp_app_requests_total{app=\"web\"} 0",
         "scrimp_seed_store_up{store=\"file:///seeds\"} 1.0",
         "scrimp_certificates{state=\"held\"} 1.0",

@@ -75,10 +75,10 @@ fn requests_reach_exactly_the_present_backends() {
     await_origins(listen, "example.net", "/", &["c"]);
     await_origins(listen, "example.com", "/", &["b"]);
 
-    // The last backend of a host is suspected and then down. It still gets requests as a last resort.
+    // The last backend of a host is suspected. It still gets requests as a last resort.
     running.await_reloads(4);
     let before = running.counters.reloads.get();
-    for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Silent)] {
+    for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Suspect, Reach::Silent)] {
         let renders = running.counters.renders.get();
         let doubted = Member { state, reach, ..offer(2, &b, &site) };
         running.publish(pools(vec![doubted, offer(3, &c, &["example.net"])]));
@@ -872,7 +872,7 @@ fn suspected_backends_stay_only_as_last_resort() {
     };
     assert_eq!(listed(down(some_members(3, 2), 2)), [3]);
     assert_eq!(listed(down(some_members(3, 3), 2)), [3], "suspected backends are preferred to those that are down");
-    assert_eq!(listed(down(some_members(3, 3), 3)), [1, 2, 3]);
+    assert_eq!(listed(down(some_members(3, 3), 3)), [0; 0], "their addresses may be those of strangers");
     assert_eq!(listed(down(some_members(3, 1), 3)), [2, 3], "a node that answers probes is not down");
 }
 
@@ -1462,7 +1462,9 @@ fn number_of_routes_is_limited() {
     let many = |count: usize| {
         let paths = (0..count).map(|at| at_path(web(&format!("p{at}"), 1, 8000, &[]), &format!("/p{at}")));
         let hosts = (0..count).map(|at| at_path(web(&format!("h{at}"), 1, 8000, &[&format!("h{at}.example")]), "/h"));
-        pools(vec![member(1, "10.0.0.1", paths.chain(hosts).collect())])
+        // Each member stays within its budget.
+        let apps: Vec<App> = paths.chain(hosts).collect();
+        pools(apps.chunks(100).zip(1..).map(|(apps, id)| member(id, &format!("10.0.0.{id}"), apps.to_vec())).collect())
     };
     let environment = Environment::default();
     assert!(Model::new(&many(100), &environment).is_ok());

@@ -119,6 +119,39 @@ fn only_configuration_and_commands_read_the_environment() {
     assert_absent(&sources, &["env::var"]);
 }
 
+/// Another user may be able to change a path, so `scrimp_sys::paths` opens it. These files may do that themselves.
+#[test]
+fn paths_are_opened_in_one_place() {
+    let allowed = [
+        "sys/paths.rs",
+        // Fixed paths of the system: /proc, /sys, /etc/hosts, /etc/resolv.conf and the journal.
+        "sys/procfs.rs",
+        "sys/dns.rs",
+        "notice/watch.rs",
+        "discovery/admission.rs",
+        "offer/process/output.rs",
+        // The node's own directories: for its state, for its admin socket, and that of the generated file.
+        "sys/state_file.rs",
+        "admin/bind.rs",
+        "generate/target.rs",
+        "generate/nginx.rs",
+        // The files of nginx and HAProxy, whose master processes read them as root.
+        "generate/haproxy.rs",
+        "generate/workers.rs",
+        // This one reads with the rights of the program's user.
+        "offer/process/environment.rs",
+        // Whoever can replace the socket of a container engine can start any container anyway.
+        "sys/http_client.rs",
+        // Commands have the rights of the user who gives them the path.
+        "cli/",
+    ];
+    let mut sources = sources();
+    sources.retain(|(file, _)| !allowed.iter().any(|start| file.starts_with(start)));
+    let files = ["File::open(", "File::create(", "File::options(", "OpenOptions::", "fs::open(", "openat("];
+    let whole = ["fs::read(", "fs::read_to_string(", "fs::write(", "fs::copy(", "from_pem_file("];
+    assert_absent(&sources, &[&files[..], &whole, &["UnixStream::connect(", ".unix_socket("]].concat());
+}
+
 /// These macros panic when the disk is full or the reader has gone. `log::complain` and `write_out` do not.
 #[test]
 fn nothing_prints_with_a_macro_that_panics() {

@@ -294,7 +294,7 @@ fn connection_is_cut_only_when_backend_is_down() {
 }
 
 #[test]
-fn last_backends_serve_even_when_down() {
+fn last_backends_serve_even_when_suspected() {
     let proxy = TestProxy::with(|config| config.on_removal = OnRemoval::Kill);
     let port = proxy.free_port();
     let (a, b) = (Origin::greeting("a"), Origin::greeting("b"));
@@ -302,7 +302,7 @@ fn last_backends_serve_even_when_down() {
     publish_and_bind(&proxy, &nodes, port);
     for (state, reach, health) in [
         (MemberState::Alive, Reach::Silent, BackendHealth::Suspected),
-        (MemberState::Down, Reach::Unknown, BackendHealth::Down),
+        (MemberState::Suspect, Reach::Silent, BackendHealth::Suspected),
     ] {
         until("both are out", || proxy.publish(&seen(&nodes, state, reach)).unhealthy() == 2);
         until("the workers have the new state", || proxy.pools().loads().all(|load| load.health() == health));
@@ -312,8 +312,8 @@ fn last_backends_serve_even_when_down() {
     let mut client = proxy.connect(port);
     read_exactly(&client, 1);
     let killed = proxy.counters.killed.get();
-    // The backends stay down in the next roster, and are up again in the last one.
-    for nodes in [seen(&nodes, MemberState::Down, Reach::Silent), nodes.to_vec()] {
+    // The backends stay suspected in the next roster, and are up again in the last one.
+    for nodes in [seen(&nodes, MemberState::Alive, Reach::Silent), nodes.to_vec()] {
         proxy.publish(&nodes);
         greeted_by(&proxy, port);
         client.write_all(b"here").unwrap();

@@ -239,6 +239,14 @@ impl Nginx {
         nginx
     }
 
+    /// Returns the section `[lb.generate]` for this nginx.
+    pub fn section(&self, template: &str) -> String {
+        let source = if template == "nginx" { TemplateSource::Nginx } else { TemplateSource::NginxStream };
+        let Config { target, check, reload, .. } = self.config(source);
+        let (check, reload) = (check.unwrap(), reload.unwrap());
+        format!("[lb.generate]\ntemplate = {template:?}\ntarget = {target:?}\ncheck = {check:?}\nreload = {reload:?}\n")
+    }
+
     pub fn launch(&mut self) {
         let mut command = require::command("nginx");
         require::file(STREAM_MODULE, "libnginx-mod-stream");

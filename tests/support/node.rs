@@ -297,6 +297,20 @@ impl Node {
         finish(command.arg("--admin").arg(format!("unix:{}", self.socket.display())).stdin(reader))
     }
 
+    /// Runs a command of scrimp for this node, such as `remove web-1`. Returns its exit status and its output.
+    pub fn command(&self, words: &str) -> (i32, String) {
+        let admin = format!("unix:{}", self.socket.display());
+        let (status, text) = run(&words.split_whitespace().chain(["--admin", &admin]).collect::<Vec<_>>());
+        (status.code().unwrap(), text)
+    }
+
+    /// Runs a command, and checks its exit status and that its output has all `fragments`.
+    #[track_caller]
+    pub fn expect(&self, words: &str, status: i32, fragments: &[&str]) {
+        let (code, text) = self.command(words);
+        assert!(code == status && fragments.iter().all(|one| text.contains(one)), "{words}: status {code}: {text}");
+    }
+
     /// Returns the problems in the node's status, one per line. A node that does not answer has that as its problem.
     pub fn problems(&self) -> String {
         let status = self.json("/v1/status");

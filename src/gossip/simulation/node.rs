@@ -267,8 +267,8 @@ pub(super) struct Host {
     /// The number of reads of the seed store while alone. `None` if the node does not use the store.
     pub(super) store_reads: Option<u32>,
     pub(super) pools: Option<Pools>,
-    /// How often a pool lost its last backend, even those of last resort, or disappeared.
-    pub(super) pools_emptied: u64,
+    /// How often a route disappeared, so that its clients got 404 in place of 503.
+    pub(super) routes_lost: u64,
 }
 
 impl Host {
@@ -280,9 +280,7 @@ impl Host {
     pub(super) fn update_pools(&mut self, now: Instant, roster: &Roster) {
         let Some(pools) = &self.pools else { return };
         let next = pools.next(roster, &PoolInputs::default(), now);
-        let has_empty = |pools: &Pools| pools.routes.iter().any(|route| route.pool.backends.is_empty());
-        let has_fewer_routes = next.routes.len() < pools.routes.len();
-        self.pools_emptied += u64::from(has_fewer_routes || (has_empty(&next) && !has_empty(pools)));
+        self.routes_lost += u64::from(next.routes.len() < pools.routes.len());
         self.pools = Some(next);
     }
 }

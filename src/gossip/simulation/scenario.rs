@@ -665,10 +665,10 @@ pub(super) fn partition(setup: &Setup, size: u32) -> Vec<Measure> {
         count("members marked as down within a half", Goal::SHOWN, sim.false_downs),
     ];
     if sim.mode == Mode::Scrimp {
-        let emptied = sim.alive().map(|(_, host)| host.pools_emptied).sum();
+        let lost = sim.alive().map(|(_, host)| host.routes_lost).sum();
         let routes = sim.alive().filter_map(|(_, host)| Some(host.pools.as_ref()?.routes.len())).min();
         assert_eq!(routes, Some(size as usize - 3), "one route for each backend, and one for the common application");
-        measures.insert(1, count("pools emptied", Goal::ZERO, emptied));
+        measures.insert(1, count("routes lost", Goal::ZERO, lost));
     }
     measures
 }
@@ -947,8 +947,8 @@ pub(super) fn blackout(setup: &Setup, size: u32) -> Vec<Measure> {
         count("healthy backends removed after the outage", Goal::ZERO, sim.false_removals),
     ];
     if sim.mode == Mode::Scrimp {
-        let emptied = sim.alive().map(|(_, host)| host.pools_emptied).sum();
-        measures.push(count("pools emptied", Goal::ZERO, emptied));
+        let lost = sim.alive().map(|(_, host)| host.routes_lost).sum();
+        measures.push(count("routes lost", Goal::ZERO, lost));
     }
     measures
 }

@@ -7,19 +7,25 @@
 //! has gone, and the node saves the table for its next process. A new endpoint gets the first free address from a point
 //! that follows from its pass, application and port, and from a secret of the balancer. So a balancer that has lost the
 //! table gives the same aliases again unless two collide, and a backend cannot aim at a collision.
+//!
+//! If another process listens at an alias, its endpoint gets the next one.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use super::{Machine, PoolInputs};
 use crate::key::derive;
 use crate::name::{AppName, Port};
 use crate::pass::PassDigest;
-use crate::tunnel::{ALIAS_PORT, ALIAS_PREFIX, TunnelTarget};
+use crate::tunnel::{ALIAS_PREFIX, TunnelTarget, alias_port};
 
 /// Maximum number of addresses that are tried for one endpoint, of 65,536.
 const CANDIDATES_MAX: usize = 1024;
+/// Number of free addresses at which an endpoint looks for one that no other process has. A process that listens at all
+/// addresses of the machine has each of them.
+const ATTEMPTS_MAX: usize = 4;
 /// Size of the table from which it forgets the aliases that have been unused for longest. Its text then has about 400 KB.
 const RESERVED_MAX: usize = 8192;
 
@@ -64,22 +70,31 @@ impl Aliases {
     }
 
     /// Returns the alias that `target` has already.
-    pub(super) fn get(&self, target: &TunnelTarget) -> Option<SocketAddr> {
-        self.numbers.get(&holder(target)).copied().map(numbered)
+    pub(super) fn get(&self, machine: &Machine, target: &TunnelTarget) -> Option<SocketAddr> {
+        self.numbers.get(&holder(target)).map(|number| numbered(machine, *number))
     }
 
     /// Returns the alias of `target`, or `None` if none is free. Replaces a shared table only if the alias is new.
-    pub(super) fn assign(self: &mut Arc<Self>, secret: u128, target: &TunnelTarget) -> Option<SocketAddr> {
-        if let Some(alias) = self.get(target) {
-            return Some(alias);
+    pub(super) fn assign(self: &mut Arc<Self>, inputs: &PoolInputs, target: &TunnelTarget) -> Option<SocketAddr> {
+        let (machine, holder) = (&inputs.machine, holder(target));
+        let is_usable = |number: &u16| !inputs.taken_aliases.contains(&numbered(machine, *number));
+        let last = self.numbers.get(&holder).copied();
+        if let Some(number) = last.filter(is_usable) {
+            return Some(numbered(machine, number));
         }
         let names = format!("{} {} {}", target.node, target.app, target.port);
-        let [high, low, ..] = derive(&secret.to_be_bytes(), "alias", &[names.as_bytes()]);
+        let [high, low, ..] = derive(&machine.alias_secret.to_be_bytes(), "alias", &[names.as_bytes()]);
         let first = u16::from_be_bytes([high, low]);
-        let mut candidates = (first..=u16::MAX).chain(0..first).take(CANDIDATES_MAX);
-        let number = candidates.find(|number| !self.taken.contains(number))?;
-        Arc::make_mut(self).insert(holder(target), number);
-        Some(numbered(number))
+        let candidates = (first..=u16::MAX).chain(0..first).take(CANDIDATES_MAX);
+        let free = candidates.filter(|number| last == Some(*number) || !self.taken.contains(number));
+        let number = free.take(ATTEMPTS_MAX).find(is_usable)?;
+        let table = Arc::make_mut(self);
+        if let Some(last) = table.numbers.remove(&holder) {
+            table.taken.remove(&last);
+            table.holders.retain(|other| *other != holder);
+        }
+        table.insert(holder, number);
+        Some(numbered(machine, number))
     }
 
     /// Notes which aliases are in use. Forgets the oldest of the others while the table is too large.
@@ -101,9 +116,9 @@ impl fmt::Display for Aliases {
     }
 }
 
-fn numbered(number: u16) -> SocketAddr {
+fn numbered(machine: &Machine, number: u16) -> SocketAddr {
     let ([a, b], [c, d]) = (ALIAS_PREFIX, number.to_be_bytes());
-    SocketAddr::from((Ipv4Addr::new(a, b, c, d), ALIAS_PORT))
+    SocketAddr::from((Ipv4Addr::new(a, b, c, d), alias_port(machine.has_low_ports)))
 }
 
 #[cfg(test)]
@@ -119,12 +134,12 @@ mod tests {
     fn full_table_forgets_the_alias_that_was_unused_for_longest() {
         let targets: Vec<TunnelTarget> = (0..=RESERVED_MAX as u128).map(target).collect();
         let mut aliases = Arc::<Aliases>::default();
-        assert!(targets.iter().all(|target| aliases.assign(0, target).is_some()));
+        assert!(targets.iter().all(|target| aliases.assign(&PoolInputs::default(), target).is_some()));
         let mut aliases = Aliases::parse(&format!("damaged\n{aliases}"));
         aliases.trim(targets.iter());
         assert_eq!(aliases.taken.len(), RESERVED_MAX + 1, "all are in use");
         aliases.trim(targets[..1].iter());
-        assert_eq!([0, 1, 2].map(|at| aliases.get(&targets[at]).is_some()), [true, false, true]);
+        assert_eq!([0, 1, 2].map(|at| aliases.get(&Machine::default(), &targets[at]).is_some()), [true, false, true]);
         assert_eq!([aliases.taken.len(), aliases.holders.len()], [RESERVED_MAX; 2]);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::budget::Prices;
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
 use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, slow_start};
@@ -253,8 +254,9 @@ impl<'a> Assignment<'a> {
         kept
     }
 
-    /// Keeps the [`Self::orphaned_routes`], unless something else needs their port.
-    pub(super) fn keep_routes(&mut self, local_ports: &LocalPorts) {
+    /// Keeps the [`Self::orphaned_routes`], unless something else needs their port. They count for the budget of their first
+    /// node, which could otherwise multiply it by changing its offer.
+    pub(super) fn keep_routes(&mut self, local_ports: &LocalPorts, prices: Prices) {
         let (now, mut kept) = (self.now, self.orphaned_routes());
         kept.retain(|route| !local_ports.contains_key(&(route.listen, IpProtocol::Tcp)));
         if kept.is_empty() {
@@ -263,7 +265,16 @@ impl<'a> Assignment<'a> {
         let used: HashSet<RouteKey> = self.routes.iter().map(Route::key).collect();
         let tcp: HashSet<Port> =
             self.routes.iter().filter(|route| route.transport == Transport::Tcp).map(|route| route.listen).collect();
-        for route in kept.into_iter().filter(|route| !tcp.contains(&route.listen) && !used.contains(&route.key())) {
+        kept.retain(|route| !tcp.contains(&route.listen) && !used.contains(&route.key()));
+        for node in kept.iter().map(|route| route.nodes.first()).collect::<BTreeSet<_>>() {
+            let is_its = |route: &Route| route.nodes.first() == node;
+            let all: Vec<&Route> =
+                self.routes.iter().chain(kept.iter().copied()).filter(|route| is_its(route)).collect();
+            if !prices.allows(&all) {
+                kept.retain(|route| !is_its(route));
+            }
+        }
+        for route in kept {
             let (offered, first_domain) = (vec![Arc::clone(&route.pool.settings)], route.pool.site.clone());
             let claim = Claim { offered, first_domain, ..Claim::default() };
             let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));

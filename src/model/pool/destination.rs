@@ -12,7 +12,7 @@ use super::Refused;
 use crate::app::{App, IpProtocol};
 use crate::member::{Member, MemberState, NodeId, Role, Roster};
 use crate::name::AppName;
-use crate::tunnel::{ALIAS_PORT, is_alias};
+use crate::tunnel::{ALIAS_PORTS, is_alias};
 
 /// The machine of a balancer.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -23,6 +23,8 @@ pub struct Machine {
     pub sockets: Vec<(SocketAddr, IpProtocol)>,
     /// The number from which the aliases of tunnelled endpoints are derived. No backend may know it.
     pub alias_secret: u128,
+    /// Whether this balancer may open ports below 1024.
+    pub has_low_ports: bool,
 }
 
 /// An address to which a balancer may connect.
@@ -55,6 +57,12 @@ const CHOOSE_OWN_PORT: &str = "choose another `listen` or `port` for the applica
 const NAME_PORT: &str = "set `port` to the port at which the application runs";
 const ADVERTISE: &str =
     "set node.advertise of that node to an address at which balancers reach it (`scrimp addresses` lists them)";
+
+/// Returns the reason for a refusal if the application at `address` needs the port of the aliases.
+fn alias_conflict(address: SocketAddr, app: &App) -> Option<String> {
+    let port = if is_alias(address) { address.port() } else { app.listen.get() };
+    ALIAS_PORTS.contains(&port).then(|| format!("port {port} is reserved for the tunnel"))
+}
 
 /// Addresses in a cluster that decide where offers may lead.
 pub(super) struct ClusterMap<'a> {
@@ -137,8 +145,8 @@ impl<'a> ClusterMap<'a> {
         if is_scrimp && !member.is_behind_nat {
             return refuse(format!("{address} is a port of scrimp itself, for gossip or the admin API"), NAME_PORT);
         }
-        if is_alias(address) || app.listen.get() == ALIAS_PORT {
-            return refuse(format!("port {ALIAS_PORT} is reserved for the tunnel"), CHOOSE_OWN_PORT);
+        if let Some(reason) = alias_conflict(address, app) {
+            return refuse(reason, CHOOSE_OWN_PORT);
         }
         if app.port == app.listen && self.balancers.contains(&ip) {
             let reason = format!("{ip} is a balancer too, whose listen port {} is the application's own", app.listen);
@@ -157,9 +165,7 @@ impl<'a> ClusterMap<'a> {
         let is_own = ip.is_loopback() || self.is_here(ip);
         let reason = match forbidden(ip) {
             Some(kind) => format!("{ip} {kind}"),
-            None if is_alias(SocketAddr::new(ip, app.port.get())) || app.listen.get() == ALIAS_PORT => {
-                format!("port {ALIAS_PORT} is reserved for the tunnel")
-            }
+            None if let Some(reason) = alias_conflict(SocketAddr::new(ip, app.port.get()), app) => reason,
             None if self.is_own_socket(ip, app) => {
                 format!("{ip}:{} is a port of scrimp itself", app.port)
             }

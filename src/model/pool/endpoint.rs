@@ -44,7 +44,7 @@ pub struct Endpoint {
     pub condition: Condition,
     /// The load counters of this balancer for the endpoint.
     pub load: Arc<Load>,
-    /// Whether `load` is new since the node went down. A backend that is down can still serve as a last resort. Each
+    /// Whether `load` is new since the node went down. A tunnelled backend that is down is still a last resort. Each
     /// response then makes it healthy for [`EVIDENCE`]. Requests are not cut whenever such a time ends.
     is_load_renewed: bool,
     /// See [`sites`].

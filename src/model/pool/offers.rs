@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use super::budget::{self, Prices};
 use super::claims::{Claim, Claims, ReadyBackend, RouteKey};
 use super::destination::{self, ClusterMap, Refusal};
 use super::endpoint::Endpoints;
@@ -39,10 +40,16 @@ pub(super) struct Offers<'a> {
 
 impl Offers<'_> {
     /// Adds the offers of the result of [`members`].
-    pub(super) fn add_all(&mut self, members: &[&Member]) {
+    pub(super) fn add_all(&mut self, members: &[&Member], prices: Prices) {
+        let excess = prices.excess(members);
         for member in members {
-            if let (Some(name), Some(offer)) = (&member.name, &member.offer) {
-                offer.apps.iter().for_each(|(app, state)| self.add_app(member, name, app, *state, Some(self.allow), 0));
+            let (Some(name), Some(offer)) = (&member.name, &member.offer) else { continue };
+            for (app, state) in &offer.apps {
+                if excess.contains(&(member.id, &app.name, app.port)) {
+                    self.refuse(member, app, HealthReason::of(member), budget::refusal());
+                } else {
+                    self.add_app(member, name, app, *state, Some(self.allow), 0);
+                }
             }
         }
     }
@@ -82,7 +89,10 @@ impl Offers<'_> {
         let lacks_tunnel = way.tunnel.as_ref().is_some_and(|target| !self.paths.has_tunnel(target));
         let ip = destination::plain(member.address.ip());
         let key = (app.name.clone(), way.address);
+        // Only the tunnel proves who answers. A spot instance's address soon belongs to a stranger.
+        let is_unproved = allow.is_some() && way.tunnel.is_none() && HealthReason::of(member) == HealthReason::NodeDown;
         let reason = match HealthReason::of(member) {
+            reason if is_unproved => reason,
             // The health check of a listed backend counts more than its responses, which may be errors.
             reason if allow.is_none() && reason.health() != BackendHealth::Healthy => reason,
             _ => self.endpoints.judge(member, &key, lacks_tunnel),
@@ -119,7 +129,7 @@ impl Offers<'_> {
             AppState::Pausing | AppState::Closing => !self.can_hold,
             AppState::Starting | AppState::Draining => false,
         };
-        let ready = added.filter(|_| may_serve).map(|(load, since)| {
+        let ready = added.filter(|_| may_serve && !is_unproved).map(|(load, since)| {
             let limits = app.settings.limits.share(self.balancers);
             let backend = Backend { priority, limits, ..backend(member, node_name, app, &way, load) };
             let backend = Arc::new(backend);
@@ -149,7 +159,7 @@ impl Offers<'_> {
             return Ok(Some(self.paths.listed(&self.map, app, self.map.listed_destination(member, app)?)));
         }
         self.limited.check(&self.map, member, app)?;
-        Ok(self.paths.choose(&self.map, member, app, self.map.destination(member, app)?))
+        self.paths.choose(&self.map, member, app, self.map.destination(member, app)?)
     }
 
     fn claim(
@@ -199,7 +209,7 @@ fn offered_settings(app: &App, is_usable: bool) -> Arc<AppSettings> {
 
 /// Returns the members whose offers count, the healthiest first: of two runs at one address, that one decides.
 ///
-/// The routes of a node that went down stay, so that clients are told to try again, or are even served. They end when a
+/// The routes of a node that went down stay, so that clients are told to try again. They end when a
 /// node with the same name is there, perhaps with another offer, or has left since.
 pub(super) fn members(roster: &Roster) -> Vec<&Member> {
     let health = |member: &Member| HealthReason::of(member).health();
@@ -250,7 +260,7 @@ fn backend(member: &Member, node_name: &NodeName, app: &App, way: &Way, load: Ar
 }
 
 /// Returns each host and path that an application claims. `/api` and `/api/` are the same route.
-fn claimed_routes(app: &App) -> Vec<(Option<DomainPattern>, PathPrefix)> {
+pub(super) fn claimed_routes(app: &App) -> Vec<(Option<DomainPattern>, PathPrefix)> {
     if !app.has_domains() {
         return vec![(None, PathPrefix::root())];
     }

@@ -15,14 +15,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::alias::Aliases;
-use super::destination::{ClusterMap, Destination};
+use super::destination::{ClusterMap, Destination, Refusal};
 use super::{Endpoint, EndpointKey, PoolInputs, Pools};
 use crate::app::{App, PRIVATE_NETWORKS, Protocol, Transport};
 use crate::backend::ConnectFailure;
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, Port};
 use crate::pass::PassDigest;
-use crate::tunnel::{LocalAddress, SOCKET_PORT, TunnelTarget};
+use crate::tunnel::{LocalAddress, SOCKET_PORT, TunnelTarget, alias_port};
 
 /// The kind of path to an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,21 +81,21 @@ impl<'a> Paths<'a> {
     }
 
     /// Returns the way to an application of a member. Returns `None` if it needs the tunnel, and the member's pass is not
-    /// known yet or no alias is left.
+    /// known yet. Fails if no alias is free.
     pub(super) fn choose(
         &mut self,
         map: &ClusterMap<'_>,
         member: &Member,
         app: &App,
         destination: Destination,
-    ) -> Option<Way> {
+    ) -> Result<Option<Way>, Refusal> {
         let address = destination.address();
         let target = member.pass.as_ref().map(|pass| {
             Arc::new(TunnelTarget { node: pass.digest(), app: app.name.clone(), port: app.port, node_address: address })
         });
         let path = if self.me.is_some_and(|me| me.id == member.id) {
             if let Some(address) = self.own_address(member, app, address) {
-                return Some(Way { address, tunnel: None, path: Path::Direct { fallback: None } });
+                return Ok(Some(Way { address, tunnel: None, path: Path::Direct { fallback: None } }));
             }
             Path::Tunnel { is_public: false }
         } else if !self.may_be_direct(member, app) {
@@ -107,11 +107,15 @@ impl<'a> Paths<'a> {
             Path::Blocked
         } else {
             let fallback = target.filter(|target| self.has_tunnel(target));
-            return Some(Way { address, tunnel: None, path: Path::Direct { fallback } });
+            return Ok(Some(Way { address, tunnel: None, path: Path::Direct { fallback } }));
         };
-        let target = target?;
-        let address = self.aliases.assign(self.inputs.machine.alias_secret, &target)?;
-        Some(Way { address, tunnel: Some(target), path })
+        let Some(target) = target else { return Ok(None) };
+        let port = alias_port(self.inputs.machine.has_low_ports);
+        let address = self.aliases.assign(self.inputs, &target).ok_or_else(|| Refusal {
+            reason: format!("it needs the tunnel, but another program has port {port} on the balancer's machine"),
+            remedy: "find that program with `ss -ltunp`, and stop it",
+        })?;
+        Ok(Some(Way { address, tunnel: Some(target), path }))
     }
 
     /// Returns the way to a backend from service discovery.
@@ -155,7 +159,7 @@ impl<'a> Paths<'a> {
     /// blocked until it is probed, so that no request waits for it during a restart. UDP cannot be probed.
     fn is_blocked(&self, target: &TunnelTarget, protocol: Protocol) -> bool {
         let direct = (target.app.clone(), target.node_address);
-        let alias = self.aliases.get(target).map(|alias| (target.app.clone(), alias));
+        let alias = self.aliases.get(&self.inputs.machine, target).map(|alias| (target.app.clone(), alias));
         match alias.filter(|key| self.last.endpoints.get(key).is_some_and(|last| last.path == Path::Blocked)) {
             _ if protocol == Protocol::Udp => false,
             Some(key) => !self.inputs.open_ports.contains(&key),

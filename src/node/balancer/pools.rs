@@ -1,6 +1,7 @@
 //! Computes the pools again whenever one of their inputs changes. Each input has a channel with one writer.
 
 use std::collections::HashSet;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -17,6 +18,7 @@ use scrimp_model::tunnel::LocalApps;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;
 use scrimp_sys::address;
+use scrimp_sys::local_address::has_low_ports;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
@@ -40,6 +42,8 @@ pub(super) struct InputChannels {
     pub(super) open_ports: watch::Receiver<Arc<HashSet<EndpointKey>>>,
     /// Written by the tunnels.
     pub(super) tunnels: watch::Receiver<Arc<HashSet<PassDigest>>>,
+    /// Written by the listeners at the aliases.
+    pub(super) taken_aliases: watch::Receiver<Arc<HashSet<SocketAddr>>>,
     /// Written by the health checks of this machine's applications.
     pub(super) local_apps: watch::Receiver<Arc<LocalApps>>,
     /// Written by outlier detection.
@@ -60,6 +64,7 @@ impl InputChannels {
             connect_failures: self.connect_failures.get_and_update(),
             open_ports: self.open_ports.get_and_update(),
             tunnels: self.tunnels.get_and_update(),
+            taken_aliases: self.taken_aliases.get_and_update(),
             local_apps: self.local_apps.get_and_update(),
             findings: self.findings.get_and_update(),
             secure_hosts: self.secure_hosts.get_and_update(),
@@ -77,6 +82,7 @@ impl InputChannels {
             Ok(()) = self.connect_failures.changed() => true,
             Ok(()) = self.open_ports.changed() => true,
             Ok(()) = self.tunnels.changed() => true,
+            Ok(()) = self.taken_aliases.changed() => true,
             Ok(()) = self.local_apps.changed() => true,
             Ok(()) = self.findings.changed() => true,
             Ok(()) = self.secure_hosts.changed() => true,
@@ -91,7 +97,7 @@ impl InputChannels {
 pub(super) fn machine(node: &Node) -> Machine {
     let bytes = derive(&node.credentials.get().key.0, "alias secret", &[]);
     let alias_secret = u128::from_be_bytes(std::array::from_fn(|at| bytes[at]));
-    Machine { addresses: Vec::new(), sockets: node.own_sockets.clone(), alias_secret }
+    Machine { addresses: Vec::new(), sockets: node.own_sockets.clone(), alias_secret, has_low_ports: has_low_ports() }
 }
 
 /// Publishes the pools, and keeps their aliases for the next process.
@@ -209,6 +215,7 @@ mod tests {
             connect_failures: watch::channel(Arc::default()).1,
             open_ports: watch::channel(Arc::default()).1,
             tunnels: watch::channel(Arc::default()).1,
+            taken_aliases: watch::channel(Arc::default()).1,
             local_apps: watch::channel(Arc::default()).1,
             findings: watch::channel(Arc::default()).1,
             secure_hosts: watch::channel(SecureHosts::default()).1,

@@ -10,6 +10,7 @@
 //! removal. A balancer that starts may have missed one: `wait` decides when it knows enough to use invited backends.
 
 mod command;
+mod effect;
 mod peers;
 mod stores;
 mod wait;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 pub(crate) use command::SeenLines;
+pub(super) use effect::{Effect, Senders};
 use scrimp_admin::RemovalRequest;
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::pass::{Origin, Pass, Removals};
@@ -45,6 +47,7 @@ struct Ledger {
     removals: watch::Sender<Arc<Removals>>,
     /// Whether the wait after the start is over.
     is_known: watch::Sender<bool>,
+    effect: Effect,
 }
 
 impl Ledger {
@@ -70,9 +73,9 @@ impl Ledger {
 }
 
 /// Starts to keep and exchange the removals. Returns the channel for `scrimp remove`, and the input for the pools.
-pub(super) fn start(node: &mut Node, lines: SeenLines) -> (mpsc::Sender<RemovalRequest>, Trust) {
+pub(super) fn start(node: &mut Node, lines: SeenLines, effect: Effect) -> (mpsc::Sender<RemovalRequest>, Trust) {
     let is_known = watch::Sender::new(node.balancers.own().get().knows_removals);
-    let ledger = Ledger { removals: node.removals.clone(), is_known };
+    let ledger = Ledger { removals: node.removals.clone(), is_known, effect };
     let stores = stores::start(node, &ledger);
     let peers = peers::start(node, &ledger, &stores);
     wait::start(node, &ledger, &peers, &stores);

@@ -88,7 +88,7 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
         format!("cannot read the {what} {shown}: {error}{remedy}")
     };
     let mut bytes = Vec::new();
-    let file = std::fs::File::open(path).map_err(failed)?;
+    let file = scrimp_sys::paths::open(path).map_err(failed)?;
     file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
     match u64::try_from(bytes.len()) {
         Ok(0..=FILE_BYTES_MAX) => Ok(bytes),

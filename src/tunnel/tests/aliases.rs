@@ -44,7 +44,8 @@ impl Front {
         listeners.linger = linger;
         listeners.room.set(Arc::new(Room::new(4))).unwrap();
         let pools = watch::Sender::new(Arc::new(pools));
-        let task = AbortOnDropHandle::new(tokio::spawn(listeners.clone().run(pools.subscribe())));
+        let task =
+            AbortOnDropHandle::new(tokio::spawn(listeners.clone().run(pools.subscribe(), watch::Sender::default())));
         let front = Self { aliases, pools, listeners, _task: task };
         front.wait_for_endpoints(1).await;
         front

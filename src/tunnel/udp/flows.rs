@@ -40,6 +40,12 @@ impl<T> Flows<T> {
         self.by_last_use.insert((now, flow));
     }
 
+    pub(super) fn remove(&mut self, flow: Flow) {
+        if let Some((last_use, _)) = self.all.remove(&flow) {
+            self.by_last_use.remove(&(last_use, flow));
+        }
+    }
+
     /// Removes the flow that has been idle longest.
     pub(super) fn evict(&mut self) {
         if let Some((_, flow)) = self.by_last_use.pop_first() {

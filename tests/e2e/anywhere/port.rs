@@ -108,7 +108,7 @@ fn removed_key_gets_no_tunnel() {
         })
     };
     assert_eq!(dial(&bad), Ok(()));
-    super::removal::expect(&lb, "remove bad --force", 0, &[]);
+    lb.expect("remove bad --force", 0, &[]);
     assert_eq!([dial(&bad), dial(&good)], [Err(Some(Refusal::Removed)), Ok(())]);
 }
 

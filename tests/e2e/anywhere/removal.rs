@@ -10,26 +10,13 @@ use rustls::pki_types::CertificateDer;
 use scrimp_model::certificate::issuer_key_and_serial;
 use scrimp_model::pass::{Credentials, IssuedName, Origin as PassOrigin, Pass};
 use support::application::Application;
-use support::node::{Cluster, Node, http_get, ready, run, write_key};
+use support::node::{Cluster, Node, http_get, ready, write_key};
 use support::pebble::{Pebble, write_hosts};
 use support::tls::{any_client, connect, leaf, read_head};
 use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, eventually, eventually_within, free_port, poll_slowly, promise};
 
 const TUNNEL: &str = "direct = []\n";
-
-/// Runs a command for a node, and returns its exit status and output.
-fn command(node: &Node, words: &str) -> (i32, String) {
-    let admin = format!("unix:{}", node.socket.display());
-    let (status, text) = run(&words.split_whitespace().chain(["--admin", &admin]).collect::<Vec<_>>());
-    (status.code().unwrap(), text)
-}
-
-#[track_caller]
-pub(super) fn expect(node: &Node, words: &str, status: i32, fragments: &[&str]) {
-    let (code, text) = command(node, words);
-    assert!(code == status && fragments.iter().all(|one| text.contains(one)), "{words}: status {code}: {text}");
-}
 
 /// Returns the address at which the balancer with this number serves clients.
 fn ip(cluster: &Cluster, number: u8) -> Ipv4Addr {
@@ -108,7 +95,7 @@ fn remove_under_load(settings: &str) {
     let traffic = Traffic::start(&addresses, Load { has_posts: false, slow_every: 100, ..Load::light() });
     traffic.wait_for(200);
     let start = Instant::now();
-    expect(&balancers[0], "remove bad", 0, &["removed bad", "confirmed it: lb-2", "After a break-in"]);
+    balancers[0].expect("remove bad", 0, &["removed bad", "confirmed it: lb-2", "After a break-in"]);
     for lb in &balancers {
         lb.wait_json("/v1/apps", "one backend", |apps| ready(apps, "web") == 1);
     }
@@ -136,7 +123,7 @@ fn removal_under_load_loses_no_request_in_the_tunnel() {
 
 /// Opens a TCP connection and an endless download through a balancer, calls `between`, and removes their backend.
 fn check_connections_are_cut(settings: &str, between: impl FnOnce(&Node, &mut Node)) {
-    check_cut_by(settings, between, |_, lb| expect(lb, "remove bad", 0, &[]));
+    check_cut_by(settings, between, |_, lb| lb.expect("remove bad", 0, &[]));
 }
 
 fn check_cut_by(settings: &str, between: impl FnOnce(&Node, &mut Node), expel: impl FnOnce(&Cluster, &Node)) {
@@ -217,7 +204,7 @@ fn balancer_that_was_down_learns_the_removal_from_another_before_it_serves() {
     let (mut first, mut second, site) = (start(1), start(2), Site::start(&cluster));
     [&first, &second].into_iter().for_each(|lb| lb.wait_ready_backends("web", 2));
     second.kill();
-    expect(&first, "remove bad", 0, &["These balancers are down: lb-2"]);
+    first.expect("remove bad", 1, &["These balancers are down: lb-2"]);
     second = start(2);
     site.check_only_good(&cluster, 2, &second);
 
@@ -250,7 +237,7 @@ fn balancer_that_may_have_missed_a_removal_says_so_until_it_reads_another() {
     let has_saved = || members().contains(&gossip[0]) && members().contains("backend");
     eventually("lb-2 has saved its state", || has_saved() && state_file(&cluster, 2).exists());
     second.kill();
-    expect(&first, "remove bad", 0, &["These balancers are down: lb-2", "uses the backend again"]);
+    first.expect("remove bad", 1, &["These balancers are down: lb-2", "uses the backend again"]);
     first.kill();
     second = start(2);
     second.wait_problem(&["may use a backend that was removed"]);
@@ -266,14 +253,14 @@ fn backend_does_not_show_another_site_as_one_for_any_host() {
     let (listen, _lb) = (cluster.listen().port(), cluster.balancer("lb", ""));
     let _shop = cluster.invited_backend("a", &[], &[&format!("shop:1,listen={listen},domain=shop.test")]);
     let backend = cluster.invited_backend("b", &[], &[&format!("web:1,listen={listen}")]);
-    eventually("both are listed", || ["shop: ", "web: "].iter().all(|app| command(&backend, "apps").1.contains(app)));
+    eventually("both are listed", || ["shop: ", "web: "].iter().all(|app| backend.command("apps").1.contains(app)));
     let shop = format!("shop: http on port {listen} for hosts that backends do not see");
-    expect(&backend, "apps", 0, &[&shop, &format!("web: http on port {listen} for any host")]);
+    backend.expect("apps", 0, &[&shop, &format!("web: http on port {listen} for any host")]);
 }
 
 fn set_keys(cluster: &Cluster, lb: &Node, keys: &str) {
     fs::write(&cluster.key, keys).unwrap();
-    expect(lb, "reload", 0, &[]);
+    lb.expect("reload", 0, &[]);
 }
 
 #[test]
@@ -300,7 +287,7 @@ fn deleting_its_key_ends_the_problem_of_a_silent_balancer() {
 fn store_keeps_removals_through_a_new_key_for_a_new_balancer() {
     let cluster = Cluster::new();
     let mut first = balancer(&cluster, 1, "", &[]);
-    expect(&first, "remove bad --force", 0, &["removed bad"]);
+    first.expect("remove bad --force", 0, &["removed bad"]);
     let object = cluster.path("seeds/clusters/default/removals/lb-1.json");
     let before = fs::read_to_string(&object).unwrap();
     set_keys(&cluster, &first, &scrimp_config::keygen());
@@ -325,7 +312,7 @@ fn state_directory_keeps_removals_if_the_key_changes_while_the_balancer_is_off()
     let gossip = format!("127.0.0.1:{}", free_port());
     cluster.seed.clone_from(&gossip);
     let mut lb = balancer(&cluster, 1, "", &["--bind", &gossip]);
-    expect(&lb, "remove bad --force", 0, &[]);
+    lb.expect("remove bad --force", 0, &[]);
     lb.kill();
     write_key(cluster.directory.path(), "cluster.key");
     let (site, lb) = (Site::start(&cluster), balancer(&cluster, 1, "", &["--bind", &gossip]));
@@ -338,11 +325,11 @@ fn remove_refuses_unknown_names_and_holders_of_the_cluster_key() {
     let lb = cluster.balancer("lb", "");
     let holder = cluster.backend("holder", &[&web(origin.port(), cluster.listen())]);
     lb.wait_ready_backends("web", 1);
-    expect(&lb, "remove nobody", 1, &["has not seen nobody", "--force"]);
+    lb.expect("remove nobody", 1, &["has not seen nobody", "--force"]);
     for name in ["lb", "holder", "holder --force"] {
-        expect(&lb, &format!("remove {name}"), 1, &["has the cluster key", "--renew", "revokes"]);
+        lb.expect(&format!("remove {name}"), 1, &["has the cluster key", "--renew", "revokes"]);
     }
-    expect(&holder, "remove lb", 1, &["on a balancer"]);
+    holder.expect("remove lb", 1, &["on a balancer"]);
     assert!(!lb.log().contains("is removed"), "{}", lb.log());
 }
 
@@ -352,7 +339,7 @@ fn remove_fails_if_nothing_keeps_the_removal() {
     let gossip = format!("127.0.0.1:{}", free_port());
     cluster.env = vec![("STATE_DIRECTORY".to_owned(), "/dev/null/state".to_owned())];
     let lb = balancer(&cluster, 1, "", &["--bind", &gossip, "--seed", &gossip]);
-    expect(&lb, "remove bad --force", 1, &["Nothing keeps the removal", "/dev/null/state"]);
+    lb.expect("remove bad --force", 1, &["Nothing keeps the removal", "/dev/null/state"]);
     lb.wait_problem(&["cannot keep the list of removed backends"]);
 }
 
@@ -369,15 +356,15 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
     };
     let _machines = ["a", "b", "c"].map(|name| start(name, 0));
     lb.wait_ready_backends("web", 3);
-    expect(&lb, "remove a", 0, &["still in its user data", "`scrimp remove fleet`"]);
+    lb.expect("remove a", 0, &["still in its user data", "`scrimp remove fleet`"]);
     lb.wait_ready_backends("web", 2);
-    expect(&lb, "remove fleet", 0, &["reusable line fleet", "b, c"]);
+    lb.expect("remove fleet", 0, &["reusable line fleet", "b, c"]);
     lb.wait_ready_backends("web", 0);
     let _from_a_new_line = start("d", 1);
     lb.wait_ready_backends("web", 1);
     // A line without a machine needs no `--force`.
-    expect(&lb, "invite --reusable unused --domain example.com", 0, &[]);
-    expect(&lb, "remove unused", 0, &[]);
+    lb.expect("invite --reusable unused --domain example.com", 0, &[]);
+    lb.expect("remove unused", 0, &[]);
 }
 
 /// A cluster with the site `shop.test` at its first balancer, and a CA.
@@ -480,7 +467,7 @@ fn balancer_that_gets_the_new_key_late_fetches_the_new_certificate() {
     let late = shop.balancer(2, &["--key", late_file.to_str().unwrap(), "--seed", &seed]);
     eventually("the certificate is refused", || late.log().contains("not from a balancer that has the same key"));
     fs::write(&late_file, keys).unwrap();
-    expect(&late, "reload", 0, &[]);
+    late.expect("reload", 0, &[]);
     assert!(shop.wait_served(2, &late) == new, "a second certificate was ordered");
 }
 

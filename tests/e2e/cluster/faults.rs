@@ -778,7 +778,7 @@ fn partitioned_cluster_serves_on_both_sides_and_reunites() {
     observe(Duration::from_secs(20), sample(), |_| {
         for (lb, own, side) in [("lb1", "left", &LEFT), ("lb2", "right", &RIGHT)] {
             expect_in_use(&lab, &mut found, lb, own, &side[1..]);
-            expect_no_empty_pool(&lab, &mut found, lb, &["both", "left", "right"]);
+            expect_known(&lab, &mut found, lb, &["both", "left", "right"]);
         }
     });
     for host in &hosts {
@@ -795,12 +795,8 @@ fn partitioned_cluster_serves_on_both_sides_and_reunites() {
     found.finish();
 }
 
-/// Records applications without any backend, even one as a last resort.
-fn expect_no_empty_pool(lab: &Lab, found: &mut Findings, lb: &str, apps: &[&str]) {
-    let status = lab.node(lb).json("/v1/status");
-    let empty = &status["empty_routes"];
-    let has_none = empty.as_array().is_some_and(Vec::is_empty);
-    found.expect(has_none, format!("a route without backends at {lb}"), || empty.to_string());
+/// Records applications that a balancer has forgotten. Their clients would get 404 in place of 503.
+fn expect_known(lab: &Lab, found: &mut Findings, lb: &str, apps: &[&str]) {
     let view = lab.node(lb).json("/v1/apps");
     for app in apps {
         let entry = view["apps"].as_array().into_iter().flatten().find(|entry| entry["name"] == *app);

@@ -211,6 +211,20 @@ fn token_without_names_is_checked() {
 
 #[test]
 #[ignore = "needs namespaces, Knot and unbound"]
+fn domain_of_a_backend_gets_no_record() {
+    let (mut site, name) = (Site::new(Way::Rfc2136), "mail.example.com");
+    site.start_backend("web1", "mail", &format!(",domain={name}"));
+    site.start_balancer("lb1");
+    site.wait_settled(&["lb1"]);
+    site.lab.node("lb1").wait_ready_backends("mail", 1);
+    // This change of the records comes after the offer.
+    site.start_balancer("lb2");
+    site.wait_settled(&PAIR);
+    assert!(site.lab.inside("provider", || site.knot.records(name, "A")).is_empty());
+}
+
+#[test]
+#[ignore = "needs namespaces, Knot and unbound"]
 fn foreign_record_and_stranger_are_named_and_stay() {
     let mut site = Site::new(Way::Hetzner);
     let [own, stranger, dead] = ["lb1", "lb3", "lb4"].map(|host| site.lab.address(host));

@@ -114,17 +114,9 @@ fn routes_by_host_and_path_follow_the_backends() {
     assert_eq!(body("shop.example.com", "/apix"), (200, "shop\n".to_owned()));
     assert_eq!(body("any.example.com", "/api"), (200, "other\n".to_owned()));
     assert_eq!(body("example.org", "/").0, 404);
-    // A killed backend is suspected. It is the only one with its routes, so requests still go to it as a last resort.
+    // The routes of a killed backend stay, so that its requests do not go to the application for the wildcard.
     one.kill();
-    let is_last_resort = |apps: &serde_json::Value| {
-        let shop = apps["apps"].as_array()?.iter().find(|app| app["name"] == "shop")?;
-        let backend = &shop["backends"][0];
-        Some(backend["state"] == "suspected" && backend["reason"].as_str()?.contains("last resort"))
-    };
-    lb.wait_json("/v1/apps", "`shop` has its backend as a last resort", |apps| {
-        is_last_resort(apps).unwrap_or_default()
-    });
-    assert_eq!(body("shop.example.com", "/"), (200, "shop\n".to_owned()));
+    eventually("the killed backend's route has no backend", || body("shop.example.com", "/").0 == 503);
     assert_eq!(body("any.example.com", "/").0, 200);
     assert!(two.end().success());
     // Its route stays for a minute, because the backend may only restart.

@@ -231,28 +231,30 @@ fn requests_wait_while_all_backends_are_suspected() {
 }
 
 #[test]
-fn envoy_3263_only_backend_still_gets_requests_while_down() {
+fn envoy_3263_only_backend_still_gets_requests_until_it_is_down() {
     for on_removal in [OnRemoval::Kill, OnRemoval::Drain] {
         let paused = PausedOrigin::new("paused");
         let at = [paused.origin.address];
         let proxy = HttpProxy::on(TestProxy::with(|config| config.on_removal = on_removal), &at);
-        let mut get = send_to(&proxy, &paused, GET);
-        publish_as(&proxy, &at, 1, MemberState::Down, Reach::Silent);
-        // Its response will probably not come, and no other backend is left.
-        assert_eq!(get.response().status(), 502, "{on_removal:?}");
-        // New requests still go to it, and later changes of its state do not abort them.
+        publish_as(&proxy, &at, 1, MemberState::Suspect, Reach::Silent);
+        // Requests still go to it, and later changes of its state do not abort them.
         let mut late = send_to(&proxy, &paused, POST);
-        publish_as(&proxy, &at, 1, MemberState::Down, Reach::Unknown);
+        publish_as(&proxy, &at, 1, MemberState::Alive, Reach::Silent);
         publish_as(&proxy, &at, 1, MemberState::Alive, Reach::Answers);
         paused.answer_all();
         assert_eq!(late.response().text(), "paused", "{on_removal:?}");
-        assert_eq!(proxy.get("/").text(), "paused");
         assert_eq!(proxy.counters.no_backend.get(), 0);
+        // Its address may belong to a stranger now.
+        publish_as(&proxy, &at, 1, MemberState::Down, Reach::Silent);
+        until("the workers have the new state", || {
+            proxy.pools().loads().all(|load| load.health() == scrimp_model::backend::BackendHealth::Down)
+        });
+        assert_eq!(proxy.get("/").status(), 503, "{on_removal:?}");
     }
     // If nothing listens at the backend's port, the client gets status 502.
     let gone = [closed_address()];
     let proxy = HttpProxy::on(TestProxy::new(), &gone);
-    publish_as(&proxy, &gone, 1, MemberState::Down, Reach::Silent);
+    publish_as(&proxy, &gone, 1, MemberState::Suspect, Reach::Silent);
     assert_eq!(proxy.get("/").status(), 502);
 }
 
@@ -305,7 +307,7 @@ fn backend_is_not_suspected_within_1_s_after_a_response() {
     assert_eq!(load(a.address).since_success(Instant::now()), None);
     until("a has answered", || proxy.get("/").text() == "a");
     assert!(load(a.address).since_success(Instant::now()).unwrap() < SOON);
-    for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Silent)] {
+    for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Suspect, Reach::Silent)] {
         publish_as(&proxy, &both, 0, MemberState::Alive, Reach::Answers);
         let asked = || {
             until("a has answered", || proxy.get("/").text() == "a");

@@ -77,7 +77,7 @@ pub(super) fn check(bytes: &[u8]) {
     let mut text = String::new();
     match site.find(Wanted { path: &path, prefix: None, accepts_html: true }) {
         Ok(mut found) => _ = found.file.read_to_string(&mut text).unwrap(),
-        Err(Miss::Absent | Miss::Refused) => return,
+        Err(Miss::Absent | Miss::Refused | Miss::Private(_)) => return,
         Err(Miss::Failed(error)) => panic!("{path:?}: {error}"),
     }
     // The balancer's view of the path.

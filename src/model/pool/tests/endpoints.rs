@@ -26,10 +26,13 @@ fn node_is_down_only_if_gossip_and_probes_agree() {
         let of_one = both.endpoints.iter().filter(|((_, address), _)| address.ip() == one.ip);
         assert_eq!(of_one.map(|(_, endpoint)| endpoint.condition.health()).collect::<Vec<_>>(), [expected; 2]);
         assert_eq!(both.unhealthy(), if is_healthy { 0 } else { 2 });
-        // Without another backend, it serves as a last resort.
-        let alone = pools(&[one]);
-        assert_eq!((served(&alone, "h.com", "/"), tcp(&alone, 5000)), ("a 1".to_owned(), "t 1".to_owned()));
-        assert_eq!(found(&alone, "h.com", "/").unwrap().is_last_resort, !is_healthy, "{state:?} {reach:?}");
+        // Without another backend, it serves as a last resort. The address of a node that is down may be a stranger's.
+        let (alone, octet) =
+            (pools(std::slice::from_ref(&one)), if expected == BackendHealth::Down { "" } else { " 1" });
+        assert_eq!((served(&alone, "h.com", "/"), tcp(&alone, 5000)), (format!("a{octet}"), format!("t{octet}")));
+        assert_eq!(found(&alone, "h.com", "/").unwrap().is_last_resort, expected == BackendHealth::Suspected);
+        let tunnelled = pools(&[Node { is_behind_nat: true, ..one }]);
+        assert_eq!(found(&tunnelled, "h.com", "/").unwrap().backends.len(), 1, "{state:?} {reach:?}");
     }
 }
 
@@ -87,7 +90,7 @@ fn istio_20135_last_resort_is_the_healthiest_that_is_left() {
     assert_eq!(seen([fine, suspected, down]), ("a 1".to_owned(), false));
     assert_eq!(seen([suspected, suspected, down]), ("a 1 2".to_owned(), true));
     assert_eq!(seen([down, suspected, down]), ("a 2".to_owned(), true));
-    assert_eq!(seen([down, down, down]), ("a 1 2 3".to_owned(), true));
+    assert_eq!(seen([down, down, down]), ("a".to_owned(), false));
     assert_eq!(seen([down, (MemberState::Down, Reach::Answers), suspected]), ("a 2".to_owned(), false));
     // A draining backend is never a last resort. A suspected one is, even beside a draining one.
     let draining = all[0].clone().with(AppState::Draining);
@@ -103,9 +106,10 @@ fn recent_data_keeps_a_backend_healthy_for_a_second() {
     let load = Arc::clone(&found(&first, "h.com", "/").unwrap().backends[0].load);
     let after = |millis| start + Duration::from_millis(millis);
     load.record_success(after(100));
-    for (state, reach) in
-        [(MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Silent), (MemberState::Down, Reach::Unknown)]
-    {
+    let down = [nodes[0].clone().is(MemberState::Down), nodes[1].clone()];
+    let after_down = next_at(&first, &down, &PoolInputs::default(), after(100));
+    assert_eq!(served(&after_down, "h.com", "/"), "a 2", "a stranger may have sent the data");
+    for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Suspect, Reach::Silent)] {
         let doubted = [nodes[0].clone().is(state).reached(reach), nodes[1].clone()];
         let at = |millis| next_at(&first, &doubted, &PoolInputs::default(), after(millis));
         for millis in [100, 101, 600, 1098] {
@@ -211,12 +215,13 @@ fn suspected_backend_keeps_its_load_and_turn() {
 
 #[test]
 fn load_is_renewed_once_when_a_node_goes_down() {
-    let up = node(1, &[app("a", &["h.com"], "/")]);
+    let up = Node { is_behind_nat: true, ..node(1, &[app("a", &["h.com"], "/")]) };
     let down = up.clone().is(MemberState::Down);
     let first = pools(std::slice::from_ref(&up));
+    let key = first.endpoints.keys().next().unwrap().clone();
     let second = next(&first, std::slice::from_ref(&down));
     first.update_loads(&second);
-    assert!(first.endpoints[&key(1)].load.removed.is_cancelled());
+    assert!(first.endpoints[&key].load.removed.is_cancelled());
     let pool = found(&second, "h.com", "/").unwrap();
     assert!(pool.is_last_resort && !pool.backends[0].load.removed.is_cancelled());
     let lease = pool.pick(client(), &[]).unwrap();
@@ -233,8 +238,8 @@ fn load_is_renewed_once_when_a_node_goes_down() {
             let later = now + Duration::from_secs(after);
             let pools = next_at(&last, std::slice::from_ref(&down), &PoolInputs::default(), later);
             last.update_loads(&pools);
-            assert_eq!(pools.endpoints[&key(1)].condition.health() != BackendHealth::Healthy, is_out);
-            assert!(Arc::ptr_eq(&pools.endpoints[&key(1)].load, &lease.backend().load));
+            assert_eq!(pools.endpoints[&key].condition.health() != BackendHealth::Healthy, is_out);
+            assert!(Arc::ptr_eq(&pools.endpoints[&key].load, &lease.backend().load));
             assert!(!lease.backend().load.removed.is_cancelled());
             last = pools;
         }
@@ -256,7 +261,7 @@ fn offer_of_a_node_that_is_down_ends_when_it_returns() {
     // A later run has left.
     let left = |since| Node { id: 7, since, ..node(1, &[app("a", &["h.com"], "/")]).is(MemberState::Left) };
     assert!(pools(&[down.clone(), left(20)]).routes.is_empty());
-    assert_eq!(served(&pools(&[down.clone(), left(5)]), "h.com", "/"), "a 1", "an earlier run left");
+    assert_eq!(served(&pools(&[down.clone(), left(5)]), "h.com", "/"), "a", "an earlier run left");
     // Another node has the same name. If both answer, both serve.
     let twin = Node { id: 8, name: "n1".to_owned(), ..node(2, &[app("a", &["h.com"], "/")]) };
     assert_eq!(served(&pools(&[down.clone(), twin.clone()]), "h.com", "/"), "a 2");

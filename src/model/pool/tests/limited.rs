@@ -65,7 +65,7 @@ fn tcp_claim_keeps_no_port_from_a_site() {
         assert_eq!(served(&after(&[&all[1..], &all], &inputs), "h.com", "/"), "web 1", "the thief was first");
         assert_eq!(served(&after(&[&all[..1], &all[1..]], &inputs), "h.com", "/"), "web", "the site restarts");
         let down = [site.clone().is(MemberState::Down), all[1].clone()];
-        assert_eq!(served(&after(&[&all[..1], &down], &inputs), "h.com", "/"), "web 1", "the last resort");
+        assert_eq!(served(&after(&[&all[..1], &down], &inputs), "h.com", "/"), "web", "the site is down");
         let all = [site, thief(&[evil(Protocol::Tcp, 443)])];
         let waiting = after(&[&all[1..], &all], &with_certificates(&[]));
         assert!(matches!(waiting.stream(port(443)), Some(PortRoutes::Http(_))), "before the first certificate");

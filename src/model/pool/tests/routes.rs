@@ -288,7 +288,7 @@ fn route_returns_to_the_application_that_was_gone_for_some_minutes() {
     let starting = [both[0].clone().with(AppState::Starting), other.clone()];
     assert_eq!(served(&at(&taken, &starting, 600), "h.com", "/"), "a-test 1");
     let down = both.clone().map(|node| node.is(MemberState::Down));
-    assert_eq!(served(&at(&taken, &down, 600), "h.com", "/"), "a-test 1");
+    assert_eq!(served(&at(&taken, &down, 600), "h.com", "/"), "a-test");
     assert_eq!(served(&at(&taken, &both, 609), "h.com", "/"), "shop 2");
     assert_eq!(served(&at(&taken, &both, 611), "h.com", "/"), "a-test 1");
     // From then on, it keeps the route.

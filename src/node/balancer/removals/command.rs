@@ -1,17 +1,17 @@
 //! Answers `scrimp remove`: raises the generation of a name, and waits until the removal is stored and confirmed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_admin::RemovalRequest;
-use scrimp_model::member::{Member, Role, Roster};
+use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::name::NodeName;
 use scrimp_model::pass::{IssuedName, Origin, Pass, Removals};
 use scrimp_report::balancers::{Balancers, OtherBalancer};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::peers::PeerLists;
 use super::stores::{Place, Places};
@@ -22,6 +22,9 @@ use crate::Node;
 const REQUESTS_MAX: usize = 4;
 /// Timeout for the stores and for the confirmations of the other balancers.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Interval of the checks whether all balancers have confirmed a removal.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 
 const REPLACE_THE_KEY: &str = "\
 If that machine is lost or was broken into, replace the key:
@@ -99,26 +102,49 @@ impl Remover {
         let stored = async { drop(places.wait_for(|all| all.iter().all(|place| place.has_tried(&removal))).await) };
         let _ = timeout(CONFIRM_TIMEOUT, async { tokio::join!(stored, self.wait_for_balancers(&removal)) }).await;
         text.add_places(&self.places.get(), &removal);
-        text.add_balancers(&self.balancers.others().get(), &self.unconfirmed(&removal));
+        let others = self.balancers.others().get();
+        text.add_balancers(
+            &others,
+            self.unconfirmed(&removal).into_iter().chain(absent(&others, &self.roster.get())).collect(),
+        );
         text.finish()
     }
 
     async fn wait_for_balancers(&self, removal: &Removals) {
-        let (mut lists, mut others) = (self.peers.subscribe(), self.balancers.others());
         while !self.unconfirmed(removal).is_empty() {
-            tokio::select! {
-                _ = lists.changed() => {}
-                _ = others.changed() => {}
-            }
+            sleep(CONFIRM_INTERVAL).await;
         }
     }
 
-    /// Returns the running balancers whose list lacks the removal.
-    fn unconfirmed(&self, removal: &Removals) -> BTreeSet<NodeName> {
+    /// Returns the running balancers that may still use the backend, with this one, and the reasons.
+    fn unconfirmed(&self, removal: &Removals) -> Vec<(String, String)> {
         let (lists, others) = (self.peers.get(), self.balancers.others().get());
-        let has_it = |other: &OtherBalancer| lists.get(&other.id).is_some_and(|list| list.removals.covers(removal));
-        others.iter().filter(|other| other.is_present() && !has_it(other)).map(|other| other.name.clone()).collect()
+        let reason = |other: &OtherBalancer| match lists.get(&other.id).filter(|list| list.removals.covers(removal)) {
+            Some(list) => list.obstacle.as_ref().map(ToString::to_string),
+            None => Some("it has not confirmed the removal: allow TCP port 7377 between the balancers".to_owned()),
+        };
+        let present = others.iter().filter(|other| other.is_present());
+        let own = self.ledger.effect.obstacle(removal).map(|reason| ("this balancer".to_owned(), reason.to_string()));
+        own.into_iter().chain(present.filter_map(|other| Some((other.name.to_string(), reason(other)?)))).collect()
     }
+}
+
+/// Returns the balancers that are not there but may still serve clients, and the reasons. The last run of each name counts.
+fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String> {
+    let reason = |other: &OtherBalancer| match other.membership {
+        MemberState::Left if other.state.as_ref().is_some_and(|state| state.generates) => {
+            Some("scrimp is stopped there, but nginx or HAProxy serves on: start scrimp, or stop that program")
+        }
+        MemberState::Left => None,
+        _ => Some("it does not answer: if its machine is on, run this command there too"),
+    };
+    let since =
+        |run: &OtherBalancer| roster.members.iter().find(|member| member.id == run.id).map(|member| member.since);
+    let last_runs = others.iter().filter(|run| {
+        let is_later = |other: &OtherBalancer| other.is_present() || since(other) > since(run);
+        !others.iter().any(|other| other.name == run.name && is_later(other))
+    });
+    last_runs.filter_map(|run| Some((run.name.to_string(), reason(run)?.to_owned()))).collect()
 }
 
 /// Returns the entry that removes `name`, and the beginning of the answer. An error says why nothing is removed.
@@ -206,16 +232,11 @@ impl Answer {
         self.lines.extend(failures);
     }
 
-    fn add_balancers(&mut self, others: &[OtherBalancer], unconfirmed: &BTreeSet<NodeName>) {
+    /// `users` are the balancers that may still use the backend, with the reasons.
+    fn add_balancers(&mut self, others: &[OtherBalancer], users: Vec<(String, String)>) {
         let running: BTreeSet<_> = others.iter().filter(|other| other.is_present()).map(|other| &other.name).collect();
         let down: BTreeSet<_> = others.iter().map(|other| &other.name).filter(|name| !running.contains(name)).collect();
-        if !unconfirmed.is_empty() {
-            self.errors.push(format!(
-                "These balancers have not confirmed it, and may still use the backend: {}. Allow TCP port 7377 between \
-                 the balancers, and see `scrimp status` there.",
-                list(unconfirmed)
-            ));
-        } else if !running.is_empty() {
+        if users.is_empty() && !running.is_empty() {
             self.lines.push(format!("The other balancers have confirmed it: {}.", list(running)));
         }
         if !down.is_empty() {
@@ -225,6 +246,9 @@ impl Answer {
                 list(down)
             ));
         }
+        let errors =
+            users.into_iter().map(|(name, reason)| format!("It may still get requests from {name}: {reason}."));
+        self.errors.extend(errors);
     }
 
     fn finish(self) -> Result<String, String> {

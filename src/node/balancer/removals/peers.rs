@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use scrimp_gossip::{Gossip, Reader};
+use scrimp_model::backoff::Backoff;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic, digest_of};
 use scrimp_model::member::NodeId;
 use scrimp_model::pass::Removals;
+use scrimp_report::Remark;
 use scrimp_seed::StoredRemovals;
+use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -20,9 +24,14 @@ use crate::Node;
 /// Number of names in a page. With the longest names, a page has 40 KB.
 const PAGE_NAMES: usize = 512;
 
+/// The pauses between two checks whether the removals are in effect.
+const RECHECK: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+
 #[derive(Serialize, Deserialize)]
 struct Index {
     is_known: bool,
+    /// See [`PeerList::obstacle`].
+    obstacle: Option<Remark>,
     pages: Vec<DocumentDigest>,
 }
 
@@ -33,6 +42,8 @@ pub(super) struct PeerList {
     /// Whether that balancer has ended its wait after the start.
     pub(super) is_known: bool,
     pub(super) removals: Arc<Removals>,
+    /// Why that balancer may still use a backend in `removals`.
+    pub(super) obstacle: Option<Remark>,
 }
 
 /// The lists of the other balancers. All of them are merged into this balancer's.
@@ -41,13 +52,15 @@ pub(super) type PeerLists = watch::Sender<BTreeMap<NodeId, PeerList>>;
 /// Starts the exchange.
 pub(super) fn start(node: &mut Node, ledger: &Ledger, places: &Places) -> PeerLists {
     let inbox = Inbox { ledger: ledger.clone(), lists: PeerLists::default() };
-    let (documents, offered) = watch::channel(Arc::new(encode(&ledger.removals.get(), ledger.is_known.get())));
+    let removals = ledger.removals.get();
+    let obstacle = ledger.effect.obstacle(&removals);
+    let (documents, offered) = watch::channel(Arc::new(encode(&removals, ledger.is_known.get(), obstacle)));
     node.spawn_until_closed(offer(ledger.clone(), places.clone(), documents));
     node.spawn_until_closed(scrimp_gossip::exchange(Arc::clone(&node.gossip), offered, inbox.clone()));
     inbox.lists
 }
 
-/// Offers each new list. Another balancer takes that as a confirmation, so the list is first written to the disk.
+/// Offers each new list. Without an obstacle, another balancer takes that as a confirmation, so the list is first written to the disk.
 async fn offer(ledger: Ledger, places: Places, documents: watch::Sender<Arc<Documents>>) {
     let (mut changes, mut known) = (ledger.removals.subscribe(), ledger.is_known.subscribe());
     loop {
@@ -55,16 +68,24 @@ async fn offer(ledger: Ledger, places: Places, documents: watch::Sender<Arc<Docu
         if is_known {
             let _ = places.subscribe().wait_for(|places| places[0].has_tried(&removals)).await;
         }
-        documents.send_replace(Arc::new(encode(&removals, is_known)));
-        tokio::select! {
-            _ = changes.changed() => {}
-            _ = known.changed() => {}
+        let mut last = None;
+        for checks in 0.. {
+            let obstacle = ledger.effect.obstacle(&removals);
+            let due = obstacle.is_some().then(|| Instant::now() + RECHECK.delay(checks));
+            if last.replace(obstacle.clone()).is_none_or(|last| last != obstacle) {
+                documents.send_replace(Arc::new(encode(&removals, is_known, obstacle)));
+            }
+            tokio::select! {
+                _ = changes.changed() => break,
+                _ = known.changed() => break,
+                () = sleep_until(due) => {}
+            }
         }
     }
 }
 
-fn encode(removals: &Removals, is_known: bool) -> Documents {
-    let (mut documents, mut index) = (Documents::default(), Index { is_known, pages: Vec::new() });
+fn encode(removals: &Removals, is_known: bool, obstacle: Option<Remark>) -> Documents {
+    let (mut documents, mut index) = (Documents::default(), Index { is_known, obstacle, pages: Vec::new() });
     for names in Vec::from_iter(removals.0.clone()).chunks(PAGE_NAMES) {
         let page = StoredRemovals::new(Removals(names.iter().cloned().collect())).to_json().into_bytes();
         index.pages.push(digest_of(&page));
@@ -96,7 +117,7 @@ impl Reader for Inbox {
 
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
         let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
-        let own = encode(&self.ledger.removals.get(), false);
+        let own = encode(&self.ledger.removals.get(), false, None);
         let mut removals = Removals::default();
         for digest in index.pages.into_iter().take(Removals::NAMES_MAX.div_ceil(PAGE_NAMES)) {
             let page = match own.all.get(&digest) {
@@ -106,7 +127,8 @@ impl Reader for Inbox {
             removals.merge(&StoredRemovals::from_json(&page).ok_or("a page is malformed")?.removals);
         }
         self.ledger.merge(&removals);
-        let list = PeerList { digest: digest_of(bytes), is_known: index.is_known, removals: Arc::new(removals) };
+        let Index { is_known, obstacle, .. } = index;
+        let list = PeerList { digest: digest_of(bytes), is_known, removals: Arc::new(removals), obstacle };
         self.lists.send_modify(|lists| drop(lists.insert(node, list)));
         Ok(())
     }
@@ -125,7 +147,7 @@ mod tests {
     #[test]
     fn longest_list_fits_into_documents() {
         let names = (0..Removals::NAMES_MAX).map(|number| (format!("{number:064}").parse().unwrap(), u32::MAX));
-        let documents = encode(&Removals(names.collect()), true);
+        let documents = encode(&Removals(names.collect()), true, None);
         assert_eq!(documents.all.len(), Removals::NAMES_MAX.div_ceil(PAGE_NAMES) + 1);
         assert!(documents.all.values().all(|document| document.len() <= DOCUMENT_BYTES_MAX));
     }

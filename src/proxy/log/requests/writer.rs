@@ -1,8 +1,8 @@
 //! Writes the request log to a file that is rotated by size, or to standard output.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +104,7 @@ fn write_to_file(open: &mut Option<Open>, path: &Path, size_max: u64, text: &[u8
 impl Open {
     fn new(path: &Path) -> io::Result<Self> {
         // The log has addresses of clients.
-        let file = OpenOptions::new().create(true).append(true).mode(0o640).open(path)?;
+        let file = scrimp_sys::paths::append(path, 0o640)?;
         let now = file.metadata()?;
         Ok(Self { id: (now.dev(), now.ino()), file })
     }

@@ -15,7 +15,6 @@ use support::node::{Cluster, Node};
 use support::{eventually, free_port, require};
 
 use crate::anywhere::relay::Successor;
-use crate::anywhere::removal::expect;
 
 /// How long a client waits before it repeats a datagram.
 const RETRY: Duration = Duration::from_millis(100);
@@ -170,7 +169,7 @@ fn removal_ends_the_flows_of_a_backend() {
     let sender = ask(&client, "before").1;
     let _good = good.offer(&cluster, "good", listen);
     lb.wait_ready_backends("echo", 2);
-    expect(&lb, "remove bad", 0, &[]);
+    lb.expect("remove bad", 0, &[]);
     eventually("the backend closes the socket of the flow", || UdpSocket::bind(sender).is_ok());
     assert_eq!(ask(&client, "after").0, "good");
 }

@@ -1,0 +1,50 @@
+//! Reports which backends nginx or HAProxy may use without scrimp. `scrimp remove` waits until its backend is none of them.
+
+use std::sync::Arc;
+
+use scrimp_model::pass::Pass;
+use scrimp_model::pool::Pools;
+use scrimp_report::{DirectBackends, GenerateReport};
+use tokio::sync::watch;
+
+use crate::workers::Program;
+
+type Report = watch::Sender<Arc<GenerateReport>>;
+
+/// Reports that a file for `pools` may be in use from now on, beside the last one. Returns its backends.
+pub(crate) fn note_loading(report: &Report, pools: &Pools) -> Vec<Arc<Pass>> {
+    let direct = pools.endpoints.values().filter(|endpoint| endpoint.tunnel.is_none());
+    let mut passes = Vec::new();
+    add(&mut passes, direct.filter_map(|endpoint| endpoint.load.pass()));
+    change(report, |backends| backends.in_file.iter_mut().for_each(|all| add(all, passes.iter().cloned())));
+    passes
+}
+
+/// Reports that only the file with `passes` is in use. The backends of earlier files count until the old workers have ended.
+pub(crate) fn note_loaded(report: &Report, passes: Vec<Arc<Pass>>, program: &Program) {
+    change(report, |DirectBackends { in_file, in_old_workers }| {
+        add(in_old_workers, in_file.take().unwrap_or_default());
+        in_old_workers.retain(|pass| !passes.contains(pass));
+        if !in_old_workers.is_empty() && program.count_old_workers() == 0 {
+            in_old_workers.clear();
+        }
+        *in_file = Some(passes);
+    });
+}
+
+/// Changes the report without waking its readers: none waits for these values.
+pub(crate) fn change(report: &Report, edit: impl FnOnce(&mut DirectBackends)) {
+    report.send_if_modified(|report| {
+        edit(Arc::make_mut(&mut Arc::make_mut(report).direct));
+        false
+    });
+}
+
+/// Adds those of `more` that `passes` lacks.
+fn add(passes: &mut Vec<Arc<Pass>>, more: impl IntoIterator<Item = Arc<Pass>>) {
+    for pass in more {
+        if !passes.contains(&pass) {
+            passes.push(pass);
+        }
+    }
+}

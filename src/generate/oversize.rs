@@ -1,0 +1,64 @@
+//! Leaves out the sites of the largest backends while a file would be too large, so that it is still written for the others.
+//!
+//! Each backend's offer has a budget of its own: see `scrimp_model::pool`. But several backends add up, each certificate makes
+//! a further server block, and an application for any host is repeated in the blocks of others. This module does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use scrimp_model::name::NodeName;
+use scrimp_model::pool::Route;
+
+use crate::rules::RuleModel;
+use crate::template::RENDERED_BYTES_MAX;
+use crate::variables::{HttpServer, Model};
+
+/// The names of the nodes that offer a route.
+pub(crate) type Nodes = BTreeSet<NodeName>;
+
+/// The bytes that the template `nginx` writes for a server block, for a location, for a rule, and for a header beside its
+/// text. The other templates write less.
+const SERVER_BYTES: usize = 3000;
+const LOCATION_BYTES: usize = 600;
+const RULE_BYTES: usize = 1500;
+const HEADER_BYTES: usize = 100;
+
+/// Whether the text would exceed its limit. Rendering takes several times as much memory, so this is estimated first.
+pub(crate) fn is_too_large(model: &Model) -> bool {
+    model.http.iter().flat_map(|port| &port.servers).map(bytes).sum::<usize>() > RENDERED_BYTES_MAX
+}
+
+/// Returns the nodes whose routes take most of the file. Without a `model`, the number of their routes decides.
+pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option<&'a Nodes> {
+    let servers = model.iter().flat_map(|model| &model.http).flat_map(|port| {
+        // The hosts of a server have the same routes, so the first one stands for all.
+        port.servers.iter().map(|server| ((port.listen, server.names.first().cloned()), bytes(server)))
+    });
+    let servers: HashMap<(u16, Option<String>), usize> = servers.collect();
+    let (mut sizes, mut counted) = (BTreeMap::<&Nodes, usize>::new(), BTreeSet::new());
+    for route in routes {
+        let host = (route.listen.get(), route.domain.as_ref().map(ToString::to_string));
+        let server = servers.get(&host).copied().filter(|_| counted.insert((&route.nodes, host)));
+        *sizes.entry(&route.nodes).or_default() += 1 + server.unwrap_or(0);
+    }
+    sizes.into_iter().max_by_key(|(_, size)| *size).map(|(nodes, _)| nodes)
+}
+
+/// Returns the warning for nodes whose routes are left out.
+pub(crate) fn warning(nodes: &Nodes) -> String {
+    let names: Vec<&str> = nodes.iter().map(NodeName::as_str).collect();
+    let whose = if names.is_empty() { "service discovery".to_owned() } else { names.join(", ") };
+    format!(
+        "the applications of {whose} are not served: with them, the file would have more than {} MiB; give them fewer domains, \
+         paths and rules, or use lb.mode = \"proxy\"",
+        RENDERED_BYTES_MAX >> 20
+    )
+}
+
+fn bytes(server: &HttpServer) -> usize {
+    let rule = |rule: &RuleModel| {
+        let headers = rule.headers.iter().map(|header| HEADER_BYTES + 3 * header.name.len() + 2 * header.value.len());
+        RULE_BYTES + 8 * rule.pattern.len() + headers.sum::<usize>()
+    };
+    let rules = server.locations.iter().flat_map(|location| location.settings.rules.iter());
+    SERVER_BYTES + server.locations.len() * LOCATION_BYTES + rules.map(rule).sum::<usize>()
+}

@@ -1,0 +1,241 @@
+//! Limits the memory that one backend's key can take on a balancer.
+//!
+//! An offer has at most 64 KiB, but a balancer expands it. Each path of an application gets a table, and each entry of that
+//! table has all inherited headers. In generate mode, each group of hosts gets a copy of all its tables, and of those of
+//! its wildcards. This module estimates the result before anything is expanded, for all runs of a key together.
+//!
+//! The prices are measured: `tests/offer_cost.rs` fails if an offer takes more than they allow.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use super::destination::Refusal;
+use super::offers::claimed_routes;
+use super::{Pool, Route};
+use crate::app::{App, AppSettings, Clients, RULES_MAX, Redirect, ResponseHeaders, Rule, Switch, Users};
+use crate::member::{Member, NodeId};
+use crate::name::{AppName, DomainPattern, PathPrefix, Port};
+
+/// The memory that one key may take, in bytes. Its offers themselves come on top.
+const BUDGET_BYTES: usize = 10 << 20;
+
+/// The bytes that each part takes on a balancer, also while the next pools or the next file are computed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Prices {
+    /// An application at one port, with its counters.
+    endpoint: usize,
+    /// One host and path of an application.
+    route: usize,
+    /// A pool, a `server` block or a `location` block, without its rules.
+    block: usize,
+    /// An entry of a table.
+    rule: usize,
+    /// A header, a user or a network in an entry.
+    item: usize,
+    /// A byte of a name, a path or a header.
+    byte: usize,
+    /// The counters of one `rate` in nginx or HAProxy. `None` for the proxy, which has one table for all, and no copies.
+    zone: Option<usize>,
+}
+
+impl Prices {
+    pub(super) const PROXY: Self =
+        Self { endpoint: 8000, route: 1000, block: 1000, rule: 1000, item: 200, byte: 4, zone: None };
+    pub(super) const GENERATE: Self =
+        Self { endpoint: 8000, route: 1500, block: 6000, rule: 9000, item: 1500, byte: 12, zone: Some(256 << 10) };
+
+    /// Returns the applications that do not fit into the budget of their key. The most expensive ones go first.
+    pub(super) fn excess<'a>(self, members: &[&'a Member]) -> HashSet<(NodeId, &'a AppName, Port)> {
+        let mut keys: HashMap<_, Vec<Offered<'a>>> = HashMap::new();
+        for member in members {
+            let key = member.pass.as_ref().map(|pass| pass.digest()).ok_or(member.id);
+            let apps = member.offer.iter().flat_map(|offer| &offer.apps);
+            keys.entry(key).or_default().extend(apps.map(|(app, _)| self.offered(member.id, app)));
+        }
+        let mut excess = HashSet::new();
+        for mut apps in keys.into_values().filter(|apps| self.of_apps(apps) > BUDGET_BYTES) {
+            apps.sort_by_cached_key(|one| self.of_apps(std::slice::from_ref(one)));
+            let counts: Vec<usize> = (1..=apps.len()).collect();
+            let fitting = counts.partition_point(|count| self.of_apps(&apps[..*count]) <= BUDGET_BYTES);
+            excess.extend(apps[fitting..].iter().map(|Offered { node, app, .. }| (*node, &app.name, app.port)));
+        }
+        excess
+    }
+
+    /// Whether routes that exist already fit into one budget.
+    pub(super) fn allows(self, routes: &[&Route]) -> bool {
+        let mut pools = HashMap::new();
+        let placed = routes.iter().map(|route| {
+            let pool = Arc::as_ptr(&route.pool).addr();
+            let price = pools.entry(pool).or_insert_with(|| self.of_pool(&route.pool)).0;
+            Placed { listen: route.listen, host: route.domain.as_ref(), path: &route.path, pool, price }
+        });
+        let routes = self.of_routes(&placed.collect::<Vec<_>>());
+        routes + pools.values().map(|(price, rates)| price + self.of_rates(*rates)).sum::<usize>() <= BUDGET_BYTES
+    }
+
+    fn offered(self, node: NodeId, app: &App) -> Offered<'_> {
+        let own = app.settings.own_rule();
+        let rules = || app.settings.rules.iter().take(RULES_MAX);
+        let prices: Vec<usize> = rules().map(|rule| self.of_rule(rule)).collect();
+        let with_inherited = |inner: &Rule| -> usize {
+            let covering = rules().zip(&prices).filter(|(rule, _)| rule.path.covers_any_case(inner.path.as_str()));
+            covering.map(|(_, price)| price).sum()
+        };
+        Offered {
+            node,
+            app,
+            routes: claimed_routes(app),
+            values: self.of_rule(&own) + rules().map(with_inherited).max().unwrap_or(0),
+            rates: rules().chain([&own]).filter(|rule| matches!(rule.rate, Some(Switch::On(_)))).count(),
+        }
+    }
+
+    fn of_apps(self, apps: &[Offered<'_>]) -> usize {
+        let mut claims: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        for (at, Offered { app, routes, .. }) in apps.iter().enumerate() {
+            for (host, path) in routes {
+                claims.entry((app.listen, host.as_ref(), path)).or_default().push(at);
+            }
+        }
+        // Routes with the same path and the same applications share a pool.
+        let mut pools: HashMap<(&PathPrefix, &[usize]), (usize, usize)> = HashMap::new();
+        let (mut placed, mut rates) = (Vec::new(), HashMap::new());
+        for (&(listen, host, path), claimants) in &claims {
+            let next = pools.len();
+            let (pool, price) = *pools.entry((path, claimants)).or_insert_with(|| {
+                let variants: BTreeMap<&AppSettings, &Offered<'_>> =
+                    claimants.iter().map(|at| (&*apps[*at].app.settings, &apps[*at])).collect();
+                rates.insert(claimants, variants.values().map(|one| one.rates).sum::<usize>());
+                (next, self.of_merged(path, &variants))
+            });
+            placed.push(Placed { listen, host, path, pool, price });
+        }
+        let pools: usize = pools.values().map(|(_, price)| price).sum();
+        apps.len() * self.endpoint + self.of_routes(&placed) + pools + self.of_rates(rates.values().sum())
+    }
+
+    /// Returns the price of the pool that a route gets from applications with these settings.
+    fn of_merged(self, path: &PathPrefix, variants: &BTreeMap<&AppSettings, &Offered<'_>>) -> usize {
+        if !variants.keys().any(|settings| settings.needs_rule_table()) {
+            return self.block;
+        }
+        let rules = variants.keys().flat_map(|settings| settings.rules.iter().take(RULES_MAX));
+        let inside = rules.filter(|rule| path.covers_any_case(rule.path.as_str()));
+        let entries: BTreeSet<&PathPrefix> = inside.map(|rule| &rule.path).chain([path]).collect();
+        let values: usize = variants.values().map(|one| one.values).sum();
+        self.block + entries.len() * (self.rule + values + path.as_str().len() * self.byte)
+    }
+
+    /// Returns the price of a pool, and the number of its rates.
+    fn of_pool(self, pool: &Pool) -> (usize, usize) {
+        let entries = || pool.rules.iter().flat_map(|table| table.entries());
+        let prices = entries().map(|values| {
+            let redirect = values.redirect_here.as_ref().map(|redirect| &redirect.to);
+            let (users, clients) = (values.users.as_ref(), values.clients.as_ref());
+            self.rule + self.of_values(&values.path, &values.response(None).headers, users, clients, redirect)
+        });
+        let rates: BTreeSet<_> = entries().filter_map(|values| values.rate.as_ref()).collect();
+        (self.block + prices.sum::<usize>(), rates.len())
+    }
+
+    fn of_rule(self, rule: &Rule) -> usize {
+        let users = rule.users.as_ref().and_then(Switch::on);
+        self.of_values(&rule.path, &rule.headers, users, rule.clients.as_ref(), rule.redirect.as_ref())
+    }
+
+    fn of_values(
+        self,
+        path: &PathPrefix,
+        headers: &ResponseHeaders,
+        users: Option<&Users>,
+        clients: Option<&Clients>,
+        redirect: Option<&Redirect>,
+    ) -> usize {
+        let headers = headers.as_slice();
+        let users = users.map_or(0, |users| users.as_slice().len());
+        let items = headers.len() + users + clients.map_or(0, |clients| clients.ranges().len().div_ceil(8));
+        let texts = headers.iter().flat_map(|header| [header.name(), header.value()]).chain([path.as_str()]);
+        let texts = texts.chain(redirect.into_iter().flat_map(|to| [to.base(), to.query(), to.fragment()]));
+        let values = items * self.item + texts.map(str::len).sum::<usize>() * self.byte;
+        // A redirect of only the path itself makes a second block.
+        if redirect.is_some() { values + self.rule } else { values }
+    }
+
+    fn of_rates(self, count: usize) -> usize {
+        count * self.zone.unwrap_or(0)
+    }
+
+    /// Returns the price of routes without their pools, but with the copies of these in generate mode.
+    fn of_routes(self, routes: &[Placed<'_>]) -> usize {
+        let bytes = |route: &Placed<'_>| route.host.map_or(0, |host| name(host).len()) + route.path.as_str().len();
+        let own: usize = routes.iter().map(|route| self.route + bytes(route) * self.byte).sum();
+        if self.zone.is_none() {
+            return own;
+        }
+        let mut hosts: HashMap<(Port, Option<&DomainPattern>), Layer<'_>> = HashMap::new();
+        for route in routes {
+            let layer = hosts.entry((route.listen, route.host)).or_default();
+            layer.locations.push((route.path, route.pool));
+            layer.price += route.price;
+        }
+        let wildcards = hosts.iter().filter_map(|((listen, host), layer)| match host {
+            Some(DomainPattern::Wildcard(parent)) => Some(((*listen, parent.as_str()), layer.price)),
+            _ => None,
+        });
+        let wildcards: HashMap<(Port, &str), usize> = wildcards.collect();
+        // Hosts with the same locations share a server block.
+        let mut servers = HashMap::new();
+        for ((listen, host), Layer { locations, price }) in &hosts {
+            let open = host.filter(|_| !locations.iter().any(|(path, _)| path.is_root()));
+            let parents = std::iter::successors(open.and_then(|host| name(host).split_once('.')), |(_, rest)| {
+                rest.split_once('.')
+            });
+            let above: Vec<_> = parents.filter_map(|(_, parent)| wildcards.get_key_value(&(*listen, parent))).collect();
+            let inherited: usize = above.iter().map(|(_, price)| **price).sum();
+            servers.insert((listen, locations, above.first().map(|(key, _)| **key)), self.block + price + inherited);
+        }
+        own + servers.values().sum::<usize>()
+    }
+}
+
+/// Returns the refusal for an application of [`Prices::excess`].
+pub(super) fn refusal() -> Refusal {
+    Refusal {
+        reason: format!("the applications of its node would take more than {} MiB on the balancer", BUDGET_BYTES >> 20),
+        remedy: "give them fewer paths, rules, headers and rates, or move some to another backend",
+    }
+}
+
+fn name(host: &DomainPattern) -> &str {
+    let (DomainPattern::Exact(name) | DomainPattern::Wildcard(name)) = host;
+    name.as_str()
+}
+
+/// An application of a member, with the parts of its price that depend on no other.
+struct Offered<'a> {
+    node: NodeId,
+    app: &'a App,
+    routes: Vec<(Option<DomainPattern>, PathPrefix)>,
+    /// The price of the values in its largest entry, with the inherited ones.
+    values: usize,
+    rates: usize,
+}
+
+/// A route with its pool.
+struct Placed<'a> {
+    listen: Port,
+    host: Option<&'a DomainPattern>,
+    path: &'a PathPrefix,
+    /// Identifies the pool.
+    pool: usize,
+    /// The price of the pool.
+    price: usize,
+}
+
+/// The routes of one host.
+#[derive(Default)]
+struct Layer<'a> {
+    locations: Vec<(&'a PathPrefix, usize)>,
+    price: usize,
+}

@@ -1,0 +1,60 @@
+//! Finds out whether a balancer has stopped using the removed backends. Only then does it confirm a removal.
+
+use std::sync::{Arc, OnceLock};
+
+use scrimp_generate::workers::Program;
+use scrimp_model::pass::{Pass, Removals};
+use scrimp_model::pool::Pools;
+use scrimp_report::{GenerateReport, Remark};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+
+/// The parts of a balancer that send requests.
+#[derive(Debug)]
+pub(crate) struct Senders {
+    pub(crate) pools: watch::Receiver<Arc<Pools>>,
+    /// The state of generate mode. `None` in proxy mode.
+    pub(crate) file: Option<watch::Receiver<Arc<GenerateReport>>>,
+    pub(crate) settings: watch::Receiver<Option<scrimp_generate::Config>>,
+}
+
+/// A handle to the [`Senders`], which start after the removals.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Effect(Arc<OnceLock<Senders>>);
+
+impl Effect {
+    pub(crate) fn follow(&self, senders: Senders) {
+        let _ = self.0.set(senders);
+    }
+
+    /// Returns why a backend in `removals` may still get requests, with the remedy. `None` if none can.
+    pub(super) fn obstacle(&self, removals: &Removals) -> Option<Remark> {
+        if removals.is_empty() {
+            return None;
+        }
+        let Some(Senders { pools, file, settings }) = self.0.get() else {
+            return Some("it is starting".to_owned().into());
+        };
+        let has_removed = |passes: &[Arc<Pass>]| passes.iter().any(|pass| removals.revokes(pass));
+        if pools
+            .get()
+            .endpoints
+            .values()
+            .filter_map(|endpoint| endpoint.load.pass())
+            .any(|pass| removals.revokes(&pass))
+        {
+            return Some("it has not applied the removal yet".to_owned().into());
+        }
+        let (report, program) = (file.as_ref()?.get(), Program::of(&settings.get()?));
+        let name = program.name();
+        let reason = if report.direct.in_file.as_deref().is_none_or(has_removed) {
+            let cause = report.error.as_deref().unwrap_or("the new file is not in use yet");
+            format!("{name} has a file that may name the backend: {cause}")
+        } else if has_removed(&report.direct.in_old_workers) && program.count_old_workers() > 0 {
+            format!("old workers of {name} still have connections, and know the backend: wait, or restart {name}")
+        } else {
+            return None;
+        };
+        Some(reason.into())
+    }
+}

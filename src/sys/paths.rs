@@ -1,0 +1,494 @@
+//! Opens the paths in a configuration without lending scrimp's rights to another user (the confused deputy problem).
+//!
+//! A user who can change a part of a path can put a symbolic link there, for example to the cluster key. So this module
+//! resolves a path itself, one name at a time, and keeps each directory open: nothing can change between check and use.
+//!
+//! - **Behind another user's link, each name must belong to that user, or be open to all.** A link belongs to its owner.
+//!   One of root or of scrimp's user belongs to the owner of its directory, who could have moved it there.
+//! - **A file for visitors must be readable by all**, or belong to the user who owns its directory. So must all that is
+//!   behind any link, because a release can contain one.
+//! - **A socket behind another user's link must be that user's**, and no socket may be that of a node.
+//! - **The name of a socket must not be root's link out of its directory**: the root of a container can make such a link.
+//! - **A named pipe must be in a place that only root controls**, because opening it blocks.
+//!
+//! The directories before the first link may be closed: the administrator has named them. Other code must not open a path
+//! by itself. `tests/parts/invariants.rs` lists the exceptions.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStringExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::path::{Component, Path, PathBuf};
+use std::sync::{Arc, LazyLock};
+
+use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, fstatfs, openat, readlinkat};
+use rustix::io::Errno;
+use rustix::process::geteuid;
+use tokio::net::UnixStream;
+
+use crate::procfs::Process;
+use crate::users;
+
+/// Maximum number of links in one path, as in the kernel: see `path_resolution(7)`.
+const LINKS_MAX: usize = 40;
+/// The names of this process's own descriptors. Only the kernel can follow these links.
+const DESCRIPTORS: [&str; 5] = ["/dev/stdin", "/dev/stdout", "/dev/stderr", "/dev/fd", "/proc/self/fd"];
+
+/// The reason why a path is opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// scrimp reads it for its own use.
+    Read,
+    /// scrimp writes to it, or creates files in it.
+    Write,
+    /// Visitors get its content.
+    Publish,
+}
+
+/// The reason why a path is refused, with the remedy. It is inside an [`io::Error`] of the kind `Other`.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Refused(String);
+
+impl Refused {
+    /// Whether `error` is a refusal, and no error of the system.
+    #[must_use]
+    pub fn is_in(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(<dyn std::error::Error + Send + Sync>::is::<Self>)
+    }
+}
+
+fn refuse(text: String) -> io::Error {
+    io::Error::other(Refused(text))
+}
+
+/// Opens a file for reading.
+///
+/// # Errors
+/// Those of the system, or [`Refused`].
+pub fn open(path: &Path) -> io::Result<File> {
+    if is_descriptor(path) {
+        return File::open(path);
+    }
+    Resolved::new(path, Purpose::Read)?.open(OFlags::RDONLY)
+}
+
+/// Reads a file of at most `bytes_max` bytes.
+///
+/// # Errors
+/// As for [`open`], or if the file is larger.
+pub fn read(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    open(path)?.take(bytes_max.saturating_add(1)).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > bytes_max {
+        return Err(io::Error::new(ErrorKind::FileTooLarge, format!("the file has more than {bytes_max} bytes")));
+    }
+    Ok(bytes)
+}
+
+/// Like [`read`], on a thread that may block.
+///
+/// # Errors
+/// As for [`read`].
+pub async fn read_async(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
+    let path = path.to_owned();
+    tokio::task::spawn_blocking(move || read(&path, bytes_max)).await?
+}
+
+/// Opens a file for appending. A missing one is created with the permissions `mode`.
+///
+/// # Errors
+/// Those of the system, or [`Refused`].
+pub fn append(path: &Path, mode: u32) -> io::Result<File> {
+    let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CLOEXEC;
+    if is_descriptor(path) {
+        return Ok(rustix::fs::open(path, flags, Mode::empty())?.into());
+    }
+    match (Resolved::new(path, Purpose::Write), path.parent().zip(path.file_name())) {
+        (Err(error), Some((parent, name))) if error.kind() == ErrorKind::NotFound => {
+            let (parent, flags) = (Resolved::new(parent, Purpose::Write)?, flags | OFlags::CREATE | OFlags::EXCL);
+            Ok(openat(&parent.last.file, name, flags, Mode::from_raw_mode(mode))?.into())
+        }
+        (resolved, _) => resolved?.open(flags),
+    }
+}
+
+fn is_descriptor(path: &Path) -> bool {
+    DESCRIPTORS.iter().any(|start| path.starts_with(start))
+}
+
+/// Connects to the Unix socket of an application, and checks its peer (`SO_PEERCRED`) before any byte is sent.
+///
+/// # Errors
+/// Those of the system, or [`Refused`]. The kind is `WouldBlock` while the listen queue is full.
+pub async fn connect(path: &Path) -> io::Result<UnixStream> {
+    let (directory, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
+    let directory = Resolved { purpose: Purpose::Write, ..Resolved::new(directory, Purpose::Read)? };
+    let socket = directory.clone().walk(name.as_ref())?;
+    let stream = UnixStream::connect(socket.stable_path()).await?;
+    let (peer, real) = (stream.peer_cred()?, socket.path());
+    if let Some((link, _)) = socket.link.as_ref().filter(|(_, maker)| *maker != Maker::User(peer.uid())) {
+        return Err(refuse(format!(
+            "the link {} leads to {}, a socket of another user ({}): if that is the application, name the socket without \
+             the link",
+            link.display(),
+            real.display(),
+            users::name_of(peer.uid())
+        )));
+    }
+    if peer.pid().is_some_and(|id| is_node(id.cast_unsigned())) {
+        return Err(refuse(format!("{} is a socket of scrimp itself: name that of the application", real.display())));
+    }
+    if socket.link.is_none() && !socket.last.ancestors().any(|part| part.is(directory.metadata())) {
+        let text = "outside of its directory: if that is the application, name the socket without the link";
+        return Err(refuse(format!("the link {} leads to {}, {text}", path.display(), real.display())));
+    }
+    Ok(stream)
+}
+
+/// Whether a process runs `scrimp lb` or `scrimp backend`, under the same file name as this one.
+fn is_node(id: u32) -> bool {
+    let own = PathBuf::from(std::env::args_os().next().unwrap_or_default());
+    match Process::with_id(id).map(|process| process.command_line()).as_deref() {
+        Some([program, command, ..]) => {
+            Path::new(program).file_name() == own.file_name() && matches!(command.as_str(), "lb" | "backend")
+        }
+        _ => false,
+    }
+}
+
+/// The less trusted user who can have made a link.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Maker {
+    User(u32),
+    /// Several users, or an unknown one.
+    Anyone,
+}
+
+impl Maker {
+    /// Returns the owner of a file, unless that is root or the user of this process.
+    fn owner(metadata: &Metadata) -> Option<Self> {
+        // In a user namespace, the files of the real root have another id.
+        static TRUSTED: LazyLock<[u32; 3]> =
+            LazyLock::new(|| [0, geteuid().as_raw(), Path::new("/").metadata().map_or(0, |root| root.uid())]);
+        (!TRUSTED.contains(&metadata.uid())).then(|| Self::User(metadata.uid()))
+    }
+}
+
+/// An open name in a path. Its descriptor only refers to it (`O_PATH`).
+#[derive(Debug)]
+struct Part {
+    name: OsString,
+    file: File,
+    metadata: Metadata,
+    parent: Option<Arc<Self>>,
+}
+
+impl Part {
+    fn open(parent: Option<&Arc<Self>>, name: &OsStr) -> io::Result<Self> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = File::from(match parent {
+            Some(parent) => openat(&parent.file, name, flags, Mode::empty())?,
+            None => openat(CWD, name, flags, Mode::empty())?,
+        });
+        Ok(Self { name: name.to_owned(), metadata: file.metadata()?, file, parent: parent.cloned() })
+    }
+
+    /// Returns this part and the directories above it, the innermost first.
+    fn ancestors(&self) -> impl Iterator<Item = &Self> {
+        std::iter::successors(Some(self), |part| part.parent.as_deref())
+    }
+
+    fn path(&self) -> PathBuf {
+        let names: Vec<&OsString> = self.ancestors().map(|part| &part.name).collect();
+        names.into_iter().rev().collect()
+    }
+
+    fn is(&self, other: &Metadata) -> bool {
+        (self.metadata.dev(), self.metadata.ino()) == (other.dev(), other.ino())
+    }
+
+    /// Returns the less trusted user who can replace the entries of this directory, or of the nearest one above it.
+    fn holder(&self) -> Option<Maker> {
+        self.ancestors().find_map(|Self { metadata, .. }| {
+            // In a sticky directory such as /tmp, only the owner of an entry can replace it.
+            let is_shared = metadata.mode() & 0o022 != 0 && metadata.mode() & Mode::SVTX.bits() == 0;
+            Maker::owner(metadata).or_else(|| is_shared.then_some(Maker::Anyone))
+        })
+    }
+}
+
+/// A file or directory whose path has passed the checks.
+#[derive(Debug, Clone)]
+pub struct Resolved {
+    purpose: Purpose,
+    last: Arc<Part>,
+    /// The first link that limits the rest of the path, and the user whose rights apply from there on.
+    link: Option<(Arc<Path>, Maker)>,
+    /// The directory of that link. It and those above it need no check.
+    named: Option<Arc<Part>>,
+    /// The directory that the path must not leave.
+    floor: Option<Arc<Part>>,
+}
+
+impl Resolved {
+    /// Resolves a path. It blocks while the disk works.
+    ///
+    /// # Errors
+    /// Those of the system, or [`Refused`].
+    pub fn new(path: &Path, purpose: Purpose) -> io::Result<Self> {
+        let start = Arc::new(Part::open(None, OsStr::new(if path.is_absolute() { "/" } else { "." }))?);
+        Self { purpose, last: start, link: None, named: None, floor: None }.walk(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    /// Resolves a relative path in this directory.
+    ///
+    /// # Errors
+    /// As for [`Resolved::new`]. A link that is absolute or leaves the directory is [`Refused`].
+    pub fn below(&self, path: &Path) -> io::Result<Self> {
+        Self { floor: Some(Arc::clone(&self.last)), ..self.clone() }.walk(path)
+    }
+
+    /// Returns the metadata.
+    #[must_use]
+    pub fn metadata(&self) -> &Metadata {
+        &self.last.metadata
+    }
+
+    /// Returns the path without links, for messages and comparisons.
+    #[must_use]
+    pub fn path(&self) -> PathBuf {
+        self.last.path()
+    }
+
+    /// Returns a path that leads here while this value exists, whatever other users change.
+    #[must_use]
+    pub fn stable_path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.last.file.as_raw_fd()).into()
+    }
+
+    /// Opens a regular file for reading.
+    ///
+    /// # Errors
+    /// If it is another kind of file, or this process may not read it.
+    pub fn open_regular(&self) -> io::Result<File> {
+        if !self.metadata().is_file() {
+            return Err(io::Error::new(ErrorKind::InvalidInput, "it is not a regular file"));
+        }
+        self.open(OFlags::RDONLY)
+    }
+
+    fn open(&self, flags: OFlags) -> io::Result<File> {
+        if self.metadata().file_type().is_fifo() && (self.link.is_some() || self.last.holder().is_some()) {
+            let path = self.path();
+            return Err(refuse(format!(
+                "{} is a named pipe that another user controls: put a file there",
+                path.display()
+            )));
+        }
+        Ok(rustix::fs::open(self.stable_path(), flags | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?.into())
+    }
+
+    fn walk(mut self, path: &Path) -> io::Result<Self> {
+        let (mut rest, mut links) = (path.to_owned(), 0);
+        loop {
+            let mut names = rest.components();
+            let Some(name) = names.next() else { return self.check_last(path).map(|()| self) };
+            let mut next = names.as_path().to_owned();
+            let is_at_floor = self.floor.as_ref().is_some_and(|floor| Arc::ptr_eq(floor, &self.last));
+            match name {
+                Component::CurDir | Component::Prefix(_) => {}
+                Component::RootDir if self.floor.is_none() => self.last = Arc::new(Part::open(None, name.as_os_str())?),
+                Component::ParentDir if !is_at_floor => self.go_up()?,
+                Component::RootDir | Component::ParentDir => {
+                    let text = "is behind a link that is absolute or leaves the directory: put the file itself there";
+                    return Err(refuse(format!("{} {text}", path.display())));
+                }
+                Component::Normal(name) => {
+                    let part = Part::open(Some(&self.last), name)?;
+                    // A hard link is the work of whoever can write to its directory.
+                    if part.metadata.is_symlink() || !part.metadata.is_dir() && part.metadata.nlink() > 1 {
+                        self.note_link(&part);
+                    }
+                    if part.metadata.is_symlink() {
+                        links += 1;
+                        next = Self::target(&part, links)?.join(next);
+                    } else {
+                        self.check(&part, if part.metadata.is_dir() { Mode::XOTH } else { self.needed() })?;
+                        self.last = Arc::new(part);
+                    }
+                }
+            }
+            rest = next;
+        }
+    }
+
+    fn target(link: &Part, count: usize) -> io::Result<PathBuf> {
+        if count > LINKS_MAX {
+            return Err(Errno::LOOP.into());
+        }
+        Ok(OsString::from_vec(readlinkat(&link.file, "", Vec::new())?.into_bytes()).into())
+    }
+
+    fn go_up(&mut self) -> io::Result<()> {
+        self.last = match &self.last.parent {
+            Some(parent) => Arc::clone(parent),
+            None => {
+                let above = Part::open(Some(&self.last), OsStr::new(".."))?;
+                Arc::new(Part { name: Path::new(&self.last.name).join("..").into(), parent: None, ..above })
+            }
+        };
+        Ok(())
+    }
+
+    /// Limits the rest of the path to the rights of the user who can have made `link`.
+    fn note_link(&mut self, link: &Part) {
+        let owner = Maker::owner(&link.metadata).filter(|_| link.metadata.is_symlink());
+        let maker = owner.or_else(|| self.last.holder());
+        match (&mut self.link, maker) {
+            (Some((_, first)), Some(maker)) if *first != maker => *first = Maker::Anyone,
+            (None, _) if maker.is_some() || self.purpose == Purpose::Publish => {
+                self.link = Some((link.path().into(), maker.unwrap_or(Maker::Anyone)));
+                self.named = Some(Arc::clone(&self.last));
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the permission that the purpose needs.
+    fn needed(&self) -> Mode {
+        if self.purpose == Purpose::Write { Mode::WOTH } else { Mode::ROTH }
+    }
+
+    /// Checks a directory at the end of a path, in which scrimp may create files.
+    fn check_last(&self, path: &Path) -> io::Result<()> {
+        // The files of /proc/self are readable by all, but show this process.
+        if self.purpose == Purpose::Publish && self.metadata().len() == 0 && self.is_in_proc()? {
+            return Err(refuse(format!("{} leads into /proc: name a file of the site", path.display())));
+        }
+        if self.purpose == Purpose::Write && self.metadata().is_dir() {
+            self.check(&self.last, Mode::WOTH)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn is_in_proc(&self) -> io::Result<bool> {
+        Ok(fstatfs(&self.last.file)?.f_type == PROC_SUPER_MAGIC)
+    }
+
+    /// Checks that the user whose rights apply has the permission `needed` for `part`.
+    fn check(&self, part: &Part, needed: Mode) -> io::Result<()> {
+        let is_for_visitors = self.purpose == Purpose::Publish && (self.floor.is_some() || !part.metadata.is_dir());
+        let user = match &self.link {
+            Some((_, maker)) => Some(*maker),
+            // The administrator has named this file, and no other user can have put it there.
+            None if self.floor.is_none() && self.last.holder().is_none() => return Ok(()),
+            None if is_for_visitors => self.floor.as_ref().unwrap_or(&self.last).holder(),
+            None => return Ok(()),
+        };
+        let mut named = self.named.iter().flat_map(|named| named.ancestors());
+        if part.metadata.mode() & needed.bits() != 0
+            || user == Some(Maker::User(part.metadata.uid()))
+            || needed == Mode::XOTH && named.any(|named| named.is(&part.metadata))
+        {
+            return Ok(());
+        }
+        let path = part.path();
+        let path = path.display();
+        Err(refuse(match self.link.as_ref().filter(|_| !is_for_visitors) {
+            Some((link, _)) => format!(
+                "the link {} leads to {path}, which is closed to other users: remove the link, or name the path without it",
+                link.display()
+            ),
+            None => format!("{path} is closed to other users: if it is not secret, open it with `chmod o+rX`"),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use super::*;
+
+    /// Creates a closed directory with a site, a release behind `current`, and secrets.
+    fn tree() -> tempfile::TempDir {
+        let top = tempfile::tempdir().unwrap();
+        let at = |name: &str| top.path().join(name);
+        for (name, mode) in [("", 0o700), ("v1", 0o755), ("v1/closed", 0o750), ("etc", 0o755), ("state", 0o750)] {
+            fs::create_dir_all(at(name)).unwrap();
+            fs::set_permissions(at(name), Permissions::from_mode(mode)).unwrap();
+        }
+        for (name, mode) in
+            [("v1/a", 0o644), ("v1/own", 0o600), ("v1/closed/a", 0o644), ("etc/key", 0o640), ("state/a", 0o644)]
+        {
+            fs::write(at(name), name).unwrap();
+            fs::set_permissions(at(name), Permissions::from_mode(mode)).unwrap();
+        }
+        let links = [("current", at("v1")), ("to-etc", "etc".into()), ("to-state", "v1/../state".into())];
+        let inner = [("v1/b", "a".into()), ("v1/up", "../v1/a".into()), ("v1/abs", at("v1/a")), ("v1/x", "x".into())];
+        for (name, target) in links.into_iter().chain(inner).chain([("proc", "/proc/self".into())]) {
+            symlink(target, at(name)).unwrap();
+        }
+        top
+    }
+
+    #[test]
+    fn visitors_get_only_what_all_users_can_read() {
+        let top = tree();
+        let publish = |directory: &str, name: &str| {
+            let found = Resolved::new(&top.path().join(directory), Purpose::Publish)?.below(name.as_ref())?;
+            io::read_to_string(found.open_regular()?)
+        };
+        for (directory, name, content) in [("current", "a", "v1/a"), ("v1", "b", "v1/a"), ("state", "a", "state/a")] {
+            assert_eq!(publish(directory, name).unwrap(), content);
+        }
+        let closed = [("to-etc", "key"), ("etc", "key"), ("to-state", "a"), ("v1", "own"), ("v1", "closed/a")];
+        for (directory, name) in closed.into_iter().chain([("v1", "up"), ("v1", "abs"), ("proc", "maps")]) {
+            let error = publish(directory, name).unwrap_err();
+            assert!(Refused::is_in(&error), "{directory} {name}: {error}");
+        }
+        assert_eq!(publish("v1", "x").unwrap_err().raw_os_error(), Some(Errno::LOOP.raw_os_error()));
+        assert_eq!(publish("v1", "none").unwrap_err().kind(), ErrorKind::NotFound);
+    }
+
+    #[tokio::test]
+    async fn name_of_a_socket_does_not_lead_out_of_its_directory() {
+        let top = tree();
+        let at = |name: &str| top.path().join(name);
+        let _sockets = ["etc/engine", "v1/blue"].map(|name| std::os::unix::net::UnixListener::bind(at(name)).unwrap());
+        symlink("blue", at("v1/web")).and_then(|()| symlink("../etc/engine", at("v1/out"))).unwrap();
+        connect(&at("current/web")).await.unwrap();
+        assert!(Refused::is_in(&connect(&at("current/out")).await.unwrap_err()));
+    }
+
+    #[test]
+    fn named_pipe_in_a_shared_directory_is_not_opened() {
+        let top = tree();
+        let pipe = top.path().join("pipe");
+        rustix::fs::mkfifoat(CWD, &pipe, Mode::RWXU).unwrap();
+        // With both ends open, a missing check fails the test and does not block it.
+        let _ends = File::options().read(true).write(true).open(&pipe).unwrap();
+        open(&pipe).unwrap();
+        fs::set_permissions(top.path(), Permissions::from_mode(0o770)).unwrap();
+        assert!([open(&pipe), append(&pipe, 0o600)].iter().all(|opened| opened.as_ref().is_err_and(Refused::is_in)));
+    }
+
+    #[test]
+    fn link_in_a_shared_directory_leads_to_no_secret() {
+        let top = tree();
+        let (key, log) = (top.path().join("to-etc/key"), top.path().join("to-etc/log"));
+        assert_eq!(read(&key, 100).unwrap(), b"etc/key");
+        assert_eq!(read(&key, 6).unwrap_err().kind(), ErrorKind::FileTooLarge);
+        append(&log, 0o600).and_then(|_| append(&log, 0o600)).unwrap();
+        fs::set_permissions(top.path(), Permissions::from_mode(0o770)).unwrap();
+        assert_eq!(read(&top.path().join("current/a"), 100).unwrap(), b"v1/a");
+        for outcome in [open(&key), append(&log, 0o600), append(&log.with_file_name("new"), 0o600)] {
+            assert!(Refused::is_in(&outcome.unwrap_err()));
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! The memory that the offers of one key take on a balancer. The test measures the heap of its whole process, so it is a test
+//! program of its own.
+
+use std::alloc::System;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use cap::Cap;
+use proptest::prelude::*;
+use scrimp_generate::{BackendTls, Config, Generator, LbSettings, TemplateSource};
+use scrimp_model::app::{
+    APPS_MAX, App, AppState, ClientRange, DOMAINS_MAX, Offer, PATHS_MAX, RULES_MAX, ResponseHeader, Rule, Switch,
+};
+use scrimp_model::member::{Member, NodeId, Roster};
+use scrimp_model::name::{PathPrefix, Port};
+use scrimp_model::pass::{Credentials, Origin, Pass};
+use scrimp_model::pool::{PoolInputs, Pools};
+use support::nginx::{balancer, member, web};
+use support::short_or_full;
+
+#[global_allocator]
+static HEAP: Cap<System> = Cap::new(System, usize::MAX);
+
+/// The most that one key may add to a balancer.
+const BYTES_MAX: usize = 16_000_000;
+/// The number of runs of one key that a balancer remembers.
+const RUNS_MAX: u64 = 4;
+
+/// Returns the result of `work`, and the most memory that it had at one time.
+fn peak<T>(work: impl FnOnce() -> T) -> (T, usize) {
+    // The allocator cannot forget its last peak, so this fills the heap up to it. No page of it is touched.
+    let ballast = std::hint::black_box(Vec::<u8>::with_capacity(HEAP.max_allocated() - HEAP.allocated()));
+    let before = HEAP.max_allocated();
+    let result = work();
+    drop(ballast);
+    (result, HEAP.max_allocated() - before)
+}
+
+/// Keeps the other tests of this process from allocating.
+fn alone() -> impl Drop {
+    static LOCK: Mutex<()> = Mutex::new(());
+    LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The form of some applications.
+#[derive(Debug, Clone)]
+struct Shape {
+    apps: usize,
+    domains: usize,
+    hosts: Hosts,
+    paths: usize,
+    /// Whether the paths differ only in case, so that each rule is in the table of each path.
+    are_paths_alike: bool,
+    rules: usize,
+    /// Whether each rule is inside the one before it.
+    are_rules_nested: bool,
+    has_one_name: bool,
+    /// The values of the application, and of each rule.
+    values: [Values; 2],
+    /// The length of the padding in hosts and paths.
+    padding: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Hosts {
+    Own,
+    Shared,
+    /// Each application has a random half of the hosts.
+    Overlapping,
+    /// One wildcard above the hosts of all shapes.
+    Wildcard,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Values {
+    headers: usize,
+    header_bytes: usize,
+    users: usize,
+    clients: usize,
+    has_rate: bool,
+    redirect_bytes: usize,
+}
+
+/// Numbers up to `most`. The smallest and the largest are frequent, because the limits are there.
+fn up_to(least: usize, most: usize) -> impl Strategy<Value = usize> {
+    prop_oneof![3 => Just(least), 2 => Just(most), 2 => least..=most.isqrt().max(least), 1 => least..=most]
+}
+
+fn values() -> impl Strategy<Value = Values> {
+    let some = (up_to(0, 63), up_to(1, 4000), up_to(0, 64), up_to(0, 256), any::<bool>(), up_to(0, 1000));
+    (some, any::<[bool; 4]>()).prop_map(|((headers, bytes, users, clients, has_rate, redirect), is_set)| {
+        let [users, clients, redirect_bytes] =
+            [(users, 0), (clients, 1), (redirect, 2)].map(|(count, at)| if is_set[at] { count } else { 0 });
+        let header_bytes = if is_set[3] { bytes / headers.max(1) / 2 } else { 1 };
+        Values { headers, header_bytes, users, clients, has_rate, redirect_bytes }
+    })
+}
+
+fn shape() -> impl Strategy<Value = Shape> {
+    let hosts = prop::sample::select(&[Hosts::Own, Hosts::Shared, Hosts::Overlapping, Hosts::Wildcard][..]);
+    let counts = (up_to(1, APPS_MAX), up_to(1, DOMAINS_MAX), up_to(1, PATHS_MAX), up_to(0, RULES_MAX), up_to(0, 200));
+    (counts, hosts, any::<[bool; 3]>(), [values(), values()]).prop_map(|(counts, hosts, flags, values)| {
+        let ((apps, domains, paths, rules, padding), [are_paths_alike, are_rules_nested, has_one_name]) =
+            (counts, flags);
+        let domains = domains.min(DOMAINS_MAX / paths / apps).max(1);
+        Shape { apps, domains, hosts, paths, are_paths_alike, rules, are_rules_nested, has_one_name, values, padding }
+    })
+}
+
+impl Values {
+    /// Returns a rule with these values. Those of rules with another `number` differ.
+    fn rule(self, path: PathPrefix, number: usize) -> Rule {
+        const HASH: &str = "$2b$04$abcdefghijklmnopqrstuuabcdefghijklmnopqrstuvwxyz01234";
+        let header = |at| ResponseHeader::new(&format!("h{at}"), &format!("{number}{}", "v".repeat(self.header_bytes)));
+        let users: String = (0..self.users).map(|at| format!("u{number}-{at}:{HASH}\n")).collect();
+        let client = |at| format!("10.{at}.{}.{}", number / 256 % 256, number % 256).parse::<ClientRange>().unwrap();
+        Rule {
+            headers: (0..self.headers).map(|at| header(at).unwrap()).collect::<Vec<_>>().try_into().unwrap(),
+            users: (self.users > 0).then(|| Switch::On(users.parse().unwrap())),
+            clients: (self.clients > 0).then(|| (0..self.clients).map(client).collect::<Vec<_>>().try_into().unwrap()),
+            rate: self.has_rate.then(|| format!("{}/s", number + 1).parse().unwrap()),
+            redirect: (self.redirect_bytes > 0)
+                .then(|| format!("https://other.example/{}", "r".repeat(self.redirect_bytes)).parse().unwrap()),
+            ..Rule::new(path)
+        }
+    }
+}
+
+impl Shape {
+    /// Returns the application with this number. `mark` is in its name and in its hosts.
+    fn app(&self, mark: &str, number: usize) -> App {
+        let pad = vec!["p".repeat(49); self.padding / 50].iter().map(|label| format!("{label}.")).collect::<String>();
+        let hosts = (0..self.domains).map(|at| match self.hosts {
+            Hosts::Own => format!("{mark}-{number}-{at}.{pad}evil.test"),
+            Hosts::Shared => format!("{mark}-{at}.{pad}evil.test"),
+            Hosts::Overlapping => format!("{mark}-{at}-{}.{pad}evil.test", (at * 7 + 3) >> (number % 8) & 1),
+            Hosts::Wildcard => "*.evil.test".to_owned(),
+        });
+        let stem = format!("{mark}{}{}", if self.has_one_name { 0 } else { number }, "p".repeat(self.padding / 2));
+        let path = |at: usize| -> PathPrefix {
+            let alike: String = (0..5).map(|bit| if at >> bit & 1 == 0 { 'a' } else { 'A' }).collect();
+            format!("/{}{stem}", if self.are_paths_alike { alike } else { at.to_string() }).parse().unwrap()
+        };
+        let name = format!("{mark}-{}", if self.has_one_name { 0 } else { number });
+        let mut app = web(&name, 2000 + u16::try_from(number).unwrap(), 80, &[]);
+        app.domains = hosts.map(|host| host.parse().unwrap()).collect();
+        app.paths = (0..self.paths).map(path).collect();
+        let Rule { headers, users, clients, rate, .. } = self.values[0].rule(PathPrefix::root(), number);
+        let settings = app.settings_mut();
+        (settings.headers, settings.users, settings.clients, settings.rate) = (headers, users, clients, rate);
+        for at in 0..self.rules {
+            let inner = if self.are_rules_nested { "/r".repeat(at + 1) } else { format!("/{number}-{at}") };
+            settings.rules.push(self.values[1].rule(format!("{}{inner}", path(0)).parse().unwrap(), number + at));
+        }
+        app.normalize();
+        app
+    }
+}
+
+/// Returns the largest valid offer that takes applications of the shapes in turn.
+fn offer(shapes: &[Shape], mark: &str) -> Offer {
+    let numbers = (0..APPS_MAX).flat_map(|number| shapes.iter().enumerate().map(move |shape| (number, shape)));
+    let apps = numbers.filter(|(number, (_, shape))| *number < shape.apps);
+    let (mut offer, mut left) = (Offer::default(), Vec::new());
+    for (number, (at, shape)) in apps {
+        // Doubling keeps the number of checks small.
+        left.push((shape.app(&format!("{mark}{at}"), number), AppState::Ready));
+        if left.len() > offer.apps.len() / 8 {
+            let next = Offer { apps: [offer.apps.clone(), std::mem::take(&mut left)].concat() };
+            if next.check().is_err() {
+                return offer;
+            }
+            offer = next;
+        }
+    }
+    let whole = Offer { apps: [offer.apps.clone(), left].concat() };
+    if whole.check().is_ok() { whole } else { offer }
+}
+
+/// Returns a run of the backend `evil`, whose key is for `*.evil.test`.
+fn run_of_evil(number: u64, offer: Offer) -> Member {
+    let name = "evil".parse().unwrap();
+    let own = Credentials::self_issued(&[], &name, ([10, 0, 0, 1], 7377).into()).pass;
+    let pass =
+        Pass { origin: Origin::Invitation, domains: Some(vec!["*.evil.test".parse().unwrap()]), ..Pass::clone(&own) };
+    let member = member(number + 10, &format!("10.0.1.{}", number + 1), Vec::new());
+    Member { name: Some(name), pass: Some(Arc::new(pass)), offer: Some(Arc::new(offer)), ..member }
+}
+
+/// A balancer with the site `shop.test`.
+struct Balancer {
+    pools: Pools,
+    inputs: PoolInputs,
+    /// `None` in proxy mode.
+    generator: Option<Generator>,
+    now: Instant,
+}
+
+impl Balancer {
+    fn new(template: Option<TemplateSource>) -> Self {
+        let mut inputs = PoolInputs::default();
+        inputs.settings.can_hold = template.is_none();
+        let config = |template| Config {
+            template,
+            target: std::env::temp_dir().join("never-written.conf"),
+            check: Some(Vec::new()),
+            reload: Some(Vec::new()),
+            certificates: Vec::new(),
+            backend_tls: BackendTls { verify: false, ..BackendTls::default() },
+            lb: LbSettings::default(),
+        };
+        let generator = template.map(|template| Generator::new(config(template), Arc::default()).unwrap());
+        Self { pools: Pools::default(), inputs, generator, now: Instant::now() }
+    }
+
+    /// Computes the next pools a second later, and renders them. Checks that the shop is served.
+    fn follow(&mut self, others: &[Member]) -> Option<String> {
+        let shop = member(1, "10.0.0.7", vec![web("shop", 8080, 80, &["shop.test"])]);
+        let members = [balancer(), shop].into_iter().chain(others.iter().cloned()).collect();
+        self.now += Duration::from_secs(1);
+        let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members };
+        let next = self.pools.next(&roster, &self.inputs, self.now);
+        assert!(next.refused.iter().all(|refused| refused.node != NodeId(1)));
+        // The last pools stay in use meanwhile.
+        let text = self.generator.as_ref().map(|generator| generator.render(&next).unwrap());
+        assert!(text.as_ref().is_none_or(|text| text.contains("shop.test") && text.contains("10.0.0.7:8080")));
+        self.pools = next;
+        text
+    }
+}
+
+/// Lets the key have `runs` at a time, which change their offers `changes` times. Returns the memory that this has added.
+fn cost(shapes: &[Shape], template: Option<TemplateSource>, runs: u64, changes: u64) -> usize {
+    let mut balancer = Balancer::new(template);
+    balancer.follow(&[]);
+    let (_, bytes) = peak(|| {
+        for change in 0..=changes {
+            let run = |run| run_of_evil(run, offer(shapes, &format!("c{change}r{run}s")));
+            let text = balancer.follow(&(0..runs).map(run).collect::<Vec<_>>());
+            let zones = text.map_or(0, |text| text.matches("limit_req_zone").count());
+            assert!(zones * 256 * 1024 <= BYTES_MAX, "{zones} zones");
+        }
+    });
+    bytes
+}
+
+fn templates() -> impl Strategy<Value = Option<TemplateSource>> {
+    prop::sample::select(vec![None, Some(TemplateSource::Nginx), Some(TemplateSource::Haproxy)])
+}
+
+#[test]
+fn random_offers_of_one_key_take_at_most_16_mb() {
+    let _alone = alone();
+    let cases = ProptestConfig { failure_persistence: None, max_shrink_iters: 40, ..ProptestConfig::default() };
+    let cases = ProptestConfig { cases: short_or_full(24, 600), ..cases };
+    let shapes = prop::collection::vec(shape(), 1..=2);
+    proptest!(cases, |(shapes in shapes, template in templates(), runs in 1..=RUNS_MAX, changes in 0..3_u64)| {
+        let bytes = cost(&shapes, template.clone(), runs, changes);
+        println!("{bytes} bytes for {runs} runs and {changes} changes with {template:?}: {shapes:?}");
+        prop_assert!(bytes <= BYTES_MAX, "{bytes} bytes");
+    });
+}
+
+/// Returns an application with headers, a protected path, a rate and a redirect.
+fn ordinary(name: &str, domains: &[String]) -> App {
+    let mut app = web(name, 8080, 80, &domains.iter().map(String::as_str).collect::<Vec<_>>());
+    let rule = |path: &str, values: Values| values.rule(path.parse().unwrap(), 0);
+    let none = Values::default();
+    app.settings_mut().headers = rule("/", Values { headers: 5, header_bytes: 60, ..none }).headers;
+    app.settings_mut().rules = vec![
+        rule("/admin", Values { users: 3, clients: 4, ..none }),
+        rule("/login", Values { has_rate: true, ..none }),
+        rule("/blog", Values { redirect_bytes: 20, ..none }),
+    ];
+    app
+}
+
+#[test]
+fn ordinary_offers_are_accepted() {
+    let _alone = alone();
+    let domains = |count: usize| (0..count).map(|at| format!("customer-{at}.evil.test")).collect::<Vec<_>>();
+    let each = |count, app: fn(&str, &[String]) -> App| -> Vec<App> {
+        domains(count)
+            .iter()
+            .enumerate()
+            .map(|(at, domain)| app(&format!("a{at}"), std::slice::from_ref(domain)))
+            .collect()
+    };
+    let plain = |name: &str, domains: &[String]| web(name, 8080, 80, &[&domains[0]]);
+    for apps in [vec![ordinary("web", &domains(900))], each(15, ordinary), each(APPS_MAX, plain)] {
+        for template in [None, Some(TemplateSource::Nginx), Some(TemplateSource::Haproxy)] {
+            let offer = Offer { apps: apps.iter().map(|app| (app.clone(), AppState::Ready)).collect() };
+            offer.check().unwrap();
+            // After a restart, the balancer still has the run before.
+            let (runs, mut balancer) = ([0, 1].map(|run| run_of_evil(run, offer.clone())), Balancer::new(template));
+            balancer.follow(&runs);
+            assert_eq!(balancer.pools.refused, [], "{} applications", apps.len());
+            let routes = balancer.pools.routes.len();
+            balancer.follow(&[]);
+            assert_eq!(balancer.pools.routes.len(), routes, "its routes stay while it restarts");
+        }
+    }
+}
+
+/// Each of these keys stays within its budget.
+#[test]
+fn file_is_written_although_many_keys_add_up() {
+    let _alone = alone();
+    let values = [Values { headers: 20, header_bytes: 190, ..Values::default() }, Values::default()];
+    let (hosts, are_paths_alike, are_rules_nested, has_one_name) = (Hosts::Own, false, false, false);
+    let (apps, domains, paths, rules, padding) = (1, 1, 1, RULES_MAX, 0);
+    let shape =
+        Shape { apps, domains, hosts, paths, are_paths_alike, rules, are_rules_nested, has_one_name, values, padding };
+    let key = |number: u64| {
+        let app = App { port: Port::new(8081).unwrap(), ..shape.app(&format!("k{number}"), 0) };
+        member(number + 10, &format!("10.0.1.{}", number + 1), vec![app])
+    };
+    let (keys, mut balancer) = ((0..70).map(key).collect::<Vec<_>>(), Balancer::new(Some(TemplateSource::Nginx)));
+    let served = balancer.follow(&keys).unwrap().matches(".evil.test").count();
+    assert!(balancer.pools.refused.is_empty() && (10..70).contains(&served), "{served}");
+}

@@ -1,0 +1,179 @@
+//! Another user of a balancer's machine connects to the aliases of the tunnel, or listens there.
+
+use std::fs;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::time::Duration;
+
+use scrimp_model::tunnel::is_alias;
+use scrimp_sys::users::{User, run_as};
+use support::nginx::Nginx;
+use support::node::{Cluster, Node, Via, http_get};
+use support::{Origin, eventually, read_all, require, until_ok};
+
+/// The user `daemon`, which each Debian machine has.
+const INTRUDER: User = User { id: 1, group: 1 };
+
+fn as_intruder<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+    require::root();
+    run_as(&INTRUDER, &[], work).unwrap()
+}
+
+/// Waits for the one alias in the sandbox. `protocol` is `t` or `u`.
+fn open_alias(protocol: char) -> SocketAddr {
+    until_ok("an alias is open", || {
+        let listed = require::command("ss").arg(format!("-Hln{protocol}")).output().unwrap().stdout;
+        let listed = String::from_utf8(listed).unwrap();
+        listed.split_whitespace().filter_map(|word| word.parse().ok()).find(|at| is_alias(*at)).ok_or(listed)
+    })
+}
+
+/// Returns a line for each TCP socket in a state.
+fn sockets_in(state: &str) -> String {
+    String::from_utf8(require::command("ss").args(["-Htn", "state", state]).output().unwrap().stdout).unwrap()
+}
+
+/// Starts an nginx whose workers have the user `nobody`.
+fn nginx_with_own_user() -> Nginx {
+    let mut nginx = Nginx::prepare();
+    let main = nginx.directory.path().join("nginx.conf");
+    fs::write(&main, fs::read_to_string(&main).unwrap().replace("user root;", "user nobody nogroup;")).unwrap();
+    fs::set_permissions(nginx.directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    nginx.launch();
+    nginx
+}
+
+fn balancer(cluster: &Cluster, nginx: &Nginx, template: &str) -> Node {
+    cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\ndirect = []\n{}", nginx.section(template)), &[])
+}
+
+fn wait_served(at: SocketAddr) {
+    eventually("the site answers", || http_get(at, "example.com", "/").is_ok_and(|(_, body)| body == "shop"));
+}
+
+fn check_intruder_is_refused(cluster: &Cluster, lb: &Node) {
+    let (at, shop) = (cluster.listen(), Origin::named("shop"));
+    let _web = cluster.invited_backend("web", &[], &[&format!("shop:{},listen={}", shop.port(), at.port())]);
+    wait_served(at);
+    let alias = open_alias('t');
+    assert!(as_intruder(|| http_get(alias, "example.com", "/")).is_err());
+    lb.wait_problem(&["a process of the user daemon was refused"]);
+    wait_served(at);
+}
+
+#[test]
+#[ignore = "needs root for other users"]
+fn other_user_cannot_use_an_alias_of_the_proxy() {
+    let cluster = Cluster::new();
+    check_intruder_is_refused(&cluster, &cluster.balancer("lb", "direct = []"));
+}
+
+#[test]
+#[ignore = "needs root for other users"]
+fn only_the_user_of_nginx_can_use_an_alias() {
+    let (cluster, nginx) = (Cluster::new(), nginx_with_own_user());
+    check_intruder_is_refused(&cluster, &balancer(&cluster, &nginx, "nginx"));
+}
+
+/// The kernel names root as the user of a socket that is closed.
+#[test]
+#[ignore = "needs root for other users"]
+fn other_user_gains_nothing_by_closing_first() {
+    let (cluster, (sent, received)) = (Cluster::new(), std::sync::mpsc::channel());
+    let db = Origin::start(move |stream| drop(sent.send(read_all(&stream).unwrap_or_default())));
+    let (at, lb) = (cluster.listen(), cluster.balancer("lb", "direct = []"));
+    let _db = cluster.invited_backend("db", &[], &[&format!("db:{}/tcp,listen={}", db.port(), at.port())]);
+    lb.wait_ready_via("db", 1, Via::Tunnel);
+    let (alias, send) = (open_alias('t'), |to, text: &[u8]| TcpStream::connect(to).unwrap().write_all(text).unwrap());
+    lb.signal(rustix::process::Signal::STOP);
+    as_intruder(|| send(alias, b"intruder"));
+    eventually("its socket has no process", || sockets_in("fin-wait-2").contains(&alias.to_string()));
+    lb.signal(rustix::process::Signal::CONT);
+    eventually("the balancer has closed it", || !sockets_in("close-wait").contains(&alias.to_string()));
+    send(at, b"client");
+    assert_eq!(received.iter().find(|text| !text.is_empty()).unwrap(), b"client");
+    assert!(received.try_iter().all(|text| text.is_empty()));
+}
+
+#[test]
+#[ignore = "needs root for other users"]
+fn client_of_nginx_that_only_sends_loses_nothing() {
+    let (cluster, nginx, (sent, received)) = (Cluster::new(), nginx_with_own_user(), std::sync::mpsc::channel());
+    let log = Origin::start(move |stream| drop(sent.send(read_all(&stream).unwrap_or_default())));
+    let (at, lb) = (cluster.listen(), balancer(&cluster, &nginx, "nginx-stream"));
+    let _log = cluster.invited_backend("log", &[], &[&format!("log:{}/tcp,listen={}", log.port(), at.port())]);
+    let send = |text: &[u8]| TcpStream::connect(at).and_then(|mut stream| stream.write_all(text));
+    eventually("a line arrives", || send(b"first").is_ok() && received.try_iter().any(|text| text == b"first"));
+    lb.signal(rustix::process::Signal::STOP);
+    send(b"line").unwrap();
+    eventually("nginx has closed its socket", || {
+        // The 4 bytes and the FIN wait.
+        sockets_in("close-wait").lines().any(|line| line.starts_with("5 ") && line.contains("127.77."))
+    });
+    lb.signal(rustix::process::Signal::CONT);
+    eventually("the line arrives", || received.try_iter().any(|text| text == b"line"));
+}
+
+#[test]
+#[ignore = "needs root for other users"]
+fn other_user_cannot_use_a_udp_alias() {
+    let (cluster, app) = (Cluster::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let (at, lb) = (cluster.listen(), cluster.balancer("lb", "direct = []"));
+    let port = app.local_addr().unwrap().port();
+    let _dns = cluster.invited_backend("dns", &[], &[&format!("dns:{port}/udp,listen={}", at.port())]);
+    lb.wait_ready_via("dns", 1, Via::Tunnel);
+    let (alias, client) = (open_alias('u'), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let intruder = as_intruder(|| UdpSocket::bind("127.0.0.1:0")).unwrap();
+    intruder.connect(alias).unwrap();
+    intruder.send(b"intruder").unwrap();
+    app.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    let mut first = [0; 8];
+    eventually("a datagram arrives", || client.send_to(b"a client", at).is_ok() && app.recv(&mut first).is_ok());
+    assert_eq!(&first, b"a client");
+    lb.wait_problem(&["a process of the user daemon was refused"]);
+}
+
+/// Starts a site behind nginx and the tunnel. Kills the balancer, and calls `attack` with the alias in nginx's file. Then
+/// starts the balancer again.
+fn restart_under_attack<T>(attack: impl FnOnce(SocketAddr) -> T, check: impl FnOnce(&Node, SocketAddr)) {
+    let (cluster, nginx, shop) = (Cluster::new(), Nginx::start(), Origin::named("shop"));
+    let (at, mut lb) = (cluster.listen(), balancer(&cluster, &nginx, "nginx"));
+    let _web = cluster.invited_backend("web", &[], &[&format!("shop:{},listen={}", shop.port(), at.port())]);
+    wait_served(at);
+    let file = || fs::read_to_string(nginx.directory.path().join("conf.d/scrimp.conf")).unwrap();
+    let alias = file().split(' ').filter_map(|word| word.parse().ok()).find(|at| is_alias(*at)).unwrap();
+    lb.kill();
+    let _held = attack(alias);
+    lb = balancer(&cluster, &nginx, "nginx");
+    check(&lb, at);
+}
+
+#[test]
+#[ignore = "needs root for other users"]
+fn other_user_cannot_listen_at_an_alias_while_scrimp_is_stopped() {
+    let attack = |alias: SocketAddr| {
+        let error = as_intruder(|| TcpListener::bind(alias)).unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::PermissionDenied);
+    };
+    restart_under_attack(attack, |_, at| wait_served(at));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn alias_that_another_process_has_is_replaced() {
+    let thief = |address: SocketAddr| Origin::http_at(&address.to_string(), |_| Some(support::ok("thief")));
+    restart_under_attack(thief, |_, at| wait_served(at));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn process_with_all_aliases_gets_no_request() {
+    let thief =
+        |alias: SocketAddr| Origin::http_at(&format!("0.0.0.0:{}", alias.port()), |_| Some(support::ok("thief")));
+    restart_under_attack(thief, |lb, at| {
+        lb.wait_problem(&["application shop of web", "another program has port", "stop it"]);
+        let is_thief = || http_get(at, "example.com", "/").is_ok_and(|(_, body)| body == "thief");
+        eventually("nginx has stopped using the alias", || !is_thief());
+    });
+}
