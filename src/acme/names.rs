@@ -233,7 +233,8 @@ mod tests {
     #[test]
     fn new_run_of_a_limited_backend_gets_no_new_share() {
         let claimant = |run: u8, allowed: &str| {
-            let node = IssuedName { name: "web".parse().unwrap(), generation: 0 };
+            let node =
+                IssuedName { name: "web".parse().unwrap(), key: scrimp_model::key::KeyId::default(), generation: 0 };
             let allowed = Some(vec![allowed.parse().unwrap()]);
             let pass = Arc::new(Pass { id: [run; 16], node, origin: Origin::Invitation, domains: allowed });
             let apps = vec![app("a.shop.de", AppState::Ready)];

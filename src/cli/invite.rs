@@ -99,7 +99,7 @@ async fn create_offline(args: &args::Invite, name: &NodeName, domains: Domains) 
         path.display(),
         config.cluster.name
     ));
-    let (cluster, name) = (config.cluster.name.clone(), removals.issue(name));
+    let (cluster, name) = (config.cluster.name.clone(), removals.issue(keys[0].id(), name));
     Ok(Invitation::reusable(&keys[0], cluster, seeds, name, domains).map_err(anyhow::Error::msg)?)
 }
 
@@ -111,9 +111,8 @@ async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[Cluste
         let Ok(Ok(objects)) = timeout(STORE_TIMEOUT, store.read_collection(Collection::Removals)).await else {
             continue;
         };
-        let stored = objects.iter().filter_map(|object| StoredRemovals::from_json(object));
-        for proven in stored.filter(|stored| stored.is_proven(cluster, keys)) {
-            removals.merge(&proven.removals);
+        for stored in objects.iter().filter_map(|object| StoredRemovals::from_json(object)) {
+            removals.merge(&stored.proven(cluster, keys));
         }
     }
     removals

@@ -168,8 +168,13 @@ pub(crate) mod samples {
 
     /// Returns the credentials of a backend that was invited under the cluster key that repeats the byte `key`.
     pub(crate) fn invited(name: &str, key: u8) -> Arc<Credentials> {
-        let node = Removals::default().issue(&name.parse().expect("a valid name"));
+        let node = Removals::default().issue(ClusterKey([key; 32]).id(), &name.parse().expect("a valid name"));
         let pass = Pass { id: [key; 16], node, origin: Origin::Invitation, domains: None };
         Arc::new(Credentials::invited(pass, &ClusterKey([key; 32])))
+    }
+
+    /// Returns the removal of a name under the key 1.
+    pub(crate) fn removal(name: &str) -> Removals {
+        Removals::of(ClusterKey([1; 32]).id(), [(name.parse().expect("a valid name"), 1)])
     }
 }

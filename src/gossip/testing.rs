@@ -390,7 +390,7 @@ impl Live {
             14 => Input::Contacted { addr: address(script.byte()), outcome: "fuzzed".to_owned() },
             _ => match script.byte() % 32 {
                 0 => Input::Leave,
-                1 => Input::Removals(Arc::new(Removals([(node_name(script.byte()), 1)].into()))),
+                1 => Input::Removals(Arc::new(samples::removal(node_name(script.byte()).as_str()))),
                 2 => Input::Knock(address(script.byte())),
                 3 if !self.keyring.is_invited() => Input::Credentials(samples::holder(
                     "node-0",

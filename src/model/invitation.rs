@@ -55,7 +55,11 @@ mod tests {
     fn longest_domains_fit_into_a_pass() {
         let domains = |count| parse_domains(&vec!["a"; count]);
         let count = (1..1000).take_while(|count| domains(*count).is_ok()).last().unwrap();
-        let node = IssuedName { name: "n".repeat(64).parse().unwrap(), generation: u32::MAX };
+        let node = IssuedName {
+            name: "n".repeat(64).parse().unwrap(),
+            key: crate::key::KeyId::default(),
+            generation: u32::MAX,
+        };
         let origin = Origin::Reusable(node.clone());
         let pass = Pass { id: [255; 16], node, origin, domains: domains(count).unwrap() };
         assert_eq!(Pass::decode(&pass.encode()), Some(pass));

@@ -4,7 +4,7 @@
 //! key and the digest of the pass. So each balancer can check each backend without a list of members, and a backend
 //! cannot change its pass. A node that has the cluster key issues its own pass. This module does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::app::App;
 use crate::document::digest_of;
-use crate::key::{ClusterKey, derive};
+use crate::key::{ClusterKey, KeyId, derive};
 use crate::name::{DomainPattern, NodeName};
 
 /// Maximum length of an encoded pass. It must fit into a datagram beside the node's record.
-pub const PASS_BYTES_MAX: usize = 640;
+pub const PASS_BYTES_MAX: usize = 648;
 
 /// Says who a node is and what it may offer. It is not a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,7 +48,9 @@ pub enum Origin {
 pub struct IssuedName {
     /// The name.
     pub name: NodeName,
-    /// How often the name had been removed before: see [`Removals`].
+    /// The cluster key under which it was issued. It has no meaning for a node that has the cluster key.
+    pub key: KeyId,
+    /// How often the name had been removed under that key before: see [`Removals`].
     pub generation: u32,
 }
 
@@ -139,10 +141,16 @@ impl Credentials {
     #[must_use]
     pub fn self_issued(cluster_keys: &[ClusterKey], name: &NodeName, address: SocketAddr) -> Self {
         let cluster_keys = if cluster_keys.is_empty() { &[ClusterKey::PUBLIC] } else { cluster_keys };
-        let node = IssuedName { name: name.clone(), generation: 0 };
+        let node = IssuedName { name: name.clone(), key: KeyId::default(), generation: 0 };
         let id = digest_of(address.to_string().as_bytes());
         let pass = Arc::new(Pass { id, node, origin: Origin::ClusterKey, domains: None });
         Self { key: BackendKey::of(pass.digest(), &cluster_keys[0]), pass, cluster_keys: cluster_keys.to_vec() }
+    }
+
+    /// Returns the ids of the cluster keys, the one in use first.
+    #[must_use]
+    pub fn key_ids(&self) -> Vec<KeyId> {
+        self.cluster_keys.iter().map(ClusterKey::id).collect()
     }
 
     /// Returns the credentials of an invited backend with this pass. They do not contain the cluster key.
@@ -152,26 +160,56 @@ impl Credentials {
     }
 }
 
+/// How often each name was removed under one cluster key.
+pub type Generations = BTreeMap<NodeName, u32>;
+
 /// How often each name was removed with `scrimp remove`. A pass from an earlier generation of its name is invalid.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Removals(pub BTreeMap<NodeName, u32>);
+///
+/// Each cluster key has a list of its own, which ends with that key, like its passes. So the thief of a key cannot fill the
+/// list of the next one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct Removals(BTreeMap<KeyId, Generations>);
 
 impl Removals {
-    /// Maximum number of names. Removals are never pruned: at ten a day, this lasts for 13 years.
+    /// Maximum number of names under one key. Removals are never pruned: at ten a day, this lasts for 13 years.
     pub const NAMES_MAX: usize = 50_000;
+
+    /// Creates the removals with one list.
+    #[must_use]
+    pub fn of(key: KeyId, names: impl IntoIterator<Item = (NodeName, u32)>) -> Self {
+        let mut removals = Self::default();
+        removals.merge(&Self([(key, names.into_iter().collect())].into()));
+        removals
+    }
+
+    /// Returns the list of each key. None is empty.
+    pub fn lists(&self) -> impl Iterator<Item = (KeyId, &Generations)> {
+        self.0.iter().map(|(key, names)| (*key, names))
+    }
+
+    /// Returns the lists of the keys that `is_wanted`.
+    #[must_use]
+    pub fn only(&self, is_wanted: impl Fn(KeyId) -> bool) -> Self {
+        Self(self.lists().filter(|(key, _)| is_wanted(*key)).map(|(key, names)| (key, names.clone())).collect())
+    }
 
     /// Takes the higher generation of each name, and returns the names that have changed. New names beyond
     /// [`Removals::NAMES_MAX`] are left out.
-    pub fn merge(&mut self, other: &Self) -> Vec<NodeName> {
-        let mut changed = Vec::new();
-        for (name, generation) in &other.0 {
-            let has_room = self.0.len() < Self::NAMES_MAX || self.0.contains_key(name);
-            if has_room && *generation > self.issue(name).generation {
-                self.0.insert(name.clone(), *generation);
-                changed.push(name.clone());
+    pub fn merge(&mut self, other: &Self) -> BTreeSet<NodeName> {
+        let mut changed = BTreeSet::new();
+        for (key, name, generation) in other.entries() {
+            if self.has_room(key, name) && generation > self.generation(key, name) {
+                self.0.entry(key).or_default().insert(name.clone(), generation);
+                changed.insert(name.clone());
             }
         }
         changed
+    }
+
+    /// Whether the list of `key` can take `name`.
+    #[must_use]
+    pub fn has_room(&self, key: KeyId, name: &NodeName) -> bool {
+        self.0.get(&key).is_none_or(|names| names.len() < Self::NAMES_MAX || names.contains_key(name))
     }
 
     /// Whether nothing was removed.
@@ -180,22 +218,42 @@ impl Removals {
         self.0.is_empty()
     }
 
-    /// Whether this list has every removal of `other`.
+    /// Whether `name` was removed under any key.
     #[must_use]
-    pub fn covers(&self, other: &Self) -> bool {
-        other.0.iter().all(|(name, generation)| self.issue(name).generation >= *generation)
+    pub fn has(&self, name: &NodeName) -> bool {
+        self.0.values().any(|names| names.contains_key(name))
     }
 
-    /// Returns `name` in its present generation.
+    /// Returns how many removals there were.
     #[must_use]
-    pub fn issue(&self, name: &NodeName) -> IssuedName {
-        IssuedName { name: name.clone(), generation: self.0.get(name).copied().unwrap_or(0) }
+    pub fn count(&self) -> u64 {
+        self.entries().map(|(.., generation)| u64::from(generation)).sum()
+    }
+
+    /// Whether these lists have every removal of `other`.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        other.entries().all(|(key, name, generation)| self.generation(key, name) >= generation)
+    }
+
+    /// Returns `name` in its present generation under `key`.
+    #[must_use]
+    pub fn issue(&self, key: KeyId, name: &NodeName) -> IssuedName {
+        IssuedName { name: name.clone(), key, generation: self.generation(key, name) }
+    }
+
+    fn generation(&self, key: KeyId, name: &NodeName) -> u32 {
+        self.0.get(&key).and_then(|names| names.get(name)).copied().unwrap_or(0)
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (KeyId, &NodeName, u32)> {
+        self.lists().flat_map(|(key, names)| names.iter().map(move |(name, generation)| (key, name, *generation)))
     }
 
     /// Whether the name was removed after it had been issued.
     #[must_use]
     pub fn revokes_name(&self, issued: &IssuedName) -> bool {
-        self.0.get(&issued.name).is_some_and(|generation| *generation > issued.generation)
+        self.generation(issued.key, &issued.name) > issued.generation
     }
 
     /// Whether the node was removed, or the reusable invitation that it has used.

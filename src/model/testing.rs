@@ -12,7 +12,7 @@ pub const CLUSTER_KEY: ClusterKey = ClusterKey([1; 32]);
 /// Never.
 #[must_use]
 pub fn backend() -> Credentials {
-    let node = IssuedName { name: "web-1".parse().expect("a valid name"), generation: 0 };
+    let node = IssuedName { name: "web-1".parse().expect("a valid name"), key: CLUSTER_KEY.id(), generation: 0 };
     let domains = Some(vec!["example.com".parse().expect("a valid domain")]);
     Credentials::invited(Pass { id: [2; 16], node, origin: Origin::Invitation, domains }, &CLUSTER_KEY)
 }

@@ -47,6 +47,7 @@ use scrimp_report::events::EventLog;
 use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, SeedReport, changes, problem};
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::Tunnels;
 use supervisor::Supervisor;
 use tokio::sync::{mpsc, watch};
@@ -157,7 +158,8 @@ impl Node {
             None => None,
         };
         let gossip = Arc::new(bound.start(advertise, counters)?);
-        gossip.removals.send_replace(Arc::new(balancer::removals::saved(&config.state).unwrap_or_default()));
+        let saved = balancer::removals::saved(&config.state).unwrap_or_default();
+        gossip.removals.send_replace(Arc::new(balancer::removals::of_keys(&saved, &gossip.credentials.get())));
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
             balancers.publish(|state| state.clone_from(&node.state));

@@ -2,48 +2,63 @@
 
 use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use scrimp_model::key::{ClusterKey, derive};
+use scrimp_model::key::{ClusterKey, KeyId, derive};
 use scrimp_model::name::ClusterName;
-use scrimp_model::pass::Removals;
+use scrimp_model::pass::{Generations, Removals};
 use serde::{Deserialize, Serialize};
 
-/// The removals with proofs of their origin. The JSON form: `{"version":1,"removals":{"web-1":1},"proofs":["…"]}`.
+const VERSION: u32 = 2;
+
+/// The removals with proofs of their origin. The JSON form:
+/// `{"version":2,"lists":[{"key":[1,2,3,4],"names":{"web-1":1},"proof":"…"}]}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredRemovals {
     version: u32,
-    /// The removals. Trust those from a seed store only if they are [proven](StoredRemovals::is_proven).
-    pub removals: Removals,
-    /// An HMAC-SHA256 under each cluster key of the writer. So the object stays valid while the key is replaced.
-    proofs: Vec<String>,
+    lists: Vec<List>,
+}
+
+/// The removals under one cluster key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct List {
+    key: KeyId,
+    names: Generations,
+    /// An HMAC-SHA256 of the JSON of `names` under that key. So a holder of only the old key adds nothing to the new one's list.
+    proof: Option<String>,
 }
 
 impl StoredRemovals {
-    /// Wraps removals for a place that needs no proof: the state directory, or a connection between balancers.
+    /// Wraps removals. The lists of `keys` get a proof.
     #[must_use]
-    pub fn new(removals: Removals) -> Self {
-        Self { version: 1, removals, proofs: Vec::new() }
+    pub fn new(removals: &Removals, cluster: &ClusterName, keys: &[ClusterKey]) -> Self {
+        let list = |(key, names): (KeyId, &Generations)| {
+            let tag = proof_key(cluster, keys, key).map(|secret| hmac::sign(&secret, &proven_text(names)));
+            List { key, names: names.clone(), proof: tag.map(|tag| BASE64_URL_SAFE_NO_PAD.encode(tag)) }
+        };
+        Self { version: VERSION, lists: removals.lists().map(list).collect() }
     }
 
-    /// Adds a proof for each key.
+    /// Returns the lists that a holder of their key has written for this cluster, if that is one of `keys`.
     #[must_use]
-    pub fn with_proofs(self, cluster: &ClusterName, keys: &[ClusterKey]) -> Self {
-        let text = self.proven_text();
-        let proof = |key| BASE64_URL_SAFE_NO_PAD.encode(hmac::sign(&proof_key(cluster, key), &text));
-        Self { proofs: keys.iter().map(proof).collect(), ..self }
+    pub fn proven(self, cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
+        self.select(|List { key, names, proof }| {
+            let proof = proof.as_ref().and_then(|proof| BASE64_URL_SAFE_NO_PAD.decode(proof).ok());
+            let pair = proof.zip(proof_key(cluster, keys, *key));
+            pair.is_some_and(|(proof, secret)| hmac::verify(&secret, &proven_text(names), &proof).is_ok())
+        })
     }
 
-    /// Whether a holder of one of these keys has written the removals for this cluster.
+    /// Returns all lists. Use this only for the node's own state directory.
     #[must_use]
-    pub fn is_proven(&self, cluster: &ClusterName, keys: &[ClusterKey]) -> bool {
-        /// More than a node has keys. Each proof costs a pass over the text.
-        const PROOFS_MAX: usize = 16;
-        let text = self.proven_text();
-        let mut proofs = self.proofs.iter().take(PROOFS_MAX).flat_map(|proof| BASE64_URL_SAFE_NO_PAD.decode(proof));
-        proofs.any(|proof| keys.iter().any(|key| hmac::verify(&proof_key(cluster, key), &text, &proof).is_ok()))
+    pub fn unproven(self) -> Removals {
+        self.select(|_| true)
     }
 
-    fn proven_text(&self) -> Vec<u8> {
-        serde_json::to_vec(&self.removals).unwrap_or_default()
+    fn select(self, is_trusted: impl Fn(&List) -> bool) -> Removals {
+        let mut removals = Removals::default();
+        for List { key, names, .. } in self.lists.into_iter().filter(is_trusted) {
+            removals.merge(&Removals::of(key, names));
+        }
+        removals
     }
 
     /// Returns the JSON form. Equal removals and keys give equal text.
@@ -55,12 +70,18 @@ impl StoredRemovals {
     /// Parses the JSON form. Returns `None` if it is malformed or has another version.
     #[must_use]
     pub fn from_json(json: &[u8]) -> Option<Self> {
-        serde_json::from_slice(json).ok().filter(|stored: &Self| stored.version == 1)
+        serde_json::from_slice(json).ok().filter(|stored: &Self| stored.version == VERSION)
     }
 }
 
-fn proof_key(cluster: &ClusterName, key: &ClusterKey) -> hmac::Key {
-    hmac::Key::new(hmac::HMAC_SHA256, &derive(&key.0, "removals", &[cluster.as_str().as_bytes()]))
+fn proven_text(names: &Generations) -> Vec<u8> {
+    serde_json::to_vec(names).unwrap_or_default()
+}
+
+/// Returns the key for the proofs of the cluster key `id`, or `None` if that is not among `keys`.
+fn proof_key(cluster: &ClusterName, keys: &[ClusterKey], id: KeyId) -> Option<hmac::Key> {
+    let key = keys.iter().find(|key| key.id() == id)?;
+    Some(hmac::Key::new(hmac::HMAC_SHA256, &derive(&key.0, "removals", &[cluster.as_str().as_bytes()])))
 }
 
 #[cfg(test)]
@@ -68,17 +89,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn proof_holds_only_for_its_keys_cluster_and_content() {
-        let [old, new, other] = [1, 2, 3].map(|byte| [ClusterKey([byte; 32])]);
-        let cluster = "default".parse().unwrap();
-        let removals = Removals([("web-1".parse().unwrap(), 2)].into());
-        let json = StoredRemovals::new(removals).with_proofs(&cluster, &[new.clone(), old.clone()].concat()).to_json();
+    fn proof_holds_only_for_its_key_cluster_and_content() {
+        let [old, new] = [1, 2].map(|byte| ClusterKey([byte; 32]));
+        let (both, cluster) = ([new.clone(), old.clone()], "default".parse().unwrap());
+        let [of_old, of_new] = [&old, &new].map(|key| Removals::of(key.id(), [("web-1".parse().unwrap(), 2)]));
+        let mut all = of_old.clone();
+        all.merge(&of_new);
+        let json = StoredRemovals::new(&all, &cluster, &both).to_json();
         let read = |json: &str| StoredRemovals::from_json(json.as_bytes()).unwrap();
-        assert!(read(&json).is_proven(&cluster, &old) && read(&json).is_proven(&cluster, &new));
-        assert!(!read(&json).is_proven(&cluster, &other));
-        assert!(!read(&json).is_proven(&"second".parse().unwrap(), &new));
+        assert_eq!(read(&json).proven(&cluster, &both), all);
+        assert_eq!(read(&json).proven(&cluster, &both[..1]), of_new);
+        assert!(read(&json).proven(&"second".parse().unwrap(), &both).is_empty());
         for forged in ["\"web-2\":2", "\"web-1\":1", "\"web-1\":2,\"web-2\":1", ""] {
-            assert!(!read(&json.replace("\"web-1\":2", forged)).is_proven(&cluster, &new), "{forged}");
+            assert!(read(&json.replace("\"web-1\":2", forged)).proven(&cluster, &both).is_empty(), "{forged}");
         }
+        // The thief of the old key gives its list the id of the new one.
+        let mut forged = StoredRemovals::new(&of_old, &cluster, &both[1..]);
+        forged.lists[0].key = new.id();
+        assert!(forged.proven(&cluster, &both).is_empty());
     }
 }

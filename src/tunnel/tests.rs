@@ -30,7 +30,7 @@ const PORT: Port = Port::new(8080).unwrap();
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(crate) fn invited(name: &str) -> Credentials {
-    let node = IssuedName { name: name.parse().unwrap(), generation: 0 };
+    let node = IssuedName { name: name.parse().unwrap(), key: KEY.id(), generation: 0 };
     let pass = Arc::new(Pass { id: [7; 16], node, origin: Origin::Invitation, domains: None });
     Credentials { key: BackendKey::of(pass.digest(), &KEY), pass, cluster_keys: Vec::new() }
 }
@@ -40,7 +40,7 @@ fn holder(keys: &[ClusterKey]) -> Credentials {
 }
 
 fn removed(name: &str) -> Removals {
-    Removals([(name.parse().unwrap(), 1)].into())
+    Removals::of(KEY.id(), [(name.parse().unwrap(), 1)])
 }
 
 async fn patiently<T>(future: impl Future<Output = T>) -> T {

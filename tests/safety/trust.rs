@@ -1,13 +1,13 @@
 //! Attacks on the promises of the threat model.
 
-mod challenges;
-mod limits;
-mod renewal;
-mod replay;
-mod workers;
 mod addresses;
 mod aliases;
+mod challenges;
 mod eavesdropper;
+mod limits;
 mod links;
 mod offers;
 mod removals;
+mod renewal;
+mod replay;
+mod workers;

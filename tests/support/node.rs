@@ -89,7 +89,7 @@ impl Cluster {
     pub fn invited(&self, name: &str, domains: &[&str]) -> Credentials {
         let pass = Pass {
             id: fastrand::u128(..).to_be_bytes(),
-            node: IssuedName { name: name.parse().unwrap(), generation: 0 },
+            node: IssuedName { name: name.parse().unwrap(), key: self.cluster_key().id(), generation: 0 },
             origin: Origin::Invitation,
             domains: (!domains.is_empty()).then(|| domains.iter().map(|domain| domain.parse().unwrap()).collect()),
         };

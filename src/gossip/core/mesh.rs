@@ -86,7 +86,7 @@ impl Core {
         News {
             version,
             key: MeshKey::of(&self.keyring.credentials.cluster_keys, &self.removals),
-            removals: self.removals.0.values().copied().map(u64::from).sum(),
+            removals: self.removals.count(),
             balancers: balancers.into_iter().take(BALANCERS_MAX).collect(),
         }
     }

@@ -171,7 +171,7 @@ impl Issuer {
         let key = self.keys.first().ok_or(NO_KEY)?;
         let (role, valid_for, domains, renews) = match terms {
             Terms::Reusable(name, domains) => {
-                let name = facts.removals.ok_or(NO_REMOVALS)?.issue(&name);
+                let name = facts.removals.ok_or(NO_REMOVALS)?.issue(key.id(), &name);
                 return Invitation::reusable(key, facts.roster.cluster.clone(), facts.seeds.to_vec(), name, domains);
             }
             Terms::Balancer(_) if encode(&facts.settings).len() > SETTINGS_BYTES_MAX => {
@@ -349,7 +349,7 @@ impl Issuer {
         let is_taken = |name: &NodeName| self.is_taken(name, &proved.origin, facts.roster, removals);
         let pass = |id, name: &NodeName, domains| Pass {
             id,
-            node: removals.issue(name),
+            node: removals.issue(proved.key.id(), name),
             origin: proved.origin.clone(),
             domains,
         };
@@ -361,7 +361,7 @@ impl Issuer {
             (None, Some(old)) => {
                 let is_valid = !removals.revokes(&old) && !is_superseded(&old, facts.roster);
                 let proves = |keys: &[ClusterKey]| is_valid && request.proves(&old, keys);
-                // With the same id and terms, the backend stays the same member.
+                // With the same id, terms and cluster key, the backend stays the same member.
                 let id = if proves(&self.keys) {
                     if old.origin == Origin::ClusterKey { request.id() } else { old.id }
                 } else if !is_taken(&wanted) || (proves(&self.retired) && !is_living(facts.roster, &wanted)) {
@@ -393,7 +393,7 @@ impl Issuer {
         let names_invitation = |origin: &Origin| matches!(origin, Origin::Reusable(one) if is_same(&one.name, name));
         let holds =
             |pass: &Pass| !removals.revokes(pass) && (is_same(&pass.node.name, name) || names_invitation(&pass.origin));
-        let was_removed = |member: &Member| !member.state.is_active() && removals.issue(name).generation > 0;
+        let was_removed = |member: &Member| !member.state.is_active() && removals.has(name);
         let member_holds = |member: &Member| match &member.pass {
             Some(pass) => holds(pass),
             None => has_name(member, name) && !was_removed(member),

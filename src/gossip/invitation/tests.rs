@@ -107,7 +107,9 @@ impl Balancer {
     }
 
     fn remove(&mut self, text: &str) {
-        *self.removals.as_mut().unwrap().0.entry(name(text)).or_default() += 1;
+        let removals = self.removals.as_mut().unwrap();
+        let IssuedName { name, key, generation } = removals.issue(OLD.id(), &name(text));
+        removals.merge(&Removals::of(key, [(name, generation + 1)]));
     }
 }
 
@@ -250,7 +252,7 @@ fn removed_name_is_given_in_its_next_generation() {
         lb.remove("web");
         let invitation = lb.once();
         let new = lb.admit(&invitation, &applicant);
-        assert_eq!(new.pass.node, IssuedName { name: name("web"), generation });
+        assert_eq!(new.pass.node, IssuedName { name: name("web"), key: OLD.id(), generation });
         assert_ne!(new.pass.id, old.pass.id);
     }
 }
@@ -261,7 +263,7 @@ fn terms_of_a_reusable_invitation_cannot_be_changed() {
     let Invitation { secret, .. } = lb.reusable();
     lb.remove("fleet");
     for (text, generation, domains) in [("fleet", 1, shop()), ("other", 0, shop()), ("fleet", 0, None)] {
-        let (cluster, name) = (lb.roster.cluster.clone(), IssuedName { name: name(text), generation });
+        let (cluster, name) = (lb.roster.cluster.clone(), IssuedName { name: name(text), key: OLD.id(), generation });
         let kind = InvitationKind::Reusable { cluster, seeds: Vec::new(), name, domains };
         assert_eq!(lb.ask(&Invitation { kind, secret }, &backend("web")), None);
     }
@@ -314,13 +316,14 @@ fn replays_and_a_flood_crowd_out_no_other_invitation() {
 }
 
 #[test]
-fn renewal_keeps_the_pass_and_gets_the_new_key() {
+fn renewal_keeps_the_terms_and_gets_the_new_key() {
     let mut lb = Balancer::new();
     let old = lb.join("web");
     lb.issuer.set_keys(&[NEW, OLD], lb.now);
     let invitation = lb.once();
     let new = lb.admit(&invitation, &Applicant::Renewal(old.clone()));
-    assert_eq!((&new.pass, new.key), (&old.pass, BackendKey::of(old.pass.digest(), &NEW)));
+    let pass = Pass { node: IssuedName { key: NEW.id(), ..old.pass.node.clone() }, ..Pass::clone(&old.pass) };
+    assert_eq!(new, Credentials::invited(pass, &NEW));
 }
 
 #[test]
@@ -401,7 +404,7 @@ fn invitations_match_the_vectors() {
     assert!(request.ticket == once.ticket() && request.proves(&web.pass, &[CLUSTER_KEY]));
     let welcome = Welcome { cluster: cluster.clone(), grant: Grant::Backend(web.clone()), seeds: Vec::new(), time: 0 };
     assert_eq!(vector_bytes("welcome"), wire::encode_answer(Ok(welcome)));
-    let (fleet, domains) = (Removals::default().issue(&name("fleet")), web.pass.domains.clone());
+    let (fleet, domains) = (Removals::default().issue(CLUSTER_KEY.id(), &name("fleet")), web.pass.domains.clone());
     let reusable = Invitation::reusable(&CLUSTER_KEY, cluster, vec![address.to_owned()], fleet, domains).unwrap();
     assert_eq!(vector("reusable line"), reusable.to_string());
 }

@@ -156,7 +156,7 @@ fn flood_of_sessions_evicts_only_those_of_its_key() {
 
 #[test]
 fn mesh_key_changes_with_removals_and_keys_but_not_their_order() {
-    let (none, one) = (Removals::default(), Removals([("web".parse().unwrap(), 1)].into()));
+    let (none, one) = (Removals::default(), crate::keyring::samples::removal("web"));
     let key = MeshKey::of(&keys(&[2, 1]), &none);
     assert_eq!(key, MeshKey::of(&keys(&[1, 2]), &none));
     assert_ne!(key, MeshKey::of(&keys(&[2]), &none));

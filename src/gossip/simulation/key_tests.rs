@@ -4,7 +4,7 @@ use bytes::BufMut as _;
 use foca::{Codec as _, Header, State};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Member;
-use scrimp_model::pass::{PassDigest, Removals};
+use scrimp_model::pass::PassDigest;
 
 use super::scenario::offer;
 use super::site::Site;
@@ -240,7 +240,7 @@ fn flood_of_false_members_is_bounded_and_keeps_no_backend_out() {
 #[test]
 fn removed_backend_is_out_at_once_and_for_good() {
     let mut sim = cluster(5);
-    let removals = Arc::new(Removals([("n2".parse().unwrap(), 1)].into()));
+    let removals = Arc::new(samples::removal("n2"));
     let stolen = sim.host(THIEF).unwrap().envelope.keyring.mesh[0];
     sim.host_mut(THIEF).unwrap().is_impaired = true;
     (0..2).for_each(|balancer| sim.input(balancer, Input::Removals(Arc::clone(&removals))));

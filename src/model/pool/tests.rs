@@ -71,7 +71,7 @@ impl Node {
     fn pass(&self) -> Pass {
         Pass {
             id: crate::document::digest_of(self.ip.to_string().as_bytes()),
-            node: IssuedName { name: self.name.parse().unwrap(), generation: 0 },
+            node: IssuedName { name: self.name.parse().unwrap(), key: crate::key::KeyId::default(), generation: 0 },
             origin: Origin::Invitation,
             domains: self.domains.map(|all| all.iter().map(|domain| domain.parse().unwrap()).collect()),
         }

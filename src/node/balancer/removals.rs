@@ -8,6 +8,8 @@
 //!
 //! Merging takes the higher generation of each name, so the order of the copies does not matter, and none can undo a
 //! removal. A balancer that starts may have missed one: `wait` decides when it knows enough to use invited backends.
+//!
+//! A balancer uses only the lists of its present cluster keys, and takes only those that these keys prove.
 
 mod command;
 mod effect;
@@ -15,7 +17,7 @@ mod peers;
 mod stores;
 mod wait;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -23,10 +25,13 @@ pub(crate) use command::SeenLines;
 pub(super) use effect::{Effect, Senders};
 use scrimp_admin::RemovalRequest;
 use scrimp_model::member::{Member, Roster};
-use scrimp_model::pass::{Origin, Pass, Removals};
+use scrimp_model::name::ClusterName;
+use scrimp_model::pass::{Credentials, Generations, Origin, Pass, Removals};
 use scrimp_model::pool::Pools;
-use scrimp_report::problem;
-use scrimp_sys::watch::Watched as _;
+use scrimp_report::problem::{self, Alerting, Kind, Problem};
+use scrimp_seed::StoredRemovals;
+use scrimp_sys::state_file::StateDirectory;
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 pub(crate) use stores::saved;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -41,6 +46,9 @@ const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Interval at which a replaced process looks for new removals.
 const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The list of a cluster key takes no more names.
+const FULL: Kind = Kind::new("removals-full", Alerting::Local("removals"));
+
 /// A handle to the removals of this balancer.
 #[derive(Debug, Clone)]
 struct Ledger {
@@ -48,12 +56,14 @@ struct Ledger {
     /// Whether the wait after the start is over.
     is_known: watch::Sender<bool>,
     effect: Effect,
+    cluster: ClusterName,
+    credentials: watch::Receiver<Arc<Credentials>>,
 }
 
 impl Ledger {
     /// Adds the removals of another copy.
     fn merge(&self, other: &Removals) {
-        let mut added = Vec::new();
+        let mut added = BTreeSet::new();
         self.removals.send_if_modified(|own| {
             if !own.covers(other) {
                 added = Arc::make_mut(own).merge(other);
@@ -67,15 +77,57 @@ impl Ledger {
         }
     }
 
+    /// Returns the JSON of `removals` with their proofs.
+    fn encode(&self, removals: &Removals) -> Vec<u8> {
+        StoredRemovals::new(removals, &self.cluster, &self.credentials.get().cluster_keys).to_json().into_bytes()
+    }
+
+    /// Returns the lists in `json` that the present keys prove, or `None` if it is malformed.
+    fn decode(&self, json: &[u8]) -> Option<Removals> {
+        Some(StoredRemovals::from_json(json)?.proven(&self.cluster, &self.credentials.get().cluster_keys))
+    }
+
+    /// Drops the list of a cluster key that is deleted, and takes that of a key that returns from the state directory.
+    /// Reports lists that are full.
+    async fn follow_keys(self, state: StateDirectory) {
+        let (mut credentials, mut changes) = (self.credentials.clone(), self.removals.subscribe());
+        loop {
+            let removals = changes.get_and_update();
+            let is_full =
+                |names: &Generations| names.len() >= Removals::NAMES_MAX || names.values().any(|n| *n == u32::MAX);
+            FULL.set(removals.lists().filter(|(_, names)| is_full(names)).map(|(key, _)| {
+                let text = format!("the list of removals of cluster key {key} is full, so that key may be stolen");
+                Problem::new(key, text).with_remedy("replace the cluster key; the new one gets a new list")
+            }));
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                Ok(()) = credentials.changed() => {
+                    let mut all = saved(&state).unwrap_or_default();
+                    all.merge(&self.removals.get());
+                    self.removals.send_if_new(Arc::new(of_keys(&all, &credentials.get_and_update())));
+                }
+                else => return,
+            }
+        }
+    }
+
     async fn wait_until_known(&self) {
         let _ = self.is_known.subscribe().wait_for(|is_known| *is_known).await;
     }
 }
 
+/// Returns the lists of a node's cluster keys.
+pub(crate) fn of_keys(removals: &Removals, credentials: &Credentials) -> Removals {
+    let keys = credentials.key_ids();
+    removals.only(|key| keys.contains(&key))
+}
+
 /// Starts to keep and exchange the removals. Returns the channel for `scrimp remove`, and the input for the pools.
 pub(super) fn start(node: &mut Node, lines: SeenLines, effect: Effect) -> (mpsc::Sender<RemovalRequest>, Trust) {
     let is_known = watch::Sender::new(node.balancers.own().get().knows_removals);
-    let ledger = Ledger { removals: node.removals.clone(), is_known, effect };
+    let (cluster, credentials) = (node.config.cluster.name.clone(), node.credentials.subscribe());
+    let ledger = Ledger { removals: node.removals.clone(), is_known, effect, cluster, credentials };
+    node.spawn_until_closed(ledger.clone().follow_keys(node.config.state.clone()));
     let stores = stores::start(node, &ledger);
     let peers = peers::start(node, &ledger, &stores);
     wait::start(node, &ledger, &peers, &stores);

@@ -284,19 +284,15 @@ fn deleting_its_key_ends_the_problem_of_a_silent_balancer() {
 }
 
 #[test]
-fn store_keeps_removals_through_a_new_key_for_a_new_balancer() {
+fn store_keeps_removals_for_a_new_balancer_and_takes_no_forged_one() {
     let cluster = Cluster::new();
     let mut first = balancer(&cluster, 1, "", &[]);
     first.expect("remove bad --force", 0, &["removed bad"]);
     let object = cluster.path("seeds/clusters/default/removals/lb-1.json");
-    let before = fs::read_to_string(&object).unwrap();
-    set_keys(&cluster, &first, &scrimp_config::keygen());
-    eventually("the proof is renewed", || fs::read_to_string(&object).unwrap() != before);
     first.kill();
     fs::write(object.with_file_name("forged.json"), fs::read_to_string(&object).unwrap().replace("bad", "good"))
         .unwrap();
 
-    // Both passes are from generation 0, and have the new key.
     let site = Site::start(&cluster);
     fs::rename(cluster.path("seeds"), cluster.path("unmounted")).unwrap();
     let second = balancer(&cluster, 2, "", &[]);
@@ -307,15 +303,18 @@ fn store_keeps_removals_through_a_new_key_for_a_new_balancer() {
 }
 
 #[test]
-fn state_directory_keeps_removals_if_the_key_changes_while_the_balancer_is_off() {
+fn state_directory_keeps_removals_while_the_key_file_is_wrong() {
     let mut cluster = Cluster::new();
     let gossip = format!("127.0.0.1:{}", free_port());
     cluster.seed.clone_from(&gossip);
     let mut lb = balancer(&cluster, 1, "", &["--bind", &gossip]);
     lb.expect("remove bad --force", 0, &[]);
     lb.kill();
+    let (site, key) = (Site::start(&cluster), fs::read_to_string(&cluster.key).unwrap());
     write_key(cluster.directory.path(), "cluster.key");
-    let (site, lb) = (Site::start(&cluster), balancer(&cluster, 1, "", &["--bind", &gossip]));
+    let lb = balancer(&cluster, 1, "", &["--bind", &gossip]);
+    lb.expect("remove other --force", 0, &[]);
+    set_keys(&cluster, &lb, &key);
     site.check_only_good(&cluster, 1, &lb);
 }
 
@@ -348,7 +347,7 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
     let cluster = Cluster::new();
     let (listen, lb) = (cluster.listen(), cluster.balancer("lb", ""));
     let start = |name: &str, generation| {
-        let line = IssuedName { name: "fleet".parse().unwrap(), generation };
+        let line = IssuedName { name: "fleet".parse().unwrap(), key: cluster.cluster_key().id(), generation };
         let pass = Pass { origin: PassOrigin::Reusable(line), ..Pass::clone(&cluster.invited(name, &[]).pass) };
         let (key, origin) = (Credentials::invited(pass, &cluster.cluster_key()), Origin::named("web"));
         let arguments = ["--app", &web(origin.port(), listen), "--key", &cluster.write_backend_key(&key)];

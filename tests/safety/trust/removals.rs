@@ -5,10 +5,11 @@ use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
 
 use rustix::process::Signal;
+use scrimp_model::pass::Removals;
 use support::nginx::Nginx;
 use support::node::{Cluster, Node, http_get};
 use support::tls::read_head;
-use support::{Origin, eventually};
+use support::{Origin, PATIENCE, eventually, eventually_within, short_or_full};
 
 /// A balancer with nginx, one in proxy mode at another address, and a backend `bad` on the direct path.
 struct Site {
@@ -87,6 +88,36 @@ fn remove_fails_while_nginx_runs_without_scrimp() {
     site.proxy.wait_alive(&["bad", "lb-2"]);
     site.proxy.expect("remove bad", 1, &["requests from lb-1", "nginx or HAProxy serves on"]);
     assert!(site.reaches_bad());
+}
+
+#[test]
+fn removals_of_a_stolen_balancer_end_with_its_key() {
+    let (cluster, origin) = (Cluster::new(), Origin::named("web"));
+    let mut thief = cluster.balancer("thief", "");
+    thief.wait_ready();
+    thief.expect("remove n0 --force", 0, &[]);
+    thief.kill();
+    // Either the number of names or the generation of one ends all removals.
+    let (state, count) = (cluster.path("default.balancer.thief.removals"), short_or_full(2, Removals::NAMES_MAX));
+    let names = (2..count).map(|number| format!("\"n{number}\":1,")).collect::<Vec<_>>().concat();
+    let names = format!("\"n0\":1,{names}\"web-2\":{}", u32::MAX);
+    fs::write(&state, fs::read_to_string(&state).unwrap().replace("\"n0\":1", &names)).unwrap();
+    let (lb, mut thief) = (cluster.balancer("lb", ""), cluster.balancer("thief", ""));
+    let saved = || fs::read_to_string(cluster.path("default.balancer.lb.removals")).unwrap_or_default();
+    eventually("the list has arrived", || saved().contains("web-2"));
+    thief.kill();
+    let problems = lb.problems();
+
+    fs::write(&cluster.key, scrimp_config::keygen()).unwrap();
+    lb.expect("reload", 0, &[]);
+    let remove = || Some(lb.command("remove web-2 --force")).filter(|(status, _)| *status == 0);
+    eventually_within(PATIENCE, "a removal works", || lb.command("remove web-2 --force").1, remove);
+    let app = format!("web:{},listen={}", origin.port(), cluster.listen().port());
+    let _backend = cluster.invited_backend("n0", &[], &[&app]);
+    lb.wait_ready_backends("web", 1);
+    lb.expect("remove n0", 0, &["removed n0"]);
+    lb.wait_ready_backends("web", 0);
+    assert!(problems.contains("is full") && !lb.problems().contains("is full"), "{problems}");
 }
 
 #[test]

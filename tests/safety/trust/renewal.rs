@@ -109,7 +109,7 @@ fn leaked_line_of_a_renewal_gives_no_key() {
     ]);
     assert!(site.renew(&line, 0).contains("the backend web, and may offer shop.example."));
     let new = site.credentials();
-    assert!(new.pass == old.pass && new.key != old.key);
+    assert!((new.pass.id, &new.pass.domains) == (old.pass.id, &old.pass.domains) && new.key != old.key);
     assert!(!site.lb.problems().contains("invitation"));
     site.wait_served();
 }

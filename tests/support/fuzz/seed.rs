@@ -30,7 +30,8 @@ fn read_object(bytes: &[u8]) {
 
 fn read_removals(bytes: &[u8]) {
     if let Some(stored) = StoredRemovals::from_json(bytes) {
-        assert!(!stored.is_proven(&"default".parse().unwrap(), &[ClusterKey([7; 32])]), "a proof was forged");
+        let proven = stored.clone().proven(&"default".parse().unwrap(), &[ClusterKey([7; 32])]);
+        assert!(proven.is_empty(), "a proof was forged");
         assert_eq!(StoredRemovals::from_json(stored.to_json().as_bytes()), Some(stored));
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_admin::RemovalRequest;
+use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::name::NodeName;
 use scrimp_model::pass::{IssuedName, Origin, Pass, Removals};
@@ -13,7 +14,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-use super::peers::PeerLists;
+use super::peers::{PeerList, PeerLists};
 use super::stores::{Place, Places};
 use super::{Ledger, is_removable};
 use crate::Node;
@@ -96,7 +97,8 @@ impl Remover {
         let unknown = "nothing was removed: this balancer still waits for the earlier removals; see `scrimp status`";
         timeout(CONFIRM_TIMEOUT, self.ledger.wait_until_known()).await.map_err(|_| unknown)?;
         let is_forced = is_forced || self.lines.0.get().contains(name);
-        let (removal, mut text) = plan(name, is_forced, &self.roster.get(), &self.ledger.removals.get())?;
+        let (keys, known) = (self.ledger.credentials.get().key_ids(), self.ledger.removals.get());
+        let (removal, mut text) = plan(name, is_forced, &self.roster.get(), &keys, &known)?;
         self.ledger.merge(&removal);
         let mut places = self.places.subscribe();
         let stored = async { drop(places.wait_for(|all| all.iter().all(|place| place.has_tried(&removal))).await) };
@@ -119,7 +121,12 @@ impl Remover {
     /// Returns the running balancers that may still use the backend, with this one, and the reasons.
     fn unconfirmed(&self, removal: &Removals) -> Vec<(String, String)> {
         let (lists, others) = (self.peers.get(), self.balancers.others().get());
-        let reason = |other: &OtherBalancer| match lists.get(&other.id).filter(|list| list.removals.covers(removal)) {
+        let keys = self.ledger.credentials.get().key_ids();
+        let has_it = |list: &&PeerList| list.removals.covers(&removal.only(|key| list.keys.contains(&key)));
+        let reason = |other: &OtherBalancer| match lists.get(&other.id).filter(has_it) {
+            Some(list) if list.keys.iter().any(|key| !keys.contains(key)) => {
+                Some("it has a cluster key that this balancer lacks: run this command there".to_owned())
+            }
             Some(list) => list.obstacle.as_ref().map(ToString::to_string),
             None => Some("it has not confirmed the removal: allow TCP port 7377 between the balancers".to_owned()),
         };
@@ -147,8 +154,14 @@ fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String>
     last_runs.filter_map(|run| Some((run.name.to_string(), reason(run)?.to_owned()))).collect()
 }
 
-/// Returns the entry that removes `name`, and the beginning of the answer. An error says why nothing is removed.
-fn plan(name: &NodeName, is_forced: bool, roster: &Roster, known: &Removals) -> Result<(Removals, Answer), String> {
+/// Returns the entries that remove `name` under all `keys`, and the beginning of the answer. An error says why nothing is removed.
+fn plan(
+    name: &NodeName,
+    is_forced: bool,
+    roster: &Roster,
+    keys: &[KeyId],
+    known: &Removals,
+) -> Result<(Removals, Answer), String> {
     let passes = roster.members.iter().filter_map(|member| member.pass.as_deref());
     let hit: Vec<&Pass> = passes.filter(|pass| names_of(pass).any(|issued| issued.name == *name)).collect();
     let has_key = |member: &&Member| {
@@ -160,21 +173,29 @@ fn plan(name: &NodeName, is_forced: bool, roster: &Roster, known: &Removals) -> 
     let refusal = keeps_key.then(|| format!("{name} has the cluster key, so it cannot be removed. {REPLACE_THE_KEY}"));
     if hit.is_empty() {
         refusal.clone().map_or(Ok(()), Err)?;
-        if !is_forced && !known.0.contains_key(name) {
+        if !is_forced && !known.has(name) {
             return Err(format!(
                 "this balancer has not seen {name} in the last hour: check the name with `scrimp members`, or add --force"
             ));
         }
     }
-    // A pass can be newer than this balancer's list, if that was lost.
-    let issued = hit.iter().flat_map(|pass| names_of(pass)).filter(|issued| issued.name == *name);
-    let last = issued.map(|issued| issued.generation).fold(known.issue(name).generation, u32::max);
-    let has_room = known.0.len() < Removals::NAMES_MAX || known.0.contains_key(name);
-    let Some(generation) = last.checked_add(1).filter(|_| has_room) else {
-        return Err(format!("the list of removals is full, so {name} cannot be removed. {REPLACE_THE_KEY}"));
-    };
-    let answer = Answer { lines: describe(name, &hit), errors: refusal.into_iter().collect() };
-    Ok((Removals([(name.clone(), generation)].into()), answer))
+    let (mut removal, mut errors) = (Removals::default(), Vec::from_iter(refusal));
+    for key in keys {
+        // A pass can be newer than this balancer's list, if that was lost.
+        let issued =
+            hit.iter().flat_map(|pass| names_of(pass)).filter(|issued| (&issued.name, issued.key) == (name, *key));
+        let last = issued.map(|issued| issued.generation).fold(known.issue(*key, name).generation, u32::max);
+        match last.checked_add(1).filter(|_| known.has_room(*key, name)) {
+            Some(generation) => drop(removal.merge(&Removals::of(*key, [(name.clone(), generation)]))),
+            None => errors.push(format!(
+                "The list of removals of cluster key {key} is full, so {name} stays valid under that key. {REPLACE_THE_KEY}"
+            )),
+        }
+    }
+    if removal.is_empty() {
+        return Err(errors.join("\n"));
+    }
+    Ok((removal, Answer { lines: describe(name, &hit), errors }))
 }
 
 /// Returns the names whose removal revokes a pass.

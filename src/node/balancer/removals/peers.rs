@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_gossip::{Gossip, Reader};
+use scrimp_gossip::{Gossip, KEYS_MAX, Reader};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic, digest_of};
+use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
 use scrimp_model::pass::Removals;
 use scrimp_report::Remark;
-use scrimp_seed::StoredRemovals;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
@@ -32,6 +32,8 @@ struct Index {
     is_known: bool,
     /// See [`PeerList::obstacle`].
     obstacle: Option<Remark>,
+    /// The cluster keys of the balancer.
+    keys: Vec<KeyId>,
     pages: Vec<DocumentDigest>,
 }
 
@@ -39,6 +41,10 @@ struct Index {
 #[derive(Debug, Clone)]
 pub(super) struct PeerList {
     digest: DocumentDigest,
+    /// The keys with which this balancer has read it. With others, it may prove more.
+    read_with: Vec<KeyId>,
+    /// The cluster keys of that balancer.
+    pub(super) keys: Vec<KeyId>,
     /// Whether that balancer has ended its wait after the start.
     pub(super) is_known: bool,
     pub(super) removals: Arc<Removals>,
@@ -54,7 +60,7 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger, places: &Places) -> PeerLi
     let inbox = Inbox { ledger: ledger.clone(), lists: PeerLists::default() };
     let removals = ledger.removals.get();
     let obstacle = ledger.effect.obstacle(&removals);
-    let (documents, offered) = watch::channel(Arc::new(encode(&removals, ledger.is_known.get(), obstacle)));
+    let (documents, offered) = watch::channel(Arc::new(encode(ledger, &removals, ledger.is_known.get(), obstacle)));
     node.spawn_until_closed(offer(ledger.clone(), places.clone(), documents));
     node.spawn_until_closed(scrimp_gossip::exchange(Arc::clone(&node.gossip), offered, inbox.clone()));
     inbox.lists
@@ -63,6 +69,7 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger, places: &Places) -> PeerLi
 /// Offers each new list. Without an obstacle, another balancer takes that as a confirmation, so the list is first written to the disk.
 async fn offer(ledger: Ledger, places: Places, documents: watch::Sender<Arc<Documents>>) {
     let (mut changes, mut known) = (ledger.removals.subscribe(), ledger.is_known.subscribe());
+    let mut credentials = ledger.credentials.clone();
     loop {
         let (is_known, removals) = (known.get_and_update(), changes.get_and_update());
         if is_known {
@@ -73,26 +80,37 @@ async fn offer(ledger: Ledger, places: Places, documents: watch::Sender<Arc<Docu
             let obstacle = ledger.effect.obstacle(&removals);
             let due = obstacle.is_some().then(|| Instant::now() + RECHECK.delay(checks));
             if last.replace(obstacle.clone()).is_none_or(|last| last != obstacle) {
-                documents.send_replace(Arc::new(encode(&removals, is_known, obstacle)));
+                documents.send_replace(Arc::new(encode(&ledger, &removals, is_known, obstacle)));
             }
             tokio::select! {
                 _ = changes.changed() => break,
                 _ = known.changed() => break,
+                Ok(()) = credentials.changed() => break,
                 () = sleep_until(due) => {}
             }
         }
     }
 }
 
-fn encode(removals: &Removals, is_known: bool, obstacle: Option<Remark>) -> Documents {
-    let (mut documents, mut index) = (Documents::default(), Index { is_known, obstacle, pages: Vec::new() });
-    for names in Vec::from_iter(removals.0.clone()).chunks(PAGE_NAMES) {
-        let page = StoredRemovals::new(Removals(names.iter().cloned().collect())).to_json().into_bytes();
-        index.pages.push(digest_of(&page));
-        documents.all.insert(digest_of(&page), page.into());
-    }
+fn encode(ledger: &Ledger, removals: &Removals, is_known: bool, obstacle: Option<Remark>) -> Documents {
+    let (mut documents, pages) = (Documents::default(), pages(ledger, removals));
+    let keys = ledger.credentials.get().key_ids();
+    let index = Index { is_known, obstacle, keys, pages: pages.keys().copied().collect() };
+    documents.all.extend(pages.into_iter().map(|(digest, page)| (digest, page.into())));
     documents.set_index(serde_json::to_vec(&index).unwrap_or_default());
     documents
+}
+
+/// Splits the lists into pages, each with its proof.
+fn pages(ledger: &Ledger, removals: &Removals) -> BTreeMap<DocumentDigest, Vec<u8>> {
+    let mut pages = BTreeMap::new();
+    for (key, names) in removals.lists() {
+        for names in Vec::from_iter(names.clone()).chunks(PAGE_NAMES) {
+            let page = ledger.encode(&Removals::of(key, names.iter().cloned()));
+            pages.insert(digest_of(&page), page);
+        }
+    }
+    pages
 }
 
 #[derive(Clone)]
@@ -110,25 +128,28 @@ impl Reader for Inbox {
             lists.retain(|node, _| announced.contains_key(node));
             false
         });
-        let lists = self.lists.get();
-        let held = |node: &NodeId| lists.get(node).map(|list| list.digest);
+        let (lists, keys) = (self.lists.get(), self.ledger.credentials.get().key_ids());
+        let held = |node: &NodeId| lists.get(node).filter(|list| list.read_with == keys).map(|list| list.digest);
         announced.iter().map(|(node, digest)| (*node, *digest)).filter(|(node, new)| held(node) != Some(*new)).collect()
     }
 
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
         let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
-        let own = encode(&self.ledger.removals.get(), false, None);
+        let (own, read_with) =
+            (pages(&self.ledger, &self.ledger.removals.get()), self.ledger.credentials.get().key_ids());
         let mut removals = Removals::default();
-        for digest in index.pages.into_iter().take(Removals::NAMES_MAX.div_ceil(PAGE_NAMES)) {
-            let page = match own.all.get(&digest) {
-                Some(page) => page.to_vec(),
+        for digest in index.pages.into_iter().take(KEYS_MAX * Removals::NAMES_MAX.div_ceil(PAGE_NAMES)) {
+            let page = match own.get(&digest) {
+                Some(page) => page.clone(),
                 None => gossip.fetch(node, Self::TOPIC, Some(digest)).await?,
             };
-            removals.merge(&StoredRemovals::from_json(&page).ok_or("a page is malformed")?.removals);
+            removals.merge(&self.ledger.decode(&page).ok_or("a page is malformed")?);
         }
-        self.ledger.merge(&removals);
-        let Index { is_known, obstacle, .. } = index;
-        let list = PeerList { digest: digest_of(bytes), is_known, removals: Arc::new(removals), obstacle };
+        // A key may have been deleted during the fetches.
+        self.ledger.merge(&super::of_keys(&removals, &self.ledger.credentials.get()));
+        let Index { is_known, obstacle, keys, .. } = index;
+        let list =
+            PeerList { digest: digest_of(bytes), read_with, keys, is_known, removals: Arc::new(removals), obstacle };
         self.lists.send_modify(|lists| drop(lists.insert(node, list)));
         Ok(())
     }
@@ -141,14 +162,27 @@ impl Reader for Inbox {
 #[cfg(test)]
 mod tests {
     use scrimp_model::document::DOCUMENT_BYTES_MAX;
+    use scrimp_model::key::ClusterKey;
+    use scrimp_model::pass::Credentials;
 
     use super::*;
 
     #[test]
-    fn longest_list_fits_into_documents() {
+    fn longest_lists_fit_into_documents() {
+        let keys: Vec<ClusterKey> = (1..).take(KEYS_MAX).map(|byte| ClusterKey([byte; 32])).collect();
         let names = (0..Removals::NAMES_MAX).map(|number| (format!("{number:064}").parse().unwrap(), u32::MAX));
-        let documents = encode(&Removals(names.collect()), true, None);
-        assert_eq!(documents.all.len(), Removals::NAMES_MAX.div_ceil(PAGE_NAMES) + 1);
+        let mut removals = Removals::default();
+        keys.iter().for_each(|key| drop(removals.merge(&Removals::of(key.id(), names.clone()))));
+        let credentials = Credentials::self_issued(&keys, &"lb".parse().unwrap(), ([10, 0, 0, 1], 7377).into());
+        let ledger = Ledger {
+            removals: watch::Sender::default(),
+            is_known: watch::Sender::default(),
+            effect: super::super::Effect::default(),
+            cluster: "test".parse().unwrap(),
+            credentials: watch::channel(Arc::new(credentials)).1,
+        };
+        let documents = encode(&ledger, &removals, true, None);
+        assert_eq!(documents.all.len(), KEYS_MAX * Removals::NAMES_MAX.div_ceil(PAGE_NAMES) + 1);
         assert!(documents.all.values().all(|document| document.len() <= DOCUMENT_BYTES_MAX));
     }
 }

@@ -1,14 +1,14 @@
 //! Keeps the removals in the state directory and in the seed stores, so that they outlive all balancers.
 //!
-//! Others may write to a seed store, so its objects carry proofs, which are renewed when the cluster keys change. The
-//! state directory belongs to this node. Its file needs no proof, and so it survives any change of the key file.
+//! Others may write to a seed store, so its objects carry proofs. The state directory belongs to this node. Its file needs
+//! no proof. It also keeps the lists of deleted keys, in case the key file was only wrong for a moment.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{ClusterName, NodeName};
-use scrimp_model::pass::{Credentials, Removals};
+use scrimp_model::pass::Removals;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_seed::{Collection, SeedError, SeedStore, SeedUrl, StoredRemovals};
 use scrimp_sys::state_file::{StateDirectory, StateFile};
@@ -16,13 +16,14 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-use tracing::warn;
 
 use super::Ledger;
 use crate::Node;
 
 /// Interval at which a copy is compared with the removals, and written again if it is gone.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
+/// Maximum number of names in the list of a deleted key that the state directory keeps. A longer one is the work of a thief.
+const FORMER_NAMES_MAX: usize = 4096;
 /// The pauses after failures.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 
@@ -58,7 +59,7 @@ fn file(state: &StateDirectory) -> StateFile {
 
 /// Reads the copy in the state directory. Returns `None` if it is missing or damaged.
 pub(crate) fn saved(state: &StateDirectory) -> Option<Removals> {
-    StoredRemovals::from_json(file(state).read().as_bytes()).map(|stored| stored.removals)
+    StoredRemovals::from_json(file(state).read().as_bytes()).map(StoredRemovals::unproven)
 }
 
 /// Starts a task for each place.
@@ -74,7 +75,7 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger) -> Places {
     node.spawn_until_closed(keeper(0).keep_file(state));
     for (at, url) in urls.into_iter().enumerate() {
         let store = Store { url, cluster: cluster.clone(), me: node.config.node.name.clone() };
-        node.spawn_until_closed(keeper(at + 1).keep_store(store, node.credentials.subscribe()));
+        node.spawn_until_closed(keeper(at + 1).keep_store(store));
     }
     places
 }
@@ -103,7 +104,7 @@ impl Keeper {
         let (mut changes, mut failures) = (self.ledger.removals.subscribe(), 0);
         loop {
             let removals = changes.get_and_update();
-            let error = save(&state, &removals).await.err();
+            let error = save(&state, &self.ledger.cluster, &removals).await.err();
             let pause = self.finish(removals, error, &mut failures);
             tokio::select! {
                 Ok(()) = changes.changed() => {}
@@ -112,11 +113,13 @@ impl Keeper {
         }
     }
 
-    async fn keep_store(self, store: Store, mut credentials: watch::Receiver<Arc<Credentials>>) {
+    async fn keep_store(self, store: Store) {
+        let mut credentials = self.ledger.credentials.clone();
         let (mut changes, mut failures) = (self.ledger.removals.subscribe(), 0);
         loop {
             let removals = changes.get_and_update();
-            let error = self.synchronize(&store, &credentials.get_and_update()).await.err();
+            credentials.mark_unchanged();
+            let error = self.synchronize(&store).await.err();
             let pause = self.finish(removals, error.map(|error| error.to_string()), &mut failures);
             tokio::select! {
                 Ok(()) = changes.changed() => {}
@@ -127,22 +130,17 @@ impl Keeper {
     }
 
     /// Merges the objects of a store. Then writes the result, unless the store has it.
-    async fn synchronize(&self, Store { url, cluster, me }: &Store, own: &Credentials) -> Result<(), SeedError> {
-        let (store, keys) = (SeedStore::open(url, cluster), &own.cluster_keys);
+    async fn synchronize(&self, Store { url, cluster, me }: &Store) -> Result<(), SeedError> {
+        let store = SeedStore::open(url, cluster);
         let objects = store.read_collection(Collection::Removals).await?;
-        let parsed = objects.iter().filter_map(|object| StoredRemovals::from_json(object));
-        let proven = parsed.filter(|stored| stored.is_proven(cluster, keys));
-        let proven = proven.map(|stored| self.ledger.merge(&stored.removals)).count();
-        if proven == 0 && !objects.is_empty() && self.ledger.removals.get().0.is_empty() {
-            warn!(store = %url, "ignored the stored removals: they are damaged, or from another cluster key");
-        }
+        objects.iter().filter_map(|object| self.ledger.decode(object)).for_each(|proven| self.ledger.merge(&proven));
         self.places.send_modify(|places| places[self.index].was_read = true);
-        let removals = Removals::clone(&self.ledger.removals.get());
-        if removals.0.is_empty() {
+        let removals = self.ledger.removals.get();
+        let json = self.ledger.encode(&removals);
+        if removals.is_empty() || objects.contains(&json) {
             return Ok(());
         }
-        let json = StoredRemovals::new(removals).with_proofs(cluster, keys).to_json().into_bytes();
-        if objects.contains(&json) { Ok(()) } else { store.write_to(Collection::Removals, me, json).await }
+        store.write_to(Collection::Removals, me, json).await
     }
 
     /// Reports an attempt to store `removals`, and returns the pause until the next one.
@@ -151,7 +149,7 @@ impl Keeper {
         self.places
             .send_modify(|places| (places[self.index].tried, places[self.index].error) = (Some(removals), error));
         NOT_STORED.set(self.places.get().iter().filter_map(|Place { name, tried, error, .. }| {
-            tried.as_ref().filter(|tried| !tried.0.is_empty())?;
+            tried.as_ref().filter(|tried| !tried.is_empty())?;
             Some(Problem::new(name, format!("cannot keep the list of removed backends in {name}: {}", error.as_ref()?)))
         }));
         failures.checked_sub(1).map_or(CHECK_INTERVAL, |retries| RETRY.delay(retries))
@@ -159,8 +157,12 @@ impl Keeper {
 }
 
 /// Writes the file, unless it has these removals.
-async fn save(state: &StateDirectory, removals: &Removals) -> Result<(), String> {
-    let (file, json) = (file(state), StoredRemovals::new(removals.clone()).to_json());
+async fn save(state: &StateDirectory, cluster: &ClusterName, removals: &Removals) -> Result<(), String> {
+    let former = saved(state).unwrap_or_default();
+    let mut all =
+        former.only(|key| former.lists().any(|(other, names)| other == key && names.len() <= FORMER_NAMES_MAX));
+    all.merge(removals);
+    let (file, json) = (file(state), StoredRemovals::new(&all, cluster, &[]).to_json());
     let written = spawn_blocking(move || if file.read() == json { Ok(()) } else { file.write_durably(&json) }).await;
     let written = written.unwrap_or_else(|error| Err(error.into()));
     written.map_err(|error| format!("{error}; let scrimp write there, or set STATE_DIRECTORY"))
