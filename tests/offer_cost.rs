@@ -302,6 +302,16 @@ fn ordinary_offers_are_accepted() {
     }
 }
 
+#[test]
+fn number_that_nginx_cannot_read_is_refused() {
+    let _alone = alone();
+    let mut app = web("web", 8080, 80, &["a.evil.test"]);
+    app.settings_mut().limits.connection_bandwidth = Some(std::num::NonZeroU64::MAX);
+    let mut balancer = Balancer::new(Some(TemplateSource::Nginx));
+    let file = balancer.follow(&[run_of_evil(0, Offer { apps: vec![(app, AppState::Ready)] })]).unwrap();
+    assert!(!file.contains(&u64::MAX.to_string()) && balancer.pools.refused.len() == 1);
+}
+
 /// Each of these keys stays within its budget.
 #[test]
 fn file_is_written_although_many_keys_add_up() {

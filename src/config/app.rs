@@ -257,8 +257,9 @@ fn read_settings<'n>(
 }
 
 fn read_limits(section: &mut Section<'_>) -> AppLimits {
-    const CONNECTIONS_MAX: i64 = 1_000_000;
-    let connections = |node: &Node| value::integer(node, 1..=CONNECTIONS_MAX).map(|n| u32::try_from(n).unwrap_or(1));
+    let connections = |node: &Node| {
+        value::integer(node, 1..=AppLimits::CONNECTIONS_MAX.into()).map(|n| u32::try_from(n).unwrap_or(1))
+    };
     AppLimits {
         connections: section.take("connections", connections).and_then(NonZeroU32::new),
         connection_bandwidth: section.take("connection-bandwidth", value::bandwidth),

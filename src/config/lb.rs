@@ -81,7 +81,18 @@ impl LbConfig {
         section.finish();
         let (https_redirect, can_hold, keeps_port_80) = (proxy.https.redirect, mode == Mode::Proxy, failover.is_on());
         let trusts_any_proxy = proxy.trusted_proxies.iter().any(|network| network.prefix_len() == 0);
-        let pools = PoolSettings { allow, direct, policy, https_redirect, can_hold, keeps_port_80, trusts_any_proxy };
+        let is_nginx = generate.as_ref().is_some_and(|generate| generate.template != TemplateSource::Haproxy);
+        let copies_ca_bundle = is_nginx && proxy.backend_tls.verify && proxy.backend_tls.ca.is_none();
+        let pools = PoolSettings {
+            allow,
+            direct,
+            policy,
+            https_redirect,
+            can_hold,
+            copies_ca_bundle,
+            keeps_port_80,
+            trusts_any_proxy,
+        };
         generate.iter_mut().for_each(|generate| generate.lb.needs_ready_path = failover.is_on());
         Self {
             mode,

@@ -97,7 +97,7 @@ pub(super) fn size(node: &Node, range: RangeInclusive<u64>) -> Result<u64, Strin
 /// Returns a number of bytes per second, written like a [`size`].
 pub(super) fn bandwidth(node: &Node) -> Result<NonZeroU64, String> {
     const EXPECTED: &str = "bytes per second from \"10KB\" to \"1000GB\", like \"1MB\"";
-    let rate = bytes(node, 10_000..=1_000_000_000_000, EXPECTED)?;
+    let rate = bytes(node, 10_000..=scrimp_model::app::AppLimits::BANDWIDTH_MAX, EXPECTED)?;
     Ok(NonZeroU64::new(rate).expect("the range excludes 0"))
 }
 

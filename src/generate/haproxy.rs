@@ -32,6 +32,17 @@ pub(crate) fn workers(target: &Path, is_old: bool) -> BTreeSet<Worker> {
     select(&processes(target), is_old)
 }
 
+/// Returns the value of `user` or `uid` in the section `global` of a configuration.
+pub(crate) fn user(text: &str) -> Option<&str> {
+    let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    // The only other section with the word `user` is `userlist`.
+    let global = lines.skip_while(|words| words.first() != Some(&"global"));
+    global.take_while(|words| words.first() != Some(&"userlist")).find_map(|words| match words[..] {
+        ["user" | "uid", name, ..] => Some(name),
+        _ => None,
+    })
+}
+
 fn select(processes: &[Process], is_old: bool) -> BTreeSet<Worker> {
     let ours = || processes.iter().filter(|process| process.loads_target);
     let is_worker = |process: &&Process| ours().any(|master| master.id == process.parent);

@@ -142,10 +142,10 @@ impl<'a> Directive<'a> {
     }
 }
 
-/// Returns the path in the directive `pid` of a configuration.
-pub fn pid_file(text: &str) -> Option<&str> {
+/// Returns the first value of a directive outside of all blocks, such as `pid`.
+pub fn main_setting<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     directives(text).into_iter().find_map(|directive| match directive.words[..] {
-        ["pid", path] if directive.blocks.is_empty() => Some(path),
+        [first, value, ..] if first == name && directive.blocks.is_empty() => Some(value),
         _ => None,
     })
 }

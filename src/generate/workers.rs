@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use scrimp_sys::procfs;
+use scrimp_sys::{procfs, users};
 
 use super::{Config, TemplateSource, haproxy, include};
 
@@ -68,20 +68,29 @@ impl Program {
         u32::try_from(self.workers(true).len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the ids of the users that run the workers.
-    #[must_use]
-    pub fn users(&self) -> Vec<u32> {
-        let workers = [false, true].into_iter().flat_map(|is_old| self.workers(is_old));
-        workers.filter_map(|worker| procfs::Process::with_id(worker.id)?.user()).collect()
-    }
-
-    /// Returns the workers. With `is_old`, returns those that are shutting down, otherwise all others.
+    /// Returns the workers that are shutting down if `is_old`, and otherwise all others.
     fn workers(&self, is_old: bool) -> BTreeSet<Worker> {
         match self {
             Self::Nginx(nginx) => nginx.workers(is_old),
             Self::Haproxy(target) => haproxy::workers(target, is_old),
         }
     }
+}
+
+/// Returns the user of the workers: `lb.generate.user`, or else the one in the program's main configuration file.
+///
+/// Processes do not count, because any user can imitate a worker.
+#[must_use]
+pub fn user(config: &Config) -> Option<u32> {
+    let named = || match Program::of(config) {
+        Program::Nginx(nginx) => nginx.user(),
+        Program::Haproxy(_) => {
+            let check = config.check.as_deref().unwrap_or_default();
+            let main = check.iter().skip_while(|word| *word != "-f").nth(1).map_or(haproxy::MAIN_FILE, String::as_str);
+            haproxy::user(&fs::read_to_string(main).ok()?).map(str::to_owned)
+        }
+    };
+    config.lb.user.or_else(|| named().and_then(|name| name.parse().ok().or_else(|| Some(users::user(&name)?.id))))
 }
 
 /// The worker processes at one time.
@@ -159,9 +168,18 @@ impl Nginx {
 
     /// Reads the id of the master from the pid file, as `nginx -s reload` does. `None` if that file is not found.
     fn master(&self) -> Option<u32> {
+        fs::read_to_string(self.setting("pid").as_deref().unwrap_or(NGINX_PID_FILE)).ok()?.trim().parse().ok()
+    }
+
+    /// Returns the name of the workers' user. The default is that of nginx's documentation.
+    fn user(&self) -> Option<String> {
+        self.is_local.then(|| self.setting("user").unwrap_or_else(|| "nobody".to_owned()))
+    }
+
+    /// Returns the first value of a directive of the main context.
+    fn setting(&self, name: &str) -> Option<String> {
         let text = fs::read_to_string(self.configuration.as_deref().unwrap_or(NGINX_MAIN_FILE)).unwrap_or_default();
-        let path = include::pid_file(&self.directives).or_else(|| include::pid_file(&text));
-        fs::read_to_string(path.unwrap_or(NGINX_PID_FILE)).ok()?.trim().parse().ok()
+        [&self.directives, &text].into_iter().find_map(|text| include::main_setting(text, name)).map(str::to_owned)
     }
 
     /// See [`Program::workers`]. The master is the process in the pid file. If that names none, for example because nginx was
@@ -199,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn reload_command_leads_to_the_pid_file() {
+    fn reload_command_leads_to_the_pid_file_and_the_user() {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
             fs::write(directory.path().join(name), text).unwrap();
@@ -208,6 +226,10 @@ mod tests {
         let main = write("nginx.conf", &format!("# pid /old;\npid \"{}\";\nevents {{}}", write("a.pid", "12\n")));
         assert_eq!(nginx(&["nginx", "-s", "reload", "-c", &main]).master(), Some(12));
         assert_eq!(nginx(&["nginx", "-g", &format!("pid {};", write("b.pid", "34"))]).master(), Some(34));
+        assert_eq!(nginx(&["nginx", "-c", &main]).user().unwrap(), "nobody");
+        assert_eq!(nginx(&["nginx", "-c", &write("b.conf", "user www-data adm;")]).user().unwrap(), "www-data");
+        let haproxy = "userlist a\n user eve\nglobal\n\t# user old\n\tuser haproxy # workers\n";
+        assert_eq!([haproxy, "global\nuserlist a\n user eve"].map(haproxy::user), [Some("haproxy"), None]);
         for local in [&[][..], &["sudo", "-n", "/usr/sbin/nginx", "-s", "reload"], &["systemctl", "reload", "nginx"]] {
             assert!(nginx(local).is_local, "{local:?}");
         }

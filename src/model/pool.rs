@@ -111,6 +111,8 @@ pub struct PoolSettings {
     pub https_redirect: bool,
     /// Whether requests can wait for a backend. In nginx and HAProxy they cannot: see [`AppState::Pausing`].
     pub can_hold: bool,
+    /// Whether each block for a backend with TLS loads the system's CA bundle again, as in nginx.
+    pub copies_ca_bundle: bool,
     /// Whether port 80 is always open for the ready path, because the failover is on.
     pub keeps_port_80: bool,
     /// Whether `lb.trusted-proxies` has all addresses of an IP family.
@@ -125,6 +127,7 @@ impl Default for PoolSettings {
             policy: PolicyName::default(),
             https_redirect: true,
             can_hold: true,
+            copies_ca_bundle: false,
             keeps_port_80: false,
             trusts_any_proxy: false,
         }
@@ -133,7 +136,11 @@ impl Default for PoolSettings {
 
 impl PoolSettings {
     fn prices(&self) -> Prices {
-        if self.can_hold { Prices::PROXY } else { Prices::GENERATE }
+        match (self.can_hold, self.copies_ca_bundle) {
+            (true, _) => Prices::PROXY,
+            (false, false) => Prices::GENERATE,
+            (false, true) => Prices::GENERATE_WITH_BUNDLE,
+        }
     }
 }
 

@@ -24,7 +24,8 @@ use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
 use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, LbConfig, Mode};
 use scrimp_discovery::saved_lists::SavedLists;
-use scrimp_generate::workers::Program;
+use scrimp_generate::TemplateSource;
+use scrimp_generate::workers::{self, Program};
 use scrimp_health::{connect_probes, open_ports, outliers};
 use scrimp_model::app::AppState;
 use scrimp_model::certificate::{Certificate, Managed};
@@ -39,7 +40,7 @@ use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{ConfigReport, ListReport, changes, problem};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_tunnel::{AliasListeners, FindUsers};
+use scrimp_tunnel::{AliasListeners, Front};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -201,7 +202,7 @@ impl Balancer {
         sources.backend = Some(requests);
         let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
         let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone(), udp_idle);
-        aliases.set_users(worker_users(&node.config.lb));
+        aliases.set_front(front(&node.config.lb));
         node.spawn_until_closed(aliases.clone().run(pools.clone(), taken_aliases));
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
@@ -287,7 +288,7 @@ impl Balancer {
         self.failover.settings.send_replace(lb.failover.clone());
         self.node.floating.send_replace(lb.failover.floating_address());
         self.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
-        self.aliases.set_users(worker_users(lb));
+        self.aliases.set_front(front(lb));
         self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);
         Ok((format!("rules and limits are in use{keys}{note}"), report))
@@ -372,11 +373,10 @@ fn share_settings(node: &Node) {
     node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
 }
 
-/// Returns the search for the users of nginx or HAProxy, or `None` in proxy mode.
-fn worker_users(lb: &LbConfig) -> Option<FindUsers> {
+/// Returns the nginx or HAProxy that uses the aliases, or `None` in proxy mode.
+fn front(lb: &LbConfig) -> Option<Front> {
     let generate = lb.generate.as_ref().filter(|_| lb.mode == Mode::Generate)?;
-    let (program, named) = (Program::of(generate), generate.lb.user);
-    Some(Arc::new(move || named.map_or_else(|| program.users(), |user| vec![user])))
+    Some(Front { user: workers::user(generate), serves_tcp: generate.template != TemplateSource::Nginx })
 }
 
 /// Returns the applications whose backends run no scrimp.

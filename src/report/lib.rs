@@ -618,9 +618,9 @@ pub struct GenerateReport {
 /// The passes of the backends that generated files reach on the direct path.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DirectBackends {
-    /// Those of the file in use, and of the one that is being loaded. `None` while the file is from an earlier run.
+    /// The passes in the file in use, and in the next one. `None` while the file is from an earlier run.
     pub in_file: Option<Vec<Arc<Pass>>>,
-    /// Those of earlier files only, which old workers may still use.
+    /// The passes that are only in earlier files, which old workers may still use.
     pub in_old_workers: Vec<Arc<Pass>>,
 }
 

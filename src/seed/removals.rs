@@ -8,6 +8,8 @@ use scrimp_model::pass::{Generations, Removals};
 use serde::{Deserialize, Serialize};
 
 const VERSION: u32 = 2;
+/// Maximum number of lists. The state directory has one for each cluster key that ever had a removal.
+const LISTS_MAX: usize = 1000;
 
 /// The removals with proofs of their origin. The JSON form:
 /// `{"version":2,"lists":[{"key":[1,2,3,4],"names":{"web-1":1},"proof":"…"}]}`.
@@ -67,9 +69,11 @@ impl StoredRemovals {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Parses the JSON form. Returns `None` if it is malformed or has another version.
+    /// Parses the JSON form. Returns `None` if it is malformed, has too many lists or has another version.
     #[must_use]
     pub fn from_json(json: &[u8]) -> Option<Self> {
+        // Each list has two braces, and no name has one. A parsed list takes many times the memory of its text.
+        json.iter().filter(|byte| **byte == b'{').nth(2 * LISTS_MAX + 1).is_none().then_some(())?;
         serde_json::from_slice(json).ok().filter(|stored: &Self| stored.version == VERSION)
     }
 }
@@ -103,6 +107,12 @@ mod tests {
         for forged in ["\"web-2\":2", "\"web-1\":1", "\"web-1\":2,\"web-2\":1", ""] {
             assert!(read(&json.replace("\"web-1\":2", forged)).proven(&cluster, &both).is_empty(), "{forged}");
         }
+        let many =
+            |count| StoredRemovals { version: VERSION, lists: vec![read(&json).lists[0].clone(); count] }.to_json();
+        assert_eq!(
+            [0, 1].map(|more| StoredRemovals::from_json(many(LISTS_MAX + more).as_bytes()).is_some()),
+            [true, false]
+        );
         // The thief of the old key gives its list the id of the new one.
         let mut forged = StoredRemovals::new(&of_old, &cluster, &both[1..]);
         forged.lists[0].key = new.id();

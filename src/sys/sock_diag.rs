@@ -6,7 +6,8 @@
 
 use std::collections::{HashMap, HashSet};
 use std::io::{self, Read as _};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload};
@@ -147,6 +148,11 @@ pub fn send_queue(own: SocketAddr, peer: SocketAddr) -> io::Result<usize> {
 /// is no such socket, or if its process has closed it: the kernel then names root.
 #[must_use]
 pub fn user_of_client(protocol: IpProtocol, client: SocketAddr, server: SocketAddr) -> Option<u32> {
+    if !can_find(protocol) {
+        let table = if protocol == IpProtocol::Tcp { "tcp" } else { "udp" };
+        let socket = procfs::connected_socket(table, client, server).ok()??;
+        return (socket.inode != 0).then_some(socket.user);
+    }
     // For UDP, the kernel reads the addresses as those of a datagram that the socket receives.
     let (number, source, destination) = match protocol {
         IpProtocol::Tcp => (IPPROTO_TCP, client, server),
@@ -158,12 +164,21 @@ pub fn user_of_client(protocol: IpProtocol, client: SocketAddr, server: SocketAd
         let is_it = (address(socket, Side::Own), address(socket, Side::Remote)) == (client, server);
         user = (is_it && socket.header.inode != 0).then_some(socket.header.uid);
     });
-    if asked.is_ok() {
-        return user;
+    asked.ok().and(user)
+}
+
+/// Whether the kernel has the module `tcp_diag` or `udp_diag`. Its absence gives the same error as a socket that is gone, so
+/// this asks once for a socket that exists. Reading `/proc` for each socket that is gone would let any user stall the node.
+fn can_find(protocol: IpProtocol) -> bool {
+    fn finds(protocol: u8, own: io::Result<SocketAddr>) -> bool {
+        own.and_then(|own| find(protocol, own, own, |_| {})).is_ok()
     }
-    // Some kernels lack the modules `tcp_diag` and `udp_diag`.
-    let table = if protocol == IpProtocol::Tcp { "tcp" } else { "udp" };
-    procfs::connected_socket(table, client, server).ok()?.filter(|socket| socket.inode != 0).map(|socket| socket.user)
+    const ANY_PORT: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 0);
+    static TCP: LazyLock<bool> =
+        LazyLock::new(|| TcpListener::bind(ANY_PORT).is_ok_and(|socket| finds(IPPROTO_TCP, socket.local_addr())));
+    static UDP: LazyLock<bool> =
+        LazyLock::new(|| UdpSocket::bind(ANY_PORT).is_ok_and(|socket| finds(IPPROTO_UDP, socket.local_addr())));
+    if protocol == IpProtocol::Tcp { *TCP } else { *UDP }
 }
 
 /// Calls `found` for the one socket with these addresses.

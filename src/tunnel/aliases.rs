@@ -34,7 +34,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::debug;
 
-use self::gate::{FindUsers, Gate};
+use self::gate::{Front, Gate};
 use self::room::{Place, Room};
 use crate::relay::{self, reset_on_close};
 use crate::socket::KEEPALIVE;
@@ -136,9 +136,9 @@ impl AliasListeners {
         self.udp_idle.send_replace(udp_idle);
     }
 
-    /// Lets the users that `find` returns connect, in generate mode. Root and the user of this process always may.
-    pub fn set_users(&self, find: Option<FindUsers>) {
-        self.gate.set(find);
+    /// Lets nginx or HAProxy connect, in generate mode. Root and the user of this process always may.
+    pub fn set_front(&self, front: Option<Front>) {
+        self.gate.set(front);
     }
 
     /// Listens at the aliases in `pools`, and publishes in `taken` those that another process has. Dropping the future closes
@@ -239,7 +239,8 @@ impl AliasListeners {
             // The reset also comes if this process exits, so that a cut response does not look complete.
             reset_on_close(&client);
             // After a reset, another socket may have the client's port.
-            if !self.gate.admits(IpProtocol::Tcp, from, alias, is_open.get()) || client.peer_addr().is_err() {
+            let is_reset = || client.peer_addr().is_err();
+            if is_reset() || !self.gate.admits(IpProtocol::Tcp, from, alias, is_open.get()) || is_reset() {
                 continue;
             }
             let (tunnels, target) = (Arc::clone(&self.tunnels), target.get());

@@ -28,6 +28,11 @@ impl Clocks {
         Self { wall: (now, wall), answers: VecDeque::new() }
     }
 
+    /// Returns the Unix time of this node in milliseconds.
+    pub(super) fn unix_ms(&self, now: Instant) -> u64 {
+        self.now(now).duration_since(UNIX_EPOCH).map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    }
+
     fn now(&self, now: Instant) -> SystemTime {
         self.wall.1 + (now - self.wall.0)
     }

@@ -31,15 +31,17 @@ impl Core {
         packet: &'a [u8],
         mut updates: &[u8],
     ) -> Result<Cow<'a, [u8]>, Dropped> {
-        if !self.has_mesh() {
-            return Ok(packet.into());
+        // This limit grows with the time. So a node can always exceed an epoch that a thief has left in its seat.
+        let (epoch_max, has_mesh) = (HINTED_EPOCH_MAX.saturating_add(self.clocks.unix_ms(now)), self.has_mesh());
+        if src.epoch > epoch_max {
+            return Err(Dropped::Invalid);
         }
         let is_its_seat = match self.present_sender(src.node) {
             Some(Sender::Holder(_) | Sender::Balancer) => true,
             Some(Sender::Invited(pass, _)) => src.pass == Some(pass),
             Some(Sender::Mesh) | None => src.pass.is_some() && self.may_take_place(now, src),
         };
-        if !is_its_seat || !self.grant_seat(src, src, &[]) {
+        if has_mesh && (!is_its_seat || !self.grant_seat(src, src, &[])) {
             return Err(Dropped::Misaddressed);
         }
         let header = &packet[..packet.len() - updates.len()];
@@ -48,7 +50,9 @@ impl Core {
         for _ in 0..count {
             let rest = updates;
             let update = Codec.decode_member(&mut updates).map_err(|_| Dropped::Invalid)?;
-            if self.is_credible(now, src, &update) && self.grant_seat(src, update.id(), &pending) {
+            if update.id().epoch <= epoch_max
+                && (!has_mesh || self.is_credible(now, src, &update) && self.grant_seat(src, update.id(), &pending))
+            {
                 pending.push(*update.id());
                 kept.put_slice(&rest[..rest.len() - updates.len()]);
                 kept_count += 1_u16;

@@ -371,7 +371,14 @@ impl Issuer {
                 };
                 // Without a proof, the old pass is only the machine's own word.
                 let kept = || is_known_key(&old).then(|| old.domains.clone());
-                pass(id, &wanted, proved.domains.clone().or_else(kept).ok_or(Refusal::UnknownDomains)?)
+                let new = pass(id, &wanted, proved.domains.clone().or_else(kept).ok_or(Refusal::UnknownDomains)?);
+                match (&old.origin, &new.origin) {
+                    // `scrimp remove` with the name of the reusable invitation must still expel the machine.
+                    (Origin::Reusable(line), Origin::Invitation) if is_valid && is_known_key(&old) => {
+                        Pass { origin: Origin::Reusable(removals.issue(proved.key.id(), &line.name)), ..new }
+                    }
+                    _ => new,
+                }
             }
         };
         Ok(Grant::Backend(Credentials::invited(pass, &proved.key)))

@@ -327,6 +327,16 @@ fn renewal_keeps_the_terms_and_gets_the_new_key() {
 }
 
 #[test]
+fn renewed_backend_still_ends_with_its_reusable_invitation() {
+    let mut lb = Balancer::new();
+    let (reusable, once) = (lb.reusable(), lb.once());
+    let old = lb.admit(&reusable, &backend("web"));
+    let new = lb.admit(&once, &Applicant::Renewal(old));
+    lb.remove("fleet");
+    assert!(lb.removals.unwrap().revokes(&new.pass));
+}
+
+#[test]
 fn renewal_with_a_star_allows_all_domains() {
     for terms in [Terms::Backend(HOUR, Some(None)), Terms::Reusable(name("fleet"), None)] {
         let mut lb = Balancer::new();

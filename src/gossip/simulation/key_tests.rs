@@ -336,6 +336,22 @@ fn restarted_balancer_has_its_backends_back_at_once() {
 }
 
 #[test]
+fn epoch_of_a_thief_locks_no_balancer_out() {
+    for ahead in [1 << 45, (1 << 46) - 1_800_000_100_000, 1 << 47].map(Duration::from_millis) {
+        let mut sim = cluster(9);
+        // The thief has the cluster key, and takes the address of a balancer.
+        for wall in [sim.wall + ahead, sim.wall] {
+            sim.crash(1);
+            sim.wall = wall;
+            start(&mut sim, 1);
+            sim.run(15 * SECOND);
+        }
+        let is_listed = |observer, host| member(&sim, observer, host).is_some_and(|member| member.state.is_active());
+        assert!(is_listed(0, 1) && is_listed(1, 0), "{ahead:?}");
+    }
+}
+
+#[test]
 fn old_backend_returns_when_a_copy_of_it_stops() {
     for stop in [Simulation::leave, Simulation::crash] {
         let mut sim = cluster(8);

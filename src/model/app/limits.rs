@@ -17,6 +17,11 @@ pub struct AppLimits {
 }
 
 impl AppLimits {
+    /// The largest value of `connections`.
+    pub const CONNECTIONS_MAX: u32 = 1_000_000;
+    /// The largest bandwidth, in bytes per second. nginx and HAProxy refuse a file with a number that is too large.
+    pub const BANDWIDTH_MAX: u64 = 1_000_000_000_000;
+
     /// Returns the limits that one of `balancers` balancers has to keep, so that all together keep these.
     #[must_use]
     pub fn share(&self, balancers: usize) -> Self {

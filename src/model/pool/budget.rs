@@ -36,15 +36,29 @@ pub(super) struct Prices {
     byte: usize,
     /// The counters of one `rate` in nginx or HAProxy. `None` for the proxy, which has one table for all, and no copies.
     zone: Option<usize>,
+    /// A block that verifies its backends: see [`PoolSettings::copies_ca_bundle`](super::PoolSettings::copies_ca_bundle).
+    bundle: usize,
 }
 
 impl Prices {
     pub(super) const PROXY: Self =
-        Self { endpoint: 8000, route: 1000, block: 1000, rule: 1000, item: 200, byte: 4, zone: None };
-    pub(super) const GENERATE: Self =
-        Self { endpoint: 8000, route: 1500, block: 6000, rule: 9000, item: 1500, byte: 12, zone: Some(256 << 10) };
+        Self { endpoint: 8000, route: 1000, block: 1000, rule: 1000, item: 200, byte: 4, zone: None, bundle: 0 };
+    pub(super) const GENERATE: Self = Self {
+        endpoint: 8000,
+        route: 1500,
+        block: 6000,
+        rule: 9000,
+        item: 1500,
+        byte: 12,
+        zone: Some(256 << 10),
+        bundle: 0,
+    };
+    /// A system's CA bundle takes about 1 MiB in nginx. Each block is counted twice: in its pool and in its server.
+    pub(super) const GENERATE_WITH_BUNDLE: Self = Self { bundle: 400 << 10, ..Self::GENERATE };
 
     /// Returns the applications that do not fit into the budget of their key. The most expensive ones go first.
+    ///
+    /// Applications at one port go together. They are one program, and one of them may protect a path of another.
     pub(super) fn excess<'a>(self, members: &[&'a Member]) -> HashSet<(NodeId, &'a AppName, Port)> {
         let mut keys: HashMap<_, Vec<Offered<'a>>> = HashMap::new();
         for member in members {
@@ -53,10 +67,18 @@ impl Prices {
             keys.entry(key).or_default().extend(apps.map(|(app, _)| self.offered(member.id, app)));
         }
         let mut excess = HashSet::new();
-        for mut apps in keys.into_values().filter(|apps| self.of_apps(apps) > BUDGET_BYTES) {
-            apps.sort_by_cached_key(|one| self.of_apps(std::slice::from_ref(one)));
-            let counts: Vec<usize> = (1..=apps.len()).collect();
-            let fitting = counts.partition_point(|count| self.of_apps(&apps[..*count]) <= BUDGET_BYTES);
+        for apps in keys.into_values().filter(|apps| self.of_apps(apps) > BUDGET_BYTES) {
+            let mut programs: BTreeMap<Port, Vec<Offered<'a>>> = BTreeMap::new();
+            apps.into_iter().for_each(|one| programs.entry(one.app.port).or_default().push(one));
+            let mut programs: Vec<_> = programs.into_values().collect();
+            programs.sort_by_cached_key(|apps| self.of_apps(apps));
+            let (mut apps, mut counts) = (Vec::new(), Vec::new());
+            for program in programs {
+                apps.extend(program);
+                counts.push(apps.len());
+            }
+            let programs = counts.partition_point(|count| self.of_apps(&apps[..*count]) <= BUDGET_BYTES);
+            let fitting = counts[..programs].last().copied().unwrap_or(0);
             excess.extend(apps[fitting..].iter().map(|Offered { node, app, .. }| (*node, &app.name, app.port)));
         }
         excess
@@ -107,7 +129,8 @@ impl Prices {
                 let variants: BTreeMap<&AppSettings, &Offered<'_>> =
                     claimants.iter().map(|at| (&*apps[*at].app.settings, &apps[*at])).collect();
                 rates.insert(claimants, variants.values().map(|one| one.rates).sum::<usize>());
-                (next, self.of_merged(path, &variants))
+                let is_tls = claimants.iter().any(|at| apps[*at].app.protocol.is_tls());
+                (next, self.of_merged(path, &variants, if is_tls { self.bundle * variants.len() } else { 0 }))
             });
             placed.push(Placed { listen, host, path, pool, price });
         }
@@ -115,16 +138,16 @@ impl Prices {
         apps.len() * self.endpoint + self.of_routes(&placed) + pools + self.of_rates(rates.values().sum())
     }
 
-    /// Returns the price of the pool that a route gets from applications with these settings.
-    fn of_merged(self, path: &PathPrefix, variants: &BTreeMap<&AppSettings, &Offered<'_>>) -> usize {
+    /// Returns the price of the pool that a route gets from applications with these settings. `extra` is added to each block.
+    fn of_merged(self, path: &PathPrefix, variants: &BTreeMap<&AppSettings, &Offered<'_>>, extra: usize) -> usize {
         if !variants.keys().any(|settings| settings.needs_rule_table()) {
-            return self.block;
+            return self.block + extra;
         }
         let rules = variants.keys().flat_map(|settings| settings.rules.iter().take(RULES_MAX));
         let inside = rules.filter(|rule| path.covers_any_case(rule.path.as_str()));
         let entries: BTreeSet<&PathPrefix> = inside.map(|rule| &rule.path).chain([path]).collect();
         let values: usize = variants.values().map(|one| one.values).sum();
-        self.block + entries.len() * (self.rule + values + path.as_str().len() * self.byte)
+        self.block + entries.len() * (self.rule + extra + values + path.as_str().len() * self.byte)
     }
 
     /// Returns the price of a pool, and the number of its rates.

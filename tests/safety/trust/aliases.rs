@@ -76,6 +76,37 @@ fn only_the_user_of_nginx_can_use_an_alias() {
     check_intruder_is_refused(&cluster, &balancer(&cluster, &nginx, "nginx"));
 }
 
+#[test]
+#[ignore = "needs root for other users"]
+fn flood_of_resets_at_an_alias_stalls_no_site() {
+    let (cluster, nginx, shop) = (Cluster::new(), nginx_with_own_user(), Origin::named("shop"));
+    let (at, lb) = (cluster.listen(), balancer(&cluster, &nginx, "nginx"));
+    let _web = cluster.invited_backend("web", &[], &[&format!("shop:{},listen={}", shop.port(), at.port())]);
+    wait_served(at);
+    let (alias, reads) = (open_alias('t'), || {
+        let counters = fs::read_to_string(format!("/proc/{}/io", lb.child.id())).unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse::<u32>().ok()).unwrap()
+    });
+    let before = reads();
+    lb.signal(rustix::process::Signal::STOP);
+    let reset =
+        |_| socket2::SockRef::from(&TcpStream::connect(alias).unwrap()).set_linger(Some(Duration::ZERO)).unwrap();
+    as_intruder(|| (0..2000).for_each(reset));
+    lb.signal(rustix::process::Signal::CONT);
+    wait_served(at);
+    assert!(reads() - before < 1000, "the balancer reads a table of sockets for each connection");
+}
+
+/// Without the capability, the aliases would be at a port that each user can open.
+#[test]
+fn each_service_of_a_balancer_may_open_low_ports() {
+    for name in ["scrimp-lb.service", "scrimp-lb-nginx.conf", "scrimp-lb-haproxy.conf"] {
+        let unit = fs::read_to_string(support::repository("deploy/systemd").join(name)).unwrap();
+        let set = unit.lines().rfind(|line| line.starts_with("CapabilityBoundingSet=")).unwrap();
+        assert!(set.contains("CAP_NET_BIND_SERVICE"), "{name}");
+    }
+}
+
 /// The kernel names root as the user of a socket that is closed.
 #[test]
 #[ignore = "needs root for other users"]

@@ -40,6 +40,29 @@ fn check_other_site_goes_on(start: impl FnOnce(&Cluster, &str) -> Node) {
 }
 
 #[test]
+#[ignore = "needs nginx"]
+fn copies_of_the_ca_bundle_count_and_a_refusal_opens_no_path() {
+    let (cluster, nginx, origin) = (Cluster::new(), Nginx::start(), Origin::named("page"));
+    let at = cluster.listen();
+    let lb = cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n{}", nginx.section("nginx")), &[]);
+    let app = |name: &str, port: u16, keys: &str| {
+        format!("[[app]]\nname = '{name}'\nport = {port}\nlisten = {}\n{keys}\n", at.port())
+    };
+    let (paths, other): (Vec<_>, _) =
+        ((0..32).map(|number| format!("/admin{number}")).collect(), Origin::named("other"));
+    let admin = format!("domains = ['a.test']\nprotocol = 'h2'\npath = {paths:?}\nclients = ['192.0.2.1']");
+    let apps = [
+        app("site", origin.port(), "domains = ['a.test']"),
+        app("admin", origin.port(), &admin),
+        app("other", other.port(), "domains = ['b.test']"),
+    ];
+    let _web = cluster.start("backend", "web", &apps.concat(), &[]);
+    lb.wait_problem(&["admin of web is not served", "MiB on the balancer"]);
+    eventually("the other program answers", || http_get(at, "b.test", "/").is_ok_and(|(_, body)| body == "other"));
+    assert_eq!(http_get(at, "a.test", "/admin0").unwrap().0, 404);
+}
+
+#[test]
 fn expanding_offer_is_refused_by_the_proxy() {
     check_other_site_goes_on(|cluster, allow| cluster.balancer("lb", allow));
 }

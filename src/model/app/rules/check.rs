@@ -1,10 +1,11 @@
 //! Checks how the keys of an application fit together. The configuration and received offers get the same checks.
 
 use std::fmt;
+use std::num::NonZeroU64;
 
 use super::redirect::host_and_port;
 use super::{Rate, Redirect, ResponseHeaders, Rule, Switch};
-use crate::app::App;
+use crate::app::{App, AppLimits};
 use crate::name::{DomainPattern, PathPrefix};
 
 /// Maximum number of paths of one application.
@@ -51,6 +52,16 @@ impl App {
             && !self.domains.contains(&DomainPattern::Exact(host.clone()))
         {
             note(None, "canonical", format!("{host} is not an exact entry of domains: add it there"));
+        }
+        let AppLimits { connections, connection_bandwidth, bandwidth } = settings.limits;
+        for (key, value, most) in [
+            ("connections", connections.map(NonZeroU64::from), AppLimits::CONNECTIONS_MAX.into()),
+            ("connection-bandwidth", connection_bandwidth, AppLimits::BANDWIDTH_MAX),
+            ("bandwidth", bandwidth, AppLimits::BANDWIDTH_MAX),
+        ] {
+            if let Some(value) = value.filter(|value| value.get() > most) {
+                note(None, key, format!("{value} is too large: use at most {most}"));
+            }
         }
         check_values(&settings.own_rule(), |key, message| note(None, key, message));
         if settings.rules.len() > RULES_MAX {

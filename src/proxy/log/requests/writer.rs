@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_report::ProxyCounters;
+use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_sys::paths::{self, Refused};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -16,6 +18,8 @@ use crate::log::requests::Batch;
 
 /// Time after which a hanging write is logged.
 const HANGS_AFTER: Duration = Duration::from_secs(5);
+
+const REFUSED: Kind = Kind::new("refused-log", Alerting::Never);
 
 /// Writes batches until all workers have ended.
 pub(crate) async fn run(mut batches: mpsc::Receiver<Batch>, counters: Arc<ProxyCounters>) {
@@ -104,7 +108,11 @@ fn write_to_file(open: &mut Option<Open>, path: &Path, size_max: u64, text: &[u8
 impl Open {
     fn new(path: &Path) -> io::Result<Self> {
         // The log has addresses of clients.
-        let file = scrimp_sys::paths::append(path, 0o640)?;
+        let file = paths::append(path, 0o640).inspect_err(|error| {
+            if Refused::is_in(error) {
+                REFUSED.note("file", || Problem::new("file", format!("cannot write the request log: {error}")));
+            }
+        })?;
         let now = file.metadata()?;
         Ok(Self { id: (now.dev(), now.ino()), file })
     }

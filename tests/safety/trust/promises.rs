@@ -1,0 +1,224 @@
+//! Each promise of `deploy/docs/security.md`, with the tests that attack it.
+
+use std::fs;
+use std::path::Path;
+
+use support::repository;
+
+const PAGE: &str = include_str!("../../../deploy/docs/security.md");
+
+/// The first sentence after each "Cannot" without its links, and the names of tests in `tests` or `src`.
+const PROMISES: &[(&str, &[&str])] = &[
+    // A stranger on the network
+    (
+        "join, read or forge gossip, or read requests in the tunnel",
+        &[
+            "node_with_other_key_stays_outside_and_learns_why",
+            "forged_and_replayed_datagrams_change_nothing",
+            "gossip_and_tunnel_show_no_offer_and_no_request",
+            "missing_tunnel_is_named_and_sends_no_clear_text",
+        ],
+    ),
+    (
+        "change anything with a replayed message, also after a restart of the balancer",
+        &[
+            "malformed_and_replayed_requests_get_nothing",
+            "recorded_invitation_gives_nothing_away",
+            "replayed_runs_do_not_evict_the_running_backend",
+        ],
+    ),
+    (
+        "take unbounded memory with a flood on port 7377",
+        &["flood_of_invalid_datagrams_changes_nothing", "burst_of_a_member_passes_during_a_flood"],
+    ),
+    (
+        "take a balancer far above `lb.limits.memory` with requests or stalled connections",
+        &[
+            "unread_pages_for_an_unknown_host_are_bounded",
+            "unread_websockets_in_the_tunnel_are_bounded",
+            "uploads_that_stall_in_the_tunnel_are_bounded",
+        ],
+    ),
+    (
+        "get requests at the address of a backend that is down",
+        &["stranger_at_the_address_of_a_dead_backend_gets_no_request"],
+    ),
+    // The program
+    (
+        "get a key, the admin socket, a capability, or scrimp's `SCRIMP_…` and `AWS_…` variables",
+        &["program_has_its_own_user_and_nothing_of_scrimp", "program_gets_no_secret_variable"],
+    ),
+    (
+        "make scrimp publish or read a secret for it through a link",
+        &[
+            "program_gains_nothing_by_links_with_the_package",
+            "files_behind_a_link_give_no_key",
+            "error_page_behind_a_link_gives_no_key",
+            "link_in_a_shared_directory_leads_to_no_secret",
+        ],
+    ),
+    (
+        "lead visitors to scrimp's admin socket, or through a link to the socket of another user",
+        &[
+            "program_gains_nothing_by_links_with_the_package",
+            "socket_of_an_application_never_leads_to_scrimp",
+            "name_of_a_socket_does_not_lead_out_of_its_directory",
+        ],
+    ),
+    (
+        "use a line of `scrimp invite --renew`, even if it reads that line",
+        &["leaked_line_of_a_renewal_gives_no_key", "made_up_key_cannot_state_its_own_domains"],
+    ),
+    // Another user of the machine
+    (
+        "connect to an alias, the loopback address of a tunnelled application, to get past `clients` or `users`",
+        &[
+            "other_user_cannot_use_an_alias_of_the_proxy",
+            "only_the_user_of_nginx_can_use_an_alias",
+            "other_user_gains_nothing_by_closing_first",
+            "other_user_cannot_use_a_udp_alias",
+        ],
+    ),
+    (
+        "get requests by listening at an alias",
+        &[
+            "other_user_cannot_listen_at_an_alias_while_scrimp_is_stopped",
+            "alias_that_another_process_has_is_replaced",
+            "process_with_all_aliases_gets_no_request",
+            "each_service_of_a_balancer_may_open_low_ports",
+        ],
+    ),
+    (
+        "stall the balancer with an nginx of their own, or with connections to an alias",
+        &[
+            "flood_of_resets_at_an_alias_stalls_no_site",
+            "other_nginx_delays_no_drain",
+            "haproxy_of_another_user_delays_no_drain",
+        ],
+    ),
+    // A backend
+    (
+        "take a port or use up the limits of another site, if it has `--domain`",
+        &[
+            "stolen_key_takes_no_port",
+            "stolen_key_gets_no_share_in_an_application_with_the_same_name",
+            "sites_of_the_proxy_share_no_limit",
+            "sites_of_nginx_share_no_limit",
+            "sites_of_haproxy_share_no_limit",
+        ],
+    ),
+    (
+        "take more than its budget of a balancer's memory, or make nginx's file too large for other sites",
+        &[
+            "random_offers_of_one_key_take_at_most_16_mb",
+            "file_is_written_although_many_keys_add_up",
+            "expanding_offer_is_refused_by_the_proxy",
+            "copies_of_the_ca_bundle_count_and_a_refusal_opens_no_path",
+            "number_that_nginx_cannot_read_is_refused",
+            "expanding_offer_does_not_block_the_file_of_nginx",
+        ],
+    ),
+    (
+        "get requests for other domains, pose as a balancer or another backend, or invite a machine",
+        &[
+            "backend_gets_only_the_domains_of_its_pass",
+            "thief_cannot_speak_for_a_backend_or_a_balancer",
+            "stolen_key_cannot_take_the_name_or_address_of_a_member",
+            "key_of_a_backend_makes_no_balancer_and_no_line",
+        ],
+    ),
+    (
+        "get the key of one of scrimp's certificates, or answer a CA's challenge for a domain that is served with an \
+         automatic one",
+        &[
+            "key_of_a_backend_gives_no_certificate",
+            "only_the_cluster_key_gets_documents",
+            "backend_of_the_proxy_answers_no_ca",
+            "backend_of_nginx_answers_no_ca",
+            "backend_of_haproxy_answers_no_ca",
+        ],
+    ),
+    (
+        "get a provider's token, or choose the names whose address records scrimp changes",
+        &["bad_dns_provider_is_named_and_changes_nothing", "domain_of_a_backend_gets_no_record"],
+    ),
+    (
+        "get another request or return with its key, after `scrimp remove NAME` has ended with status 0",
+        &[
+            "removal_under_load_loses_no_request_on_direct_paths",
+            "removed_key_gets_no_tunnel",
+            "remove_fails_while_nginx_keeps_the_old_file",
+            "remove_waits_for_the_old_workers_of_nginx",
+            "remove_fails_while_nginx_runs_without_scrimp",
+            "remove_fails_while_a_balancer_is_silent_but_not_after_it_has_left",
+        ],
+    ),
+    // A writer to the bucket
+    (
+        "join, forge a removal, or plant a certificate",
+        &[
+            "node_with_other_key_stays_outside_and_learns_why",
+            "store_keeps_removals_for_a_new_balancer_and_takes_no_forged_one",
+            "certificates_that_do_not_fit_are_refused",
+            "link_in_the_seed_store_leads_nowhere",
+        ],
+    ),
+    // A balancer
+    (
+        "run a command on a backend, or connect through the tunnel to anything that the backend does not offer",
+        &["backend_connects_only_to_its_own_applications", "node_can_ask_only_about_ports_and_its_own_programs"],
+    ),
+    (
+        "stay a member, or block later removals, after its key was deleted on the other balancers",
+        &[
+            "holder_that_only_claims_the_new_key_is_expelled",
+            "removals_of_a_stolen_balancer_end_with_its_key",
+            "epoch_of_a_thief_locks_no_balancer_out",
+        ],
+    ),
+];
+
+/// Returns the first sentence after each "Cannot" of the page.
+fn promises_of(page: &str) -> Vec<String> {
+    let mut text = page.split_whitespace().collect::<Vec<_>>().join(" ").replace('[', "");
+    while let Some((before, rest)) = text.split_once("](") {
+        text = format!("{before}{}", rest.split_once(')').unwrap().1);
+    }
+    let sentence = |rest: &str| rest.split(". ").next().unwrap().to_owned();
+    text.split("**Cannot** ").skip(1).map(sentence).collect()
+}
+
+/// Whether `tests/run` runs a test with the attribute `ignore`.
+fn is_run(attributes: &str) -> bool {
+    ["\"needs ", "\"slow: "].iter().any(|reason| attributes.contains(reason))
+}
+
+/// Returns the names of the tests in a directory and below it that `tests/run` runs.
+fn tests_in(directory: &Path) -> Vec<String> {
+    let mut names = Vec::new();
+    for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            names.extend(tests_in(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let code = fs::read_to_string(path).unwrap().replace("#[tokio::test", "#[test");
+            let tests = code.split("#[test").skip(1).filter_map(|rest| rest.split_once("fn "));
+            let run = tests.filter(|(attributes, _)| !attributes.contains("#[ignore") || is_run(attributes));
+            names.extend(run.map(|(_, rest)| rest.split('(').next().unwrap().to_owned()));
+        }
+    }
+    names
+}
+
+#[test]
+fn each_promise_of_the_page_has_a_row() {
+    assert_eq!(promises_of(PAGE), PROMISES.iter().map(|(promise, _)| *promise).collect::<Vec<_>>());
+}
+
+#[test]
+fn each_row_names_tests_that_run() {
+    let tests = [tests_in(&repository("src")), tests_in(&repository("tests"))].concat();
+    assert!(PROMISES.iter().all(|(_, names)| !names.is_empty()));
+    let named = PROMISES.iter().flat_map(|(_, names)| *names);
+    let missing: Vec<_> = named.filter(|name| !tests.iter().any(|test| test == *name)).collect();
+    assert!(missing.is_empty(), "there are no tests {missing:?}");
+}
