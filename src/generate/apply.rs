@@ -273,6 +273,24 @@ impl Apply {
         Ok(())
     }
 
+    /// Runs the checks of [`Apply::apply`] on `text`, and restores the old file. Loads nothing.
+    ///
+    /// # Errors
+    /// If the write or a check fails.
+    pub(crate) async fn try_out(&mut self, text: &str) -> Result<(), Error> {
+        let _lock = self.lock().await?;
+        self.recover_locked().await?;
+        self.check_alone(text).await?;
+        self.stage(text).await?;
+        let (checked, target) = (self.check_candidate().await, self.target.clone());
+        if checked.is_err() {
+            return blocking(move || target.discard()).await.and(checked);
+        }
+        let existed = blocking(move || target.read().and_then(|old| target.swap_in().map(|()| old.is_some()))).await?;
+        let (checked, target) = (self.check_in_place().await, self.target.clone());
+        blocking(move || target.restore(existed)).await.and(checked)
+    }
+
     /// Replaces the file by `text`. `existed` says whether there is an old file.
     async fn replace(&mut self, text: &str, existed: bool) -> Result<(), Error> {
         self.stage(text).await?;

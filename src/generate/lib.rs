@@ -33,6 +33,7 @@ pub mod pools;
 mod probe;
 pub mod program;
 pub mod ready_path;
+mod rejected;
 pub mod reload_limiter;
 pub mod rules;
 pub mod settings;
@@ -51,6 +52,7 @@ use apply::{Apply, Outcome};
 use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
 use probe::Probe;
+use rejected::{Check, Rejected, Search, Suspects};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::Drain;
@@ -148,7 +150,9 @@ const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 /// The template or a certificate cannot be used.
 pub fn preview(config: &Config, pools: &Pools, managed: &ManagedSummary) -> Result<String, Error> {
     let own = CertificateDirectory::beside(&config.target).describe(managed);
-    Renderer::load(config, Template::load(&config.template)?)?.render(pools, &own).map(|rendered| rendered.text)
+    Renderer::load(config, Template::load(&config.template)?)?
+        .render(pools, &own, &Suspects::new())
+        .map(|rendered| rendered.text)
 }
 
 /// Checks whether nginx or HAProxy can serve more names on port 443 without harm to the user's own sites. Returns
@@ -210,12 +214,12 @@ impl Renderer {
         Ok(Self { source: config.template.clone(), template, environment })
     }
 
-    fn render(&self, pools: &Pools, own: &Own) -> Result<Rendered, Error> {
+    fn render(&self, pools: &Pools, own: &Own, left_out: &Suspects) -> Result<Rendered, Error> {
         let mut environment = self.environment.clone();
         environment.certificates.extend_from_slice(&own.certificates);
         (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
         environment.challenged = own.challenged.clone();
-        let (mut routes, mut omitted): (Vec<&Route>, _) = (pools.routes.iter().collect(), Vec::new());
+        let (mut routes, mut omitted): (Vec<&Route>, _) = (rejected::routes(pools, left_out), Vec::new());
         loop {
             let model = Model::with_routes(pools, routes.clone(), &environment).ok();
             let fitting = model.as_ref().filter(|model| !oversize::is_too_large(model));
@@ -227,7 +231,8 @@ impl Renderer {
                 }
                 (model, _) => {
                     let nodes = oversize::largest(&routes, model.as_ref()).ok_or_else(|| self.template.too_large())?;
-                    routes.retain(|route| *route.nodes != *nodes);
+                    // A shared route goes too, as in `rejected`.
+                    routes.retain(|route| *route.nodes != *nodes && route.nodes.is_disjoint(nodes));
                     omitted.push(oversize::warning(nodes));
                 }
             }
@@ -317,7 +322,7 @@ impl Generator {
     /// The template fails for these pools.
     pub fn render(&self, pools: &Pools) -> Result<String, Error> {
         self.counters.renders.inc();
-        self.renderer.render(pools, &Own::default()).map(|rendered| rendered.text)
+        self.renderer.render(pools, &Own::default(), &Suspects::new()).map(|rendered| rendered.text)
     }
 
     /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect with the template.
@@ -331,7 +336,7 @@ impl Generator {
     #[must_use]
     pub fn warnings(&self, app: &App) -> Vec<String> {
         let pools = probe::sample_pools(&[vec![app.clone()]], Instant::now());
-        match self.renderer.render(&pools, &Own::default()) {
+        match self.renderer.render(&pools, &Own::default(), &Suspects::new()) {
             Ok(rendered) if rendered.omitted.is_empty() && !self.renderer.probe().serves(app.protocol) => {
                 vec![format!("the template does not serve {} applications, such as {}", app.protocol, app.name)]
             }
@@ -380,6 +385,9 @@ struct Run {
     /// Time until which the file of an earlier run is kept if the cluster is not discovered.
     hold_until: Option<Instant>,
     changed_at: Instant,
+    rejected: Rejected,
+    /// The pools of the last file that has passed its check, and the backends that it has left out.
+    last_good: Option<(Arc<Pools>, Suspects)>,
 }
 
 impl Run {
@@ -399,7 +407,17 @@ impl Run {
         let now = Instant::now();
         let hold_until = (is_first && generator.apply.has_file()).then(|| now + START_GRACE);
         let limiter = ReloadLimiter::new(now);
-        Self { generator, report, limiter, retry: Some(now), pause: BACKOFF.initial, hold_until, changed_at: now }
+        Self {
+            generator,
+            report,
+            limiter,
+            retry: Some(now),
+            pause: BACKOFF.initial,
+            hold_until,
+            changed_at: now,
+            rejected: Rejected::default(),
+            last_good: None,
+        }
     }
 
     async fn follow(
@@ -462,14 +480,11 @@ impl Run {
 
     /// Renders and applies the pools. Schedules a retry if that fails.
     async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
-        let (renderer, rendered) = (Arc::clone(&self.generator.renderer), Arc::clone(&pools));
-        let directory = self.generator.directory.clone();
-        let render = move || {
-            let own = directory.write(&managed)?;
-            let rendered = renderer.render(&rendered, &own)?;
-            passwords::write(&renderer.environment.passwords, &rendered.user_lists, &rendered.text)?;
-            Ok::<_, Error>((rendered, own))
-        };
+        if let Some(suspect) = self.rejected.due(&pools, Instant::now()) {
+            let others = &self.rejected.suspects() - &[suspect.clone()].into();
+            let check = self.try_out(&pools, &managed, others).await;
+            self.rejected.record(suspect, &check);
+        }
         self.generator.counters.renders.inc();
         // From here on, nginx may use the backends that are ready, so record that in their loads before the reload.
         let ready = pools.endpoints.values().filter(|endpoint| endpoint.condition.app_state == AppState::Ready);
@@ -482,18 +497,13 @@ impl Run {
         {
             self.generator.apply.force_reload();
         }
-        let (outcome, mut warnings) = match apply::blocking(render).await {
-            Ok((Rendered { text, omitted, user_lists }, own)) => {
-                self.generator.apply.set_private(!user_lists.is_empty());
-                let outcome = self.generator.apply.apply(&text).await;
-                if outcome.is_ok() {
-                    self.generator.directory.tidy(&own);
-                    passwords::tidy(&self.generator.renderer.environment.passwords, &user_lists);
-                }
-                (outcome, omitted)
-            }
-            Err(error) => (Err(error), Vec::new()),
-        };
+        let (mut outcome, mut warnings) = self.write(&pools, &managed).await;
+        if matches!(outcome, Err(Error::Check(_)))
+            && let Some(found) = self.search(&pools, &managed).await
+        {
+            self.rejected = found;
+            (outcome, warnings) = self.write(&pools, &managed).await;
+        }
         if outcome != Ok(Outcome::Unchanged) {
             self.limiter.take_token(Instant::now());
         }
@@ -511,8 +521,70 @@ impl Run {
             // From here on, nginx does not use the backends that are not ready.
             Pools::default().update_loads(&pools);
             direct::note_loaded(&self.report, direct, &self.generator.program);
+            self.last_good = Some((pools, self.rejected.suspects()));
         }
         self.report(outcome, warnings);
+    }
+
+    /// Writes and loads the file for the pools. Returns the outcome and the warnings.
+    async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> (Result<Outcome, Error>, Vec<String>) {
+        let (Rendered { text, omitted, user_lists }, own) =
+            match self.prepare(pools, managed, self.rejected.suspects()).await {
+                Ok(prepared) => prepared,
+                Err(error) => return (Err(error), Vec::new()),
+            };
+        let outcome = self.generator.apply.apply(&text).await;
+        if outcome.is_ok() {
+            self.generator.directory.tidy(&own);
+            passwords::tidy(&self.generator.renderer.environment.passwords, &user_lists);
+        }
+        (outcome, self.rejected.warnings().chain(omitted).collect())
+    }
+
+    /// Renders the pools, and writes the files that the text names.
+    async fn prepare(
+        &mut self,
+        pools: &Arc<Pools>,
+        managed: &Arc<Managed>,
+        left_out: Suspects,
+    ) -> Result<(Rendered, Own), Error> {
+        let (renderer, directory) = (Arc::clone(&self.generator.renderer), self.generator.directory.clone());
+        let (pools, managed) = (Arc::clone(pools), Arc::clone(managed));
+        let render = move || {
+            let own = directory.write(&managed)?;
+            let rendered = renderer.render(&pools, &own, &left_out)?;
+            passwords::write(&renderer.environment.passwords, &rendered.user_lists, &rendered.text)?;
+            Ok::<_, Error>((rendered, own))
+        };
+        let (rendered, own) = apply::blocking(render).await?;
+        self.generator.apply.set_private(!rendered.user_lists.is_empty());
+        Ok((rendered, own))
+    }
+
+    /// Checks the file for the pools without some backends.
+    async fn try_out(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>, left_out: Suspects) -> Check {
+        let began = Instant::now();
+        let outcome = match self.prepare(pools, managed, left_out).await {
+            Ok((rendered, _)) => self.generator.apply.try_out(&rendered.text).await,
+            Err(error) => Err(error),
+        };
+        Check { error: outcome.err().map(|error| error.to_string()), ended: Instant::now(), took: began.elapsed() }
+    }
+
+    /// Returns the backends without which the file passes its check. Returns `None` if the last good file should stay:
+    /// the cause is no offer, or no other site would be left.
+    async fn search(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Option<Rejected> {
+        let mut search = Search::new(pools, self.rejected.clone());
+        search.left_out()?;
+        for (pools, left_out) in
+            self.last_good.clone().into_iter().chain([(Arc::clone(pools), rejected::suspects(pools))])
+        {
+            self.try_out(&pools, managed, left_out).await.error.is_none().then_some(())?;
+        }
+        while let Some(left_out) = search.left_out() {
+            search.record(&self.try_out(pools, managed, left_out).await);
+        }
+        (!rejected::routes(pools, &search.found.suspects()).is_empty()).then_some(search.found)
     }
 
     /// Updates the report, from which the problems of generate mode follow.

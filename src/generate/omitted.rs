@@ -103,8 +103,8 @@ fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
     });
     let headers = rule.headers.iter().filter(|header| !header.fits_nginx).map(|header| {
         format!(
-            "header {} of application {app} has no effect: nginx cannot set or remove Server, Date and values of over \
-             4000 bytes; use lb.mode = \"proxy\"",
+            "header {} of application {app} has no effect: nginx cannot set or remove Server, Date, names of over 46 bytes \
+             and values of over 4000 bytes; use lb.mode = \"proxy\"",
             header.name
         )
     });

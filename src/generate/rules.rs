@@ -306,6 +306,9 @@ fn redirect(RuleRedirect { rule, to }: &RuleRedirect) -> RedirectModel {
     RedirectModel { base: base.to_owned(), pattern, query: to.query().to_owned(), fragment: to.fragment().to_owned() }
 }
 
+/// The longest name for `proxy_hide_header`: with it, an entry fills a hash bucket of nginx's default size.
+const NGINX_NAME_BYTES_MAX: usize = 46;
+
 fn header(header: &ResponseHeader) -> HeaderModel {
     let escaped_bytes = header.value().len() + header.value().matches(['"', '\\']).count();
     HeaderModel {
@@ -313,6 +316,8 @@ fn header(header: &ResponseHeader) -> HeaderModel {
         lower_name: header.lower_name().to_owned(),
         value: header.value().to_owned(),
         is_only_for_success: header.is_only_for_success(),
-        fits_nginx: escaped_bytes <= NGINX_VALUE_BYTES_MAX && !["server", "date"].contains(&header.lower_name()),
+        fits_nginx: header.name().len() <= NGINX_NAME_BYTES_MAX
+            && escaped_bytes <= NGINX_VALUE_BYTES_MAX
+            && !["server", "date"].contains(&header.lower_name()),
     }
 }

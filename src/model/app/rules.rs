@@ -196,7 +196,7 @@ impl AppSettings {
         self.user_lists().next().is_some()
     }
 
-    fn user_lists(&self) -> impl Iterator<Item = &Users> {
+    pub(crate) fn user_lists(&self) -> impl Iterator<Item = &Users> {
         self.rules.iter().map(|rule| &rule.users).chain([&self.users]).filter_map(|users| users.as_ref()?.on())
     }
 

@@ -11,7 +11,7 @@ use super::endpoint::Endpoints;
 use super::limited::LimitedOffers;
 use super::paths::{Addresses, Paths, Way};
 use super::{Allow, ListedApp, ListedBackend, Refused};
-use crate::app::{App, AppSettings, AppState, PATHS_MAX};
+use crate::app::{App, AppSettings, AppState, PATHS_MAX, Users};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{DomainPattern, NodeName, PathPrefix};
@@ -20,6 +20,11 @@ use crate::name::{DomainPattern, NodeName, PathPrefix};
 const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
 /// Remedy for an application whose keys do not fit together.
 const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
+
+/// The highest bcrypt cost for a limited backend in generate mode. A worker serves no other site while it verifies a
+/// password, and this cost takes about 60 ms.
+const WORKER_COST_MAX: u32 = 10;
+const HASH_AGAIN: &str = "make the lines of `users` again with `scrimp password`";
 
 /// Collects the offers of all members.
 pub(super) struct Offers<'a> {
@@ -44,8 +49,15 @@ impl Offers<'_> {
         let excess = prices.excess(members);
         for member in members {
             let (Some(name), Some(offer)) = (&member.name, &member.offer) else { continue };
+            let slow = offer.apps.iter().filter(|(app, _)| !self.can_hold && member.is_limited() && has_slow_hash(app));
+            // As for the budget, all applications of the program go.
+            let slow: HashSet<_> = slow.map(|(app, _)| app.port).collect();
             for (app, state) in &offer.apps {
-                if excess.contains(&(member.id, &app.name, app.port)) {
+                if slow.contains(&app.port) {
+                    let reason =
+                        format!("a bcrypt cost above {WORKER_COST_MAX} at its port would stall nginx or HAProxy");
+                    self.refuse(member, app, HealthReason::of(member), Refusal { reason, remedy: HASH_AGAIN });
+                } else if excess.contains(&(member.id, &app.name, app.port)) {
                     self.refuse(member, app, HealthReason::of(member), budget::refusal());
                 } else {
                     self.add_app(member, name, app, *state, Some(self.allow), 0);
@@ -183,6 +195,10 @@ impl Offers<'_> {
             self.refused.push(refusal.of(member.id, &app.name));
         }
     }
+}
+
+fn has_slow_hash(app: &App) -> bool {
+    app.settings.user_lists().flat_map(Users::as_slice).any(|user| user.hash.cost() > WORKER_COST_MAX)
 }
 
 /// Returns the reason why this balancer cannot apply all that an application requires.

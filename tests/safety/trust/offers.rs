@@ -1,6 +1,8 @@
 //! A backend with `--domain` offers applications that are small on the wire, and huge when a balancer expands them.
 //! `tests/offer_cost.rs` tries random ones.
 
+use std::net::SocketAddr;
+
 use support::nginx::Nginx;
 use support::node::{Cluster, Node, http_get};
 use support::{Origin, eventually};
@@ -60,6 +62,74 @@ fn copies_of_the_ca_bundle_count_and_a_refusal_opens_no_path() {
     lb.wait_problem(&["admin of web is not served", "MiB on the balancer"]);
     eventually("the other program answers", || http_get(at, "b.test", "/").is_ok_and(|(_, body)| body == "other"));
     assert_eq!(http_get(at, "a.test", "/admin0").unwrap().0, 404);
+}
+
+/// Starts a balancer for nginx, which allows the port of its sites.
+fn balancer_for(cluster: &Cluster, nginx: &Nginx, at: SocketAddr) -> Node {
+    let allow = format!("allow = [{{ ports = [{}] }}]", at.port());
+    cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n{allow}\n{}", nginx.section("nginx")), &[])
+}
+
+/// Starts a backend for the domains below `NAME.test`, with one application.
+fn site(cluster: &Cluster, name: &str, origin: &Origin, at: SocketAddr, keys: &str) -> Node {
+    let key = cluster.invited_key(name, &[&format!("*.{name}.test")]);
+    let app = format!("[[app]]\nname = '{name}'\nport = {}\nlisten = {}\n{keys}", origin.port(), at.port());
+    cluster.start("backend", name, &app, &["--key", &key])
+}
+
+fn wait_status(at: SocketAddr, host: &str, status: u16) {
+    eventually(&format!("{host} answers {status}"), || http_get(at, host, "/").is_ok_and(|got| got.0 == status));
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn offer_that_nginx_rejects_is_left_out() {
+    let (cluster, nginx, origin) = (Cluster::new(), Nginx::start(), Origin::named("page"));
+    let at = cluster.listen();
+    let lb = balancer_for(&cluster, &nginx, at);
+    let start = |name: &str| site(&cluster, name, &origin, at, &format!("domains = ['www.{name}.test']"));
+    let _shop = start("shop");
+    wait_status(at, "www.shop.test", 200);
+    // `an` and `c0` have the same hash in nginx, so all these names need one bucket.
+    let label = |bits: u16| (0..10).map(|bit| if bits >> bit & 1 == 0 { "an" } else { "c0" }).collect::<String>();
+    let domains: Vec<String> = (0..940).map(|bits| format!("{}{}.evil.test", label(bits), "x".repeat(25))).collect();
+    let mut evil = site(&cluster, "evil", &origin, at, &format!("domains = {domains:?}"));
+    lb.wait_problem(&["the applications of evil are not served", "server_names_hash"]);
+    let _blog = start("blog");
+    wait_status(at, "www.blog.test", 200);
+    // Its routes stay in the pools while it is down.
+    evil.kill();
+    lb.wait_problem(&["application evil on port", "has no ready backend"]);
+    lb.expect("remove blog", 0, &[]);
+    wait_status(at, "www.shop.test", 200);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn unusual_offers_keep_the_file_valid_and_the_password() {
+    let (cluster, nginx, origin) = (Cluster::new(), Nginx::start(), Origin::named("page"));
+    let at = cluster.listen();
+    let lb = balancer_for(&cluster, &nginx, at);
+    let users = |cost: &str| {
+        let file = cluster.path(cost);
+        std::fs::write(&file, format!("alice:$2b${cost}${}", ".".repeat(53))).unwrap();
+        format!("users = {file:?}")
+    };
+    let redirect = "protocol = 'h2'\n[[app.rule]]\npath = '/'\nredirect = 'https://example.org/*'".to_owned();
+    let silent = Origin::start(drop);
+    let offers = [
+        ("long", format!("headers = {{ {} = '1' }}", "x".repeat(47)), 200),
+        ("moved", redirect, 301),
+        ("off", users("04"), 401),
+        ("slow", users("14"), 404),
+    ];
+    let start = |(name, keys, _): &(&str, String, u16)| {
+        let origin = if keys.contains("h2") { &silent } else { &origin };
+        site(&cluster, name, origin, at, &format!("domains = ['www.{name}.test']\n{keys}"))
+    };
+    let _backends = offers.each_ref().map(start);
+    lb.wait_problem(&["slow of slow is not served", "bcrypt cost above 10"]);
+    offers.iter().for_each(|(name, _, status)| wait_status(at, &format!("www.{name}.test"), *status));
 }
 
 #[test]
