@@ -4,6 +4,8 @@
 //! but the program is not running, the new file stays, and the program loads it when it starts.
 
 use std::fs::File;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -216,6 +218,14 @@ impl Apply {
                 "your own template may not serve HTTPS as templates/nginx.conf.tera does: if it does, {remedy}"
             )),
         }
+    }
+
+    /// Whether a program listens at a TCP port that the present file does not open.
+    pub(crate) fn is_port_taken(&self, port: u16) -> bool {
+        let present = self.target.read().ok().flatten().unwrap_or_default();
+        let present = String::from_utf8_lossy(&present);
+        !(haproxy::opens(&present, port) || include::has_server_on(&port.to_string(), &present))
+            && TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
     }
 
     /// Writes, checks and loads a new configuration. Does not reload if the same text is already active.

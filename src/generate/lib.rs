@@ -52,7 +52,7 @@ use apply::{Apply, Outcome};
 use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
 use probe::Probe;
-use rejected::{Check, Rejected, Search, Suspects};
+use rejected::{Check, Rejected, Search, Suspect, Suspects};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::Drain;
@@ -480,10 +480,16 @@ impl Run {
 
     /// Renders and applies the pools. Schedules a retry if that fails.
     async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
-        if let Some(suspect) = self.rejected.due(&pools, Instant::now()) {
-            let others = &self.rejected.suspects() - &[suspect.clone()].into();
-            let check = self.try_out(&pools, &managed, others).await;
-            self.rejected.record(suspect, &check);
+        match self.rejected.due(&pools, Instant::now()) {
+            Some(Suspect::Port(port)) => {
+                self.rejected.record_port(&pools, port, self.generator.apply.is_port_taken(port.get()), Instant::now());
+            }
+            Some(suspect) => {
+                let others = &self.rejected.suspects() - &[suspect.clone()].into();
+                let check = self.try_out(&pools, &managed, others).await;
+                self.rejected.record(suspect, &check);
+            }
+            None => {}
         }
         self.generator.counters.renders.inc();
         // From here on, nginx may use the backends that are ready, so record that in their loads before the reload.
@@ -503,6 +509,11 @@ impl Run {
         {
             self.rejected = found;
             (outcome, warnings) = self.write(&pools, &managed).await;
+        }
+        if matches!(outcome, Err(Error::Reload(_)))
+            && let Some(written) = self.write_without_taken_ports(&pools, &managed).await
+        {
+            (outcome, warnings) = written;
         }
         if outcome != Ok(Outcome::Unchanged) {
             self.limiter.take_token(Instant::now());
@@ -541,6 +552,29 @@ impl Run {
         (outcome, self.rejected.warnings().chain(omitted).collect())
     }
 
+    /// Like [`Run::write`], without new ports of suspects that are in use. Returns `None` if that does not help.
+    async fn write_without_taken_ports(
+        &mut self,
+        pools: &Arc<Pools>,
+        managed: &Arc<Managed>,
+    ) -> Option<(Result<Outcome, Error>, Vec<String>)> {
+        let (before, mut taken) = (self.rejected.clone(), Vec::from_iter(rejected::ports(pools)));
+        taken.retain(|port| self.generator.apply.is_port_taken(port.get()));
+        // nginx itself may have one of two ports, for the user's own sites.
+        let alone = taken.chunks(1).take(if taken.len() > 1 { 2 } else { 0 });
+        for ports in alone.chain([&taken[..]]).filter(|ports| !ports.is_empty()).collect::<Vec<_>>() {
+            ports.iter().for_each(|port| self.rejected.record_port(pools, *port, true, Instant::now()));
+            // Only a reload that succeeds shows that the port was the cause.
+            self.generator.apply.force_reload();
+            let written = self.write(pools, managed).await;
+            if written.0.is_ok() {
+                return Some(written);
+            }
+            self.rejected = before.clone();
+        }
+        None
+    }
+
     /// Renders the pools, and writes the files that the text names.
     async fn prepare(
         &mut self,
@@ -572,7 +606,7 @@ impl Run {
     }
 
     /// Returns the backends without which the file passes its check. Returns `None` if the last good file should stay:
-    /// the cause is no offer, or no other site would be left.
+    /// no offer is the cause, or no other site would be left.
     async fn search(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Option<Rejected> {
         let mut search = Search::new(pools, self.rejected.clone());
         search.left_out()?;

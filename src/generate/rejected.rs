@@ -1,14 +1,19 @@
 //! Finds the backends whose offers make nginx or HAProxy reject the file, so that it is still written for the other sites.
 //!
 //! These programs have limits that no check of an offer can foresee, such as the size of a hash bucket. So their own check
-//! decides, in a binary search. Only backends with `--domain` are suspects: the others may take any site anyway. This module
-//! does no I/O.
+//! decides, in a binary search. Only backends with `--domain` are suspects: the others may take any site anyway. Small offers
+//! are tried first, so a large one cannot put the blame on another with which it collides.
+//!
+//! The check does not notice a port that another program has. Only the reload fails then, and that port is left out.
+//!
+//! This module does no I/O.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use scrimp_model::name::NodeName;
-use scrimp_model::pool::{Pools, Route};
+use scrimp_model::name::{NodeName, Port};
+use scrimp_model::pool::{AutoHttps, Pools, Route};
 
 /// Maximum number of checks in one search. It finds one of 128 backends. Each check can take 10 s.
 const CHECKS_MAX: usize = 15;
@@ -17,31 +22,51 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// The pause grows by this multiple of the time for the check, which delays the changes of other sites.
 const RETRY_FACTOR: u32 = 6;
 
-/// A backend. `None` stands for the routes that backends have left behind when they went down.
-pub(crate) type Suspect = Option<NodeName>;
+/// A group of routes that can be left out.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Suspect {
+    Backend(NodeName),
+    /// The routes of backends that were already down when this balancer learned of them.
+    Down,
+    Port(Port),
+}
+
 pub(crate) type Suspects = BTreeSet<Suspect>;
 
-/// Returns the suspects in the pools.
+/// Returns the backends that are suspects.
 pub(crate) fn suspects(pools: &Pools) -> Suspects {
     let endpoints = pools.endpoints.values();
     let limited = endpoints.filter(|endpoint| endpoint.load.pass().is_some_and(|pass| pass.domains.is_some()));
     let routes = pools.routes.iter().filter(|route| route.pool.site.is_some());
-    routes.flat_map(makers).chain(limited.map(|endpoint| Some(endpoint.node_name.clone()))).collect()
+    routes.flat_map(makers).chain(limited.map(|endpoint| Suspect::Backend(endpoint.node_name.clone()))).collect()
+}
+
+/// Returns the ports that are open only because suspects claim them.
+pub(crate) fn ports(pools: &Pools) -> BTreeSet<Port> {
+    let suspects = suspects(pools);
+    let is_claimed =
+        |route: &&Route| route.https == AutoHttps::None && makers(route).any(|one| suspects.contains(&one));
+    let (claimed, others): (Vec<&Route>, Vec<&Route>) = pools.routes.iter().partition(is_claimed);
+    let ports = |routes: Vec<&Route>| routes.iter().map(|route| route.listen).collect::<BTreeSet<_>>();
+    &ports(claimed) - &ports(others)
 }
 
 /// Returns the routes in which none of `left_out` has a part. A route that is shared goes too: without the backend's other
 /// routes, it could get the requests that these protect.
 pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Suspects) -> Vec<&'a Route> {
-    let is_kept = |route: &&Route| left_out.is_empty() || !makers(route).any(|maker| left_out.contains(&maker));
+    let is_kept = |route: &&Route| {
+        left_out.is_empty() || !makers(route).chain([Suspect::Port(route.listen)]).any(|one| left_out.contains(&one))
+    };
     pools.routes.iter().filter(is_kept).collect()
 }
 
 fn makers(route: &Route) -> impl Iterator<Item = Suspect> {
     let is_left_behind = route.nodes.is_empty() && route.pool.site.is_some();
-    route.nodes.iter().cloned().map(Some).chain(is_left_behind.then_some(None))
+    route.nodes.iter().cloned().map(Suspect::Backend).chain(is_left_behind.then_some(Suspect::Down))
 }
 
-/// The backends that are left out, each with the error of the check and the time of the next one.
+/// The suspects that are left out, each with the error of its check and the time of the next one. For a port, the text has
+/// the names of its backends.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Rejected(BTreeMap<Suspect, (String, Instant)>);
 
@@ -52,7 +77,8 @@ impl Rejected {
 
     /// Forgets the backends that are gone, and returns the one whose next check is most overdue.
     pub(crate) fn due(&mut self, pools: &Pools, now: Instant) -> Option<Suspect> {
-        let present = if self.0.is_empty() { return None } else { suspects(pools) };
+        let mut present = if self.0.is_empty() { return None } else { suspects(pools) };
+        present.extend(ports(pools).into_iter().map(Suspect::Port));
         self.0.retain(|suspect, _| present.contains(suspect));
         let (suspect, (_, due)) = self.0.iter().min_by_key(|(_, (_, due))| *due)?;
         (*due <= now).then(|| suspect.clone())
@@ -68,10 +94,27 @@ impl Rejected {
         };
     }
 
-    /// Returns a warning for each backend.
+    /// Records whether another program has a port.
+    pub(crate) fn record_port(&mut self, pools: &Pools, port: Port, is_taken: bool, now: Instant) {
+        let nodes = pools.routes.iter().filter(|route| route.listen == port).flat_map(|route| route.nodes.iter());
+        let names = Vec::from_iter(nodes.map(NodeName::as_str).collect::<BTreeSet<_>>());
+        let error = is_taken.then(|| names.join(", "));
+        self.record(Suspect::Port(port), &Check { error, ended: now, took: Duration::ZERO });
+    }
+
+    /// Returns a warning for each suspect.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
         self.0.iter().map(|(suspect, (error, _))| {
-            let whose = suspect.as_ref().map_or("backends that are down", NodeName::as_str);
+            let whose = match suspect {
+                Suspect::Backend(name) => name.as_str(),
+                Suspect::Down => "backends that are down",
+                Suspect::Port(port) => {
+                    return format!(
+                        "port {port} is not served for {error}, because another program has it: stop that program, or \
+                         change `listen`"
+                    );
+                }
+            };
             format!("the applications of {whose} are not served: change them, or use lb.mode = \"proxy\"; with them, {error}")
         })
     }
@@ -94,7 +137,12 @@ pub(crate) struct Search {
 
 impl Search {
     pub(crate) fn new(pools: &Pools, found: Rejected) -> Self {
-        let all: Vec<Suspect> = suspects(pools).into_iter().filter(|one| !found.0.contains_key(one)).collect();
+        let mut all: Vec<Suspect> = suspects(pools).into_iter().filter(|one| !found.0.contains_key(one)).collect();
+        // Large offers come first in this list, and so last in the search.
+        all.sort_by_cached_key(|one| {
+            let own = pools.routes.iter().filter(|route| makers(route).any(|maker| maker == *one));
+            Reverse(own.map(|route| route.domain.as_ref().map_or(1, |host| host.to_string().len())).sum::<usize>())
+        });
         let mut search = Self { pending: Vec::new(), checks: 0, found };
         search.split(&all);
         search
@@ -141,7 +189,7 @@ mod tests {
     }
 
     fn named(numbers: impl IntoIterator<Item = usize>) -> Suspects {
-        numbers.into_iter().map(|number| format!("n{number}").parse().ok()).collect()
+        numbers.into_iter().map(|number| Suspect::Backend(format!("n{number}").parse().unwrap())).collect()
     }
 
     #[test]

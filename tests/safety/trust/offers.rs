@@ -88,20 +88,41 @@ fn offer_that_nginx_rejects_is_left_out() {
     let at = cluster.listen();
     let lb = balancer_for(&cluster, &nginx, at);
     let start = |name: &str| site(&cluster, name, &origin, at, &format!("domains = ['www.{name}.test']"));
-    let _shop = start("shop");
-    wait_status(at, "www.shop.test", 200);
-    // `an` and `c0` have the same hash in nginx, so all these names need one bucket.
+    // `an` and `c0` have the same hash in nginx, so all these names need one bucket. Each offer alone fits into it.
     let label = |bits: u16| (0..10).map(|bit| if bits >> bit & 1 == 0 { "an" } else { "c0" }).collect::<String>();
-    let domains: Vec<String> = (0..940).map(|bits| format!("{}{}.evil.test", label(bits), "x".repeat(25))).collect();
-    let mut evil = site(&cluster, "evil", &origin, at, &format!("domains = {domains:?}"));
-    lb.wait_problem(&["the applications of evil are not served", "server_names_hash"]);
+    let colliding = |name: &str, numbers: std::ops::Range<u16>| {
+        let domains: Vec<String> =
+            numbers.map(|bits| format!("{}{}.{name}.test", label(bits), "x".repeat(25))).collect();
+        (site(&cluster, name, &origin, at, &format!("domains = {domains:?}")), domains[0].clone())
+    };
+    // The large offer is there first, and its name is the later one. It gets the blame all the same.
+    let (mut evil, host) = colliding("c0il", 0..800);
+    wait_status(at, &host, 200);
+    let (_shop, shop) = colliding("anil", 0..300);
+    lb.wait_problem(&["the applications of c0il are not served", "server_names_hash"]);
     let _blog = start("blog");
     wait_status(at, "www.blog.test", 200);
     // Its routes stay in the pools while it is down.
     evil.kill();
-    lb.wait_problem(&["application evil on port", "has no ready backend"]);
+    lb.wait_problem(&["application c0il on port", "has no ready backend"]);
     lb.expect("remove blog", 0, &[]);
+    wait_status(at, &shop, 200);
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn port_that_another_program_has_is_left_out() {
+    let (cluster, nginx, origin) = (Cluster::new(), Nginx::start(), Origin::named("page"));
+    let (at, taken) = (cluster.listen(), cluster.listen());
+    let other_program = std::net::TcpListener::bind(taken).unwrap();
+    let allow = format!("allow = [{{ ports = [{}, {}] }}]", at.port(), taken.port());
+    let lb = cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n{allow}\n{}", nginx.section("nginx")), &[]);
+    let _evil = site(&cluster, "evil", &origin, taken, "domains = ['www.evil.test']");
+    lb.wait_problem(&[&format!("port {} is not served for evil", taken.port()), "another program"]);
+    let _shop = site(&cluster, "shop", &origin, at, "domains = ['www.shop.test']");
     wait_status(at, "www.shop.test", 200);
+    drop(other_program);
+    wait_status(taken, "www.evil.test", 200);
 }
 
 #[test]

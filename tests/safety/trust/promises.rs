@@ -116,6 +116,7 @@ const PROMISES: &[(&str, &[&str])] = &[
             "copies_of_the_ca_bundle_count_and_a_refusal_opens_no_path",
             "number_that_nginx_cannot_read_is_refused",
             "offer_that_nginx_rejects_is_left_out",
+            "port_that_another_program_has_is_left_out",
             "unusual_offers_keep_the_file_valid_and_the_password",
             "expanding_offer_does_not_block_the_file_of_nginx",
         ],
