@@ -185,9 +185,11 @@ impl Input {
         self.filled().is_empty()
     }
 
-    /// Returns the memory of the buffer in bytes.
+    /// Returns the memory of the buffer in bytes. One that has grown has left a block behind, which the allocator keeps for
+    /// the smaller size.
     pub(crate) fn memory(&self) -> usize {
-        self.buffer.as_ref().map_or(0, |buffer| buffer.bytes.len())
+        let bytes = self.buffer.as_ref().map_or(0, |buffer| buffer.bytes.len());
+        if bytes > BUFFER_BYTES && bytes != BULK_BYTES { bytes + BUFFER_BYTES } else { bytes }
     }
 
     /// Whether the last read was large: more of a long body is probably coming.
