@@ -3,13 +3,15 @@
 //! If any step fails, the old file is restored, byte for byte. There is one exception: if the new file passes its check
 //! but the program is not running, the new file stays, and the program loads it when it starts.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_model::name::Port;
 use scrimp_report::GenerateCounters;
 
 use super::nginx::{self, Block};
@@ -103,6 +105,11 @@ impl Apply {
         }
     }
 
+    /// Returns the program that loads the file.
+    pub(crate) fn program(&self) -> &Program {
+        &self.program
+    }
+
     /// Returns warnings about the active configuration, such as servers that nginx ignores.
     #[must_use]
     pub fn warnings(&self) -> &[String] {
@@ -190,9 +197,7 @@ impl Apply {
     /// # Errors
     /// If another configuration file listens on the port, or if that cannot be determined. The message says what to do.
     pub async fn check_port_443(&self) -> Result<bool, String> {
-        let target = self.target.clone();
-        let present = blocking(move || target.read()).await.ok().flatten().unwrap_or_default();
-        let present = String::from_utf8_lossy(&present);
+        let present = self.present_text().await.unwrap_or_default();
         let remedy = "set lb.https.mode = \"on\" and restart scrimp";
         match self.template {
             TemplateSource::Haproxy if haproxy::opens(&present, 443) => Ok(true),
@@ -220,12 +225,33 @@ impl Apply {
         }
     }
 
-    /// Whether a program listens at a TCP port that the present file does not open.
-    pub(crate) fn is_port_taken(&self, port: u16) -> bool {
-        let present = self.target.read().ok().flatten().unwrap_or_default();
-        let present = String::from_utf8_lossy(&present);
-        !(haproxy::opens(&present, port) || include::has_server_on(&port.to_string(), &present))
-            && TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    /// Returns the text of the present file, or `None` if there is none.
+    async fn present_text(&self) -> Option<String> {
+        let target = self.target.clone();
+        Some(String::from_utf8_lossy(&blocking(move || target.read()).await.ok()??).into_owned())
+    }
+
+    /// Returns those of `ports` that a program has, although the present file does not open them.
+    pub(crate) async fn ports_in_use(&self, mut ports: BTreeSet<Port>) -> BTreeSet<Port> {
+        if !ports.is_empty() {
+            let present = self.present_text().await.unwrap_or_default();
+            let opens = |port: Port| {
+                haproxy::opens(&present, port.get()) || include::has_server_on(&port.to_string(), &present)
+            };
+            ports.retain(|port| !opens(*port) && is_in_use(*port));
+        }
+        ports
+    }
+
+    /// Checks the file that is in place, if there is one.
+    ///
+    /// # Errors
+    /// If the program would refuse it.
+    pub(crate) async fn check_present_file(&self) -> Result<(), Error> {
+        let _lock = self.lock().await?;
+        let Some(text) = self.present_text().await else { return Ok(()) };
+        self.check_alone(&text).await?;
+        self.run_check(&self.target.path).await.map(|_| ())
     }
 
     /// Writes, checks and loads a new configuration. Does not reload if the same text is already active.
@@ -516,6 +542,13 @@ impl Apply {
             None => shorten(&text).to_owned(),
         }
     }
+}
+
+/// Whether a program has the port, for TCP or UDP, on IPv4 or IPv6.
+fn is_in_use(port: Port) -> bool {
+    let addresses = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()].map(|ip| (ip, port.get()));
+    let errors = addresses.map(|address| [TcpListener::bind(address).err(), UdpSocket::bind(address).err()]);
+    errors.iter().flatten().flatten().any(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
 fn is_nginx(word: &str) -> bool {

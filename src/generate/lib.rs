@@ -9,7 +9,7 @@
 //!
 //! - Rendering: `template.rs`, with the variables of `variables.rs`, `pools.rs`, `rules.rs` and `paths.rs`. `omitted.rs`
 //!   warns of what a template cannot serve. `settings.rs` and `probe.rs` find the settings that it ignores. `oversize.rs`
-//!   keeps the file within its limit.
+//!   keeps the file within its limit, and `rejected.rs` leaves out offers that fail the check.
 //! - Applying: `apply.rs`, which uses `target.rs` (atomic file replacement), `program.rs` (subprocesses) and
 //!   `workers.rs` (confirms the reload).
 //! - Specific to one program: `nginx.rs`, `include.rs` and `haproxy.rs`.
@@ -52,7 +52,7 @@ use apply::{Apply, Outcome};
 use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
 use probe::Probe;
-use rejected::{Check, Rejected, Search, Suspect, Suspects};
+use rejected::{Check, Groups, Rejected, Search};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::Drain;
@@ -70,7 +70,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::variables::Environment;
 pub use crate::variables::Model;
-use crate::workers::Program;
 
 /// Settings of generate mode (`[lb.generate]`, `[[lb.certificate]]` and `[lb.backend-tls]`).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -151,7 +150,7 @@ const RETRY_NOT_RUNNING: Duration = Duration::from_secs(5);
 pub fn preview(config: &Config, pools: &Pools, managed: &ManagedSummary) -> Result<String, Error> {
     let own = CertificateDirectory::beside(&config.target).describe(managed);
     Renderer::load(config, Template::load(&config.template)?)?
-        .render(pools, &own, &Suspects::new())
+        .render(pools, &own, &Groups::new())
         .map(|rendered| rendered.text)
 }
 
@@ -170,7 +169,6 @@ pub struct Generator {
     target: PathBuf,
     renderer: Arc<Renderer>,
     apply: Apply,
-    program: Program,
     /// The directory for the certificates from ACME.
     directory: CertificateDirectory,
     counters: Arc<GenerateCounters>,
@@ -214,14 +212,14 @@ impl Renderer {
         Ok(Self { source: config.template.clone(), template, environment })
     }
 
-    fn render(&self, pools: &Pools, own: &Own, left_out: &Suspects) -> Result<Rendered, Error> {
+    fn render(&self, pools: &Pools, own: &Own, left_out: &Groups) -> Result<Rendered, Error> {
         let mut environment = self.environment.clone();
         environment.certificates.extend_from_slice(&own.certificates);
         (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
         environment.challenged = own.challenged.clone();
         let (mut routes, mut omitted): (Vec<&Route>, _) = (rejected::routes(pools, left_out), Vec::new());
         loop {
-            let model = Model::with_routes(pools, routes.clone(), &environment).ok();
+            let model = Model::with_routes(pools, routes.clone(), &environment);
             let fitting = model.as_ref().filter(|model| !oversize::is_too_large(model));
             let text = fitting.map(|model| self.template.render_within_limit(model)).transpose()?.flatten();
             match (model, text) {
@@ -283,7 +281,6 @@ impl Generator {
         Ok(Self {
             renderer: Arc::new(Renderer::load(&config, template)?),
             apply: Apply::new(&config, Arc::clone(&counters))?,
-            program: Program::of(&config),
             directory: CertificateDirectory::beside(&config.target),
             counters,
             files_hash: hash_files(&config),
@@ -322,7 +319,7 @@ impl Generator {
     /// The template fails for these pools.
     pub fn render(&self, pools: &Pools) -> Result<String, Error> {
         self.counters.renders.inc();
-        self.renderer.render(pools, &Own::default(), &Suspects::new()).map(|rendered| rendered.text)
+        self.renderer.render(pools, &Own::default(), &Groups::new()).map(|rendered| rendered.text)
     }
 
     /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect with the template.
@@ -336,7 +333,7 @@ impl Generator {
     #[must_use]
     pub fn warnings(&self, app: &App) -> Vec<String> {
         let pools = probe::sample_pools(&[vec![app.clone()]], Instant::now());
-        match self.renderer.render(&pools, &Own::default(), &Suspects::new()) {
+        match self.renderer.render(&pools, &Own::default(), &Groups::new()) {
             Ok(rendered) if rendered.omitted.is_empty() && !self.renderer.probe().serves(app.protocol) => {
                 vec![format!("the template does not serve {} applications, such as {}", app.protocol, app.name)]
             }
@@ -386,8 +383,6 @@ struct Run {
     hold_until: Option<Instant>,
     changed_at: Instant,
     rejected: Rejected,
-    /// The pools of the last file that has passed its check, and the backends that it has left out.
-    last_good: Option<(Arc<Pools>, Suspects)>,
 }
 
 impl Run {
@@ -416,7 +411,6 @@ impl Run {
             hold_until,
             changed_at: now,
             rejected: Rejected::default(),
-            last_good: None,
         }
     }
 
@@ -480,16 +474,12 @@ impl Run {
 
     /// Renders and applies the pools. Schedules a retry if that fails.
     async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
-        match self.rejected.due(&pools, Instant::now()) {
-            Some(Suspect::Port(port)) => {
-                self.rejected.record_port(&pools, port, self.generator.apply.is_port_taken(port.get()), Instant::now());
-            }
-            Some(suspect) => {
-                let others = &self.rejected.suspects() - &[suspect.clone()].into();
-                let check = self.try_out(&pools, &managed, others).await;
-                self.rejected.record(suspect, &check);
-            }
-            None => {}
+        let in_use = self.generator.apply.ports_in_use(self.rejected.ports()).await;
+        self.rejected.retry_ports(&pools, &in_use, Instant::now());
+        if let Some(backend) = self.rejected.due_backend(&pools, Instant::now()) {
+            let others = &self.rejected.groups() - &[backend.clone()].into();
+            let check = self.try_out(&pools, &managed, others).await;
+            self.rejected.record(backend, &check);
         }
         self.generator.counters.renders.inc();
         // From here on, nginx may use the backends that are ready, so record that in their loads before the reload.
@@ -531,8 +521,7 @@ impl Run {
         if matches!(outcome, Ok(_) | Err(Error::NotRunning(_))) {
             // From here on, nginx does not use the backends that are not ready.
             Pools::default().update_loads(&pools);
-            direct::note_loaded(&self.report, direct, &self.generator.program);
-            self.last_good = Some((pools, self.rejected.suspects()));
+            direct::note_loaded(&self.report, direct, self.generator.apply.program());
         }
         self.report(outcome, warnings);
     }
@@ -540,7 +529,7 @@ impl Run {
     /// Writes and loads the file for the pools. Returns the outcome and the warnings.
     async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> (Result<Outcome, Error>, Vec<String>) {
         let (Rendered { text, omitted, user_lists }, own) =
-            match self.prepare(pools, managed, self.rejected.suspects()).await {
+            match self.prepare(pools, managed, self.rejected.groups()).await {
                 Ok(prepared) => prepared,
                 Err(error) => return (Err(error), Vec::new()),
             };
@@ -549,30 +538,26 @@ impl Run {
             self.generator.directory.tidy(&own);
             passwords::tidy(&self.generator.renderer.environment.passwords, &user_lists);
         }
-        (outcome, self.rejected.warnings().chain(omitted).collect())
+        (outcome, [self.rejected.warnings(pools), omitted].concat())
     }
 
-    /// Like [`Run::write`], without new ports of suspects that are in use. Returns `None` if that does not help.
+    /// Like [`Run::write`], without the claimed ports that are in use. Returns `None` if that does not help.
     async fn write_without_taken_ports(
         &mut self,
         pools: &Arc<Pools>,
         managed: &Arc<Managed>,
     ) -> Option<(Result<Outcome, Error>, Vec<String>)> {
-        let (before, mut taken) = (self.rejected.clone(), Vec::from_iter(rejected::ports(pools)));
-        taken.retain(|port| self.generator.apply.is_port_taken(port.get()));
-        // nginx itself may have one of two ports, for the user's own sites.
-        let alone = taken.chunks(1).take(if taken.len() > 1 { 2 } else { 0 });
-        for ports in alone.chain([&taken[..]]).filter(|ports| !ports.is_empty()).collect::<Vec<_>>() {
-            ports.iter().for_each(|port| self.rejected.record_port(pools, *port, true, Instant::now()));
-            // Only a reload that succeeds shows that the port was the cause.
-            self.generator.apply.force_reload();
-            let written = self.write(pools, managed).await;
-            if written.0.is_ok() {
-                return Some(written);
-            }
-            self.rejected = before.clone();
+        let in_use = self.generator.apply.ports_in_use(rejected::claimed_ports(pools)).await;
+        let without = self.rejected.without_ports(&in_use, Instant::now())?;
+        let before = std::mem::replace(&mut self.rejected, without);
+        // Only a reload that succeeds shows that the ports were the cause.
+        self.generator.apply.force_reload();
+        let written = self.write(pools, managed).await;
+        if written.0.is_err() {
+            self.rejected = before;
+            return None;
         }
-        None
+        Some(written)
     }
 
     /// Renders the pools, and writes the files that the text names.
@@ -580,7 +565,7 @@ impl Run {
         &mut self,
         pools: &Arc<Pools>,
         managed: &Arc<Managed>,
-        left_out: Suspects,
+        left_out: Groups,
     ) -> Result<(Rendered, Own), Error> {
         let (renderer, directory) = (Arc::clone(&self.generator.renderer), self.generator.directory.clone());
         let (pools, managed) = (Arc::clone(pools), Arc::clone(managed));
@@ -596,7 +581,7 @@ impl Run {
     }
 
     /// Checks the file for the pools without some backends.
-    async fn try_out(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>, left_out: Suspects) -> Check {
+    async fn try_out(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>, left_out: Groups) -> Check {
         let began = Instant::now();
         let outcome = match self.prepare(pools, managed, left_out).await {
             Ok((rendered, _)) => self.generator.apply.try_out(&rendered.text).await,
@@ -608,17 +593,13 @@ impl Run {
     /// Returns the backends without which the file passes its check. Returns `None` if the last good file should stay:
     /// no offer is the cause, or no other site would be left.
     async fn search(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Option<Rejected> {
-        let mut search = Search::new(pools, self.rejected.clone());
-        search.left_out()?;
-        for (pools, left_out) in
-            self.last_good.clone().into_iter().chain([(Arc::clone(pools), rejected::suspects(pools))])
-        {
-            self.try_out(&pools, managed, left_out).await.error.is_none().then_some(())?;
-        }
+        let mut search = Search::new(pools, self.rejected.clone())?;
+        // If the file in use fails too, the user's own configuration has changed.
+        self.generator.apply.check_present_file().await.ok()?;
         while let Some(left_out) = search.left_out() {
-            search.record(&self.try_out(pools, managed, left_out).await);
+            search = search.record(&self.try_out(pools, managed, left_out).await)?;
         }
-        (!rejected::routes(pools, &search.found.suspects()).is_empty()).then_some(search.found)
+        search.finish(pools)
     }
 
     /// Updates the report, from which the problems of generate mode follow.

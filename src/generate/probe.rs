@@ -173,7 +173,7 @@ impl Probe<'_> {
         change(&mut app);
         let second = App { weight: Weight::default(), ..app.clone() };
         let model = Model::new(&sample_pools(&[vec![app], vec![second]], self.now), self.environment);
-        model.ok().and_then(|model| self.template.render(&model).ok()).unwrap_or_default()
+        model.and_then(|model| self.template.render(&model).ok()).unwrap_or_default()
     }
 }
 

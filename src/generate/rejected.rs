@@ -1,7 +1,7 @@
-//! Finds the backends whose offers make nginx or HAProxy reject the file, so that it is still written for the other sites.
+//! Finds the offers that make nginx or HAProxy reject the file, so that it is still written for the other sites.
 //!
 //! These programs have limits that no check of an offer can foresee, such as the size of a hash bucket. So their own check
-//! decides, in a binary search. Only backends with `--domain` are suspects: the others may take any site anyway. Small offers
+//! decides, in a binary search. Only backends with `--domain` are left out: the others may take any site anyway. Small offers
 //! are tried first, so a large one cannot put the blame on another with which it collides.
 //!
 //! The check does not notice a port that another program has. Only the reload fails then, and that port is left out.
@@ -21,31 +21,35 @@ const CHECKS_MAX: usize = 15;
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// The pause grows by this multiple of the time for the check, which delays the changes of other sites.
 const RETRY_FACTOR: u32 = 6;
+/// Time until a port is tried again although it is still in use. nginx itself may have it, and then it does no harm.
+const PORT_RETRY_PAUSE: Duration = Duration::from_secs(600);
 
-/// A group of routes that can be left out.
+/// Routes that are left out together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Suspect {
+pub(crate) enum Group {
+    /// The routes that a backend offers.
     Backend(NodeName),
     /// The routes of backends that were already down when this balancer learned of them.
     Down,
+    /// The routes at a listen port.
     Port(Port),
 }
 
-pub(crate) type Suspects = BTreeSet<Suspect>;
+pub(crate) type Groups = BTreeSet<Group>;
 
-/// Returns the backends that are suspects.
-pub(crate) fn suspects(pools: &Pools) -> Suspects {
+/// Returns the backends that may be left out.
+pub(crate) fn limited_backends(pools: &Pools) -> Groups {
     let endpoints = pools.endpoints.values();
     let limited = endpoints.filter(|endpoint| endpoint.load.pass().is_some_and(|pass| pass.domains.is_some()));
     let routes = pools.routes.iter().filter(|route| route.pool.site.is_some());
-    routes.flat_map(makers).chain(limited.map(|endpoint| Suspect::Backend(endpoint.node_name.clone()))).collect()
+    routes.flat_map(backends_of).chain(limited.map(|endpoint| Group::Backend(endpoint.node_name.clone()))).collect()
 }
 
-/// Returns the ports that are open only because suspects claim them.
-pub(crate) fn ports(pools: &Pools) -> BTreeSet<Port> {
-    let suspects = suspects(pools);
+/// Returns the ports that may be left out: they are open only because [`limited_backends`] claim them.
+pub(crate) fn claimed_ports(pools: &Pools) -> BTreeSet<Port> {
+    let limited = limited_backends(pools);
     let is_claimed =
-        |route: &&Route| route.https == AutoHttps::None && makers(route).any(|one| suspects.contains(&one));
+        |route: &&Route| route.https == AutoHttps::None && backends_of(route).any(|one| limited.contains(&one));
     let (claimed, others): (Vec<&Route>, Vec<&Route>) = pools.routes.iter().partition(is_claimed);
     let ports = |routes: Vec<&Route>| routes.iter().map(|route| route.listen).collect::<BTreeSet<_>>();
     &ports(claimed) - &ports(others)
@@ -53,70 +57,87 @@ pub(crate) fn ports(pools: &Pools) -> BTreeSet<Port> {
 
 /// Returns the routes in which none of `left_out` has a part. A route that is shared goes too: without the backend's other
 /// routes, it could get the requests that these protect.
-pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Suspects) -> Vec<&'a Route> {
+pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Groups) -> Vec<&'a Route> {
     let is_kept = |route: &&Route| {
-        left_out.is_empty() || !makers(route).chain([Suspect::Port(route.listen)]).any(|one| left_out.contains(&one))
+        left_out.is_empty() || !backends_of(route).chain([Group::Port(route.listen)]).any(|one| left_out.contains(&one))
     };
     pools.routes.iter().filter(is_kept).collect()
 }
 
-fn makers(route: &Route) -> impl Iterator<Item = Suspect> {
+fn backends_of(route: &Route) -> impl Iterator<Item = Group> {
     let is_left_behind = route.nodes.is_empty() && route.pool.site.is_some();
-    route.nodes.iter().cloned().map(Suspect::Backend).chain(is_left_behind.then_some(Suspect::Down))
+    route.nodes.iter().cloned().map(Group::Backend).chain(is_left_behind.then_some(Group::Down))
 }
 
-/// The suspects that are left out, each with the error of its check and the time of the next one. For a port, the text has
-/// the names of its backends.
+/// All that is left out of the file.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Rejected(BTreeMap<Suspect, (String, Instant)>);
+pub(crate) struct Rejected {
+    /// Each backend has the error of its check, and the time of the next check.
+    backends: BTreeMap<Group, (String, Instant)>,
+    /// Each port has the time at which it is tried again.
+    ports: BTreeMap<Port, Instant>,
+}
 
 impl Rejected {
-    pub(crate) fn suspects(&self) -> Suspects {
-        self.0.keys().cloned().collect()
+    pub(crate) fn groups(&self) -> Groups {
+        self.backends.keys().cloned().chain(self.ports.keys().copied().map(Group::Port)).collect()
+    }
+
+    pub(crate) fn ports(&self) -> BTreeSet<Port> {
+        self.ports.keys().copied().collect()
     }
 
     /// Forgets the backends that are gone, and returns the one whose next check is most overdue.
-    pub(crate) fn due(&mut self, pools: &Pools, now: Instant) -> Option<Suspect> {
-        let mut present = if self.0.is_empty() { return None } else { suspects(pools) };
-        present.extend(ports(pools).into_iter().map(Suspect::Port));
-        self.0.retain(|suspect, _| present.contains(suspect));
-        let (suspect, (_, due)) = self.0.iter().min_by_key(|(_, (_, due))| *due)?;
-        (*due <= now).then(|| suspect.clone())
+    pub(crate) fn due_backend(&mut self, pools: &Pools, now: Instant) -> Option<Group> {
+        let present = if self.backends.is_empty() { return None } else { limited_backends(pools) };
+        self.backends.retain(|backend, _| present.contains(backend));
+        let (backend, (_, due)) = self.backends.iter().min_by_key(|(_, (_, due))| *due)?;
+        (*due <= now).then(|| backend.clone())
     }
 
-    /// Records the check of a file that had the routes of `suspect`.
-    pub(crate) fn record(&mut self, suspect: Suspect, check: &Check) {
+    /// Records the check of a file that had the routes of `backend`.
+    pub(crate) fn record(&mut self, backend: Group, check: &Check) {
         match &check.error {
             Some(error) => {
-                self.0.insert(suspect, (error.clone(), check.ended + RETRY_PAUSE + RETRY_FACTOR * check.took))
+                self.backends.insert(backend, (error.clone(), check.ended + RETRY_PAUSE + RETRY_FACTOR * check.took))
             }
-            None => self.0.remove(&suspect),
+            None => self.backends.remove(&backend),
         };
     }
 
-    /// Records whether another program has a port.
-    pub(crate) fn record_port(&mut self, pools: &Pools, port: Port, is_taken: bool, now: Instant) {
-        let nodes = pools.routes.iter().filter(|route| route.listen == port).flat_map(|route| route.nodes.iter());
-        let names = Vec::from_iter(nodes.map(NodeName::as_str).collect::<BTreeSet<_>>());
-        let error = is_taken.then(|| names.join(", "));
-        self.record(Suspect::Port(port), &Check { error, ended: now, took: Duration::ZERO });
+    /// Returns a copy that also leaves out the ports that are `in_use`, or `None` if it has them all. Of several new ports, only
+    /// one may be the cause of the failure. So each of them is due for a retry at once.
+    pub(crate) fn without_ports(&self, in_use: &BTreeSet<Port>, now: Instant) -> Option<Self> {
+        let new = in_use - &self.ports();
+        let due = if new.len() == 1 { now + PORT_RETRY_PAUSE } else { now };
+        let mut next = self.clone();
+        next.ports.extend(new.iter().map(|port| (*port, due)));
+        (!new.is_empty()).then_some(next)
     }
 
-    /// Returns a warning for each suspect.
-    pub(crate) fn warnings(&self) -> impl Iterator<Item = String> {
-        self.0.iter().map(|(suspect, (error, _))| {
-            let whose = match suspect {
-                Suspect::Backend(name) => name.as_str(),
-                Suspect::Down => "backends that are down",
-                Suspect::Port(port) => {
-                    return format!(
-                        "port {port} is not served for {error}, because another program has it: stop that program, or \
-                         change `listen`"
-                    );
-                }
-            };
+    /// Puts the ports back into the file that are no longer claimed or `in_use`, and one whose retry is due.
+    pub(crate) fn retry_ports(&mut self, pools: &Pools, in_use: &BTreeSet<Port>, now: Instant) {
+        let claimed = if self.ports.is_empty() { return } else { claimed_ports(pools) };
+        self.ports.retain(|port, _| claimed.contains(port) && in_use.contains(port));
+        if let Some((&port, _)) = self.ports.iter().find(|(_, due)| **due <= now) {
+            self.ports.remove(&port);
+        }
+    }
+
+    /// Returns a warning for each backend and each port.
+    pub(crate) fn warnings(&self, pools: &Pools) -> Vec<String> {
+        let backends = self.backends.iter().map(|(backend, (error, _))| {
+            let whose = if let Group::Backend(name) = backend { name.as_str() } else { "backends that are down" };
             format!("the applications of {whose} are not served: change them, or use lb.mode = \"proxy\"; with them, {error}")
-        })
+        });
+        let ports = self.ports.keys().map(|port| {
+            let nodes = pools.routes.iter().filter(|route| route.listen == *port).flat_map(|route| route.nodes.iter());
+            let names = Vec::from_iter(nodes.map(NodeName::as_str).collect::<BTreeSet<_>>()).join(", ");
+            format!(
+                "port {port} is not served for {names}, because another program has it: stop that program, or change `listen`"
+            )
+        });
+        backends.chain(ports).collect()
     }
 }
 
@@ -127,50 +148,61 @@ pub(crate) struct Check {
     pub(crate) took: Duration,
 }
 
-/// A binary search. It adds groups of suspects to a file that passes without them.
+/// A binary search. It adds batches of backends to a file that passes without them.
 pub(crate) struct Search {
-    /// The groups that are not in the file yet. The last one is tried next.
-    pending: Vec<Vec<Suspect>>,
+    /// The batches that are not in the file yet. The last one is tried next.
+    pending: Vec<Vec<Group>>,
     checks: usize,
-    pub(crate) found: Rejected,
+    found: Rejected,
 }
 
 impl Search {
-    pub(crate) fn new(pools: &Pools, found: Rejected) -> Self {
-        let mut all: Vec<Suspect> = suspects(pools).into_iter().filter(|one| !found.0.contains_key(one)).collect();
+    /// Begins a search. Returns `None` if no further backend can be left out.
+    pub(crate) fn new(pools: &Pools, found: Rejected) -> Option<Self> {
+        let mut all = Vec::from_iter(&limited_backends(pools) - &found.groups());
         // Large offers come first in this list, and so last in the search.
         all.sort_by_cached_key(|one| {
-            let own = pools.routes.iter().filter(|route| makers(route).any(|maker| maker == *one));
+            let own = pools.routes.iter().filter(|route| backends_of(route).any(|backend| backend == *one));
             Reverse(own.map(|route| route.domain.as_ref().map_or(1, |host| host.to_string().len())).sum::<usize>())
         });
+        // The empty batch is the file without any of them.
         let mut search = Self { pending: Vec::new(), checks: 0, found };
         search.split(&all);
-        search
+        search.pending.push(Vec::new());
+        (!all.is_empty()).then_some(search)
     }
 
-    /// Returns the suspects that the next check leaves out, or `None` at the end.
-    pub(crate) fn left_out(&self) -> Option<Suspects> {
+    /// Returns the groups that the next check leaves out, or `None` at the end.
+    pub(crate) fn left_out(&self) -> Option<Groups> {
         let (_, later) = self.pending.split_last()?;
-        Some(later.iter().flatten().chain(self.found.0.keys()).cloned().collect())
+        Some(later.iter().flatten().cloned().chain(self.found.groups()).collect())
     }
 
     /// Records the check of [`Search::left_out`]. After the last one, all that is undecided stays out until its own check.
-    pub(crate) fn record(&mut self, check: &Check) {
-        let group = self.pending.pop().unwrap_or_default();
-        self.checks += 1;
-        match (&check.error, &group[..]) {
+    /// Returns `None` if the file fails without any of the backends.
+    pub(crate) fn record(mut self, check: &Check) -> Option<Self> {
+        let batch = self.pending.pop().unwrap_or_default();
+        self.checks += usize::from(!batch.is_empty());
+        match (&check.error, &batch[..]) {
             (None, _) => {}
+            (Some(_), []) => return None,
             (Some(_), [one]) => self.found.record(one.clone(), check),
-            (Some(_), _) => self.split(&group),
+            (Some(_), _) => self.split(&batch),
         }
         if self.checks >= CHECKS_MAX {
             let unchecked = ("the file is not checked yet".to_owned(), check.ended);
-            self.found.0.extend(self.pending.drain(..).flatten().map(|suspect| (suspect, unchecked.clone())));
+            self.found.backends.extend(self.pending.drain(..).flatten().map(|backend| (backend, unchecked.clone())));
         }
+        Some(self)
     }
 
-    fn split(&mut self, group: &[Suspect]) {
-        self.pending.extend(group.chunks(group.len().div_ceil(2).max(1)).map(<[Suspect]>::to_vec));
+    /// Returns the result, or `None` if no site would be left. The last good file serves more then.
+    pub(crate) fn finish(self, pools: &Pools) -> Option<Rejected> {
+        (!routes(pools, &self.found.groups()).is_empty()).then_some(self.found)
+    }
+
+    fn split(&mut self, batch: &[Group]) {
+        self.pending.extend(batch.chunks(batch.len().div_ceil(2).max(1)).map(<[Group]>::to_vec));
     }
 }
 
@@ -178,18 +210,18 @@ impl Search {
 mod tests {
     use super::*;
 
-    fn search(count: usize, bad: &[usize]) -> (Suspects, usize) {
+    fn search(count: usize, bad: &[usize]) -> (Groups, usize) {
         let mut search = Search { pending: Vec::new(), checks: 0, found: Rejected::default() };
         search.split(&Vec::from_iter(named(0..count)));
         while let Some(left_out) = search.left_out() {
             let error = (!left_out.is_superset(&named(bad.iter().copied()))).then(String::new);
-            search.record(&Check { error, ended: Instant::now(), took: Duration::ZERO });
+            search = search.record(&Check { error, ended: Instant::now(), took: Duration::ZERO }).unwrap();
         }
-        (search.found.suspects(), search.checks)
+        (search.found.groups(), search.checks)
     }
 
-    fn named(numbers: impl IntoIterator<Item = usize>) -> Suspects {
-        numbers.into_iter().map(|number| Suspect::Backend(format!("n{number}").parse().unwrap())).collect()
+    fn named(numbers: impl IntoIterator<Item = usize>) -> Groups {
+        numbers.into_iter().map(|number| Group::Backend(format!("n{number}").parse().unwrap())).collect()
     }
 
     #[test]

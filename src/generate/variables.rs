@@ -138,8 +138,6 @@ pub struct HttpServer {
     pub key: String,
     /// Whether some location has a pool that speaks `http` or `https`.
     pub proxies: bool,
-    /// Whether some location has a pool that speaks `https`.
-    pub https: bool,
     /// Whether some location has a pool that speaks `h2c` or `h2`.
     pub grpc: bool,
     /// Whether some location has rules.
@@ -217,29 +215,15 @@ pub struct StreamName {
 /// time.
 const STEPS_MAX: usize = 2_000_000;
 
-/// There are too many routes for a configuration file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the hosts and paths of all applications make {0} combinations, more than {STEPS_MAX}: \
-     use wildcards, or let lb.allow refuse what should not be claimed"
-)]
-pub struct TooManyRoutes(usize);
-
 impl Model {
-    /// Computes the model for `pools`.
-    ///
-    /// # Errors
-    /// There are too many routes.
-    pub fn new(pools: &Pools, environment: &Environment) -> Result<Self, TooManyRoutes> {
+    /// Computes the model for `pools`. Returns `None` if their hosts and paths have too many combinations for a file.
+    #[must_use]
+    pub fn new(pools: &Pools, environment: &Environment) -> Option<Self> {
         Self::with_routes(pools, pools.routes.iter().collect(), environment)
     }
 
     /// Like [`Model::new`], with only some routes of `pools`.
-    pub(crate) fn with_routes(
-        pools: &Pools,
-        mut routes: Vec<&Route>,
-        environment: &Environment,
-    ) -> Result<Self, TooManyRoutes> {
+    pub(crate) fn with_routes(pools: &Pools, mut routes: Vec<&Route>, environment: &Environment) -> Option<Self> {
         routes.sort_by_cached_key(|route| route_key(route));
         let mut table =
             PoolTable::new(&pools.members, environment.backend_tls.server_name.as_ref(), &environment.passwords);
@@ -253,7 +237,7 @@ impl Model {
         let (others, guarded_pools): (Vec<_>, _) =
             table.pools.into_iter().partition(|pool| pool.settings.access.guarded_pool.is_empty());
         let (pools, restricted_pools) = others.into_iter().partition(|pool| pool.settings.access.list == 0);
-        Ok(Self {
+        Some(Self {
             ipv6: environment.ipv6,
             lb: LbModel::new(&environment.lb),
             names_bucket_bytes: names_bucket_bytes(&http),
@@ -346,7 +330,7 @@ fn http_ports(
     targets: &[Target],
     environment: &Environment,
     path_maps: &mut PathMaps,
-) -> Result<Vec<HttpPort>, TooManyRoutes> {
+) -> Option<Vec<HttpPort>> {
     let mut tables: BTreeMap<u16, HttpTable<'_>> = BTreeMap::new();
     for (route, target) in routes.iter().zip(targets).filter(|(route, _)| route.transport == Transport::Http) {
         let table = tables.entry(route.listen.get()).or_default();
@@ -368,15 +352,12 @@ fn http_ports(
             tables.entry(listen).or_default();
         }
     }
-    match tables.values().map(HttpTable::steps).sum() {
-        0..=STEPS_MAX => {
-            let secure = Secure::new(tables.get(&443), routes);
-            let port =
-                |(listen, table): (&u16, &HttpTable<'_>)| http_port(*listen, table, &secure, environment, path_maps);
-            Ok(tables.iter().map(port).collect())
-        }
-        steps => Err(TooManyRoutes(steps)),
+    if tables.values().map(HttpTable::steps).sum::<usize>() > STEPS_MAX {
+        return None;
     }
+    let secure = Secure::new(tables.get(&443), routes);
+    let port = |(listen, table): (&u16, &HttpTable<'_>)| http_port(*listen, table, &secure, environment, path_maps);
+    Some(tables.iter().map(port).collect())
 }
 
 /// Returns the ports that are open even if no application claims them.
@@ -499,7 +480,6 @@ fn server(
         default: names.is_empty(),
         names,
         proxies: speaks(&["http", "https"]),
-        https: speaks(&["https"]),
         grpc: speaks(&["h2c", "h2"]),
         has_rules: locations.iter().any(|location| !location.settings.rules.is_empty()),
         path_map: 0,

@@ -1467,9 +1467,8 @@ fn number_of_routes_is_limited() {
         pools(apps.chunks(100).zip(1..).map(|(apps, id)| member(id, &format!("10.0.0.{id}"), apps.to_vec())).collect())
     };
     let environment = Environment::default();
-    assert!(Model::new(&many(100), &environment).is_ok());
-    let error = Model::new(&many(1500), &environment).unwrap_err().to_string();
-    assert!(error.contains("use wildcards"), "{error}");
+    assert!(Model::new(&many(100), &environment).is_some());
+    assert!(Model::new(&many(1500), &environment).is_none());
 }
 
 // ---- snapshots ------------------------------------------------------------------------------------------------------

@@ -326,12 +326,14 @@ impl Core {
         }
     }
 
-    /// Whether the seat of `src` holds another run that is down, such as a copy of the machine that was stopped. foca
+    /// Whether the seat of `src` holds another run that is down or expelled, such as a copy of the machine that was stopped. foca
     /// answers each packet of an older run by making it renew itself, and each renewal postpones its join request. So that
     /// run has to learn the newer epoch without one.
-    pub(super) fn is_other_run_down(&self, src: &Identity) -> bool {
+    pub(super) fn is_other_run_gone(&self, src: &Identity) -> bool {
         let occupant = self.foca.iter_membership_state().find(|member| member.id().seat() == src.seat());
-        occupant.is_some_and(|member| member.id().node != src.node && member.state() == foca::State::Down)
+        let is_expelled = |node| self.peers.get(&node).is_some_and(|peer| peer.trust.is_expelled);
+        let other = occupant.filter(|member| member.id().node != src.node);
+        other.is_some_and(|member| member.state() == foca::State::Down || is_expelled(member.id().node))
     }
 
     /// Takes a newer epoch than the one that another member knows for this address.

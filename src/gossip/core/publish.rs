@@ -120,10 +120,12 @@ impl Core {
         Roster { cluster: self.settings.cluster.clone(), me: me.node, members }
     }
 
-    /// Returns the seats in foca's list, and the addresses at which their nodes are reached.
+    /// Returns the seats in foca's list, and the addresses at which their nodes are reached. An expelled node replaces no other:
+    /// a thief may have taken the seat of a balancer that still runs.
     fn taken_seats(&self, seen: &HashMap<NodeId, (Identity, MemberState)>) -> HashSet<Seat> {
-        let addresses = seen.keys().filter_map(|node| self.peers.get(node)).map(|peer| Seat::Address(peer.address()));
-        seen.values().map(|(id, _)| id.seat()).chain(addresses).collect()
+        let known = seen.values().filter_map(|(id, _)| Some((id, self.peers.get(&id.node)?)));
+        let accepted = known.filter(|(_, peer)| !peer.trust.is_expelled);
+        accepted.flat_map(|(id, peer)| [id.seat(), Seat::Address(peer.address())]).collect()
     }
 
     /// Updates the state of a node and returns its entry for the roster. Returns `None` for a node that has been down

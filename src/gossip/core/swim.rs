@@ -78,7 +78,7 @@ impl Core {
             self.report_newer_epoch(&header.src);
             self.accept_announcement(header)?;
         } else {
-            if self.is_other_run_down(&header.src) {
+            if self.is_other_run_gone(&header.src) {
                 self.report_newer_epoch(&header.src);
             }
             self.feed_foca(&packet)?;

@@ -351,6 +351,32 @@ fn epoch_of_a_thief_locks_no_balancer_out() {
     }
 }
 
+/// `scrimp remove` waits only for the balancers in the roster.
+#[test]
+fn thief_at_the_address_of_a_balancer_hides_it_only_until_its_key_is_deleted() {
+    for (seed, ahead) in (0..12).zip([1000, 1 << 45].into_iter().cycle()) {
+        let mut sim = cluster(seed);
+        sim.run(MINUTE);
+        let old_key = Seal::Cluster(ClusterKey([1; 32]).id());
+        sim.invites = false;
+        start(&mut sim, 6);
+        (0..2).for_each(|host| sim.change_keys(host, &[2, 1]));
+        sim.run(2 * SECOND);
+        let epoch = identity(&sim, 1).epoch + ahead;
+        for step in 0..seed * 10 + 1 {
+            let (to, lie) = (identity(&sim, 0), Identity::new(address_of(1), epoch + step * 100, NodeId(666)));
+            let stamp = Stamp { node: lie.node, to: Tag::of(to.node), addr: lie.addr, version: 0 };
+            sim.send(6, to.addr, old_key, message::encode(&stamp, Message::Swim(&packet(lie, to, &[]))));
+            sim.run(100 * MS);
+        }
+        sim.crash(6);
+        (0..2).for_each(|host| sim.change_keys(host, &[2]));
+        sim.run(50 * MS);
+        let is_active = |sim: &Simulation| member(sim, 0, 1).expect("the balancer is hidden").state.is_active();
+        assert!(sim.wait(5 * SECOND, is_active).is_some(), "seed {seed}");
+    }
+}
+
 #[test]
 fn old_backend_returns_when_a_copy_of_it_stops() {
     for stop in [Simulation::leave, Simulation::crash] {

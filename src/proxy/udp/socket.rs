@@ -1,7 +1,7 @@
 //! UDP sockets: those that receive from clients, and one for each flow to a backend.
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 
 use nix::errno::Errno;
@@ -9,13 +9,30 @@ use nix::sys::socket::{
     ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, SockaddrIn6, SockaddrStorage, recvmsg, sendmsg,
 };
 use nix::{cmsg_space, libc};
+use scrimp_model::tunnel::is_alias;
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// Opens a socket that sends to `backend` and receives only from there.
 pub(super) fn connect(backend: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(backend), Type::DGRAM.nonblocking(), Some(Protocol::UDP))?;
+    if is_alias(backend) {
+        bind_for_alias(&socket, backend.port())?;
+    }
     socket.connect(&backend.into())?;
     Ok(socket)
+}
+
+/// Binds a flow to the port of the aliases, at a random address in 127.128.0.0/9.
+///
+/// Each user can send from any loopback address with `IP_PKTINFO`, and so pose as a flow at an ephemeral port. But no other user
+/// can send from this port, if it is below 1024.
+fn bind_for_alias(socket: &Socket, port: u16) -> io::Result<()> {
+    let bind = || {
+        let ip = Ipv4Addr::new(127, fastrand::u8(128..), fastrand::u8(..), fastrand::u8(1..255));
+        socket.bind(&SocketAddr::from((ip, port)).into())
+    };
+    // Two flows rarely draw the same of 8 million addresses.
+    bind().or_else(|_| bind()).or_else(|_| bind())
 }
 
 /// Buffer for a datagram's control messages, in which the kernel tells its destination address.

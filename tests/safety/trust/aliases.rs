@@ -165,6 +165,60 @@ fn other_user_cannot_use_a_udp_alias() {
     lb.wait_problem(&["a process of the user daemon was refused"]);
 }
 
+/// Sends from the address and port of a flow. Any loopback address will do for the bind, and `IP_PKTINFO` sets the source.
+const FORGER: &str = "
+import os, socket, struct, sys
+os.setuid(1)
+(ip, port), (alias, alias_port) = (address.split(':') for address in sys.argv[1:])
+forger = socket.socket(type=socket.SOCK_DGRAM)
+forger.bind(('127.0.0.9', int(port)))
+source = struct.pack('I4s4s', 0, socket.inet_aton(ip), bytes(4))
+forger.sendmsg([b'intruder'], [(socket.IPPROTO_IP, 8, source)], 0, (alias, int(alias_port)))
+";
+
+#[test]
+#[ignore = "needs root for other users"]
+fn other_user_cannot_forge_a_flow_of_the_proxy() {
+    let (cluster, app) = (Cluster::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let (at, lb) = (cluster.listen(), cluster.balancer("lb", "direct = []"));
+    let port = app.local_addr().unwrap().port();
+    let _dns = cluster.invited_backend("dns", &[], &[&format!("dns:{port}/udp,listen={}", at.port())]);
+    lb.wait_ready_via("dns", 1, Via::Tunnel);
+    let (alias, client) = (open_alias('u').to_string(), UdpSocket::bind("127.0.0.1:0").unwrap());
+    app.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    let arrives = |text: &[u8; 8]| {
+        let mut got = [0; 8];
+        client.send_to(text, at).unwrap();
+        let _ = app.recv(&mut got);
+        assert_ne!(&got, b"intruder");
+        got == *text
+    };
+    eventually("a flow is open", || arrives(b"a client"));
+    let sockets =
+        String::from_utf8(require::command("ss").args(["-Hun", "dst", &alias]).output().unwrap().stdout).unwrap();
+    let flow = sockets.split_whitespace().find(|word| word.contains(':')).unwrap();
+    let forged = require::command("python3").args(["-c", FORGER, flow, &alias]).output().unwrap();
+    eventually("a later datagram arrives", || arrives(b"the next"));
+    assert!(String::from_utf8_lossy(&forged.stderr).contains("PermissionError"), "{forged:?}");
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn udp_alias_of_nginx_needs_clients_that_admit_this_machine() {
+    let (cluster, nginx) = (Cluster::new(), Nginx::start());
+    let lb = balancer(&cluster, &nginx, "nginx-stream");
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    let port = socket.local_addr().unwrap().port();
+    let app = |name, clients| {
+        let keys = format!("address = '127.0.0.1'\nclients = {clients}");
+        support::site::app(name, "udp", port, cluster.listen().port(), &keys)
+    };
+    let apps = app("closed", "['192.0.2.1']") + &app("open", "['192.0.2.1', '127.0.0.1']");
+    let _dns = cluster.start("backend", "dns", &apps, &[]);
+    lb.wait_problem(&["closed of dns is not served", "forge", "add 127.0.0.1 to its `clients`"]);
+    lb.wait_ready_via("open", 1, Via::Tunnel);
+}
+
 /// Starts a site behind nginx and the tunnel. Kills the balancer, and calls `attack` with the alias in nginx's file. Then
 /// starts the balancer again.
 fn restart_under_attack<T>(attack: impl FnOnce(SocketAddr) -> T, check: impl FnOnce(&Node, SocketAddr)) {

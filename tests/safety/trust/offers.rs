@@ -1,11 +1,13 @@
 //! A backend with `--domain` offers applications that are small on the wire, and huge when a balancer expands them.
 //! `tests/offer_cost.rs` tries random ones.
 
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 
+use scrimp_generate::{Config, TemplateSource};
 use support::nginx::Nginx;
 use support::node::{Cluster, Node, http_get};
-use support::{Origin, eventually};
+use support::pebble::write_hosts;
+use support::{Origin, eventually, free_port};
 
 /// Returns 32 applications. Each has 32 paths that differ only in case, 63 headers, and 32 rules with one more.
 fn expanding_apps(port: u16, listen: u16) -> String {
@@ -111,10 +113,44 @@ fn offer_that_nginx_rejects_is_left_out() {
 
 #[test]
 #[ignore = "needs nginx"]
+fn offer_that_fails_only_with_a_challenge_is_left_out() {
+    write_hosts(&["other.test"], &["127.0.0.1"]);
+    let (cluster, nginx, origin) = (Cluster::new(), Nginx::start(), Origin::named("page"));
+    let (at, Config { target, check, reload, .. }) = (([127, 0, 0, 1], 80).into(), nginx.config(TemplateSource::Nginx));
+    // This stands for a limit of nginx that only the answers to challenges exceed.
+    let fails = format!("grep -q evil.test {0} && [ $(grep -c scrimp_token {0}) -gt 1 ]", target.display());
+    let check = ["sh", "-c", &format!("! {{ {fails}; }} && {}", check.unwrap().join(" "))];
+    let config = format!(
+        "[lb]\nmode = 'generate'\n[lb.https]\nmode = 'on'\nauthority = 'https://127.0.0.1:{}/directory'\n\
+         [lb.generate]\ntemplate = 'nginx'\ntarget = {target:?}\ncheck = {check:?}\nreload = {:?}\n",
+        free_port(),
+        reload.unwrap()
+    );
+    let lb = cluster.start("lb", "lb", &config, &[]);
+    let _sites =
+        ["evil", "shop"].map(|name| site(&cluster, name, &origin, at, &format!("domains = ['www.{name}.test']")));
+    ["www.evil.test", "www.shop.test"].iter().for_each(|host| wait_status(at, host, 200));
+    write_hosts(&["www.evil.test"], &["127.0.0.1"]);
+    lb.wait_problem(&["the applications of evil are not served"]);
+    wait_status(at, "www.shop.test", 200);
+}
+
+#[test]
+#[ignore = "needs nginx"]
 fn port_that_another_program_has_is_left_out() {
+    check_taken_port_is_left_out(|taken| TcpListener::bind(taken).unwrap());
+}
+
+#[test]
+#[ignore = "needs nginx"]
+fn port_that_another_program_has_on_ipv6_is_left_out() {
+    check_taken_port_is_left_out(|taken| TcpListener::bind((Ipv6Addr::LOCALHOST, taken.port())).unwrap());
+}
+
+fn check_taken_port_is_left_out(take: impl FnOnce(SocketAddr) -> TcpListener) {
     let (cluster, nginx, origin) = (Cluster::new(), Nginx::start(), Origin::named("page"));
     let (at, taken) = (cluster.listen(), cluster.listen());
-    let other_program = std::net::TcpListener::bind(taken).unwrap();
+    let other_program = take(taken);
     let allow = format!("allow = [{{ ports = [{}, {}] }}]", at.port(), taken.port());
     let lb = cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n{allow}\n{}", nginx.section("nginx")), &[]);
     let _evil = site(&cluster, "evil", &origin, taken, "domains = ['www.evil.test']");

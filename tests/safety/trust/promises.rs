@@ -71,12 +71,14 @@ const PROMISES: &[(&str, &[&str])] = &[
     ),
     // Another user of the machine
     (
-        "connect to an alias, the loopback address of a tunnelled application, to get past `clients` or `users`",
+        "use an alias, the loopback address of a tunnelled application, to get past `clients` or `users`",
         &[
             "other_user_cannot_use_an_alias_of_the_proxy",
             "only_the_user_of_nginx_can_use_an_alias",
             "other_user_gains_nothing_by_closing_first",
             "other_user_cannot_use_a_udp_alias",
+            "other_user_cannot_forge_a_flow_of_the_proxy",
+            "udp_alias_of_nginx_needs_clients_that_admit_this_machine",
         ],
     ),
     (
@@ -116,7 +118,9 @@ const PROMISES: &[(&str, &[&str])] = &[
             "copies_of_the_ca_bundle_count_and_a_refusal_opens_no_path",
             "number_that_nginx_cannot_read_is_refused",
             "offer_that_nginx_rejects_is_left_out",
+            "offer_that_fails_only_with_a_challenge_is_left_out",
             "port_that_another_program_has_is_left_out",
+            "port_that_another_program_has_on_ipv6_is_left_out",
             "unusual_offers_keep_the_file_valid_and_the_password",
             "expanding_offer_does_not_block_the_file_of_nginx",
         ],
@@ -177,6 +181,7 @@ const PROMISES: &[(&str, &[&str])] = &[
             "holder_that_only_claims_the_new_key_is_expelled",
             "removals_of_a_stolen_balancer_end_with_its_key",
             "epoch_of_a_thief_locks_no_balancer_out",
+            "thief_at_the_address_of_a_balancer_hides_it_only_until_its_key_is_deleted",
         ],
     ),
 ];
