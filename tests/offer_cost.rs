@@ -261,6 +261,31 @@ fn random_offers_of_one_key_take_at_most_16_mb() {
     });
 }
 
+/// The most expensive shape that the random test has found: each run has the most routes, and changes them all.
+#[test]
+fn changing_routes_take_at_most_16_mb() {
+    let _alone = alone();
+    let (hosts, are_paths_alike, are_rules_nested, has_one_name) = (Hosts::Own, false, false, false);
+    let (apps, paths, rules, values) = (1, 32, 0, [Values::default(); 2]);
+    for (domains, padding) in [(32, 200), (32, 0), (24, 0)] {
+        let shape = Shape {
+            apps,
+            domains,
+            hosts,
+            paths,
+            are_paths_alike,
+            rules,
+            are_rules_nested,
+            has_one_name,
+            values,
+            padding,
+        };
+        let bytes = cost(&[shape], None, RUNS_MAX, 2);
+        println!("{bytes} bytes for {domains} domains with a padding of {padding}");
+        assert!(bytes <= BYTES_MAX, "{bytes} bytes");
+    }
+}
+
 /// Returns an application with headers, a protected path, a rate and a redirect.
 fn ordinary(name: &str, domains: &[String]) -> App {
     let mut app = web(name, 8080, 80, &domains.iter().map(String::as_str).collect::<Vec<_>>());

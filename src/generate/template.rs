@@ -367,6 +367,7 @@ fn sample_port(listen: u16, tls: bool) -> HttpPort {
     let server = |default, otherwise, locations| HttpServer {
         default,
         proxies: true,
+        https: true,
         grpc: true,
         has_rules: false,
         path_map: 1,

@@ -24,7 +24,7 @@ const BUDGET_BYTES: usize = 10 << 20;
 pub(super) struct Prices {
     /// An application at one port, with its counters.
     endpoint: usize,
-    /// One host and path of an application.
+    /// One host and path of an application. That includes a route of an earlier offer, which stays for a while.
     route: usize,
     /// A pool, a `server` block or a `location` block, without its rules.
     block: usize,
@@ -42,10 +42,10 @@ pub(super) struct Prices {
 
 impl Prices {
     pub(super) const PROXY: Self =
-        Self { endpoint: 8000, route: 1000, block: 1000, rule: 1000, item: 200, byte: 4, zone: None, bundle: 0 };
+        Self { endpoint: 8000, route: 3200, block: 1000, rule: 1000, item: 200, byte: 4, zone: None, bundle: 0 };
     pub(super) const GENERATE: Self = Self {
         endpoint: 8000,
-        route: 1500,
+        route: 3200,
         block: 6000,
         rule: 9000,
         item: 1500,

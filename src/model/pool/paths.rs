@@ -10,8 +10,8 @@
 //! applications, except for a Unix socket and for TCP and UDP at a loopback address. Such programs may trust a client
 //! at 127.0.0.1, and the tunnel connects from 127.0.0.2.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::collections::{HashMap, HashSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use super::alias::Aliases;
@@ -81,7 +81,7 @@ impl<'a> Paths<'a> {
     }
 
     /// Returns the way to an application of a member. Returns `None` if it needs the tunnel, and the member's pass is not
-    /// known yet. Fails if no alias is free, or if an alias would defeat `clients`.
+    /// known yet. Fails if no alias is free.
     pub(super) fn choose(
         &mut self,
         map: &ClusterMap<'_>,
@@ -110,13 +110,6 @@ impl<'a> Paths<'a> {
             return Ok(Some(Way { address, tunnel: None, path: Path::Direct { fallback } }));
         };
         let Some(target) = target else { return Ok(None) };
-        if app.protocol == Protocol::Udp && !self.inputs.settings.can_hold && !self.admits_this_machine(app) {
-            return Err(Refusal {
-                reason: "it needs the tunnel, where each user of the balancer's machine can forge nginx's datagrams"
-                    .to_owned(),
-                remedy: "add 127.0.0.1 to its `clients` if you accept that, or use lb.mode = \"proxy\"",
-            });
-        }
         let port = alias_port(self.inputs.machine.has_low_ports);
         let address = self.aliases.assign(self.inputs, &target).ok_or_else(|| Refusal {
             reason: format!("it needs the tunnel, but another program has port {port} on the balancer's machine"),
@@ -151,13 +144,6 @@ impl<'a> Paths<'a> {
             }
             (_, LocalAddress::Unix(_)) => None,
         }
-    }
-
-    /// Whether `clients` lets the processes of this machine use an application.
-    fn admits_this_machine(&self, app: &App) -> bool {
-        let own: BTreeSet<IpAddr> = self.me.iter().map(|me| me.address.ip().to_canonical()).collect();
-        let mut sources = own.iter().copied().chain([Ipv4Addr::LOCALHOST.into()]);
-        app.settings.clients.as_ref().is_none_or(|clients| sources.any(|ip| clients.admits(ip, &own)))
     }
 
     fn may_be_direct(&self, member: &Member, app: &App) -> bool {
