@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -231,7 +231,7 @@ impl Apply {
         Some(String::from_utf8_lossy(&blocking(move || target.read()).await.ok()??).into_owned())
     }
 
-    /// Returns those of `ports` that a program has, although the present file does not open them.
+    /// Returns those of the TCP `ports` that a program has, although the present file does not open them.
     pub(crate) async fn ports_in_use(&self, mut ports: BTreeSet<Port>) -> BTreeSet<Port> {
         if !ports.is_empty() {
             let present = self.present_text().await.unwrap_or_default();
@@ -544,11 +544,10 @@ impl Apply {
     }
 }
 
-/// Whether a program has the port, for TCP or UDP, on IPv4 or IPv6.
+/// Whether a program has the TCP port, on IPv4 or IPv6.
 fn is_in_use(port: Port) -> bool {
-    let addresses = [IpAddr::from(Ipv4Addr::UNSPECIFIED), Ipv6Addr::UNSPECIFIED.into()].map(|ip| (ip, port.get()));
-    let errors = addresses.map(|address| [TcpListener::bind(address).err(), UdpSocket::bind(address).err()]);
-    errors.iter().flatten().flatten().any(|error| error.kind() == ErrorKind::AddrInUse)
+    let is_in_use = |ip| TcpListener::bind((ip, port.get())).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    is_in_use(IpAddr::from(Ipv4Addr::UNSPECIFIED)) || is_in_use(Ipv6Addr::UNSPECIFIED.into())
 }
 
 fn is_nginx(word: &str) -> bool {

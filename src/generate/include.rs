@@ -128,9 +128,10 @@ impl<'a> Directive<'a> {
         matches(&pattern, target) || matches(&canonical(&pattern), &canonical(target))
     }
 
-    /// Whether this is a directive `listen` for a port, at any address.
+    /// Whether this is a directive `listen` for a TCP port, at any address.
     fn listens_on(&self, port: &str) -> bool {
         matches!(self.words.as_slice(), ["listen", address, ..] if address.rsplit(':').next() == Some(port))
+            && !self.words.contains(&"udp")
     }
 
     /// Returns the port of a directive `listen … default_server` that is for all addresses.

@@ -217,7 +217,9 @@ impl Renderer {
         environment.certificates.extend_from_slice(&own.certificates);
         (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
         environment.challenged = own.challenged.clone();
-        let (mut routes, mut omitted): (Vec<&Route>, _) = (rejected::routes(pools, left_out), Vec::new());
+        let (forgeable, mut routes): (Vec<&Route>, Vec<&Route>) =
+            rejected::routes(pools, left_out).into_iter().partition(|route| omitted::is_forgeable(route, pools));
+        let mut omitted: Vec<String> = forgeable.into_iter().map(omitted::forgeable_warning).collect();
         loop {
             let model = Model::with_routes(pools, routes.clone(), &environment);
             let fitting = model.as_ref().filter(|model| !oversize::is_too_large(model));
@@ -383,6 +385,8 @@ struct Run {
     hold_until: Option<Instant>,
     changed_at: Instant,
     rejected: Rejected,
+    /// Whether the file in place is from this run. An older one may name certificates that are gone.
+    has_written: bool,
 }
 
 impl Run {
@@ -411,6 +415,7 @@ impl Run {
             hold_until,
             changed_at: now,
             rejected: Rejected::default(),
+            has_written: false,
         }
     }
 
@@ -522,6 +527,7 @@ impl Run {
             // From here on, nginx does not use the backends that are not ready.
             Pools::default().update_loads(&pools);
             direct::note_loaded(&self.report, direct, self.generator.apply.program());
+            self.has_written = true;
         }
         self.report(outcome, warnings);
     }
@@ -594,8 +600,10 @@ impl Run {
     /// no offer is the cause, or no other site would be left.
     async fn search(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> Option<Rejected> {
         let mut search = Search::new(pools, self.rejected.clone())?;
-        // If the file in use fails too, the user's own configuration has changed.
-        self.generator.apply.check_present_file().await.ok()?;
+        if self.has_written {
+            // If the file in use fails too, the user's own configuration has changed.
+            self.generator.apply.check_present_file().await.ok()?;
+        }
         while let Some(left_out) = search.left_out() {
             search = search.record(&self.try_out(pools, managed, left_out).await)?;
         }

@@ -1,8 +1,12 @@
 //! Warnings for applications that a template does not serve as their backends expect.
 
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
+use scrimp_model::app::Transport;
 use scrimp_model::name::AppName;
+use scrimp_model::pool::{Pools, Route};
+use scrimp_model::tunnel::is_alias;
 
 use super::TemplateSource;
 use super::pools::PoolModel;
@@ -11,6 +15,24 @@ use crate::variables::{Model, StreamPort};
 
 /// Maximum number of warnings. One more says how many are left out.
 const WARNINGS_MAX: usize = 10;
+
+/// Whether the users of this machine could get past the `clients` of a route. Each can send UDP from any loopback address, and
+/// so pose as nginx at an alias of the tunnel.
+pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
+    let mut own = pools.own_address.into_iter().chain([Ipv4Addr::LOCALHOST.into()]);
+    route.transport == Transport::Udp
+        && route.pool.all_backends().any(|backend| is_alias(backend.address))
+        && route.pool.settings.clients.as_ref().is_some_and(|clients| !own.any(|ip| pools.is_listed(clients, ip)))
+}
+
+/// Returns the warning for a route that is left out because it [`is_forgeable`].
+pub(crate) fn forgeable_warning(route: &Route) -> String {
+    format!(
+        "application {} is not served: it needs the tunnel, where each user of this machine can forge nginx's datagrams; \
+         add 127.0.0.1 to its `clients` if you accept that, or use lb.mode = \"proxy\"",
+        route.pool.app
+    )
+}
 
 /// Returns the warnings. `ignored` are the keys of applications that the template ignores.
 pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&AppName, &str)>) -> Vec<String> {

@@ -12,6 +12,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use scrimp_model::app::Transport;
 use scrimp_model::name::{NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Pools, Route};
 
@@ -31,7 +32,7 @@ pub(crate) enum Group {
     Backend(NodeName),
     /// The routes of backends that were already down when this balancer learned of them.
     Down,
-    /// The routes at a listen port.
+    /// The routes at a TCP listen port. Backends with `--domain` have no others.
     Port(Port),
 }
 
@@ -50,7 +51,8 @@ pub(crate) fn claimed_ports(pools: &Pools) -> BTreeSet<Port> {
     let limited = limited_backends(pools);
     let is_claimed =
         |route: &&Route| route.https == AutoHttps::None && backends_of(route).any(|one| limited.contains(&one));
-    let (claimed, others): (Vec<&Route>, Vec<&Route>) = pools.routes.iter().partition(is_claimed);
+    let tcp = pools.routes.iter().filter(|route| tcp_port(route).is_some());
+    let (claimed, others): (Vec<&Route>, Vec<&Route>) = tcp.partition(is_claimed);
     let ports = |routes: Vec<&Route>| routes.iter().map(|route| route.listen).collect::<BTreeSet<_>>();
     &ports(claimed) - &ports(others)
 }
@@ -59,9 +61,14 @@ pub(crate) fn claimed_ports(pools: &Pools) -> BTreeSet<Port> {
 /// routes, it could get the requests that these protect.
 pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Groups) -> Vec<&'a Route> {
     let is_kept = |route: &&Route| {
-        left_out.is_empty() || !backends_of(route).chain([Group::Port(route.listen)]).any(|one| left_out.contains(&one))
+        left_out.is_empty()
+            || !backends_of(route).chain(tcp_port(route).map(Group::Port)).any(|one| left_out.contains(&one))
     };
     pools.routes.iter().filter(is_kept).collect()
+}
+
+fn tcp_port(route: &Route) -> Option<Port> {
+    (route.transport != Transport::Udp).then_some(route.listen)
 }
 
 fn backends_of(route: &Route) -> impl Iterator<Item = Group> {
@@ -131,7 +138,7 @@ impl Rejected {
             format!("the applications of {whose} are not served: change them, or use lb.mode = \"proxy\"; with them, {error}")
         });
         let ports = self.ports.keys().map(|port| {
-            let nodes = pools.routes.iter().filter(|route| route.listen == *port).flat_map(|route| route.nodes.iter());
+            let nodes = pools.routes.iter().filter(|route| tcp_port(route) == Some(*port)).flat_map(|route| route.nodes.iter());
             let names = Vec::from_iter(nodes.map(NodeName::as_str).collect::<BTreeSet<_>>()).join(", ");
             format!(
                 "port {port} is not served for {names}, because another program has it: stop that program, or change `listen`"

@@ -138,6 +138,8 @@ pub struct HttpServer {
     pub key: String,
     /// Whether some location has a pool that speaks `http` or `https`.
     pub proxies: bool,
+    /// Whether some location has a pool that speaks `https`.
+    pub https: bool,
     /// Whether some location has a pool that speaks `h2c` or `h2`.
     pub grpc: bool,
     /// Whether some location has rules.
@@ -480,6 +482,7 @@ fn server(
         default: names.is_empty(),
         names,
         proxies: speaks(&["http", "https"]),
+        https: speaks(&["https"]),
         grpc: speaks(&["h2c", "h2"]),
         has_rules: locations.iter().any(|location| !location.settings.rules.is_empty()),
         path_map: 0,

@@ -308,7 +308,7 @@ impl Resolved {
                 }
                 Component::Normal(name) => {
                     let part = Part::open(Some(&self.last), name)?;
-                    // A hard link is the work of whoever can write to its directory.
+                    // A hard link is the work of the user that can write to its directory.
                     if part.metadata.is_symlink() || !part.metadata.is_dir() && part.metadata.nlink() > 1 {
                         self.note_link(&part);
                     }

@@ -6,6 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
+use scrimp_generate::TemplateSource;
 use scrimp_model::tunnel::is_alias;
 use scrimp_sys::users::{User, run_as};
 use support::nginx::Nginx;
@@ -209,14 +210,23 @@ fn udp_alias_of_nginx_needs_clients_that_admit_this_machine() {
     let lb = balancer(&cluster, &nginx, "nginx-stream");
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let port = socket.local_addr().unwrap().port();
-    let app = |name, clients| {
+    let (closed, open, target) = (cluster.listen(), cluster.listen(), nginx.config(TemplateSource::NginxStream).target);
+    let app = |name, at: SocketAddr, clients| {
         let keys = format!("address = '127.0.0.1'\nclients = {clients}");
-        support::site::app(name, "udp", port, cluster.listen().port(), &keys)
+        support::site::app(name, "udp", port, at.port(), &keys)
     };
-    let apps = app("closed", "['192.0.2.1']") + &app("open", "['192.0.2.1', '127.0.0.1']");
+    let apps = app("closed", closed, "['192.0.2.1']") + &app("open", open, "['192.0.2.1', '127.0.0.1']");
     let _dns = cluster.start("backend", "dns", &apps, &[]);
-    lb.wait_problem(&["closed of dns is not served", "forge", "add 127.0.0.1 to its `clients`"]);
-    lb.wait_ready_via("open", 1, Via::Tunnel);
+    lb.wait_problem(&["closed is not served", "forge", "add 127.0.0.1 to its `clients`"]);
+    let file = || fs::read_to_string(&target).unwrap();
+    eventually("the other application is served", || file().contains(&format!("listen {} udp", open.port())));
+    assert!(!file().contains(&format!("listen {} udp", closed.port())));
+    // The narrowest list protects the route, whichever backend has it.
+    let shared = cluster.listen();
+    let _any = cluster.start("backend", "any", &app("shared", shared, "['any']"), &[]);
+    eventually("all may use it", || file().contains(&format!("listen {} udp", shared.port())));
+    let _strict = cluster.start("backend", "strict", &app("shared", shared, "['192.0.2.1']"), &[]);
+    lb.wait_problem(&["shared is not served", "forge"]);
 }
 
 /// Starts a site behind nginx and the tunnel. Kills the balancer, and calls `attack` with the alias in nginx's file. Then

@@ -153,6 +153,11 @@ fn check_taken_port_is_left_out(take: impl FnOnce(SocketAddr) -> TcpListener) {
     let other_program = take(taken);
     let allow = format!("allow = [{{ ports = [{}, {}] }}]", at.port(), taken.port());
     let lb = cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n{allow}\n{}", nginx.section("nginx")), &[]);
+    // The same number for UDP is another port.
+    let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let vpn = support::site::app("vpn", "udp", socket.local_addr().unwrap().port(), taken.port(), "");
+    let _vpn = cluster.start("backend", "vpn", &vpn, &[]);
+    lb.wait_ready_backends("vpn", 1);
     let _evil = site(&cluster, "evil", &origin, taken, "domains = ['www.evil.test']");
     lb.wait_problem(&[&format!("port {} is not served for evil", taken.port()), "another program"]);
     let _shop = site(&cluster, "shop", &origin, at, "domains = ['www.shop.test']");

@@ -113,6 +113,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         "take more than its budget of a balancer's memory, or keep nginx's file from being written for other sites, if it has `--domain`",
         &[
             "random_offers_of_one_key_take_at_most_16_mb",
+            "changing_routes_take_at_most_16_mb",
             "file_is_written_although_many_keys_add_up",
             "expanding_offer_is_refused_by_the_proxy",
             "copies_of_the_ca_bundle_count_and_a_refusal_opens_no_path",
