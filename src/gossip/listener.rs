@@ -5,8 +5,6 @@
 //! member. Within each kind, the address with the most connections loses its oldest one. Strangers also take turns for
 //! their TLS handshakes, which limits the processor time that they can cause.
 
-mod slots;
-
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::IpAddr;
@@ -14,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::{Resource, getrlimit};
+use scrimp_model::fair_table::{FairTable, Key};
 use scrimp_model::member::Roster;
 use scrimp_model::name::NodeName;
 use scrimp_model::network::network;
@@ -26,7 +25,6 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, trace};
 
-use self::slots::Slots;
 use super::stream::Server;
 
 /// Length of the listen backlog. It holds the bursts of four backends, which dial up to 256 connections at once.
@@ -61,11 +59,10 @@ pub(super) fn start(
     let listener = Listener {
         server,
         known: KnownAddresses { roster, proven: HashMap::new(), all: HashSet::new() },
-        members: Slots::default(),
-        strangers: Slots::default(),
+        members: FairTable::default(),
+        strangers: FairTable::default(),
         turn: Arc::default(),
         tasks: JoinSet::new(),
-        accepted: 0,
     };
     std::thread::Builder::new().name("listener".to_owned()).spawn(move || {
         let _running = running;
@@ -110,7 +107,9 @@ impl KnownAddresses {
 /// The end of a connection's task.
 struct Outcome {
     network: IpAddr,
-    number: u64,
+    /// Whether the connection has a slot for members.
+    is_member: bool,
+    slot: Key<IpAddr>,
     /// The node that has proven its pass, if any.
     node: Option<NodeName>,
 }
@@ -118,13 +117,11 @@ struct Outcome {
 struct Listener {
     server: Server,
     known: KnownAddresses,
-    members: Slots<AbortHandle>,
-    strangers: Slots<AbortHandle>,
+    members: FairTable<IpAddr, AbortHandle>,
+    strangers: FairTable<IpAddr, AbortHandle>,
     /// The queue in which strangers wait for their handshakes.
     turn: Arc<Mutex<()>>,
     tasks: JoinSet<Outcome>,
-    /// The number of connections so far.
-    accepted: u64,
 }
 
 impl Listener {
@@ -153,30 +150,31 @@ impl Listener {
 
     /// Starts the task of a new connection, and evicts another one if there is no free slot.
     fn admit(&mut self, stream: TcpStream, from: IpAddr) {
-        self.accepted += 1;
-        let (network, number, server) = (network(from), self.accepted, self.server.clone());
-        let (slots, limit, turn) = if self.known.contains(network) {
+        let (network, server) = (network(from), self.server.clone());
+        let is_member = self.known.contains(network);
+        let (slots, limit, turn) = if is_member {
             (&mut self.members, MEMBER_SLOTS, None)
         } else {
             (&mut self.strangers, STRANGER_SLOTS, Some(Arc::clone(&self.turn)))
         };
-        let task = self.tasks.spawn(async move {
+        let task = |slot| async move {
             let node = answer(&server, stream, from, turn).await.unwrap_or_else(|error| {
                 debug!("gossip: refused a connection from {from}: {error}");
                 server.counters.questions_refused.inc();
                 None
             });
-            Outcome { network, number, node }
-        });
-        if let Some(evicted) = slots.add(network, number, task, slot_count(limit)) {
+            Outcome { network, is_member, slot, node }
+        };
+        slots.insert_with(network, |slot| self.tasks.spawn(task(slot)));
+        if let Some(evicted) = slots.evict_above(slot_count(limit)) {
             evicted.abort();
             self.server.counters.questions_refused.inc();
         }
     }
 
-    fn finish(&mut self, Outcome { network, number, node }: Outcome) {
-        self.members.remove(network, number);
-        self.strangers.remove(network, number);
+    fn finish(&mut self, Outcome { network, is_member, slot, node }: Outcome) {
+        let slots = if is_member { &mut self.members } else { &mut self.strangers };
+        slots.remove(slot);
         node.into_iter().for_each(|node| self.known.prove(node, network));
     }
 }

@@ -11,6 +11,7 @@
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
 //! - [`alert`]: the record of alerts that balancers share.
 //! - [`ready_path`]: the HTTP response with which a balancer tells whether it is ready.
+//! - [`fair_table`]: shares a limit between clients or nodes.
 //! - [`redact`]: hides the secrets in a URL that is shown.
 //!
 //! This crate does no I/O. The current time is an argument.
@@ -23,6 +24,7 @@ pub mod balance;
 pub mod certificate;
 pub mod deploy;
 pub mod document;
+pub mod fair_table;
 pub mod invitation;
 pub mod key;
 pub mod member;

@@ -10,7 +10,7 @@
 //! alias, the pools are told, and choose another.
 
 pub(crate) mod gate;
-pub(crate) mod room;
+pub(crate) mod slots;
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -35,7 +35,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::debug;
 
 use self::gate::{Front, Gate};
-use self::room::{Place, Room};
+use self::slots::{Slot, Slots};
 use crate::relay::{self, reset_on_close};
 use crate::socket::KEEPALIVE;
 use crate::{Tunnels, udp};
@@ -70,7 +70,7 @@ pub struct AliasListeners {
     udp_idle: watch::Sender<Duration>,
     gate: Arc<Gate>,
     /// Set for the first TCP alias, because that raises the limit of file descriptors.
-    pub(crate) room: Arc<OnceLock<Arc<Room>>>,
+    pub(crate) slots: Arc<OnceLock<Arc<Slots>>>,
     /// [`LINGER`], except in tests.
     pub(crate) linger: Duration,
 }
@@ -128,7 +128,7 @@ impl AliasListeners {
     #[must_use]
     pub fn new(tunnels: Arc<Tunnels>, relays: TaskTracker, udp_idle: Duration) -> Self {
         let (sockets, udp_idle) = (watch::Sender::default(), watch::Sender::new(udp_idle));
-        Self { tunnels, sockets, relays, udp_idle, gate: Arc::default(), room: Arc::default(), linger: LINGER }
+        Self { tunnels, sockets, relays, udp_idle, gate: Arc::default(), slots: Arc::default(), linger: LINGER }
     }
 
     /// Sets the time after which an idle UDP flow ends. A tunnel connection keeps its value until its last flow has ended.
@@ -230,7 +230,7 @@ impl AliasListeners {
         target: watch::Receiver<Arc<TunnelTarget>>,
         is_open: watch::Receiver<bool>,
     ) {
-        let room = self.room.get_or_init(room_for_descriptors);
+        let slots = self.slots.get_or_init(slots_for_descriptors);
         loop {
             let Ok((client, from)) = socket.accept().await else {
                 sleep(RETRY_DELAY).await;
@@ -245,9 +245,9 @@ impl AliasListeners {
             }
             let (tunnels, target) = (Arc::clone(&self.tunnels), target.get());
             // Further clients wait in the listen queue meanwhile.
-            let place = room.enter(target.node).await;
+            let slot = slots.take(target.node).await;
             self.relays.spawn(async move {
-                if let Err(error) = serve(&tunnels, &target, client, &place).await {
+                if let Err(error) = serve(&tunnels, &target, client, &slot).await {
                     debug!(
                         "a connection to {} at {} through the tunnel has failed: {error}",
                         target.app, target.node_address
@@ -299,10 +299,10 @@ impl Drop for ClearOnDrop<'_> {
     }
 }
 
-/// Returns as many places as the file descriptors allow.
-fn room_for_descriptors() -> Arc<Room> {
+/// Returns as many slots as the file descriptors allow.
+fn slots_for_descriptors() -> Arc<Slots> {
     let connections = scrimp_sys::descriptors::raise_limit() / DESCRIPTORS_PER_CONNECTION;
-    Arc::new(Room::new(usize::try_from(connections).unwrap_or(usize::MAX)))
+    Arc::new(Slots::new(usize::try_from(connections).unwrap_or(usize::MAX)))
 }
 
 /// Whether a TCP application admits each process of this machine at its listen port, and believes no address that it sends.
@@ -358,17 +358,17 @@ fn cannot_listen(alias: SocketAddr, target: &TunnelTarget, error: &io::Error) ->
 }
 
 /// Relays one connection. A failure reaches the client as a reset.
-async fn serve(tunnels: &Tunnels, target: &TunnelTarget, mut client: TcpStream, place: &Place) -> io::Result<()> {
-    match timeout(OPEN_TIMEOUT, place.hold(tunnels.open(target))).await? {
+async fn serve(tunnels: &Tunnels, target: &TunnelTarget, mut client: TcpStream, slot: &Slot) -> io::Result<()> {
+    match timeout(OPEN_TIMEOUT, slot.hold(tunnels.open(target))).await? {
         Ok(mut tls) => {
-            let copied = place.hold(relay::copy_for_client(&mut tls, &mut client, CLIENT_CHECK_INTERVAL)).await;
+            let copied = slot.hold(relay::copy_for_client(&mut tls, &mut client, CLIENT_CHECK_INTERVAL)).await;
             copied.inspect_err(|_| reset_on_close(&tls.get_ref().0.tcp))?;
         }
         // A newer process has taken over since the accept, and listens at the same address.
         Err(error) if error.kind() == io::ErrorKind::NotConnected => {
             let mut successor = TcpStream::connect(client.local_addr()?).await?;
             successor.set_nodelay(true)?;
-            let copied = place.hold(tokio::io::copy_bidirectional(&mut client, &mut successor)).await;
+            let copied = slot.hold(tokio::io::copy_bidirectional(&mut client, &mut successor)).await;
             copied.inspect_err(|_| reset_on_close(&successor))?;
         }
         Err(error) => return Err(error),

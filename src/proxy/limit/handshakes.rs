@@ -1,10 +1,9 @@
 //! Limits the TLS handshakes in progress. At the limit, the oldest handshake of the address with the most is evicted.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use scrimp_model::fair_table::{FairTable, Key};
 use tokio::sync::oneshot;
 
 /// A client's network, or the number of a trusted proxy's handshake: each of those counts like an address.
@@ -20,19 +19,16 @@ pub(crate) struct Handshakes(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The handshakes of each owner by their numbers. Dropping the sender evicts one.
-    owners: BTreeMap<Owner, BTreeMap<u64, oneshot::Sender<()>>>,
-    /// For each owner, the count of its handshakes and the number of its oldest. The last is evicted next.
-    ranking: BTreeSet<(usize, Reverse<u64>, Owner)>,
-    count: usize,
-    last_number: u64,
+    /// Dropping a sender evicts its handshake.
+    handshakes: FairTable<Owner, oneshot::Sender<()>>,
+    /// The number of handshakes so far.
+    begun: u64,
 }
 
 /// A handshake in progress. It counts until it is dropped or evicted.
 pub(crate) struct Handshake<'a> {
     all: &'a Handshakes,
-    owner: Owner,
-    number: u64,
+    key: Key<Owner>,
     evicted: oneshot::Receiver<()>,
 }
 
@@ -41,38 +37,16 @@ impl Handshakes {
     /// are in progress.
     pub(crate) fn begin(&self, network: Option<IpAddr>, limit: usize) -> Handshake<'_> {
         let mut table = self.lock();
-        while table.count >= limit
-            && let Some(&(_, Reverse(oldest), owner)) = table.ranking.last()
-        {
-            table.change(owner, |handshakes| drop(handshakes.remove(&oldest)));
-        }
-        table.last_number += 1;
-        let (number, (sender, evicted)) = (table.last_number, oneshot::channel());
-        let owner = network.map_or(Owner::Alone(number), Owner::Network);
-        table.change(owner, |handshakes| drop(handshakes.insert(number, sender)));
-        Handshake { all: self, owner, number, evicted }
+        while table.handshakes.evict_above(limit.saturating_sub(1)).is_some() {}
+        table.begun += 1;
+        let owner = network.map_or(Owner::Alone(table.begun), Owner::Network);
+        let (sender, evicted) = oneshot::channel();
+        let key = table.handshakes.insert_with(owner, |_| sender);
+        Handshake { all: self, key, evicted }
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Table {
-    /// Changes the handshakes of one owner, and updates the ranking and the count.
-    fn change(&mut self, owner: Owner, change: impl FnOnce(&mut BTreeMap<u64, oneshot::Sender<()>>)) {
-        let rank = |all: &BTreeMap<u64, _>| all.keys().next().map(|oldest| (all.len(), Reverse(*oldest), owner));
-        let mut handshakes = self.owners.remove(&owner).unwrap_or_default();
-        if let Some(old) = rank(&handshakes) {
-            self.ranking.remove(&old);
-        }
-        self.count -= handshakes.len();
-        change(&mut handshakes);
-        self.count += handshakes.len();
-        if let Some(new) = rank(&handshakes) {
-            self.ranking.insert(new);
-            self.owners.insert(owner, handshakes);
-        }
     }
 }
 
@@ -85,7 +59,7 @@ impl Handshake<'_> {
 
 impl Drop for Handshake<'_> {
     fn drop(&mut self) {
-        self.all.lock().change(self.owner, |handshakes| drop(handshakes.remove(&self.number)));
+        self.all.lock().handshakes.remove(self.key);
     }
 }
 
@@ -110,7 +84,6 @@ mod tests {
         assert_eq!(begin("192.0.2.3"), [3]);
         assert_eq!(begin("192.0.2.4"), [0, 3], "the oldest of all goes if each address has one");
         drop(all);
-        let table = handshakes.lock();
-        assert_eq!((table.count, table.owners.len(), table.ranking.len()), (0, 0, 0));
+        assert_eq!(handshakes.lock().handshakes.count(), 0);
     }
 }

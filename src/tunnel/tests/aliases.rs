@@ -1,4 +1,4 @@
-//! Tests of the listeners at aliases, with the test in the place of nginx.
+//! Tests of the listeners at aliases, with the test in place of nginx.
 
 use std::time::Instant;
 
@@ -10,11 +10,11 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::*;
 use crate::AliasListeners;
-use crate::aliases::room::Room;
+use crate::aliases::slots::Slots;
 
 const MOMENT: Duration = Duration::from_millis(20);
 
-/// Listeners with 4 places, for the nodes `web-1` and `web-2`. Only the first has a tunnel.
+/// Listeners with 4 slots, for the nodes `web-1` and `web-2`. Only the first has a tunnel.
 struct Front {
     aliases: [SocketAddr; 2],
     pools: watch::Sender<Arc<Pools>>,
@@ -42,7 +42,7 @@ impl Front {
         let aliases = nodes.map(|node| pools.addresses[&(node.id, pair.target.app.clone(), PORT)]);
         let mut listeners = AliasListeners::new(Arc::clone(&pair.tunnels), TaskTracker::new(), PATIENCE);
         listeners.linger = linger;
-        listeners.room.set(Arc::new(Room::new(4))).unwrap();
+        listeners.slots.set(Arc::new(Slots::new(4))).unwrap();
         let pools = watch::Sender::new(Arc::new(pools));
         let task =
             AbortOnDropHandle::new(tokio::spawn(listeners.clone().run(pools.subscribe(), watch::Sender::default())));

@@ -1,0 +1,94 @@
+//! Shares the connections of all aliases fairly between nodes.
+//!
+//! One node may have all slots while no other needs them. When all are taken, a client takes the slot of the newest
+//! connection of the node that has the most. It waits instead if that would not make the shares more even.
+
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use scrimp_model::fair_table::{FairTable, Key};
+use scrimp_model::pass::PassDigest;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+/// The slots for connections.
+#[derive(Debug)]
+pub(crate) struct Slots {
+    limit: usize,
+    taken: Mutex<Taken>,
+    freed: Notify,
+}
+
+/// The token of a slot is cancelled when its connection is evicted.
+type Taken = FairTable<PassDigest, CancellationToken>;
+
+impl Slots {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self { limit, taken: Mutex::default(), freed: Notify::new() }
+    }
+
+    /// Waits for a slot for a connection to `node`.
+    pub(super) async fn take(self: &Arc<Self>, node: PassDigest) -> Slot {
+        loop {
+            let freed = self.freed.notified();
+            if let Some(slot) = self.try_take(node) {
+                return slot;
+            }
+            freed.await;
+        }
+    }
+
+    fn try_take(self: &Arc<Self>, node: PassDigest) -> Option<Slot> {
+        let mut taken = self.lock();
+        if taken.count() >= self.limit {
+            let largest = taken.largest().filter(|largest| largest.count > taken.count_of(node) + 1)?;
+            taken.remove(largest.newest)?.cancel();
+        }
+        let evicted = CancellationToken::new();
+        let key = taken.insert_with(node, |_| evicted.clone());
+        Some(Slot { slots: Arc::clone(self), key, evicted })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Taken> {
+        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The slot of one connection. Dropping it frees the slot.
+pub(super) struct Slot {
+    slots: Arc<Slots>,
+    key: Key<PassDigest>,
+    evicted: CancellationToken,
+}
+
+impl Slot {
+    /// Runs `work`. Fails as soon as another node has got this slot.
+    pub(super) async fn hold<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let outcome = self.evicted.run_until_cancelled(work).await;
+        outcome.unwrap_or_else(|| Err(io::Error::other("all slots are taken, and this node has the most")))
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        if self.slots.lock().remove(self.key).is_some() {
+            self.slots.freed.notify_waiters();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shares_become_even_and_then_stay() {
+        let slots = Arc::new(Slots::new(7));
+        let fill = |node| -> Vec<Slot> { std::iter::from_fn(|| slots.try_take(PassDigest([node; 16]))).collect() };
+        let (first, second) = (fill(1), fill(2));
+        assert_eq!([first.len(), second.len(), fill(1).len()], [7, 3, 0]);
+        assert!(first.iter().enumerate().all(|(at, slot)| slot.evicted.is_cancelled() == (at >= 4)));
+        drop((first, second));
+        assert_eq!(slots.lock().count(), 0);
+    }
+}
