@@ -4,7 +4,7 @@
 
 use h2::Reason;
 
-use crate::http2::hpack::{has_fragment, has_pseudo_field, may_add_pseudo_field};
+use crate::http2::hpack::{has_pseudo_field, may_add_pseudo_field};
 use crate::http2::pinned::PinnedBuffers;
 
 /// The client connection preface (RFC 9113, 3.4).
@@ -33,8 +33,6 @@ const PADDED: u8 = 8;
 const PRIORITIZED: u8 = 0x20;
 /// Maximum length of compressed trailers; more than the limit for uncompressed ones.
 const TRAILER_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of requests with a fragment that were not taken yet: `h2` may have refused them on its own.
-const FRAGMENTS_MAX: usize = 100;
 
 /// The 9-byte header of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,8 +96,6 @@ pub(crate) struct FrameReader {
     opened: Option<u32>,
     /// The current frame if it holds trailers or begins a request, and the part of its payload that arrived earlier.
     passing: Option<(FrameHead, Vec<u8>)>,
-    /// Streams of requests whose target has a fragment.
-    fragments: Vec<u32>,
     /// An unfinished header block of trailers.
     trailers: Option<Vec<u8>>,
     pinned: PinnedBuffers,
@@ -118,7 +114,6 @@ impl FrameReader {
             is_of_block: false,
             opened: has_preface.then_some(0),
             passing: None,
-            fragments: Vec::new(),
             trailers: None,
             pinned: PinnedBuffers::default(),
         }
@@ -180,12 +175,6 @@ impl FrameReader {
         Ok(())
     }
 
-    /// Whether the target of the request on this stream has a fragment. `h2` has removed it. Call it once.
-    pub(crate) fn take_fragment(&mut self, stream: u32) -> bool {
-        let found = self.fragments.iter().position(|other| *other == stream);
-        found.map(|at| self.fragments.swap_remove(at)).is_some()
-    }
-
     /// Handles the end of a frame. `payload` is the part that arrived last. Complete trailers are checked for
     /// pseudo-headers, which make a message malformed (RFC 9113, 8.1): `h2` would only drop them.
     fn end_frame(&mut self, payload: &[u8]) -> Result<(), Reason> {
@@ -203,10 +192,7 @@ impl FrameReader {
             self.pinned.add_entry();
         }
         let Some(block) = &mut self.trailers else {
-            if has_fragment(payload) {
-                self.fragments.push(head.stream);
-            }
-            return if self.fragments.len() > FRAGMENTS_MAX { Err(Reason::ENHANCE_YOUR_CALM) } else { Ok(()) };
+            return Ok(());
         };
         block.extend_from_slice(payload);
         if block.len() > TRAILER_BYTES_MAX {

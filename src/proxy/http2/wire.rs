@@ -153,11 +153,6 @@ impl Wire {
         self.0.violation.get()
     }
 
-    /// Whether the target of the request on this stream has a fragment (`#`), which `h2` removes. Call it once.
-    pub(crate) fn take_fragment(&self, stream: u32) -> bool {
-        self.0.reader.borrow_mut().take_fragment(stream)
-    }
-
     /// Whether the peer has sent its SETTINGS frame.
     pub(crate) fn has_settings(&self) -> bool {
         self.0.reader.borrow().has_settings()

@@ -28,6 +28,16 @@ fn once(serve: impl Fn(Wire, Message) + Send + Sync + 'static) -> Origin {
 }
 
 #[test]
+fn fragment_of_a_target_reaches_no_backend() {
+    let (lines, seen) = mpsc::channel();
+    let origin = once(move |_, request| lines.send(request.line).unwrap());
+    let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);
+    let mut client = proxy.http2_client();
+    client.get(1, "/public?a#/../admin");
+    assert_eq!(seen.recv_timeout(PATIENCE).unwrap(), "GET /public?a HTTP/1.1");
+}
+
+#[test]
 fn concurrent_requests_get_their_own_responses() {
     let (origin, seen) = origin();
     let proxy = HttpProxy::on(TestProxy::new(), &[origin.address]);

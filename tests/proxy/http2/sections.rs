@@ -832,9 +832,6 @@ pub(crate) const CASES: &[Case] = &[
     case("8.3.1", "a URL as path", Malformed(1), |client| {
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, request("GET", "http://b.example/", &[]));
     }),
-    case("8.3.1", "a path with a fragment", Malformed(1), |client| {
-        client.get(1, "/a#b");
-    }),
     case("8.3.1", "a path with only a query", Malformed(1), |client| {
         client.send(HEADERS, END_HEADERS | END_STREAM, 1, request("GET", "?x", &[]));
     }),

@@ -125,8 +125,7 @@ impl Exchange {
         let is_whole = body.is_end_stream();
         let cookies = validate::join_cookies(&parts.headers);
         let fields = validate::fields(&parts.headers, cookies.as_ref());
-        let has_fragment = session.wire.take_fragment(body.stream_id().as_u32());
-        let head = match validate::request(parts, &fields, is_whole, has_fragment, &session.client.config.limits) {
+        let head = match validate::request(parts, &fields, is_whole, &session.client.config.limits) {
             Ok(head) => head,
             Err(refusal) => {
                 session.client.count_request();

@@ -65,12 +65,11 @@ pub(crate) fn fields<'b>(fields: &'b HeaderMap, cookies: Option<&'b BytesMut>) -
 }
 
 /// Checks a request, and returns its head in the form that both versions of HTTP share. `fields` come from [`fields`];
-/// `is_whole` means that no body follows, `has_fragment` that `h2` has removed a fragment from the target.
+/// `is_whole` means that no body follows. `h2` has already removed a fragment from the target.
 pub(crate) fn request<'h, 'b>(
     parts: &'b request::Parts,
     fields: &'h [Field<'b>],
     is_whole: bool,
-    has_fragment: bool,
     limits: &Limits,
 ) -> Result<RequestHead<'h, 'b>, Refusal> {
     let method = parts.method.as_str();
@@ -80,7 +79,7 @@ pub(crate) fn request<'h, 'b>(
     let host = host(parts)?;
     let path = parts.uri.path_and_query().map_or("", PathAndQuery::as_str);
     check_line(method, path, fields.len(), limits).map_err(Refusal::Page)?;
-    if !is_path(path, method) || !is_url_text(path) || has_fragment {
+    if !is_path(path, method) || !is_url_text(path) {
         return Err(Refusal::Malformed);
     }
     let is_bodiless = method == "GET" || method == "HEAD";
