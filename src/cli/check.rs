@@ -152,9 +152,6 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
     for note in config.lb.ignored_keys(generator) {
         text += &format!("note: {note}\n");
     }
-    for place in &config.obsolete {
-        text += &format!("note: {place}: this setting has no effect any more: remove it\n");
-    }
     for caveat in generator.map(Generator::caveats).unwrap_or_default() {
         text += &format!("caveat: {caveat}\n");
     }

@@ -92,8 +92,6 @@ pub struct Config {
     pub state: StateDirectory,
     /// The files that were read.
     pub files: Vec<PathBuf>,
-    /// The source positions of settings that this version no longer has. They are ignored.
-    pub obsolete: Vec<SourcePosition>,
 }
 
 /// The purpose for which a configuration is read. Some checks depend on it.
@@ -177,8 +175,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     // A wrong command is reported once, and not again by each setting that needs a program.
     let has_program = sources.has_program || has_section || program.is_some() || !is_whole;
     let sources = &Sources { has_program, ..*sources };
-    let mut node = root.section("node");
-    let obsolete = node.take_obsolete("state-dir").into_iter().collect();
+    let node = root.section("node");
     let advertise_place = node.place("advertise");
     let restart = if has_command && sources.command.is_empty() { RestartPolicy::Always } else { RestartPolicy::Never };
     let (mut node, has_addresses) = node::read(node, sources, role, restart);
@@ -222,20 +219,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let is_used = |app: &AppConfig| role != Some(Role::Backend) || app.backends.is_empty();
     let apps = apps.into_iter().map(|(_, app)| app).filter(is_used).collect();
     let state = state::choose(&cluster.name, role, &node.name, env);
-    config_errors.into_result(Config {
-        role,
-        node,
-        cluster,
-        admin,
-        lb,
-        apps,
-        program,
-        engine,
-        log,
-        state,
-        files: read,
-        obsolete,
-    })
+    config_errors.into_result(Config { role, node, cluster, admin, lb, apps, program, engine, log, state, files: read })
 }
 
 /// Reads only the settings of `[admin]`, for a client of the running node. Errors in other sections do not matter, and

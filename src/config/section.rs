@@ -183,12 +183,6 @@ impl<'n> Section<'n> {
         if over.is_empty() { from_file } else { Some(read(over)) }
     }
 
-    /// Removes a key that earlier versions had, whatever its value is. Returns its source position if it is given.
-    /// Messages do not list it among the known keys.
-    pub(super) fn take_obsolete(&mut self, key: &str) -> Option<SourcePosition> {
-        self.entries.remove(key).map(|entry| entry.place)
-    }
-
     /// Takes the table under `key`, or an empty one if it is missing.
     pub(super) fn section(&mut self, key: &'static str) -> Self {
         let node = self.take_node(key).unwrap_or_else(|| Node::empty(self.place.key(key)));

@@ -1,21 +1,23 @@
 //! The flows of one tunnel connection, in the order of their last use. This module does no I/O.
 
-use std::collections::{BTreeSet, HashMap};
+use std::hash::RandomState;
 use std::time::{Duration, Instant};
+
+use lru::LruCache;
 
 use super::frame::Flow;
 
 /// A table of flows with a limit. A new flow evicts the one that has been idle longest.
 #[derive(Debug)]
 pub(super) struct Flows<T> {
-    all: HashMap<Flow, (Instant, T)>,
-    by_last_use: BTreeSet<(Instant, Flow)>,
+    /// The flows with the times of their last use. A bounded cache would allocate all of its memory at once.
+    all: LruCache<Flow, (Instant, T), RandomState>,
     limit: usize,
 }
 
 impl<T> Flows<T> {
     pub(super) fn new(limit: usize) -> Self {
-        Self { all: HashMap::new(), by_last_use: BTreeSet::new(), limit }
+        Self { all: LruCache::unbounded_with_hasher(RandomState::new()), limit }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -25,8 +27,6 @@ impl<T> Flows<T> {
     /// Notes that a flow has carried a datagram, and returns it. Returns `None` if it is unknown.
     pub(super) fn touch(&mut self, flow: Flow, now: Instant) -> Option<&T> {
         let (last_use, value) = self.all.get_mut(&flow)?;
-        self.by_last_use.remove(&(*last_use, flow));
-        self.by_last_use.insert((now, flow));
         *last_use = now;
         Some(value)
     }
@@ -36,26 +36,21 @@ impl<T> Flows<T> {
         if self.all.len() >= self.limit {
             self.evict();
         }
-        self.all.insert(flow, (now, value));
-        self.by_last_use.insert((now, flow));
+        self.all.put(flow, (now, value));
     }
 
     pub(super) fn remove(&mut self, flow: Flow) {
-        if let Some((last_use, _)) = self.all.remove(&flow) {
-            self.by_last_use.remove(&(last_use, flow));
-        }
+        self.all.pop(&flow);
     }
 
     /// Removes the flow that has been idle longest.
     pub(super) fn evict(&mut self) {
-        if let Some((_, flow)) = self.by_last_use.pop_first() {
-            self.all.remove(&flow);
-        }
+        self.all.pop_lru();
     }
 
     /// Removes the flows that have been idle for `idle`.
     pub(super) fn expire(&mut self, now: Instant, idle: Duration) {
-        while self.by_last_use.first().is_some_and(|(last_use, _)| now.duration_since(*last_use) >= idle) {
+        while self.all.peek_lru().is_some_and(|(_, (last_use, _))| now.duration_since(*last_use) >= idle) {
             self.evict();
         }
     }

@@ -495,18 +495,6 @@ fn check_notes_that_a_domain_on_tcp_needs_tls_clients() {
     assert!(!app("").1.contains("note"));
 }
 
-#[test]
-fn check_notes_an_obsolete_setting() {
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("scrimp.toml");
-    for value in ["\"/var/lib/scrimp\"", "\"\"", "5"] {
-        fs::write(&file, format!("[node]\nbind = \"127.0.0.1:0\"\nstate-dir = {value}\n")).unwrap();
-        let (status, text) = run_scrimp(&format!("check --config {}", file.display()));
-        let note = format!("note: {}:3:1: node.state-dir: this setting has no effect any more", file.display());
-        assert!(status == 0 && text.contains(&note), "{status} {text}");
-    }
-}
-
 /// Beside each invalid configuration is a snapshot of its messages, which the tests in `tests/parts/config.rs` write.
 #[test]
 fn check_reports_every_mistake() {

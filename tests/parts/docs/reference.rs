@@ -125,7 +125,7 @@ fn parser_lists_every_key_that_it_reads() {
         for call in [".take", ".require", ".section"].iter().flat_map(|start| code.split(start).skip(1)) {
             let Some((method, arguments)) = call.split_once('(') else { continue };
             let key = arguments.trim_start().strip_prefix('"').and_then(|rest| rest.split('"').next());
-            let is_reader = method != "_obsolete" && method.chars().all(|c| c.is_ascii_lowercase() || c == '_');
+            let is_reader = method.chars().all(|c| c.is_ascii_lowercase() || c == '_');
             let key = key.filter(|key| is_reader && !names.contains(key));
             hidden.extend(key.map(|key| format!("src/{file} reads {key}, but the error for an unknown key omits it")));
         }
