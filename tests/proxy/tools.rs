@@ -131,7 +131,7 @@ fn attack(mode: &[&str], path: &str) {
         "{text}\nslowhttptest reported {yes} times that the service was available, and {no} times that it was not"
     );
     promise::time("closing all attackers", all_closed_after.unwrap(), DEADLINE + MARGIN);
-    promise::at_most("probes of slowhttptest without an answer in 2 s", no as f64, 0.0, "reports");
+    assert_eq!(no, 0, "probes of slowhttptest had no answer in 2 s");
     promise::time("the slowest request of another client", slowest, Duration::from_secs(3));
 }
 

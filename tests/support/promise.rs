@@ -1,4 +1,4 @@
-//! Promises about time, memory and processor use. A test measures them, and `cargo bench --bench promises` judges them.
+//! Promises about time, memory and processor use. A test measures them, and `tests/run promises` judges them.
 //!
 //! Tests share a busy machine and run a debug build, so they keep only a generous deadline. The benchmark runs the tests
 //! in `tests/bench/promises.txt`, collects their figures, and fails if one is above its limit.
@@ -23,6 +23,7 @@ pub fn time(what: &str, took: Duration, limit: Duration) {
 #[track_caller]
 pub fn at_most(what: &str, value: f64, limit: f64, unit: &str) {
     assert!(value.is_finite(), "{what}: {value} is not a measurement");
+    assert!(limit > 0.0, "{what}: assert a count that must be zero, so that each run judges it");
     println!("{what}: {value:.2} {unit}; the promise is at most {limit:.2}");
     // Only nextest tells a test its name.
     let Ok(test) = env::var("NEXTEST_TEST_NAME") else { return };

@@ -107,8 +107,7 @@ fn move_of_the_address_fails_only_requests_in_progress() {
     assert!(failed.len() <= in_progress * site.changes_since(began), "{failed:#?}");
     let is_at_move = |one: &Request| moves.iter().any(|at| one.began <= *at + ROUTING && *at <= one.ended);
     let others: Vec<&Request> = failed.into_iter().filter(|one| !is_at_move(one)).collect();
-    println!("moves at {moves:?}; other failures: {others:#?}");
-    promise::at_most("failed requests that were not in progress at a move", others.len() as f64, 0.0, "");
+    assert!(others.is_empty(), "these failed requests were not in progress at a move ({moves:?}): {others:#?}");
 }
 
 #[test]

@@ -27,14 +27,29 @@ fn partition(site: &Site, which: &str, time: Duration) {
     site.wait_settled(&PAIR);
 }
 
-fn suffer_common_faults(way: Way) {
+/// Without the gossip, one late answer to a probe is a death. So these tests run alone.
+fn cut_the_gossip(way: Way) {
     let site = Site::start(way, &PAIR);
-
     let began = Instant::now();
     let gossip = format!("meta l4proto {{ tcp, udp }} th dport {GOSSIP_PORT}");
     partition(&site, &gossip, short_or_full(REACTION, Duration::from_secs(25)));
-    // Without the gossip, one late answer to a probe is a death.
-    site.promise_changes_with_slack("only the gossip is cut", began, 0, site.false_death());
+    site.promise_changes("only the gossip is cut", began, 0);
+}
+
+#[test]
+#[ignore = "needs namespaces, nft, curl, Knot and unbound"]
+fn cut_of_the_gossip_moves_no_address() {
+    cut_the_gossip(Way::FloatingProgram);
+}
+
+#[test]
+#[ignore = "needs namespaces, nft, Knot and unbound"]
+fn cut_of_the_gossip_removes_no_record() {
+    cut_the_gossip(Way::Rfc2136);
+}
+
+fn suffer_common_faults(way: Way) {
+    let site = Site::start(way, &PAIR);
 
     let began = Instant::now();
     site.backends.iter().for_each(|backend| backend.application.set_well(false));

@@ -224,26 +224,20 @@ impl Site {
     }
 
     /// Asserts at most `limit` changes after `since`, and that no record set was ever empty. A balancer looks dead
-    /// after a pause, so each pause of the whole machine excuses one [false death](Self::false_death).
+    /// after a pause, so each pause of the whole machine excuses one false death.
     pub(super) fn promise_changes(&self, what: &str, since: Instant, limit: usize) {
-        self.promise_changes_with_slack(what, since, limit, 0);
-    }
-
-    /// Returns the changes for a balancer that only seems dead: a move, or the removal and the return of its record.
-    pub(super) fn false_death(&self) -> usize {
-        if self.way.is_floating() { 1 } else { 2 }
-    }
-
-    /// Like [`Site::promise_changes`], but only the benchmark fails because of `slack` further changes.
-    pub(super) fn promise_changes_with_slack(&self, what: &str, since: Instant, limit: usize, slack: usize) {
         self.assert_never_empty();
         let count = self.changes_since(since);
         for change in self.history().iter().filter(|change| change.at >= since) {
             println!("after {:.1?}: {:?}", change.at - since, change.balancers);
         }
-        promise::at_most(&format!("changes when {what}"), count as f64, limit as f64, "");
+        if limit > 0 {
+            promise::at_most(&format!("changes when {what}"), count as f64, limit as f64, "");
+        }
+        // A balancer that only seems dead causes a move, or the removal and the return of its record.
+        let false_death = if self.way.is_floating() { 1 } else { 2 };
         let pauses = self.pauses.lock().unwrap().iter().filter(|end| **end >= since).count();
-        assert!(count <= limit + slack + pauses * self.false_death(), "{count} changes when {what}; {pauses} pauses");
+        assert!(count <= limit + pauses * false_death, "{count} changes when {what}; {pauses} pauses");
     }
 
     #[track_caller]

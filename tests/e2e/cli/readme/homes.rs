@@ -100,13 +100,11 @@ fn homes_with_the_same_address_are_never_suspected() {
     let sees_all = |machine: &&str| alive(&machines, machine).is_some_and(|names| names == all);
     poll_slowly(PATIENCE, "each node knows all others", || logs(&machines), || all.iter().all(sees_all).then_some(()));
 
-    let (began, mut suspicions) = (Instant::now(), 0);
+    let began = Instant::now();
     while began.elapsed() < Duration::from_secs(short_or_full(5, 600)) {
-        suspicions += all.iter().filter(|machine| !sees_all(machine)).count();
+        assert!(all.iter().all(sees_all), "a member is suspected after {:?}\n{}", began.elapsed(), logs(&machines));
         std::thread::sleep(Duration::from_millis(100));
     }
-    // A busy machine can delay a node for long enough, so only the benchmark judges this.
-    promise::at_most("samples with a suspected member", suspicions as f64, 0.0, "");
     for balancer in BALANCERS {
         wait_answers(&machines, balancer, &HOMES, "");
     }

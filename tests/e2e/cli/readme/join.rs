@@ -84,6 +84,7 @@ fn invited_machines_serve_within_15_s() {
 #[test]
 #[ignore = "needs namespaces, curl, nft and faketime"]
 fn join_names_what_is_in_the_way() {
+    support::use_debug_build();
     let mut machines = cluster();
     let expired = invite(&machines, "--for 1s");
     let (line, second) = (invite(&machines, ""), invite(&machines, ""));
