@@ -1,11 +1,11 @@
 //! Checks every promise about time, memory and processor use, and fails if one is broken.
 //!
 //! ```text
-//! cargo bench --bench promises [-- NAME...]
+//! tests/run promises [NAME...]
 //! ```
 //!
 //! It runs the tests in `promises.txt` whose names contain a NAME, at full size. They report figures through
-//! `support::promise`. Tests in `tests/e2e` measure the release build of the program. The others measure a debug build in
+//! `support::promise`. Tests in `tests/e2e` measure the program that the packages install. The others measure a debug build in
 //! their own process, which is slower.
 //!
 //! Six tests run side by side, and can disturb each other. So a test with a broken promise is measured once more, alone,
@@ -20,7 +20,7 @@ use support::promise::{self, FIGURES_VARIABLE, Figure};
 fn main() -> ExitCode {
     let mut names: Vec<String> = std::env::args().skip(1).collect();
     if names.extract_if(.., |word| word == "--bench").count() == 0 {
-        println!("skipped: run it with `cargo bench --bench promises`");
+        println!("skipped: run it with `tests/run promises`");
         return ExitCode::SUCCESS;
     }
     let mut open = promise::tests();

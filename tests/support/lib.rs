@@ -51,6 +51,7 @@ mod wait;
 mod wire;
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 pub use origin::{Origin, echo};
 pub use proxy::{Node, TestProxy, app, http_app, tcp_app, with_policy};
@@ -71,8 +72,17 @@ pub fn repository(path: &str) -> PathBuf {
 
 /// Returns the path of the program under test: `SCRIMP_TEST_PROGRAM` if it is set, else the build of these tests.
 pub fn program() -> String {
-    let path = std::env::var("SCRIMP_TEST_PROGRAM").or_else(|_| std::env::var("CARGO_BIN_EXE_scrimp"));
+    let given = std::env::var("SCRIMP_TEST_PROGRAM").ok().filter(|_| !NEEDS_DEBUG_BUILD.load(Ordering::Relaxed));
+    let path = given.or_else(|| std::env::var("CARGO_BIN_EXE_scrimp").ok());
     path.expect("the path of scrimp is unknown: start the tests with Cargo, or set SCRIMP_TEST_PROGRAM")
+}
+
+static NEEDS_DEBUG_BUILD: AtomicBool = AtomicBool::new(false);
+
+/// Makes the build of these tests the program under test. Call it first in a test with faketime, whose library a static
+/// program cannot load. It applies to the whole process, which each test in the sandbox has for itself.
+pub fn use_debug_build() {
+    NEEDS_DEBUG_BUILD.store(true, Ordering::Relaxed);
 }
 
 /// Returns `short`, or `full` if `SCRIMP_TEST_FULL` is set. `tests/run long` sets it.

@@ -1,7 +1,7 @@
 //! Machines with a real systemd, on a private network. `tests/tools/machines` runs them and describes the lab.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use tempfile::{NamedTempFile, TempDir};
@@ -41,6 +41,11 @@ impl Lab {
         let lab = Self { directory: tempfile::tempdir().unwrap() };
         lab.must(arguments);
         lab
+    }
+
+    /// Returns the directory with the files of the release.
+    pub fn release(&self) -> PathBuf {
+        self.directory.path().join("lab/release")
     }
 
     /// Boots a new machine. Its default route uses the last of the IPv4 addresses.

@@ -116,8 +116,9 @@ impl Outcome {
             Some(failure) => format!("first failure: {failure}\nThe demo did not succeed."),
             None => format!("No request failed, apart from the {} that the bad version answered.", counts.bad_version),
         };
+        let build = if cfg!(debug_assertions) { " (a debug build; the packages take much less)" } else { "" };
         format!(
-            "\n{}\nserved by {}\nidle memory: balancer {balancer:.1} MB, backend {backend:.1} MB\n{verdict}",
+            "\n{}\nserved by {}\nidle memory: balancer {balancer:.1} MB, backend {backend:.1} MB{build}\n{verdict}",
             counts.to_text(),
             served.join(", ")
         )

@@ -16,9 +16,6 @@ const FIRST_REQUEST_MAX: Duration = Duration::from_secs(1);
 /// Promised resident memory (RSS) of an idle node. About nine tenths of it are pages of the program file, which the
 /// kernel maps in blocks of 64 KiB and keeps in the page cache anyway.
 const IDLE_BYTES_MAX: u64 = 24_000_000;
-/// Additional memory of a dynamically linked binary: 2.1 MB for the C library and 0.9 MB for relocations. The promise is for
-/// the static binary of the packages.
-const DYNAMIC_BYTES: u64 = 3_000_000;
 
 #[test]
 #[ignore = "needs namespaces for port 8080"]
@@ -49,13 +46,15 @@ fn demo_fails_over_deploys_and_rolls_back() {
     assert!(answered_by(killed) > 0 && answered_by(replacement) > 0);
     let first = Duration::from_millis(result["first_request_ms"].as_u64().unwrap());
     promise::time("first answered request of the demo", first, FIRST_REQUEST_MAX);
-    let libraries = require::command("ldd").arg(support::program()).output().unwrap().stdout;
-    let is_dynamic = String::from_utf8_lossy(&libraries).contains("libc.so");
-    let bytes_max = IDLE_BYTES_MAX + if is_dynamic { DYNAMIC_BYTES } else { 0 };
     for role in ["balancer", "backend"] {
         let bytes = result["idle_memory_bytes"][role].as_u64().unwrap();
         assert!(bytes > 0, "the demo has not measured the memory of the {role}");
-        promise::at_most(&format!("memory of an idle {role}"), bytes as f64 / 1024.0, bytes_max as f64 / 1024.0, "KiB");
+        promise::at_most(
+            &format!("memory of an idle {role}"),
+            bytes as f64 / 1024.0,
+            IDLE_BYTES_MAX as f64 / 1024.0,
+            "KiB",
+        );
     }
 }
 

@@ -1,15 +1,15 @@
 //! Runs the commands of the README and of some guides as they stand there. Each `sh` block runs on the machines that
 //! the comment above it names, such as `<!-- on 10.0.0.11 10.0.0.12 -->`. They have a real systemd and get the real package.
 //!
-//! The tests replace only what a reader replaces: the address of the release, the domain and the invitation.
+//! The tests replace only what a reader replaces: the processor, the domain and the invitation.
 
 use std::collections::VecDeque;
-use std::process::Command;
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
 use support::systemd::{Lab, RELEASE};
-use support::{poll_slowly, repository, require, short_or_full};
+use support::{poll_slowly, require, short_or_full};
 
 const README: &str = include_str!("../../../README.md");
 const FIRST_SITE: &str = include_str!("../../../deploy/docs/guides/first-site.md");
@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 /// An `sh` block of a page.
 #[derive(Debug)]
 struct Block {
-    /// The addresses of the machines on which a reader pastes it. Empty for the machine with the checkout.
+    /// The addresses of the machines on which a reader pastes it. Empty for a build, which `tests/run long` runs.
     machines: Vec<&'static str>,
     script: String,
 }
@@ -65,7 +65,7 @@ fn paste(lab: &Lab, blocks: &[Block]) -> String {
     let (mut all, mut invitations) = (String::new(), VecDeque::<String>::new());
     for block in blocks {
         for machine in &block.machines {
-            let mut script = block.script.replace("ADDRESS/", &format!("{RELEASE}/")).replace("example.com", DOMAIN);
+            let mut script = block.script.replace("x86_64", std::env::consts::ARCH).replace("example.com", DOMAIN);
             if script.contains(INVITATION) {
                 script = script.replace(INVITATION, &invitations.pop_front().expect("no invitation was printed"));
             }
@@ -109,6 +109,13 @@ fn visit_around_a_reboot(lab: &Lab, backends: &[(&str, &str)]) -> [String; 2] {
     [before, visit(lab, backends)]
 }
 
+/// Boots the reader's computer. It has the packages in `SCRIMP_TEST_PACKAGES`, or else those of the program under test.
+fn boot_laptop(lab: &Lab) {
+    lab.create("laptop", &["10.0.0.99"]);
+    let packages = std::env::var_os("SCRIMP_TEST_PACKAGES").map_or_else(|| lab.release(), PathBuf::from);
+    lab.copy("laptop", &packages, "/root/target/packages");
+}
+
 #[test]
 fn readme_has_at_most_220_lines() {
     assert!(README.lines().count() <= 220);
@@ -119,6 +126,7 @@ fn readme_has_at_most_220_lines() {
 fn first_cluster_of_the_readme_works_and_survives_a_reboot() {
     let backends = &BACKENDS[..1];
     let lab = empty_machines(backends);
+    boot_laptop(&lab);
     let output = paste(&lab, &blocks(README));
     assert!(output.contains("Hello from web-1\n") && output.contains(&format!(" for {DOMAIN}\n")));
     visit_around_a_reboot(&lab, backends);
@@ -130,6 +138,7 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
     require::program("gunicorn");
     require::file("/usr/bin/pg_ctlcluster", "postgresql");
     let lab = empty_machines(&BACKENDS);
+    boot_laptop(&lab);
     let guide = blocks(FIRST_SITE);
     assert!(guide.iter().all(|block| !block.machines.is_empty()), "a block names no machine: {guide:#?}");
     assert!(paste(&lab, &guide).contains("Hello from web-"));
@@ -192,26 +201,4 @@ fn podman_recipe_of_the_guide_works_and_survives_a_reboot() {
     let has_remedy =
         || lab.try_run(web, "scrimp status").err().filter(|text| text.contains("start Docker or podman.socket"));
     poll_slowly(TIMEOUT, "the status names the remedy", || lab.journal(web), has_remedy);
-}
-
-#[test]
-#[ignore = "long: needs the release build"]
-fn demo_of_the_readme_works_in_a_checkout() {
-    require::sandbox();
-    require::program("cargo");
-    // A build inside this test would take longer than its timeout.
-    let release = repository("target/release/scrimp");
-    assert!(release.exists(), "{} is missing. Build it with `cargo build --release`.", release.display());
-    let local: Vec<Block> = blocks(README).into_iter().filter(|block| block.machines.is_empty()).collect();
-    let [demo] = &local[..] else { panic!("expected only the demo: {local:#?}") };
-    let mut command = Command::new("sh");
-    // `--for` stands for the reader's Ctrl-C.
-    command.args(["-c", &format!("{} --for 20s", demo.script)]).current_dir(repository("."));
-    // Cargo sets these for a test. Build scripts that watch them would run again.
-    let is_for_test = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-    for (name, _) in std::env::vars().filter(|(name, _)| is_for_test(name)) {
-        command.env_remove(name);
-    }
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -727,6 +727,7 @@ fn restart_in_both_ways(via: Via) {
 #[test]
 #[ignore = "needs namespaces and faketime"]
 fn restart_with_earlier_clock_returns_backend_soon() {
+    support::use_debug_build();
     let clock = node::clock_one_hour_back();
     let (mut lab, webs) = cluster(4);
     let mut found = Findings::new();

@@ -249,6 +249,7 @@ fn key_of_another_cluster_is_named() {
 #[test]
 #[ignore = "needs namespaces and faketime"]
 fn clock_that_is_off_by_an_hour_is_named() {
+    support::use_debug_build();
     let mut lab = Lab::new(&["lb", "lb2", "web"], false);
     let clock = node::clock_one_hour_back();
     lab.start("lb", "lb", &[]);

@@ -266,6 +266,7 @@ fn packets_out() -> u64 {
 #[test]
 #[ignore = "needs SeaweedFS and faketime"]
 fn seeds_command_lists_bucket_and_prunes_dead_balancers() {
+    support::use_debug_build();
     let server = S3::start();
     let (cluster, bucket) = (cluster_at(&server.url("p")), Bucket::of(&server));
     assert_eq!(seeds(&cluster, &[]), format!("{}: empty\n", cluster.seed));

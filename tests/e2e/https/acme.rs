@@ -196,6 +196,7 @@ fn another_balancer_finishes_after_the_owner_was_killed() {
 #[test]
 #[ignore = "needs pebble and faketime"]
 fn certificates_survive_a_wrong_clock_and_restarts_without_the_authority() {
+    support::use_debug_build();
     let mut cluster = Cluster::new();
     let pebble = Pebble::start_with(cluster.ip, &[], &serde_json::json!({ "certificateValidityPeriod": 45 * 86_400 }));
     write_hosts(&["shop.test"], &[cluster.ip]);
