@@ -13,7 +13,9 @@ use scrimp_model::app::PRIVATE_NETWORKS;
 use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::name::{AppName, DomainPattern};
 use scrimp_model::pool::{Allow, AllowRule, PoolSettings};
-use scrimp_proxy::{Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
+use scrimp_model::proxy_settings::{
+    self, Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts,
+};
 use scrimp_sys::paths::{self, Purpose, Resolved};
 
 use super::app::policy;
@@ -29,7 +31,7 @@ pub struct LbConfig {
     /// Which program forwards the requests.
     pub mode: Mode,
     /// The settings of the proxy. Generate mode uses some of them: see [`LbConfig::ignored_keys`].
-    pub proxy: scrimp_proxy::Config,
+    pub proxy: proxy_settings::Config,
     /// The rules for offers of backends, and the default policy.
     pub pools: PoolSettings,
     /// The settings of generate mode, `None` in proxy mode.
@@ -72,7 +74,7 @@ impl LbConfig {
         let policy = section.take("policy", policy).unwrap_or_default();
         let certificates = certificates(&mut section, needs_files);
         let proxy =
-            scrimp_proxy::Config { certificates: certificates.clone(), ..read_proxy(&mut section, needs_files) };
+            proxy_settings::Config { certificates: certificates.clone(), ..read_proxy(&mut section, needs_files) };
         let generate = section.section("generate");
         let mut generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), needs_files);
@@ -135,8 +137,8 @@ impl LbConfig {
     }
 }
 
-fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> scrimp_proxy::Config {
-    let default = scrimp_proxy::Config::default();
+fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy_settings::Config {
+    let default = proxy_settings::Config::default();
     let removals = [("drain", OnRemoval::Drain), ("kill", OnRemoval::Kill)];
     let has_no_address = section.has_empty_list("bind");
     let mut bind: Vec<IpAddr> = Vec::new();
@@ -156,7 +158,7 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> scrimp_proxy::Con
             "trusted-proxies is empty, so no such header would be accepted: add the addresses of your proxies";
         section.note(section.place("proxy-protocol"), message);
     }
-    scrimp_proxy::Config {
+    proxy_settings::Config {
         trusted_proxies: trusted.into_iter().flat_map(|(_, nets)| nets).collect(),
         proxy_protocol: proxy_protocol.into_iter().map(|(_, port)| port).collect(),
         bind: if given.is_some() { bind } else { default.bind },
@@ -440,7 +442,7 @@ fn read_generate(
     mut section: Section<'_>,
     mode: Mode,
     needs_files: bool,
-    proxy: &scrimp_proxy::Config,
+    proxy: &proxy_settings::Config,
 ) -> Option<scrimp_generate::Config> {
     let is_used = mode == Mode::Generate && needs_files;
     let template = section.take_or("template", TemplateSource::Nginx, |node| template(node, is_used));
@@ -470,7 +472,11 @@ fn user(node: &Node, is_used: bool) -> Result<Option<u32>, String> {
 }
 
 /// Returns settings of generate mode with the template's default commands.
-fn generate_config(template: TemplateSource, target: PathBuf, proxy: &scrimp_proxy::Config) -> scrimp_generate::Config {
+fn generate_config(
+    template: TemplateSource,
+    target: PathBuf,
+    proxy: &proxy_settings::Config,
+) -> scrimp_generate::Config {
     scrimp_generate::Config {
         template,
         target,

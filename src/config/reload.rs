@@ -85,7 +85,11 @@ impl LbConfig {
     pub fn reload(&mut self, new: Self) {
         let Self { mode: _, https: _, proxy, pools, generate, certificates, alerts, failover, given } = new;
         (self.alerts, self.failover) = (alerts, failover);
-        self.proxy = scrimp_proxy::Config { bind: self.proxy.bind.clone(), workers: self.proxy.workers, ..proxy };
+        self.proxy = scrimp_model::proxy_settings::Config {
+            bind: self.proxy.bind.clone(),
+            workers: self.proxy.workers,
+            ..proxy
+        };
         (self.pools, self.generate, self.certificates, self.given) = (pools, generate, certificates, given);
     }
 }

@@ -10,6 +10,7 @@
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
 //! - [`alert`]: the record of alerts that balancers share.
+//! - [`proxy_settings`]: the settings of the built-in proxy.
 //! - [`ready_path`]: the HTTP response with which a balancer tells whether it is ready.
 //! - [`redact`]: hides the secrets in a URL that is shown.
 //!
@@ -32,6 +33,7 @@ pub mod outlier;
 pub mod pass;
 pub mod path;
 pub mod pool;
+pub mod proxy_settings;
 pub mod ready_path;
 pub mod redact;
 pub mod shared_settings;

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use scrimp_model::certificate::{BackendTls, Certificate};
-use scrimp_model::name::{AppName, Port};
-pub use scrimp_model::timeouts::Timeouts;
+
+use crate::certificate::{BackendTls, Certificate};
+use crate::name::{AppName, Port};
+pub use crate::timeouts::Timeouts;
 
 /// Settings of the proxy.
 #[derive(Debug, Clone)]
@@ -90,14 +91,17 @@ impl Default for Https {
 }
 
 impl Config {
-    /// Returns the operator's page for an application that cannot answer.
-    pub(super) fn error_page(&self, app: Option<&AppName>) -> Option<&str> {
+    /// Returns the operator's page for an application that cannot answer, or `None` if there is no such page.
+    #[must_use]
+    pub fn error_page(&self, app: Option<&AppName>) -> Option<&str> {
         let page_of = |wanted: Option<&AppName>| self.error_pages.iter().find(|(app, _)| app.as_ref() == wanted);
         page_of(app).or_else(|| page_of(None)).map(|(_, page)| &**page)
     }
 
     /// Whether `peer` is a trusted proxy.
-    pub(super) fn trusts(&self, peer: IpAddr) -> bool {
+    #[inline]
+    #[must_use]
+    pub fn trusts(&self, peer: IpAddr) -> bool {
         self.trusted_proxies.iter().any(|net| net.contains(&peer.to_canonical()))
     }
 }
