@@ -26,7 +26,7 @@ pub mod view;
 
 use std::io;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 pub use address::{AdminAddr, AdminAddrError};
 pub use bind::AdminError;
@@ -34,15 +34,15 @@ pub use config_files::{read_regular, same_except_program};
 pub use history::History;
 pub use invitations::InvitationRequest;
 pub use recorder::Recorder;
-pub use removals::RemovalRequest;
 pub use routes::is_this_machine;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
-use scrimp_model::name::{AppName, DomainPattern, NodeName};
+use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::pool::Pools;
 use scrimp_report::balancers::Balancers;
 use scrimp_report::failover::{FailoverCounters, FailoverReport};
 use scrimp_report::problem::{Alerting, Board, Kind};
+use scrimp_report::requests::{BackendRequest, RemovalRequest};
 use scrimp_report::{
     CertificateReport, ConfigReport, GenerateCounters, GenerateReport, GossipCounters, HttpsCounters, JoinReport,
     KeyReport, ListReport, ListenReport, LocalAppReport, NoticeReport, ProgramReport, ProxyCounters, SeedCounters,
@@ -77,67 +77,12 @@ pub struct NodeInfo {
 /// Receives the answer to `POST /v1/reload`: a sentence about the changes, or the reason why nothing was changed.
 pub type ReloadAnswer = oneshot::Sender<Result<String, String>>;
 
-/// A request that only a backend can fulfil.
-#[derive(Debug)]
-pub struct BackendRequest {
-    /// The change that it asks for.
-    pub action: BackendAction,
-    /// The scope of a drain, or of its end, on a balancer.
-    pub scope: Scope,
-    /// The applications to drain or to offer again. Empty means all.
-    pub apps: Vec<AppName>,
-    /// How long to wait for the balancers or the applications.
-    pub limit: Duration,
-    /// For a restart: how long to judge the responses of the new program.
-    pub watch: Option<Duration>,
-    /// Receives a sentence about the result.
-    pub answer: BackendAnswer,
-}
-
-/// The parts of a balancer that a drain applies to. A backend has only applications.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Scope {
-    /// Its floating address or DNS records, and then its applications.
-    All,
-    /// `apps=web` or `for=restart`: only its applications.
-    Apps,
-    /// `for=failover`: only its floating address or DNS records.
-    Place,
-}
-
 /// A balancer serves on while its clients move to others. `scrimp drain` shows the text as its progress.
 pub const LEAVING: Kind = Kind::new(LEAVING_NAME, Alerting::Never).not_logged();
 /// The name of [`LEAVING`] in JSON.
 pub const LEAVING_NAME: &str = "leaving";
 /// The name in JSON of the problems that balancers have with the applications of a backend.
 pub const FEEDBACK_NAME: &str = "balancer-feedback";
-
-/// Receives the result of a [`BackendRequest`].
-pub type BackendAnswer = oneshot::Sender<Result<String, BackendError>>;
-
-/// Why a [`BackendRequest`] did not succeed. The texts are for the user.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BackendError {
-    /// The change is not possible, or was taken back.
-    #[error("{0}")]
-    Failed(String),
-    /// The change was made, but the balancers or the applications were not ready at the deadline.
-    #[error("{0}")]
-    Deadline(String),
-}
-
-/// A change of a backend that balancers must confirm.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BackendAction {
-    /// `POST /v1/drain`: take the applications out of use.
-    Drain,
-    /// `POST /v1/drain?for=restart`: take them out of use for the time of a restart.
-    Pause,
-    /// `POST /v1/undrain`: offer them again.
-    Undrain,
-    /// `POST /v1/restart`: replace the program of the backend by a new one.
-    Restart,
-}
 
 /// The sources of all answers of the admin API.
 #[derive(Debug, Clone)]

@@ -239,7 +239,7 @@ fn set_generate(board: &Board, report: &GenerateReport) {
     board.set(WARNING, report.warnings.iter().map(|warning| Problem::new(warning, warning)));
 }
 
-/// Sets the problems of a balancer with the offers in `pools`. The feedback calls this before it answers an offer.
+/// Sets the problems of a balancer with the offers in `pools`. Call this before the feedback answers an offer.
 pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     /// Claims may conflict for a moment while an application moves.
     const REFUSED: Kind =

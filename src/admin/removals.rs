@@ -5,22 +5,11 @@ use axum::body::Bytes;
 use axum::extract::{RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use scrimp_model::name::NodeName;
+use scrimp_report::requests::RemovalRequest;
 use tokio::sync::oneshot;
 
 use super::routes::{Node, Via, failure, parameter};
 use super::view::DoneView;
-
-/// A request to remove the backends with a name, or a reusable invitation. Only a balancer can fulfil it.
-#[derive(Debug)]
-pub struct RemovalRequest {
-    /// The name of the backends or of the invitation.
-    pub name: NodeName,
-    /// Whether to accept a name that the balancer has not seen.
-    pub is_forced: bool,
-    /// Receives the text for the user. It is an error if the removal was refused or is incomplete.
-    pub answer: oneshot::Sender<Result<String, String>>,
-}
 
 /// Removes the name in the query: `name=web-1`, optionally with `force=true`. Reads the body only to refuse a long one.
 pub(super) async fn remove(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {

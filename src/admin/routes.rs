@@ -17,6 +17,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName};
 use scrimp_model::pool::Refused;
 use scrimp_report::Reaction;
+use scrimp_report::requests::{BackendAction, BackendError, BackendRequest, Scope};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -25,9 +26,7 @@ use super::history::Range;
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
 use super::view::{DoneView, ErrorView, RoutingView};
-use super::{
-    BackendAction, BackendError, BackendRequest, Lifecycle, Scope, Sources, explain, invitations, page, removals, show,
-};
+use super::{Lifecycle, Sources, explain, invitations, page, removals, show};
 
 /// Maximum size of a request body. No request needs a body so far.
 const BODY_BYTES_MAX: usize = 4 * 1024;

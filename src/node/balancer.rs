@@ -37,9 +37,10 @@ use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
 use scrimp_report::problem::{Alerting, Kind, Problem};
-use scrimp_report::{ConfigReport, ListReport, changes, problem};
+use scrimp_report::{ConfigReport, CountOldWorkers, ListReport, changes, problem};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{AliasListeners, Front};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -134,7 +135,7 @@ struct Balancer {
     /// The certificates in use, for the reports about them.
     certificates: watch::Sender<Vec<Certificate>>,
     renewals: Renewals,
-    /// The settings of generate mode, for the ACME client.
+    /// The settings of generate mode, for the parts that follow its reloads.
     generate: watch::Sender<Option<scrimp_generate::Config>>,
     /// Passes new keys to the ACME client. `None` if automatic HTTPS is off.
     inbox: Option<Inbox>,
@@ -177,8 +178,9 @@ impl Balancer {
             secure_hosts: hosts.subscribe(),
             listed: listed_pools,
         };
-        let generate = node.config.lb.generate.as_ref().filter(|_| node.config.lb.mode == Mode::Generate);
-        let feedback = Feedback::new(generate.map(Program::of), elsewhere.clone(), Arc::clone(problem::board()));
+        let (generate, settings) = watch::channel(node.config.lb.generate.clone());
+        let old_workers = (node.config.lb.mode == Mode::Generate).then(|| count_old_workers(settings.clone()));
+        let feedback = Feedback::new(old_workers.clone(), elsewhere.clone(), problem::board());
         let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), open_here);
         let is_generating = node.config.lb.mode == Mode::Generate;
         let tunnels = Arc::clone(&node.tunnels);
@@ -215,9 +217,7 @@ impl Balancer {
         let (files, closed) = (certificate_reports.clone(), node.closed.clone());
         node.spawn(secure_hosts::watch(managed, files, hosts, events, closed));
         let inbox = https.as_ref().map(Https::inbox);
-        let (generate, settings) = watch::channel(node.config.lb.generate.clone());
-        let file = sources.generate.clone();
-        effect.follow(removals::Senders { pools: pools.clone(), file, settings: settings.clone() });
+        effect.follow(removals::Senders { pools: pools.clone(), generate: sources.generate.clone().zip(old_workers) });
         node.balancers.publish(|state| state.generates = is_generating);
         if let Some(https) = https {
             let files = certificate_reports.clone();
@@ -371,6 +371,11 @@ fn share_settings(node: &Node) {
     node.balancers.publish(|state| state.settings = settings.iter().map(SharedSetting::brief).collect());
     let seeds = node.config.cluster.seed_urls().map(str::to_owned).collect();
     node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
+}
+
+/// Returns the function that counts the old workers of the nginx or HAProxy in the newest `settings`.
+fn count_old_workers(settings: watch::Receiver<Option<scrimp_generate::Config>>) -> CountOldWorkers {
+    Arc::new(move || settings.get().map_or(0, |settings| Program::of(&settings).count_old_workers()))
 }
 
 /// Returns the nginx or HAProxy that uses the aliases, or `None` in proxy mode.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use scrimp_generate::workers::Program;
 use scrimp_gossip::Gossip;
 use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::backend::{Drain, Load};
@@ -17,7 +16,7 @@ use scrimp_model::deploy::TrafficReport;
 use scrimp_model::member::{Member, NodeId, Roster};
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Route};
 use scrimp_report::problem::{Board, Impact};
-use scrimp_report::{OfferFeedback, OfferProblem};
+use scrimp_report::{CountOldWorkers, OfferFeedback, OfferProblem};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -37,38 +36,31 @@ const SETTLE: Duration = Duration::from_millis(100);
 pub type OpenInOldProcesses = Option<HashMap<SocketAddr, u32>>;
 
 /// The feedback of this balancer for the backends.
-#[derive(Debug)]
 pub struct Feedback {
-    /// The program that serves clients, in generate mode.
-    program: Option<Program>,
+    /// `None` in proxy mode.
+    old_workers: Option<CountOldWorkers>,
     /// The offers of the backends that drain, and since when this balancer acts on them.
     in_effect_since: HashMap<NodeId, (Arc<Offer>, Instant)>,
     elsewhere: watch::Receiver<OpenInOldProcesses>,
-    board: Arc<Board>,
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
     traffic: RecentTraffic,
     next_sample: Instant,
 }
 
 impl Feedback {
-    /// Creates the feedback of a balancer about the problems on `board`. `program` is the one that serves clients, or
-    /// `None` in proxy mode.
-    pub fn new(program: Option<Program>, elsewhere: watch::Receiver<OpenInOldProcesses>, board: Arc<Board>) -> Self {
+    /// Creates the feedback of a balancer about the problems on `board`. `old_workers` is `None` in proxy mode.
+    pub fn new(
+        old_workers: Option<CountOldWorkers>,
+        elsewhere: watch::Receiver<OpenInOldProcesses>,
+        board: &Board,
+    ) -> Self {
         let (traffic, next_sample) = (RecentTraffic::default(), Instant::now());
-        Self {
-            program,
-            in_effect_since: HashMap::new(),
-            elsewhere,
-            impacts: board.impacts(),
-            board,
-            traffic,
-            next_sample,
-        }
+        Self { old_workers, in_effect_since: HashMap::new(), elsewhere, impacts: board.impacts(), traffic, next_sample }
     }
 
     /// Waits until a problem that affects backends appears or ends. Meanwhile, follows the traffic of `pools`.
     pub async fn problems_changed(&mut self, pools: &Pools) {
-        let has_traffic = self.program.is_none() && !pools.endpoints.is_empty();
+        let has_traffic = self.old_workers.is_none() && !pools.endpoints.is_empty();
         loop {
             tokio::select! {
                 Ok(()) = self.impacts.changed() => return,
@@ -82,9 +74,8 @@ impl Feedback {
     }
 
     /// Returns the feedback for each backend. Also returns whether it must be computed again soon, because a backend that
-    /// drains still has open requests, or one watches a deploy.
+    /// drains still has open requests, or one watches a deploy. The board must already have the problems of `pools`.
     pub fn compute(&mut self, roster: &Roster, pools: &Pools, now: Instant) -> (HashMap<NodeId, OfferFeedback>, bool) {
-        scrimp_admin::problems::set_offers(&self.board, roster, pools);
         let mut all: HashMap<NodeId, OfferFeedback> = HashMap::new();
         for (node, problem) in offer_problems(&self.impacts.get_and_update(), pools) {
             all.entry(node).or_default().problems.push(problem);
@@ -93,11 +84,11 @@ impl Feedback {
         let mut is_waiting = false;
         for member in roster.members.iter().filter(|member| member.state.is_active()) {
             if !member.deploys.watched.is_empty() {
-                all.entry(member.id).or_default().traffic = match self.program {
+                all.entry(member.id).or_default().traffic = match self.old_workers {
                     Some(_) => TrafficReport::Unseen,
                     None => TrafficReport::Counted(self.traffic.report(member, pools)),
                 };
-                is_waiting |= self.program.is_none();
+                is_waiting |= self.old_workers.is_none();
             }
             let apps = member.offer.iter().flat_map(|offer| &offer.apps);
             let draining: Vec<&App> = apps.filter(|(_, state)| state.is_draining()).map(|(app, _)| app).collect();
@@ -124,8 +115,8 @@ impl Feedback {
     }
 
     fn count_open(&self, member: &Member, apps: &[&App], pools: &Pools, now: Instant) -> u32 {
-        if let Some(program) = &self.program {
-            return program.count_old_workers();
+        if let Some(count_old_workers) = &self.old_workers {
+            return count_old_workers();
         }
         let count = |((name, at), load): (&EndpointKey, &Arc<Load>)| {
             let app = apps.iter().find(|app| app.name == *name && pools.address_of(member, app) == *at)?;

@@ -15,7 +15,6 @@ use std::time::{Duration, SystemTime};
 
 pub use drain::OpenHere;
 use overrides::Overrides;
-use scrimp_admin::{BackendAction, BackendError, BackendRequest};
 use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
 use scrimp_health::Target;
@@ -24,6 +23,7 @@ use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::{AppName, NodeName, Port};
 use scrimp_model::tunnel::LocalApps;
+use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
 use scrimp_report::{LocalAppReport, NoticeReport, OfferProblem, Reaction};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};

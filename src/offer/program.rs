@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use scrimp_admin::BackendRequest;
 use scrimp_config::{AppConfig, ProgramConfig, RestartPolicy};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::Port;
 use scrimp_report::ProgramReport;
 use scrimp_report::events::EventLog;
+use scrimp_report::requests::BackendRequest;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};

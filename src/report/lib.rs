@@ -9,6 +9,7 @@ pub mod events;
 pub mod failover;
 pub mod log;
 pub mod problem;
+pub mod requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -29,6 +30,9 @@ use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::problem::Problem;
+
+/// Counts the workers of nginx or HAProxy that still finish requests with an earlier configuration. A call reads `/proc`.
+pub type CountOldWorkers = Arc<dyn Fn() -> u32 + Send + Sync>;
 
 /// A counter that only grows.
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use requests::Requests;
-use scrimp_admin::{BackendRequest, LEAVING};
+use scrimp_admin::LEAVING;
 use scrimp_failover::leave::{Drain, Facts, Leave, Stage};
 use scrimp_failover::{Place, Settings};
 use scrimp_gossip::Gossip;
@@ -15,6 +15,7 @@ use scrimp_model::name::NodeName;
 use scrimp_offer::offering::{Offering, REQUESTS_MAX};
 use scrimp_report::balancers::{Balancers, OtherBalancer};
 use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_report::requests::BackendRequest;
 use scrimp_report::{NoticeReport, Reaction};
 use scrimp_sys::time::{Time, sleep_until};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};

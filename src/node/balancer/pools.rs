@@ -17,6 +17,7 @@ use scrimp_model::ready_path::Identity;
 use scrimp_model::tunnel::LocalApps;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;
+use scrimp_report::problem;
 use scrimp_sys::address;
 use scrimp_sys::local_address::has_low_ports;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
@@ -152,6 +153,7 @@ pub(super) async fn update_pools(
         let next = Arc::new(next);
         pools.publish(Arc::clone(&next));
         loop {
+            scrimp_admin::problems::set_offers(problem::board(), &members, &next);
             let (mut all, is_waiting) = feedback.compute(&members, &next, Instant::now());
             let open = all.remove(&members.me).and_then(|own| own.open);
             open_here.send_replace(open.and_then(|open| Some((members.this_node()?.offer.clone()?, open))));
@@ -232,7 +234,7 @@ mod tests {
             inputs,
             Machine::default(),
             pools_tx,
-            Feedback::new(None, watch::channel(Some(HashMap::new())).1, Arc::default()),
+            Feedback::new(None, watch::channel(Some(HashMap::new())).1, problem::board()),
             watch::Sender::new(None),
             closed.clone(),
         ));

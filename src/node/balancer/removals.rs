@@ -23,12 +23,12 @@ use std::time::{Duration, SystemTime};
 
 pub(crate) use command::SeenLines;
 pub(super) use effect::{Effect, Senders};
-use scrimp_admin::RemovalRequest;
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::{Credentials, Generations, Origin, Pass, Removals};
 use scrimp_model::pool::Pools;
 use scrimp_report::problem::{self, Alerting, Kind, Problem};
+use scrimp_report::requests::RemovalRequest;
 use scrimp_seed::StoredRemovals;
 use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
@@ -50,7 +50,7 @@ const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(250);
 const FULL: Kind = Kind::new("removals-full", Alerting::Local("removals"));
 
 /// A handle to the removals of this balancer.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 struct Ledger {
     removals: watch::Sender<Arc<Removals>>,
     /// Whether the wait after the start is over.

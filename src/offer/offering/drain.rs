@@ -14,12 +14,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_admin::{BackendAction, BackendError, BackendRequest};
 use scrimp_config::AppConfig;
 use scrimp_health::Check;
 use scrimp_model::app::{AppState, Offer};
 use scrimp_model::member::Role;
 use scrimp_model::name::AppName;
+use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
 use scrimp_report::{JoinReport, LocalAppReport, NoticeReport, Reaction};
 use scrimp_sys::watch::Watched as _;
 use tokio::time::{Instant, sleep, timeout_at};

@@ -7,12 +7,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use scrimp_admin::{BackendAnswer, BackendError, BackendRequest};
 use scrimp_config::AppConfig;
 use scrimp_model::app::AppState;
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, DeployOutcome, Takeover};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_report::ProgramReport;
+use scrimp_report::requests::{BackendAnswer, BackendError, BackendRequest};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use scrimp_admin::{BackendAction, BackendError, BackendRequest, Scope};
 use scrimp_failover::leave::{Leave, Stage};
 use scrimp_offer::DRAIN_TIMEOUT;
 use scrimp_offer::offering::Offering;
 use scrimp_report::balancers::Balancers;
+use scrimp_report::requests::{BackendAction, BackendError, BackendRequest, Scope};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use scrimp_admin::RemovalRequest;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::name::NodeName;
 use scrimp_model::pass::{IssuedName, Origin, Pass, Removals};
 use scrimp_report::balancers::{Balancers, OtherBalancer};
+use scrimp_report::requests::RemovalRequest;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};

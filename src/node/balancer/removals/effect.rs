@@ -2,24 +2,21 @@
 
 use std::sync::{Arc, OnceLock};
 
-use scrimp_generate::workers::Program;
 use scrimp_model::pass::{Pass, Removals};
 use scrimp_model::pool::Pools;
-use scrimp_report::{GenerateReport, Remark};
+use scrimp_report::{CountOldWorkers, GenerateReport, Remark};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
 /// The parts of a balancer that send requests.
-#[derive(Debug)]
 pub(crate) struct Senders {
     pub(crate) pools: watch::Receiver<Arc<Pools>>,
-    /// The state of generate mode. `None` in proxy mode.
-    pub(crate) file: Option<watch::Receiver<Arc<GenerateReport>>>,
-    pub(crate) settings: watch::Receiver<Option<scrimp_generate::Config>>,
+    /// The state of the generated file, and the old workers. `None` in proxy mode.
+    pub(crate) generate: Option<(watch::Receiver<Arc<GenerateReport>>, CountOldWorkers)>,
 }
 
 /// A handle to the [`Senders`], which start after the removals.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Effect(Arc<OnceLock<Senders>>);
 
 impl Effect {
@@ -32,7 +29,7 @@ impl Effect {
         if removals.is_empty() {
             return None;
         }
-        let Some(Senders { pools, file, settings }) = self.0.get() else {
+        let Some(Senders { pools, generate }) = self.0.get() else {
             return Some("it is starting".to_owned().into());
         };
         let has_removed = |passes: &[Arc<Pass>]| passes.iter().any(|pass| removals.revokes(pass));
@@ -45,13 +42,13 @@ impl Effect {
         {
             return Some("it has not applied the removal yet".to_owned().into());
         }
-        let (report, program) = (file.as_ref()?.get(), Program::of(&settings.get()?));
-        let name = program.name();
+        let (report, count_old_workers) = generate.as_ref()?;
+        let report = report.get();
         let reason = if report.direct.in_file.as_deref().is_none_or(has_removed) {
             let cause = report.error.as_deref().unwrap_or("the new file is not in use yet");
-            format!("{name} has a file that may name the backend: {cause}")
-        } else if has_removed(&report.direct.in_old_workers) && program.count_old_workers() > 0 {
-            format!("old workers of {name} still have connections, and know the backend: wait, or restart {name}")
+            format!("its generated file may still name the backend: {cause}")
+        } else if has_removed(&report.direct.in_old_workers) && count_old_workers() > 0 {
+            "old workers of nginx or HAProxy still know the backend. Wait, or restart that program".to_owned()
         } else {
             return None;
         };

@@ -1,0 +1,72 @@
+//! The requests that the admin API passes to other parts of the node. Each has a channel for its answer.
+
+use std::time::Duration;
+
+use scrimp_model::name::{AppName, NodeName};
+use tokio::sync::oneshot;
+
+/// A request that only a backend can fulfil.
+#[derive(Debug)]
+pub struct BackendRequest {
+    /// The change that it asks for.
+    pub action: BackendAction,
+    /// The scope of a drain, or of its end, on a balancer.
+    pub scope: Scope,
+    /// The applications to drain or to offer again. Empty means all.
+    pub apps: Vec<AppName>,
+    /// How long to wait for the balancers or the applications.
+    pub limit: Duration,
+    /// For a restart: how long to judge the responses of the new program.
+    pub watch: Option<Duration>,
+    /// Receives a sentence about the result.
+    pub answer: BackendAnswer,
+}
+
+/// The parts of a balancer that a drain applies to. A backend has only applications.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Its floating address or DNS records, and then its applications.
+    All,
+    /// `apps=web` or `for=restart`: only its applications.
+    Apps,
+    /// `for=failover`: only its floating address or DNS records.
+    Place,
+}
+
+/// Receives the result of a [`BackendRequest`].
+pub type BackendAnswer = oneshot::Sender<Result<String, BackendError>>;
+
+/// Why a [`BackendRequest`] did not succeed. The texts are for the user.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BackendError {
+    /// The change is not possible, or was taken back.
+    #[error("{0}")]
+    Failed(String),
+    /// The change was made, but the balancers or the applications were not ready at the deadline.
+    #[error("{0}")]
+    Deadline(String),
+}
+
+/// A change of a backend that balancers must confirm.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackendAction {
+    /// `POST /v1/drain`: take the applications out of use.
+    Drain,
+    /// `POST /v1/drain?for=restart`: take them out of use for the time of a restart.
+    Pause,
+    /// `POST /v1/undrain`: offer them again.
+    Undrain,
+    /// `POST /v1/restart`: replace the program of the backend by a new one.
+    Restart,
+}
+
+/// A request to remove the backends with a name, or a reusable invitation. Only a balancer can fulfil it.
+#[derive(Debug)]
+pub struct RemovalRequest {
+    /// The name of the backends or of the invitation.
+    pub name: NodeName,
+    /// Whether to accept a name that the balancer has not seen.
+    pub is_forced: bool,
+    /// Receives the text for the user. It is an error if the removal was refused or is incomplete.
+    pub answer: oneshot::Sender<Result<String, String>>,
+}
