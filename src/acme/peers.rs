@@ -1,10 +1,11 @@
-//! Receives the certificates of the other balancers through the gossip's exchange of documents.
+//! Receives the certificates of the other balancers through the exchange of documents.
 
 use std::sync::Arc;
 
-use scrimp_gossip::{Gossip, Reader};
+use scrimp_gossip::Gossip;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic, digest_of};
 use scrimp_model::member::NodeId;
+use scrimp_shared::Reader;
 use scrimp_sys::watch::Watched as _;
 use tracing::{debug, warn};
 

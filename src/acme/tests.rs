@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rcgen::{CertificateParams, KeyPair};
-use scrimp_gossip::Reader as _;
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::Documents;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_shared::Reader as _;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 

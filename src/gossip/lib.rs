@@ -8,7 +8,6 @@
 //! - `message.rs`, `record.rs`, `codec.rs` and `identity.rs` are the wire format.
 //! - `listener.rs` accepts TCP connections on a balancer. `stream.rs` answers them, and sends requests (`request.rs`).
 //!   They transfer large offers and documents, and find out why a seed does not answer.
-//! - `exchange.rs` keeps the documents of balancers in step. `states.rs` uses it for the state that they share.
 //! - `invitation.rs` gives a new machine its key through a Noise handshake (`noise.rs`). `inviter.rs` is the balancer's
 //!   side, and `redeem.rs` the machine's.
 //!
@@ -24,7 +23,6 @@
 mod codec;
 mod core;
 mod driver;
-mod exchange;
 mod identity;
 mod invitation;
 mod inviter;
@@ -39,7 +37,6 @@ mod request;
 mod seal;
 #[cfg(any(test, feature = "testing"))]
 pub mod simulation;
-mod states;
 mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
@@ -50,7 +47,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-pub use exchange::{Reader, exchange};
 pub use invitation::wire::{Applicant, Grant, Refusal, Welcome};
 pub use invitation::{Invitation, InvitationKind};
 pub use inviter::{Handout, Inviter};
@@ -71,7 +67,6 @@ use scrimp_tunnel::{SpareRequest, Tunnels};
 #[cfg(feature = "testing")]
 pub use seal::sealing;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
-pub use states::exchange_states;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 /// The settings of the gossip, from `[cluster]` and `[node]`.
@@ -134,7 +129,7 @@ pub struct Gossip {
     /// The names that were removed from the cluster.
     pub removals: watch::Sender<Arc<Removals>>,
     /// The digest of each other balancer's index, by topic.
-    indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
+    pub indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
     has_keys: bool,
     commands: mpsc::Sender<Command>,
 }
@@ -368,7 +363,7 @@ impl Gossip {
     }
 
     /// Replaces the documents about a topic that other balancers can fetch from this one, and tells them the new index.
-    async fn offer_documents(&self, topic: Topic, documents: Arc<Documents>) {
+    pub async fn offer_documents(&self, topic: Topic, documents: Arc<Documents>) {
         self.command(Command::Documents(topic, documents)).await;
     }
 

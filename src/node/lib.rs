@@ -232,7 +232,7 @@ impl Node {
         }
         if role == Role::Balancer {
             node.start_tunnels();
-            node.spawn_until_closed(scrimp_gossip::exchange_states(Arc::clone(&node.gossip), node.balancers.clone()));
+            node.spawn_until_closed(scrimp_shared::exchange_states(Arc::clone(&node.gossip), node.balancers.clone()));
         }
         Ok(node)
     }

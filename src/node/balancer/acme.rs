@@ -53,7 +53,7 @@ pub(crate) fn start(
     sources.https = Some(https.report());
     sources.https_counters = Some(https.counters());
     let (inbox, documents, closed) = (https.inbox(), https.documents(), node.closed.clone());
-    node.spawn_until_closed(scrimp_gossip::exchange(Arc::clone(&node.gossip), documents.clone(), inbox.clone()));
+    node.spawn_until_closed(scrimp_shared::exchange(Arc::clone(&node.gossip), documents.clone(), inbox.clone()));
     let seeds = node.config.cluster.seed_urls().filter_map(|url| url.parse().ok());
     let stores = Stores::new(&node.config.state, seeds, &node.config.cluster.name);
     node.spawn(store::run(stores, node.config.node.name.clone(), inbox, documents, closed.clone()));

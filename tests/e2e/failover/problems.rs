@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use scrimp_gossip::{Applicant, Bound, Invitation, InvitationKind, exchange_states};
+use scrimp_gossip::{Applicant, Bound, Invitation, InvitationKind};
 use scrimp_model::member::Role;
 use scrimp_report::balancers::Balancers;
+use scrimp_shared::exchange_states;
 use scrimp_sys::watch::Watched as _;
 use support::cloud::{Fault, READ_ONLY_TOKEN, TOKEN};
 use support::hosts::GOSSIP_PORT;

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_gossip::{Gossip, KEYS_MAX, Reader};
+use scrimp_gossip::{Gossip, KEYS_MAX};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic, digest_of};
 use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
 use scrimp_model::pass::Removals;
 use scrimp_report::Remark;
+use scrimp_shared::Reader;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
@@ -62,7 +63,7 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger, places: &Places) -> PeerLi
     let obstacle = ledger.effect.obstacle(&removals);
     let (documents, offered) = watch::channel(Arc::new(encode(ledger, &removals, ledger.is_known.get(), obstacle)));
     node.spawn_until_closed(offer(ledger.clone(), places.clone(), documents));
-    node.spawn_until_closed(scrimp_gossip::exchange(Arc::clone(&node.gossip), offered, inbox.clone()));
+    node.spawn_until_closed(scrimp_shared::exchange(Arc::clone(&node.gossip), offered, inbox.clone()));
     inbox.lists
 }
 

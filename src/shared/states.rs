@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_gossip::Gossip;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Indexes, Topic, digest_of};
 use scrimp_model::member::{NodeId, Reach, Roster};
 use scrimp_report::balancers::{BalancerState, Balancers, OtherBalancer};
@@ -11,7 +12,7 @@ use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-use crate::{Gossip, Reader, exchange};
+use crate::{Reader, exchange};
 
 /// A balancer answers over UDP, but its state cannot be fetched over TCP. Or the state of this one is too long.
 const STATE_EXCHANGE: Kind =

@@ -7,14 +7,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_gossip::Gossip;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic, digest_of};
 use scrimp_model::member::NodeId;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-
-use crate::Gossip;
 
 /// Longest pause after a fetch that did not bring the announced index. A new announcement ends it.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

@@ -1,0 +1,10 @@
+//! The documents that balancers share: their states, the certificates and the removals.
+//!
+//! - [`exchange()`] replicates the documents of one topic between the running balancers. The gossip carries the bytes.
+//! - [`exchange_states`] uses it for the state of each balancer.
+
+mod exchange;
+mod states;
+
+pub use exchange::{Reader, exchange};
+pub use states::exchange_states;
