@@ -45,6 +45,7 @@ use scrimp_offer::{DRAIN_TIMEOUT, notices};
 use scrimp_report::balancers::Balancers;
 use scrimp_report::events::EventLog;
 use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, SeedReport, changes, problem};
+use scrimp_shared::store::Locations;
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
@@ -257,6 +258,16 @@ impl Node {
         self.parts.spawn_named(name, async move {
             let _ = closed.run_until_cancelled(stopped).await;
         });
+    }
+
+    /// Returns the settings that name the stores for shared documents.
+    fn locations(&self) -> Locations {
+        Locations {
+            state: self.config.state.clone(),
+            seeds: self.config.cluster.seed_urls().map(str::to_owned).collect(),
+            cluster: self.config.cluster.name.clone(),
+            node: self.config.node.name.clone(),
+        }
     }
 
     /// Starts the health checks of this node's applications. See [`Offering::new`].

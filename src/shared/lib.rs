@@ -2,9 +2,11 @@
 //!
 //! - [`exchange()`] replicates the documents of one topic between the running balancers. The gossip carries the bytes.
 //! - [`exchange_states`] uses it for the state of each balancer.
+//! - [`store`] keeps a document in the state directory and in the seed stores, for the time when no balancer runs.
 
 mod exchange;
 mod states;
+pub mod store;
 
 pub use exchange::{Reader, exchange};
 pub use states::exchange_states;

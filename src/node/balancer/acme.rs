@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use scrimp_acme::store::{self, Stores};
+use scrimp_acme::store;
 use scrimp_acme::{Https, Mode, port_443};
 use scrimp_config::Config;
 use scrimp_generate::TemplateSource;
@@ -53,10 +53,8 @@ pub(crate) fn start(
     sources.https = Some(https.report());
     sources.https_counters = Some(https.counters());
     let (inbox, documents, closed) = (https.inbox(), https.documents(), node.closed.clone());
-    node.spawn_until_closed(scrimp_shared::exchange(Arc::clone(&node.gossip), documents.clone(), inbox.clone()));
-    let seeds = node.config.cluster.seed_urls().filter_map(|url| url.parse().ok());
-    let stores = Stores::new(&node.config.state, seeds, &node.config.cluster.name);
-    node.spawn(store::run(stores, node.config.node.name.clone(), inbox, documents, closed.clone()));
+    node.spawn_until_closed(scrimp_shared::exchange(Arc::clone(&node.gossip), documents, inbox.clone()));
+    node.spawn_until_closed(store::run(node.locations(), inbox));
     let is_open = node.config.lb.https.as_ref().is_some_and(|https| https.mode == Mode::On);
     let (roster, mut listeners) = (node.gossip.roster.clone(), sources.listeners.clone());
     // nginx may have other sites on port 443. With `mode = "on"`, the user vouches that they do no harm.

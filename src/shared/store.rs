@@ -1,0 +1,384 @@
+//! Keeps a [`Document`] in a [`Store`], so that it outlives all balancers. One task runs for each pair of them.
+//!
+//! The task reads the store, merges its objects into the document, and writes the result unless the store has it. It
+//! does so at the start, after a change and each hour, and with backoff after a failure. It writes only after a
+//! successful read, so a balancer that starts without the document never overwrites its stored copy.
+
+use std::time::Duration;
+
+use scrimp_model::backoff::Backoff;
+use scrimp_model::document::{DocumentDigest, digest_of};
+use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_report::problem::{Kind, Problem};
+use scrimp_seed::{Collection, SeedStore, SeedUrl};
+use scrimp_sys::state_file::{StateDirectory, StateFile};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until};
+use tracing::debug;
+
+/// Interval at which a store is read, and written again if it has lost the document.
+const READ_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Data that a balancer keeps in stores. Merging must give the same result in any order.
+pub trait Document: Send + Sync + 'static {
+    /// The name in messages, such as "the certificates".
+    const NAME: &'static str;
+    /// The kind of problem for a store that fails. Only this document may use it.
+    const NOT_STORED: Kind;
+    /// The delays after failures.
+    const RETRY: Backoff;
+
+    /// Identifies a content. The default stands for an empty document, whose loss is no problem.
+    type Version: Clone + Default + PartialEq + Send + Sync;
+
+    /// Returns the present version.
+    fn version(&self) -> Self::Version;
+
+    /// Adds the content of an object from the store. Other programs may have written it.
+    fn merge(&mut self, object: &[u8]);
+
+    /// Encodes the document. Equal contents give equal bytes. Returns `None` if nothing needs to be written.
+    fn encode(&self) -> Option<Vec<u8>>;
+
+    /// Waits for a change, and returns how the store is updated.
+    fn changed(&mut self) -> impl Future<Output = Update> + Send;
+}
+
+/// The way in which a store is updated after a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Update {
+    /// Read and merge the objects of the store, and then write.
+    ReadFirst,
+    /// Only write.
+    WriteOnly,
+}
+
+/// The settings that name the stores of a balancer.
+#[derive(Debug, Clone)]
+pub struct Locations {
+    /// The state directory.
+    pub state: StateDirectory,
+    /// The URLs of `cluster.seeds`.
+    pub seeds: Vec<String>,
+    /// The cluster's name.
+    pub cluster: ClusterName,
+    /// This balancer's name, which is also that of its objects.
+    pub node: NodeName,
+}
+
+impl Locations {
+    /// Returns a collection in each seed store that can hold objects.
+    pub fn in_seed_stores(&self, collection: Collection) -> impl Iterator<Item = Store> {
+        let urls = self.seeds.iter().filter_map(|url| url.parse().ok());
+        let urls = urls.filter(|url| SeedStore::open(url, &self.cluster).keeps_objects());
+        urls.map(move |url| self.at(url, collection))
+    }
+
+    /// Returns a collection in the state directory, which this creates.
+    #[must_use]
+    pub fn in_state_directory(&self, collection: Collection) -> Store {
+        // If this fails, so does the first read, which is reported.
+        let _ = self.state.create();
+        self.at(SeedUrl::File(self.state.path.clone()), collection)
+    }
+
+    fn at(&self, url: SeedUrl, collection: Collection) -> Store {
+        Store::Collection { url, cluster: self.cluster.clone(), collection, node: self.node.clone() }
+    }
+}
+
+/// A location that keeps a document.
+#[derive(Debug)]
+pub enum Store {
+    /// One object for each balancer. Each use opens the store again, because the client of an S3 store takes memory.
+    Collection {
+        /// The bucket or the directory.
+        url: SeedUrl,
+        /// The cluster's name.
+        cluster: ClusterName,
+        /// The collection with the objects.
+        collection: Collection,
+        /// The name of the object that this balancer writes.
+        node: NodeName,
+    },
+    /// A text file of this balancer alone. A write ends when it would survive a power failure.
+    File(StateFile),
+}
+
+impl Store {
+    fn name(&self) -> String {
+        match self {
+            Self::Collection { url, .. } => url.to_string(),
+            Self::File(file) => file.path().display().to_string(),
+        }
+    }
+
+    async fn read(&self) -> Result<Vec<Vec<u8>>, String> {
+        match self {
+            Self::Collection { url, cluster, collection, .. } => {
+                SeedStore::open(url, cluster).read_collection(*collection).await.map_err(|error| error.to_string())
+            }
+            Self::File(file) => Ok(vec![file.read().into_bytes()]),
+        }
+    }
+
+    async fn write(&self, object: Vec<u8>) -> Result<(), String> {
+        match self {
+            Self::Collection { url, cluster, collection, node } => SeedStore::open(url, cluster)
+                .write_to(*collection, node, object)
+                .await
+                .map_err(|error| error.to_string()),
+            Self::File(file) => {
+                let file = file.clone();
+                let written = spawn_blocking(move || file.write_durably(&String::from_utf8_lossy(&object))).await;
+                written.unwrap_or_else(|error| Err(error.into())).map_err(|error| error.to_string())
+            }
+        }
+    }
+
+    fn problem(&self, document: &str, error: &str) -> Problem {
+        let name = self.name();
+        let problem = Problem::new(&name, format!("cannot keep {document} in {name}: {error}"));
+        match self {
+            // The error of a seed store names its own remedy.
+            Self::Collection { .. } => problem,
+            Self::File(_) => problem.with_remedy("let scrimp write there, or set STATE_DIRECTORY"),
+        }
+    }
+}
+
+/// Whether a store was read since the start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FirstRead {
+    /// The first attempt has not ended.
+    Pending,
+    /// All attempts have failed so far.
+    Failed,
+    /// The objects of the store are merged into the document.
+    Done,
+}
+
+/// The state of one store. `V` is a [`Document::Version`].
+#[derive(Debug, Clone)]
+pub struct StoreState<V> {
+    /// The path or the URL of the store.
+    pub name: String,
+    /// Whether it was read.
+    pub first_read: FirstRead,
+    /// The version at the start of the last update that has ended. `None` before the first one has.
+    pub tried: Option<V>,
+    /// Why the store may lack that version. `None` if it has it, or if that version is empty.
+    pub problem: Option<Problem>,
+}
+
+/// The states of all stores of a document, in the order of the calls of [`keep`].
+pub type StoreStates<V> = watch::Sender<Vec<StoreState<V>>>;
+
+/// Adds a store to `states` at once. Returns the task that keeps `document` in it, which never ends.
+pub fn keep<D: Document>(
+    document: D,
+    store: Store,
+    states: &StoreStates<D::Version>,
+) -> impl Future<Output = ()> + use<D> {
+    let index = states.get().len();
+    let state = StoreState { name: store.name(), first_read: FirstRead::Pending, tried: None, problem: None };
+    states.send_modify(|states| states.push(state));
+    Keeper { document, store, states: states.clone(), index, stored: Vec::new() }.run()
+}
+
+struct Keeper<D: Document> {
+    document: D,
+    store: Store,
+    states: StoreStates<D::Version>,
+    /// The position of this store in `states`.
+    index: usize,
+    /// The digests of objects that the store is known to have. The objects themselves take megabytes.
+    stored: Vec<DocumentDigest>,
+}
+
+impl<D: Document> Keeper<D> {
+    async fn run(mut self) {
+        let mut update = Update::ReadFirst;
+        let mut read_at = Instant::now();
+        let mut failures = 0_u32;
+        loop {
+            let version = self.document.version();
+            let result = self.update(update).await;
+            if result.is_err() {
+                read_at = Instant::now() + D::RETRY.delay(failures);
+                failures = failures.saturating_add(1);
+            } else if update == Update::ReadFirst {
+                read_at = Instant::now() + READ_INTERVAL;
+                failures = 0;
+            }
+            self.report(version, result);
+            update = tokio::select! {
+                wanted = self.document.changed() => if failures == 0 { wanted } else { Update::ReadFirst },
+                () = sleep_until(read_at) => Update::ReadFirst,
+            };
+        }
+    }
+
+    async fn update(&mut self, update: Update) -> Result<(), String> {
+        if update == Update::ReadFirst {
+            self.read().await?;
+        }
+        let Some(object) = self.document.encode() else { return Ok(()) };
+        let digest = digest_of(&object);
+        if !self.stored.contains(&digest) {
+            self.store.write(object).await?;
+        }
+        self.stored = vec![digest];
+        Ok(())
+    }
+
+    async fn read(&mut self) -> Result<(), String> {
+        let objects = self.store.read().await?;
+        objects.iter().for_each(|object| self.document.merge(object));
+        self.stored = objects.iter().map(|object| digest_of(object)).collect();
+        self.states.send_modify(|states| states[self.index].first_read = FirstRead::Done);
+        Ok(())
+    }
+
+    /// Publishes the result of an update that began with `version`.
+    fn report(&self, version: D::Version, result: Result<(), String>) {
+        let problem = result.err().map(|error| self.store.problem(D::NAME, &error));
+        problem.iter().for_each(|problem| debug!("{problem}"));
+        self.states.send_modify(|states| {
+            let state = &mut states[self.index];
+            if state.first_read == FirstRead::Pending {
+                state.first_read = FirstRead::Failed;
+            }
+            state.problem = problem.filter(|_| version != D::Version::default());
+            state.tried = Some(version);
+        });
+        D::NOT_STORED.set(self.states.get().into_iter().filter_map(|state| state.problem));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::fs;
+    use std::path::PathBuf;
+
+    use scrimp_report::problem::Alerting;
+    use tempfile::TempDir;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    type Letters = BTreeSet<u8>;
+
+    /// A document that is a set of letters.
+    struct Set(watch::Sender<Letters>, watch::Receiver<Letters>, Update);
+
+    impl Document for Set {
+        const NAME: &'static str = "the letters";
+        const NOT_STORED: Kind = Kind::new("letters", Alerting::Never);
+        const RETRY: Backoff = Backoff::new(Duration::from_secs(3600), Duration::from_secs(3600));
+        type Version = Letters;
+
+        fn version(&self) -> Letters {
+            self.0.get()
+        }
+
+        fn merge(&mut self, object: &[u8]) {
+            self.0.send_if_modified(|letters| {
+                letters.extend(object);
+                false
+            });
+        }
+
+        fn encode(&self) -> Option<Vec<u8>> {
+            Some(self.0.get().into_iter().collect())
+        }
+
+        async fn changed(&mut self) -> Update {
+            self.1.changed().await.unwrap();
+            self.2
+        }
+    }
+
+    /// The task of the balancer `me` for a seed store that does not exist yet.
+    struct Running {
+        directory: TempDir,
+        letters: watch::Sender<Letters>,
+        states: StoreStates<Letters>,
+    }
+
+    impl Running {
+        fn start(update: Update) -> Self {
+            let directory = tempfile::tempdir().unwrap();
+            let store = Store::Collection {
+                url: SeedUrl::File(directory.path().join("store")),
+                cluster: "test".parse().unwrap(),
+                collection: Collection::Removals,
+                node: "me".parse().unwrap(),
+            };
+            let (letters, changes) = watch::channel(Letters::new());
+            let states = StoreStates::default();
+            tokio::spawn(keep(Set(letters.clone(), changes, update), store, &states));
+            Self { directory, letters, states }
+        }
+
+        fn path(&self, node: &str) -> PathBuf {
+            self.directory.path().join(format!("store/clusters/test/removals/{node}.json"))
+        }
+
+        fn write(&self, node: &str, letters: &str) {
+            fs::create_dir_all(self.path(node).parent().unwrap()).unwrap();
+            fs::write(self.path(node), letters).unwrap();
+        }
+
+        fn own_object(&self) -> String {
+            fs::read_to_string(self.path("me")).unwrap()
+        }
+
+        async fn wait_for(&self, is_wanted: impl Fn(&Letters) -> bool) -> StoreState<Letters> {
+            let mut states = self.states.subscribe();
+            let ended = states.wait_for(|states| states[0].tried.as_ref().is_some_and(&is_wanted));
+            timeout(Duration::from_secs(30), ended).await.unwrap().unwrap()[0].clone()
+        }
+
+        async fn add(&self, letter: u8) -> StoreState<Letters> {
+            self.letters.send_modify(|letters| letters.extend([letter]));
+            self.wait_for(|tried| tried.contains(&letter)).await
+        }
+    }
+
+    #[tokio::test]
+    async fn failing_store_is_a_problem_only_with_content() {
+        let task = Running::start(Update::ReadFirst);
+        let empty = task.wait_for(Letters::is_empty).await;
+        assert_eq!((empty.first_read, empty.problem), (FirstRead::Failed, None));
+        assert!(task.add(b'a').await.problem.unwrap().to_string().contains("cannot keep the letters in file://"));
+        task.write("other", "");
+        let mended = task.add(b'b').await;
+        assert_eq!((mended.first_read, mended.problem), (FirstRead::Done, None));
+    }
+
+    #[tokio::test]
+    async fn unread_object_is_not_overwritten() {
+        let task = Running::start(Update::WriteOnly);
+        task.wait_for(Letters::is_empty).await;
+        task.write("me", "a");
+        task.add(b'b').await;
+        assert_eq!(task.own_object(), "ab");
+    }
+
+    #[tokio::test]
+    async fn document_decides_whether_a_change_reads_first() {
+        for (update, expected) in [(Update::ReadFirst, "abx"), (Update::WriteOnly, "ab")] {
+            let task = Running::start(update);
+            task.write("other", "a");
+            task.wait_for(Letters::is_empty).await;
+            assert!(!task.path("me").exists(), "the store has the document already");
+            task.write("other", "ax");
+            task.add(b'b').await;
+            assert_eq!(task.own_object(), expected);
+        }
+    }
+}
