@@ -9,7 +9,6 @@ mod output;
 mod pools;
 mod probes;
 mod readiness;
-pub(crate) mod removals;
 mod renewals;
 
 use std::collections::HashMap;
@@ -38,6 +37,7 @@ use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{ConfigReport, CountOldWorkers, ListReport, changes, problem};
+use scrimp_shared::removals;
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
@@ -158,8 +158,7 @@ impl Balancer {
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
-        let (lines, effect) = (removals::SeenLines::default(), removals::Effect::default());
-        let (removal_requests, trust) = removals::start(&mut node, lines.clone(), effect.clone());
+        let removals::Handles { requests: removal_requests, trust, lines, effect } = start_removals(&mut node);
         let (open_ports, taken_aliases) = (watch::Sender::default(), watch::Sender::default());
         let (listed_backends, listed_pools) = watch::channel(Arc::default());
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
@@ -352,7 +351,8 @@ impl Balancer {
         // Other balancers may still use the applications of this machine through this process, and nginx its tunnels.
         let relays = node.relays.clone();
         relays.close();
-        tokio::spawn(removals::follow_successor(&node, pools.clone(), output.drain_notifier()));
+        let state = node.config.state.clone();
+        tokio::spawn(removals::follow_successor(state, node.removals.clone(), pools.clone(), output.drain_notifier()));
         tokio::spawn(new.report_open(pools, elsewhere.clone(), output.drain_notifier()));
         // The new process learns about the connections of older ones through this one.
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
@@ -392,6 +392,18 @@ fn with_lists(config: &Config) -> Vec<AppConfig> {
 /// Returns the applications of its own machine that the balancer can offer. It starts no program and serves no files.
 fn of_this_machine(config: &Config) -> Vec<AppConfig> {
     config.apps.iter().filter(|app| app.backends.is_empty() && !app.needs_backend()).cloned().collect()
+}
+
+/// Starts to store and exchange the list of removed backends.
+fn start_removals(node: &mut Node) -> removals::Handles {
+    let (handles, tasks) = removals::start(&removals::Inputs {
+        gossip: Arc::clone(&node.gossip),
+        balancers: node.balancers.clone(),
+        seeds: node.seeds.clone(),
+        locations: node.locations(),
+    });
+    node.spawn_until_closed(tasks);
+    handles
 }
 
 /// Starts service discovery for backends that run no scrimp. Returns the applications with lists, which may change, and

@@ -48,7 +48,6 @@ use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, Se
 use scrimp_shared::store::Locations;
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::Tunnels;
 use supervisor::Supervisor;
 use tokio::sync::{mpsc, watch};
@@ -159,8 +158,7 @@ impl Node {
             None => None,
         };
         let gossip = Arc::new(bound.start(advertise, counters)?);
-        let saved = balancer::removals::saved(&config.state).unwrap_or_default();
-        gossip.removals.send_replace(Arc::new(balancer::removals::of_keys(&saved, &gossip.credentials.get())));
+        scrimp_shared::removals::restore(&gossip, &config.state);
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
             balancers.publish(|state| state.clone_from(&node.state));

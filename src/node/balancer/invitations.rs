@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use scrimp_admin::InvitationRequest;
 use scrimp_model::invitation::Terms;
+use scrimp_shared::removals::SeenLines;
 use scrimp_sys::address::reachable_addresses;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::removals::SeenLines;
 use crate::Node;
 
 /// Number of requests that can wait.

@@ -18,6 +18,7 @@ use scrimp_model::tunnel::LocalApps;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;
 use scrimp_report::problem;
+use scrimp_shared::removals::Trust;
 use scrimp_sys::address;
 use scrimp_sys::local_address::has_low_ports;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
@@ -26,7 +27,6 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::removals::Trust;
 use crate::Node;
 
 /// The receiving ends of the channels.

@@ -21,23 +21,27 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub(crate) use command::SeenLines;
-pub(super) use effect::{Effect, Senders};
+pub use command::SeenLines;
+pub use effect::{Effect, Senders};
+use scrimp_gossip::Gossip;
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::{Credentials, Generations, Origin, Pass, Removals};
 use scrimp_model::pool::Pools;
+use scrimp_report::SeedReport;
+use scrimp_report::balancers::Balancers;
 use scrimp_report::problem::{self, Alerting, Kind, Problem};
 use scrimp_report::requests::RemovalRequest;
 use scrimp_seed::StoredRemovals;
 use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
-pub(crate) use stores::saved;
+use stores::saved;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::info;
 
-use crate::Node;
+use crate::store::Locations;
 
 /// Maximum number of names that one merge logs. A new balancer learns all removals of the past at once.
 const LOGGED_MAX: usize = 10;
@@ -117,26 +121,64 @@ impl Ledger {
 }
 
 /// Returns the lists of a node's cluster keys.
-pub(crate) fn of_keys(removals: &Removals, credentials: &Credentials) -> Removals {
+fn of_keys(removals: &Removals, credentials: &Credentials) -> Removals {
     let keys = credentials.key_ids();
     removals.only(|key| keys.contains(&key))
 }
 
-/// Starts to keep and exchange the removals. Returns the channel for `scrimp remove`, and the input for the pools.
-pub(super) fn start(node: &mut Node, lines: SeenLines, effect: Effect) -> (mpsc::Sender<RemovalRequest>, Trust) {
-    let is_known = watch::Sender::new(node.balancers.own().get().knows_removals);
-    let (cluster, credentials) = (node.config.cluster.name.clone(), node.credentials.subscribe());
-    let ledger = Ledger { removals: node.removals.clone(), is_known, effect, cluster, credentials };
-    node.spawn_until_closed(ledger.clone().follow_keys(node.config.state.clone()));
-    let stores = stores::start(node, &ledger);
-    let peers = peers::start(node, &ledger, &stores);
-    wait::start(node, &ledger, &peers, &stores);
+/// Gives the removals in the state directory to a gossip that has just started.
+pub fn restore(gossip: &Gossip, state: &StateDirectory) {
+    let saved = saved(state).unwrap_or_default();
+    gossip.removals.send_replace(Arc::new(of_keys(&saved, &gossip.credentials.get())));
+}
+
+/// The parts of a balancer that the removals use.
+pub struct Inputs {
+    /// The gossip, after [`restore`].
+    pub gossip: Arc<Gossip>,
+    /// The states of this balancer and of the others.
+    pub balancers: Balancers,
+    /// The state of the seed stores, with the addresses of fixed seeds.
+    pub seeds: watch::Receiver<Arc<SeedReport>>,
+    /// The stores for the removals.
+    pub locations: Locations,
+}
+
+/// The handles for the other parts of a balancer.
+pub struct Handles {
+    /// Takes the requests of `scrimp remove`.
+    pub requests: mpsc::Sender<RemovalRequest>,
+    /// Tells the pools which members they may use.
+    pub trust: Trust,
+    /// Takes the names of new reusable invitations.
+    pub lines: SeenLines,
+    /// Takes the parts that send requests. No removal is confirmed before that.
+    pub effect: Effect,
+}
+
+/// Starts to store and exchange the removals. The tasks end when the returned future is dropped, and it panics if one
+/// of them does.
+pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
+    let ledger = Ledger {
+        removals: inputs.gossip.removals.clone(),
+        is_known: watch::Sender::new(inputs.balancers.own().get().knows_removals),
+        effect: Effect::default(),
+        cluster: inputs.locations.cluster.clone(),
+        credentials: inputs.gossip.credentials.subscribe(),
+    };
+    let mut tasks = JoinSet::new();
+    tasks.spawn(ledger.clone().follow_keys(inputs.locations.state.clone()));
+    let stores = stores::start(&mut tasks, &inputs.locations, &ledger);
+    let peers = peers::start(&mut tasks, &inputs.gossip, &ledger, &stores);
+    tasks.spawn(wait::run(inputs, &ledger, &peers, &stores));
     let trust = Trust::new(ledger.removals.subscribe(), ledger.is_known.subscribe());
-    (command::serve(node, ledger, peers, stores, lines), trust)
+    let (lines, effect) = (SeenLines::default(), ledger.effect.clone());
+    let requests = command::serve(&mut tasks, inputs, ledger, peers, stores, lines.clone());
+    (Handles { requests, trust, lines, effect }, async { drop(tasks.join_all().await) })
 }
 
 /// Tells the pools which members they may use.
-pub(super) struct Trust {
+pub struct Trust {
     removals: watch::Receiver<Arc<Removals>>,
     is_known: watch::Receiver<bool>,
     /// The roster of the last call of [`Trust::apply`].
@@ -144,12 +186,14 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    pub(super) fn new(removals: watch::Receiver<Arc<Removals>>, is_known: watch::Receiver<bool>) -> Self {
+    /// Follows the removals, and whether the balancer has loaded them since its start.
+    #[must_use]
+    pub fn new(removals: watch::Receiver<Arc<Removals>>, is_known: watch::Receiver<bool>) -> Self {
         Self { removals, is_known, last: None }
     }
 
     /// Cuts the connections of `pools` to expelled nodes. Returns the roster without the offers that must not be used.
-    pub(super) fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
+    pub fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
         // The removals are complete before the wait ends, so this order misses none.
         let (is_known, removals) = (self.is_known.get_and_update(), self.removals.get_and_update());
         let last = self.last.replace(Arc::clone(&roster));
@@ -165,8 +209,11 @@ impl Trust {
         roster
     }
 
-    /// Waits until [`Trust::apply`] may have another result. Fails if the node has stopped.
-    pub(super) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
+    /// Waits until [`Trust::apply`] may have another result.
+    ///
+    /// # Errors
+    /// If the node has stopped.
+    pub async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
         tokio::select! {
             Ok(()) = self.is_known.changed() => Ok(()),
             changed = self.removals.changed() => changed,
@@ -174,7 +221,7 @@ impl Trust {
     }
 
     /// Waits until invited backends may be used, but at most 3 s.
-    pub(super) async fn wait_until_known(&self) {
+    pub async fn wait_until_known(&self) {
         let mut is_known = self.is_known.clone();
         let _ = timeout(CLIENT_WAIT_MAX, is_known.wait_for(|is_known| *is_known)).await;
     }
@@ -195,19 +242,17 @@ fn is_removable(pass: &Pass) -> bool {
 
 /// Cuts the connections that a replaced process still has to backends that are removed later. It takes no part in the
 /// gossip any more, so it reads the file of the new process. `notify` wakes its requests. The future never completes.
-pub(super) fn follow_successor<N: Fn()>(
-    node: &Node,
+pub async fn follow_successor(
+    state: StateDirectory,
+    removals: watch::Sender<Arc<Removals>>,
     pools: watch::Receiver<Arc<Pools>>,
-    notify: Option<N>,
-) -> impl Future<Output = ()> + use<N> {
-    let (state, removals) = (node.config.state.clone(), node.removals.clone());
-    async move {
-        loop {
-            sleep(SUCCESSOR_INTERVAL).await;
-            let Some(saved) = saved(&state).filter(|saved| !removals.get().covers(saved)) else { continue };
-            removals.send_modify(|own| drop(Arc::make_mut(own).merge(&saved)));
-            pools.get().expel(|pass| saved.revokes(pass));
-            notify.iter().for_each(|notify| notify());
-        }
+    notify: Option<impl Fn()>,
+) {
+    loop {
+        sleep(SUCCESSOR_INTERVAL).await;
+        let Some(saved) = saved(&state).filter(|saved| !removals.get().covers(saved)) else { continue };
+        removals.send_modify(|own| drop(Arc::make_mut(own).merge(&saved)));
+        pools.get().expel(|pass| saved.revokes(pass));
+        notify.iter().for_each(|notify| notify());
     }
 }

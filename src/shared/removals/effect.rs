@@ -9,18 +9,20 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
 /// The parts of a balancer that send requests.
-pub(crate) struct Senders {
-    pub(crate) pools: watch::Receiver<Arc<Pools>>,
+pub struct Senders {
+    /// The pools.
+    pub pools: watch::Receiver<Arc<Pools>>,
     /// The state of the generated file, and the old workers. `None` in proxy mode.
-    pub(crate) generate: Option<(watch::Receiver<Arc<GenerateReport>>, CountOldWorkers)>,
+    pub generate: Option<(watch::Receiver<Arc<GenerateReport>>, CountOldWorkers)>,
 }
 
 /// A handle to the [`Senders`], which start after the removals.
 #[derive(Clone, Default)]
-pub(crate) struct Effect(Arc<OnceLock<Senders>>);
+pub struct Effect(Arc<OnceLock<Senders>>);
 
 impl Effect {
-    pub(crate) fn follow(&self, senders: Senders) {
+    /// Sets the senders. Only the first call counts.
+    pub fn follow(&self, senders: Senders) {
         let _ = self.0.set(senders);
     }
 

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::member::{Member, Role, Roster};
-use scrimp_model::pass::Removals;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{SeedReport, StoreReport};
 use scrimp_seed::{KnownMembers, SeedUrl};
@@ -19,9 +18,9 @@ use scrimp_sys::watch::Watched as _;
 use tracing::debug;
 
 use super::peers::PeerLists;
-use super::stores::Places;
-use super::{Ledger, is_removable};
-use crate::Node;
+use super::stores::{Stores, saved};
+use super::{Inputs, Ledger, is_removable};
+use crate::store::FirstRead;
 
 /// Time for another balancer to appear. A node that is alone asks the members that it knows each second.
 const PEER_WAIT: Duration = Duration::from_secs(2);
@@ -78,26 +77,32 @@ impl Facts {
     }
 }
 
-/// Starts the task that ends the wait.
-pub(super) fn start(node: &mut Node, ledger: &Ledger, peers: &PeerLists, places: &Places) {
-    let (mut roster, mut seeds) = (node.gossip.roster.clone(), node.seeds.clone());
-    let (mut peers, mut places) = (peers.subscribe(), places.subscribe());
-    let (is_known, balancers, began) = (ledger.is_known.clone(), node.balancers.clone(), Instant::now());
-    let is_fixed = |url: &&str| matches!(url.parse(), Ok(SeedUrl::Fixed(..)));
-    let fixed: Vec<String> = node.config.cluster.seed_urls().filter(is_fixed).map(str::to_owned).collect();
-    let knew_peer = KnownMembers::new(&node.config.state).read().iter().any(|known| known.role == Role::Balancer);
-    node.spawn_until_closed(async move {
+/// Returns the task that ends the wait.
+pub(super) fn run(
+    inputs: &Inputs,
+    ledger: &Ledger,
+    peers: &PeerLists,
+    stores: &Stores,
+) -> impl Future<Output = ()> + use<> {
+    let (mut roster, mut seeds) = (inputs.gossip.roster.clone(), inputs.seeds.clone());
+    let (mut peers, mut states) = (peers.subscribe(), stores.subscribe());
+    let (is_known, balancers, began) = (ledger.is_known.clone(), inputs.balancers.clone(), Instant::now());
+    let is_fixed = |url: &&String| matches!(url.parse(), Ok(SeedUrl::Fixed(..)));
+    let fixed: Vec<String> = inputs.locations.seeds.iter().filter(is_fixed).cloned().collect();
+    let knew_peer = KnownMembers::new(&inputs.locations.state).read().iter().any(|known| known.role == Role::Balancer);
+    let has_copy = saved(&inputs.locations.state).is_some();
+    async move {
         // The new process of an upgrade has missed nothing.
         let may_have_missed = knew_peer && !is_known.get();
         while !is_known.get() {
-            let (members, lists, all) = (roster.get_and_update(), peers.get_and_update(), places.get_and_update());
+            let (members, lists, all) = (roster.get_and_update(), peers.get_and_update(), states.get_and_update());
             let (stores, other_seeds) = (&all[1..], other_seeds(&fixed, &seeds.get_and_update(), &members));
             let is_unread = |peer: &Member| is_peer(peer, &members) && !lists.contains_key(&peer.id);
             let facts = Facts {
-                has_copy: all[0].was_read,
+                has_copy,
                 has_store: !stores.is_empty(),
-                has_read_store: stores.iter().any(|store| store.was_read),
-                is_reading_store: stores.iter().any(|store| !store.was_read && !store.has_tried(&Removals::default())),
+                has_read_store: stores.iter().any(|store| store.first_read == FirstRead::Done),
+                is_reading_store: stores.iter().any(|store| store.first_read == FirstRead::Pending),
                 has_other_seed: !other_seeds.is_empty(),
                 knew_peer,
                 has_read_peer: !lists.is_empty(),
@@ -116,7 +121,7 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger, peers: &PeerLists, places:
                 Ok(()) = roster.changed() => {}
                 Ok(()) = seeds.changed() => {}
                 Ok(()) = peers.changed() => {}
-                Ok(()) = places.changed() => {}
+                Ok(()) = states.changed() => {}
                 () = sleep_until(shown_at.or(end)) => {}
             }
         }
@@ -125,7 +130,7 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger, peers: &PeerLists, places:
         balancers.publish(|state| state.knows_removals = true);
         let end = may_have_missed.then(|| began + OUTDATED_MAX);
         while end.is_some_and(|end| Instant::now() < end) {
-            let has_read_store = places.get_and_update()[1..].iter().any(|store| store.was_read);
+            let has_read_store = states.get_and_update()[1..].iter().any(|store| store.first_read == FirstRead::Done);
             if has_read_store || !peers.get_and_update().is_empty() {
                 break;
             }
@@ -133,12 +138,12 @@ pub(super) fn start(node: &mut Node, ledger: &Ledger, peers: &PeerLists, places:
             tokio::select! {
                 Ok(()) = roster.changed() => {}
                 Ok(()) = peers.changed() => {}
-                Ok(()) = places.changed() => {}
+                Ok(()) = states.changed() => {}
                 () = sleep_until(end) => {}
             }
         }
         OUTDATED.clear();
-    });
+    }
 }
 
 fn is_peer(member: &Member, roster: &Roster) -> bool {

@@ -12,12 +12,13 @@ use scrimp_report::balancers::{Balancers, OtherBalancer};
 use scrimp_report::requests::RemovalRequest;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::peers::{PeerList, PeerLists};
-use super::stores::{Place, Places};
-use super::{Ledger, is_removable};
-use crate::Node;
+use super::stores::Stores;
+use super::{Inputs, Ledger, is_removable};
+use crate::store::StoreState;
 
 /// Number of requests that can wait.
 const REQUESTS_MAX: usize = 4;
@@ -42,13 +43,14 @@ sessions of its visitors. If the machine ever had the cluster key, as each balan
 /// The names of the reusable invitations that this process has created or seen in use. They stay valid when their last
 /// machine is gone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SeenLines(watch::Sender<BTreeSet<NodeName>>);
+pub struct SeenLines(watch::Sender<BTreeSet<NodeName>>);
 
 impl SeenLines {
     /// Further names need `--force`.
     const NAMES_MAX: usize = 256;
 
-    pub(crate) fn add(&self, name: &NodeName) {
+    /// Remembers a name, unless 256 are known.
+    pub fn add(&self, name: &NodeName) {
         self.0.send_if_modified(|names| names.len() < Self::NAMES_MAX && names.insert(name.clone()));
     }
 
@@ -63,17 +65,18 @@ impl SeenLines {
 
 /// Starts to answer requests, and returns the channel for them.
 pub(super) fn serve(
-    node: &mut Node,
+    tasks: &mut JoinSet<()>,
+    inputs: &Inputs,
     ledger: Ledger,
     peers: PeerLists,
-    places: Places,
+    stores: Stores,
     lines: SeenLines,
 ) -> mpsc::Sender<RemovalRequest> {
     let (requests, mut received) = mpsc::channel(REQUESTS_MAX);
-    let (roster, balancers) = (node.gossip.roster.clone(), node.balancers.clone());
-    node.spawn_until_closed(lines.clone().follow(roster.clone()));
-    let remover = Arc::new(Remover { ledger, peers, places, roster, balancers, lines });
-    node.spawn_until_closed(async move {
+    let (roster, balancers) = (inputs.gossip.roster.clone(), inputs.balancers.clone());
+    tasks.spawn(lines.clone().follow(roster.clone()));
+    let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, lines });
+    tasks.spawn(async move {
         while let Some(RemovalRequest { name, is_forced, answer }) = received.recv().await {
             // A removal must not wait for the confirmations of another one.
             let remover = Arc::clone(&remover);
@@ -86,7 +89,7 @@ pub(super) fn serve(
 struct Remover {
     ledger: Ledger,
     peers: PeerLists,
-    places: Places,
+    stores: Stores,
     roster: watch::Receiver<Arc<Roster>>,
     balancers: Balancers,
     lines: SeenLines,
@@ -100,10 +103,10 @@ impl Remover {
         let (keys, known) = (self.ledger.credentials.get().key_ids(), self.ledger.removals.get());
         let (removal, mut text) = plan(name, is_forced, &self.roster.get(), &keys, &known)?;
         self.ledger.merge(&removal);
-        let mut places = self.places.subscribe();
-        let stored = async { drop(places.wait_for(|all| all.iter().all(|place| place.has_tried(&removal))).await) };
+        let mut stores = self.stores.subscribe();
+        let stored = async { drop(stores.wait_for(|all| all.iter().all(|store| store.has_tried(&removal))).await) };
         let _ = timeout(CONFIRM_TIMEOUT, async { tokio::join!(stored, self.wait_for_balancers(&removal)) }).await;
-        text.add_places(&self.places.get(), &removal);
+        text.add_stores(&self.stores.get(), &removal);
         let others = self.balancers.others().get();
         text.add_balancers(
             &others,
@@ -241,13 +244,13 @@ struct Answer {
 }
 
 impl Answer {
-    fn add_places(&mut self, places: &[Place], removal: &Removals) {
-        let failure = |place: &Place| {
-            let error = if place.has_tried(removal) { place.error.as_deref()? } else { "it does not answer" };
-            Some(format!("The removal is not stored in {}: {error}.", place.name))
+    fn add_stores(&mut self, stores: &[StoreState<Arc<Removals>>], removal: &Removals) {
+        let failure = |store: &StoreState<Arc<Removals>>| match store.has_tried(removal) {
+            true => store.problem.as_ref().map(|problem| format!("Warning: {problem}.")),
+            false => Some(format!("Warning: {} does not answer, so it may lack the removal.", store.name)),
         };
-        let failures: Vec<String> = places.iter().filter_map(failure).collect();
-        if failures.len() == places.len() {
+        let failures: Vec<String> = stores.iter().filter_map(failure).collect();
+        if failures.len() == stores.len() {
             self.errors.push("Nothing keeps the removal, so this balancer forgets it when it stops.".to_owned());
         }
         self.lines.extend(failures);

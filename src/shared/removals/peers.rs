@@ -11,16 +11,16 @@ use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
 use scrimp_model::pass::Removals;
 use scrimp_report::Remark;
-use scrimp_shared::Reader;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tracing::debug;
 
 use super::Ledger;
-use super::stores::Places;
-use crate::Node;
+use super::stores::Stores;
+use crate::{Reader, exchange};
 
 /// Number of names in a page. With the longest names, a page has 40 KB.
 const PAGE_NAMES: usize = 512;
@@ -57,24 +57,24 @@ pub(super) struct PeerList {
 pub(super) type PeerLists = watch::Sender<BTreeMap<NodeId, PeerList>>;
 
 /// Starts the exchange.
-pub(super) fn start(node: &mut Node, ledger: &Ledger, places: &Places) -> PeerLists {
+pub(super) fn start(tasks: &mut JoinSet<()>, gossip: &Arc<Gossip>, ledger: &Ledger, stores: &Stores) -> PeerLists {
     let inbox = Inbox { ledger: ledger.clone(), lists: PeerLists::default() };
     let removals = ledger.removals.get();
     let obstacle = ledger.effect.obstacle(&removals);
     let (documents, offered) = watch::channel(Arc::new(encode(ledger, &removals, ledger.is_known.get(), obstacle)));
-    node.spawn_until_closed(offer(ledger.clone(), places.clone(), documents));
-    node.spawn_until_closed(scrimp_shared::exchange(Arc::clone(&node.gossip), offered, inbox.clone()));
+    tasks.spawn(offer(ledger.clone(), stores.clone(), documents));
+    tasks.spawn(exchange(Arc::clone(gossip), offered, inbox.clone()));
     inbox.lists
 }
 
 /// Offers each new list. Without an obstacle, another balancer takes that as a confirmation, so the list is first written to the disk.
-async fn offer(ledger: Ledger, places: Places, documents: watch::Sender<Arc<Documents>>) {
+async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Documents>>) {
     let (mut changes, mut known) = (ledger.removals.subscribe(), ledger.is_known.subscribe());
     let mut credentials = ledger.credentials.clone();
     loop {
         let (is_known, removals) = (known.get_and_update(), changes.get_and_update());
         if is_known {
-            let _ = places.subscribe().wait_for(|places| places[0].has_tried(&removals)).await;
+            let _ = stores.subscribe().wait_for(|stores| stores[0].has_tried(&removals)).await;
         }
         let mut last = None;
         for checks in 0.. {

@@ -1,0 +1,126 @@
+//! Keeps the removals in the state directory and in the seed stores, so that they outlive all balancers.
+//!
+//! Others may write to a seed store, so its objects carry proofs. The state directory belongs to this node. Its file needs
+//! no proof. It also keeps the lists of deleted keys, in case the key file was only wrong for a moment.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_model::backoff::Backoff;
+use scrimp_model::pass::{Credentials, Removals};
+use scrimp_report::problem::{Alerting, Kind};
+use scrimp_seed::{Collection, StoredRemovals};
+use scrimp_sys::state_file::{StateDirectory, StateFile};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::Ledger;
+use crate::store::{Document, Locations, Store, StoreState, StoreStates, Update, keep};
+
+/// Maximum number of names in the list of a deleted key that the state directory keeps. A longer one is the work of a thief.
+const FORMER_NAMES_MAX: usize = 4096;
+
+/// The states of all stores: first the state directory, then the seed stores.
+pub(super) type Stores = StoreStates<Arc<Removals>>;
+
+impl StoreState<Arc<Removals>> {
+    /// Whether an attempt to store `removals` has ended, with or without an error.
+    pub(super) fn has_tried(&self, removals: &Removals) -> bool {
+        self.tried.as_ref().is_some_and(|tried| tried.covers(removals))
+    }
+}
+
+fn file(state: &StateDirectory) -> StateFile {
+    state.file("removals")
+}
+
+/// Reads the copy in the state directory. Returns `None` if it is missing or damaged.
+pub(super) fn saved(state: &StateDirectory) -> Option<Removals> {
+    StoredRemovals::from_json(file(state).read().as_bytes()).map(StoredRemovals::unproven)
+}
+
+/// Starts a task for each store.
+pub(super) fn start(tasks: &mut JoinSet<()>, locations: &Locations, ledger: &Ledger) -> Stores {
+    let stores = Stores::default();
+    let document = |form| List {
+        ledger: ledger.clone(),
+        changes: ledger.removals.subscribe(),
+        credentials: ledger.credentials.clone(),
+        form,
+    };
+    let local = document(Form::Local { former: Removals::default() });
+    let keep_file = keep(local, Store::File(file(&locations.state)), &stores);
+    let (has_copy, waiting) = (saved(&locations.state).is_some(), ledger.clone());
+    tasks.spawn(async move {
+        // A file ends the wait at the next start. So none is created before this wait has ended.
+        if !has_copy {
+            waiting.wait_until_known().await;
+        }
+        keep_file.await;
+    });
+    for store in locations.in_seed_stores(Collection::Removals) {
+        tasks.spawn(keep(document(Form::Proven), store, &stores));
+    }
+    stores
+}
+
+/// The removals, as a document in one store.
+struct List {
+    ledger: Ledger,
+    changes: watch::Receiver<Arc<Removals>>,
+    credentials: watch::Receiver<Arc<Credentials>>,
+    form: Form,
+}
+
+/// The form in which a store has the removals.
+enum Form {
+    /// In a seed store: the lists of the present keys, with proofs.
+    Proven,
+    /// In the state directory: without proofs, and merged with the `former` content of the file.
+    Local { former: Removals },
+}
+
+impl Document for List {
+    const NAME: &'static str = "the list of removed backends";
+    const NOT_STORED: Kind = Kind::new("removals-not-stored", Alerting::Local("removals"));
+    const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
+    type Version = Arc<Removals>;
+
+    fn version(&self) -> Arc<Removals> {
+        self.ledger.removals.get()
+    }
+
+    fn merge(&mut self, object: &[u8]) {
+        match &mut self.form {
+            Form::Proven => self.ledger.merge(&self.ledger.decode(object).unwrap_or_default()),
+            Form::Local { former } => {
+                let all = StoredRemovals::from_json(object).map(StoredRemovals::unproven).unwrap_or_default();
+                *former =
+                    all.only(|key| all.lists().any(|(other, names)| other == key && names.len() <= FORMER_NAMES_MAX));
+            }
+        }
+    }
+
+    fn encode(&self) -> Option<Vec<u8>> {
+        let removals = self.version();
+        match &self.form {
+            Form::Proven => (!removals.is_empty()).then(|| self.ledger.encode(&removals)),
+            // An empty list is written too: the file tells the next start that it has a copy.
+            Form::Local { former } => {
+                let mut all = former.clone();
+                all.merge(&removals);
+                Some(StoredRemovals::new(&all, &self.ledger.cluster, &[]).to_json().into_bytes())
+            }
+        }
+    }
+
+    /// Always reads first. A new balancer reads only the newest objects, so each must include the older ones.
+    async fn changed(&mut self) -> Update {
+        tokio::select! {
+            _ = self.changes.changed() => {}
+            Ok(()) = self.credentials.changed() => {}
+        }
+        Update::ReadFirst
+    }
+}
