@@ -1,14 +1,17 @@
-//! Decides when a balancer that has started knows enough removals to use invited backends.
+//! Keeps invited backends unused after a start, until the balancer has loaded the removals. `facts` decides how long.
 //!
 //! The wait ends when it has read a seed store or another balancer. Without a copy of its own, it waits for them as long
 //! as it takes. With a copy, it waits for a few seconds, because it may have missed a removal while it was down.
 //! If it knew another balancer and has read nothing by then, that is a problem until it has, for at most an hour.
 
+mod facts;
+
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_model::member::{Member, Role, Roster};
+use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{SeedReport, StoreReport};
 use scrimp_seed::{KnownMembers, SeedUrl};
@@ -17,15 +20,12 @@ use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tracing::debug;
 
-use super::peers::PeerLists;
+use self::facts::{Facts, Hint, OwnCopy, PEER_WAIT, Peers, combine};
+use super::peers::{PeerList, PeerLists};
 use super::stores::{Stores, saved};
 use super::{Inputs, Ledger, is_removable};
 use crate::store::FirstRead;
 
-/// Time for another balancer to appear. A node that is alone asks the members that it knows each second.
-const PEER_WAIT: Duration = Duration::from_secs(2);
-/// Time for a read that is in progress, if this balancer has a copy.
-const READ_WAIT: Duration = Duration::from_secs(5);
 /// Longest time for which [`OUTDATED`] is shown. The other balancer may be gone for good.
 const OUTDATED_MAX: Duration = Duration::from_secs(3600);
 
@@ -33,49 +33,6 @@ const OUTDATED_MAX: Duration = Duration::from_secs(3600);
 const UNKNOWN: Kind = Kind::new("removals-unknown", Alerting::Local("removals"));
 /// Invited backends get requests, although this balancer may have missed their removal.
 const OUTDATED: Kind = Kind::new("removals-outdated", Alerting::Local("removals"));
-
-/// The facts on which the wait depends.
-#[derive(Debug, Clone, Copy, Default)]
-struct Facts {
-    /// The state directory had a copy at the start.
-    has_copy: bool,
-    /// A seed store that keeps objects is configured.
-    has_store: bool,
-    /// A seed store was read.
-    has_read_store: bool,
-    /// The first read of a seed store is in progress.
-    is_reading_store: bool,
-    /// A fixed seed is another node, or may be one.
-    has_other_seed: bool,
-    /// The last run of this node knew another balancer.
-    knew_peer: bool,
-    /// Another balancer was read.
-    has_read_peer: bool,
-    /// Another balancer was read whose own wait had ended.
-    has_read_known_peer: bool,
-    /// Another balancer runs, and was not read yet.
-    is_reading_peer: bool,
-}
-
-impl Facts {
-    /// Returns how long after the start the wait ends, or `None` if it goes on until the facts change.
-    fn limit(self) -> Option<Duration> {
-        let has_read_stores = self.has_read_store && !self.is_reading_store;
-        // New balancers without a store have only each other.
-        let has_read_peers = self.has_read_peer && !self.is_reading_peer && !self.has_store;
-        if has_read_stores || has_read_peers || self.has_read_known_peer {
-            Some(Duration::ZERO)
-        } else if !self.has_copy && (self.has_store || self.has_other_seed || self.is_reading_peer) {
-            None
-        } else if self.is_reading_store || self.is_reading_peer {
-            Some(READ_WAIT)
-        } else if self.has_other_seed || self.knew_peer || !self.has_copy {
-            Some(PEER_WAIT)
-        } else {
-            Some(Duration::ZERO)
-        }
-    }
-}
 
 /// Returns the task that ends the wait.
 pub(super) fn run(
@@ -90,25 +47,20 @@ pub(super) fn run(
     let is_fixed = |url: &&String| matches!(url.parse(), Ok(SeedUrl::Fixed(..)));
     let fixed: Vec<String> = inputs.locations.seeds.iter().filter(is_fixed).cloned().collect();
     let knew_peer = KnownMembers::new(&inputs.locations.state).read().iter().any(|known| known.role == Role::Balancer);
-    let has_copy = saved(&inputs.locations.state).is_some();
+    let copy = if saved(&inputs.locations.state).is_some() { OwnCopy::Saved } else { OwnCopy::Missing };
     async move {
         // The new process of an upgrade has missed nothing.
         let may_have_missed = knew_peer && !is_known.get();
         while !is_known.get() {
             let (members, lists, all) = (roster.get_and_update(), peers.get_and_update(), states.get_and_update());
             let (stores, other_seeds) = (&all[1..], other_seeds(&fixed, &seeds.get_and_update(), &members));
-            let is_unread = |peer: &Member| is_peer(peer, &members) && !lists.contains_key(&peer.id);
-            let facts = Facts {
-                has_copy,
-                has_store: !stores.is_empty(),
-                has_read_store: stores.iter().any(|store| store.first_read == FirstRead::Done),
-                is_reading_store: stores.iter().any(|store| store.first_read == FirstRead::Pending),
-                has_other_seed: !other_seeds.is_empty(),
-                knew_peer,
-                has_read_peer: !lists.is_empty(),
-                has_read_known_peer: lists.values().any(|list| list.is_known),
-                is_reading_peer: members.members.iter().any(is_unread),
+            let reads: Vec<FirstRead> = stores.iter().map(|store| store.first_read).collect();
+            let hint = match (other_seeds.as_slice(), knew_peer) {
+                ([_, ..], _) => Hint::FixedSeed,
+                ([], true) => Hint::LastRun,
+                ([], false) => Hint::Nothing,
             };
+            let facts = Facts { copy, stores: combine(&reads), peers: state_of_peers(&members, &lists), hint };
             let (now, end) = (Instant::now(), facts.limit().map(|limit| began + limit));
             if end.is_some_and(|end| end <= now) {
                 debug!("the removals are known: {facts:?}");
@@ -146,8 +98,19 @@ pub(super) fn run(
     }
 }
 
-fn is_peer(member: &Member, roster: &Roster) -> bool {
-    member.id != roster.me && member.role == Some(Role::Balancer) && member.state.is_active()
+/// Summarizes the other balancers. `lists` are those that this one has read.
+fn state_of_peers(roster: &Roster, lists: &BTreeMap<NodeId, PeerList>) -> Peers {
+    let is_peer =
+        |member: &&Member| member.id != roster.me && member.role == Some(Role::Balancer) && member.state.is_active();
+    if lists.values().any(|list| list.is_known) {
+        Peers::Loaded
+    } else if roster.members.iter().filter(is_peer).any(|peer| !lists.contains_key(&peer.id)) {
+        Peers::Unread
+    } else if lists.is_empty() {
+        Peers::Absent
+    } else {
+        Peers::Waiting
+    }
 }
 
 /// Returns the fixed seeds that are not known to be this node.
@@ -180,34 +143,4 @@ fn outdated(roster: &Roster) -> Option<Problem> {
     let remedy = "start another balancer, or repeat here each `scrimp remove` of that time. This message ends when one \
                   of them answers, or after an hour";
     Some(Problem::new("this balancer", text.to_owned()).with_remedy(remedy))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn wait_has_no_limit_only_without_a_copy() {
-        let (new, now) = (Facts::default(), Some(Duration::ZERO));
-        let (old, store) = (Facts { has_copy: true, ..new }, Facts { has_store: true, ..new });
-        for (facts, expected) in [
-            (new, Some(PEER_WAIT)),
-            (Facts { has_other_seed: true, ..new }, None),
-            (Facts { is_reading_peer: true, ..new }, None),
-            (Facts { has_other_seed: true, has_read_peer: true, ..new }, now),
-            (Facts { has_read_peer: true, is_reading_peer: true, ..new }, None),
-            (store, None),
-            (Facts { has_read_peer: true, ..store }, None),
-            (Facts { has_read_peer: true, has_read_known_peer: true, ..store }, now),
-            (Facts { has_read_store: true, is_reading_store: true, ..store }, None),
-            (Facts { has_read_store: true, ..store }, now),
-            (old, now),
-            (Facts { knew_peer: true, ..old }, Some(PEER_WAIT)),
-            (Facts { is_reading_peer: true, ..old }, Some(READ_WAIT)),
-            (Facts { has_copy: true, is_reading_store: true, ..store }, Some(READ_WAIT)),
-            (Facts { has_copy: true, ..store }, now),
-        ] {
-            assert_eq!(facts.limit(), expected, "{facts:?}");
-        }
-    }
 }
