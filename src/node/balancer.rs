@@ -158,7 +158,8 @@ impl Balancer {
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
-        let removals::Handles { requests: removal_requests, trust, lines, effect } = start_removals(&mut node);
+        let removals::Handles { requests: removal_requests, trust, invitations: seen, effect } =
+            start_removals(&mut node);
         let (open_ports, taken_aliases) = (watch::Sender::default(), watch::Sender::default());
         let (listed_backends, listed_pools) = watch::channel(Arc::default());
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
@@ -192,7 +193,7 @@ impl Balancer {
         let mut sources = node.sources(Role::Balancer);
         sources.lists = Some(lists);
         sources.pools = Some(pools.clone());
-        sources.invitations = Some(invitations::serve(&mut node, lines));
+        sources.invitations = Some(invitations::serve(&mut node, seen));
         sources.removals = Some(removal_requests);
         sources.local_apps = Some(offering.offered());
         let https = acme::prepare(&node.config);

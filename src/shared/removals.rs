@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Merging takes the higher generation of each name, so the order of the copies does not matter, and none can undo a
-//! removal. A balancer that starts may have missed one: `wait` decides when it knows enough to use invited backends.
+//! removal. A balancer that starts may have missed one: `wait` decides when it may use invited backends.
 //!
 //! A balancer uses only the lists of its present cluster keys, and takes only those that these keys prove.
 
@@ -21,7 +21,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub use command::SeenLines;
+pub use command::SeenInvitations;
 pub use effect::{Effect, Senders};
 use scrimp_gossip::Gossip;
 use scrimp_model::member::{Member, Roster};
@@ -45,7 +45,7 @@ use crate::store::Locations;
 
 /// Maximum number of names that one merge logs. A new balancer learns all removals of the past at once.
 const LOGGED_MAX: usize = 10;
-/// Longest time that clients who are already connected wait for the removals.
+/// Longest time that connected clients wait for the removals.
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3);
 /// Interval at which a replaced process looks for new removals.
 const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(250);
@@ -57,7 +57,7 @@ const FULL: Kind = Kind::new("removals-full", Alerting::Local("removals"));
 #[derive(Clone)]
 struct Ledger {
     removals: watch::Sender<Arc<Removals>>,
-    /// Whether the wait after the start is over.
+    /// Whether this balancer has loaded the list of removals since its start.
     is_known: watch::Sender<bool>,
     effect: Effect,
     cluster: ClusterName,
@@ -100,8 +100,8 @@ impl Ledger {
             let is_full =
                 |names: &Generations| names.len() >= Removals::NAMES_MAX || names.values().any(|n| *n == u32::MAX);
             FULL.set(removals.lists().filter(|(_, names)| is_full(names)).map(|(key, _)| {
-                let text = format!("the list of removals of cluster key {key} is full, so that key may be stolen");
-                Problem::new(key, text).with_remedy("replace the cluster key; the new one gets a new list")
+                let text = format!("the list of removals of cluster key {key} is full");
+                Problem::new(key, text).with_remedy("replace that key, because it may be stolen")
             }));
             tokio::select! {
                 Ok(()) = changes.changed() => {}
@@ -151,7 +151,7 @@ pub struct Handles {
     /// Tells the pools which members they may use.
     pub trust: Trust,
     /// Takes the names of new reusable invitations.
-    pub lines: SeenLines,
+    pub invitations: SeenInvitations,
     /// Takes the parts that send requests. No removal is confirmed before that.
     pub effect: Effect,
 }
@@ -172,9 +172,9 @@ pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
     let peers = peers::start(&mut tasks, &inputs.gossip, &ledger, &stores);
     tasks.spawn(wait::run(inputs, &ledger, &peers, &stores));
     let trust = Trust::new(ledger.removals.subscribe(), ledger.is_known.subscribe());
-    let (lines, effect) = (SeenLines::default(), ledger.effect.clone());
-    let requests = command::serve(&mut tasks, inputs, ledger, peers, stores, lines.clone());
-    (Handles { requests, trust, lines, effect }, async { drop(tasks.join_all().await) })
+    let (invitations, effect) = (SeenInvitations::default(), ledger.effect.clone());
+    let requests = command::serve(&mut tasks, inputs, ledger, peers, stores, invitations.clone());
+    (Handles { requests, trust, invitations, effect }, async { drop(tasks.join_all().await) })
 }
 
 /// Tells the pools which members they may use.
@@ -192,7 +192,7 @@ impl Trust {
         Self { removals, is_known, last: None }
     }
 
-    /// Cuts the connections of `pools` to expelled nodes. Returns the roster without the offers that must not be used.
+    /// Cuts the connections of `pools` to removed nodes. Returns the roster without the offers that must not be used.
     pub fn apply(&mut self, mut roster: Arc<Roster>, pools: &Pools) -> Arc<Roster> {
         // The removals are complete before the wait ends, so this order misses none.
         let (is_known, removals) = (self.is_known.get_and_update(), self.removals.get_and_update());

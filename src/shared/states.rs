@@ -59,7 +59,7 @@ impl Reader for Copies {
 }
 
 impl Copies {
-    /// Forgets the nodes that are not in the roster, and the failures that silence explains.
+    /// Forgets the nodes that are not in the roster, and the failed fetches from balancers that are down.
     fn prune(&self, roster: &Roster) {
         self.0.send_if_modified(|copies| {
             copies.retain(|node, fetched| {
@@ -114,12 +114,11 @@ async fn follow(
     }
 }
 
-/// Offers a state. Returns a problem if it is too long; the last one stays on offer then.
+/// Offers a state. Returns a problem if it is too long; the other balancers then keep the last one.
 fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Option<Problem> {
     let json = state.to_json();
     if json.len() > DOCUMENT_BYTES_MAX {
-        let text =
-            format!("the other balancers get no news from this one: its state exceeds {DOCUMENT_BYTES_MAX} bytes");
+        let text = format!("the state of this balancer is too long to share (over {DOCUMENT_BYTES_MAX} bytes)");
         return Some(Problem::new("this balancer", text).with_remedy("please report this defect of scrimp"));
     }
     let mut next = Documents::default();

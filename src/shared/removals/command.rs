@@ -31,9 +31,9 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 const REPLACE_THE_KEY: &str = "\
 If that machine is lost or was broken into, replace the key:
   1. Create a key with `scrimp keygen`. On each remaining balancer, put it first in the key file and run `scrimp reload`.
-  2. For each backend, run `scrimp invite --renew NAME` here, and paste its line into `scrimp join --renew` there.
+  2. For each backend, run `scrimp invite --renew NAME` here, and paste the invitation into `scrimp join --renew` there.
   3. On each balancer, delete the old key from the file and run `scrimp reload`. In an emergency, do this before step 2.
-scrimp then replaces the automatic certificates and revokes the old ones. Reusable lines end with the old key.
+scrimp then replaces the automatic certificates and revokes the old ones. Reusable invitations expire with the old key.
 Replace the machine's other secrets yourself: certificate files, and credentials for DNS, floating address and bucket.";
 
 const AFTER_A_BREAK_IN: &str = "\
@@ -43,9 +43,9 @@ sessions of its visitors. If the machine ever had the cluster key, as each balan
 /// The names of the reusable invitations that this process has created or seen in use. They stay valid when their last
 /// machine is gone.
 #[derive(Debug, Clone, Default)]
-pub struct SeenLines(watch::Sender<BTreeSet<NodeName>>);
+pub struct SeenInvitations(watch::Sender<BTreeSet<NodeName>>);
 
-impl SeenLines {
+impl SeenInvitations {
     /// Further names need `--force`.
     const NAMES_MAX: usize = 256;
 
@@ -57,8 +57,8 @@ impl SeenLines {
     async fn follow(self, mut roster: watch::Receiver<Arc<Roster>>) {
         while roster.changed().await.is_ok() {
             let roster = roster.get_and_update();
-            let lines = roster.members.iter().filter_map(|member| invitation_of(member.pass.as_deref()?));
-            lines.for_each(|line| self.add(&line.name));
+            let invitations = roster.members.iter().filter_map(|member| invitation_of(member.pass.as_deref()?));
+            invitations.for_each(|invitation| self.add(&invitation.name));
         }
     }
 }
@@ -70,12 +70,12 @@ pub(super) fn serve(
     ledger: Ledger,
     peers: PeerLists,
     stores: Stores,
-    lines: SeenLines,
+    invitations: SeenInvitations,
 ) -> mpsc::Sender<RemovalRequest> {
     let (requests, mut received) = mpsc::channel(REQUESTS_MAX);
     let (roster, balancers) = (inputs.gossip.roster.clone(), inputs.balancers.clone());
-    tasks.spawn(lines.clone().follow(roster.clone()));
-    let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, lines });
+    tasks.spawn(invitations.clone().follow(roster.clone()));
+    let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, invitations });
     tasks.spawn(async move {
         while let Some(RemovalRequest { name, is_forced, answer }) = received.recv().await {
             // A removal must not wait for the confirmations of another one.
@@ -92,14 +92,15 @@ struct Remover {
     stores: Stores,
     roster: watch::Receiver<Arc<Roster>>,
     balancers: Balancers,
-    lines: SeenLines,
+    invitations: SeenInvitations,
 }
 
 impl Remover {
     async fn remove(&self, name: &NodeName, is_forced: bool) -> Result<String, String> {
-        let unknown = "nothing was removed: this balancer still waits for the earlier removals; see `scrimp status`";
+        let unknown =
+            "nothing was removed, because this balancer has not loaded the list of removals. See `scrimp status`";
         timeout(CONFIRM_TIMEOUT, self.ledger.wait_until_known()).await.map_err(|_| unknown)?;
-        let is_forced = is_forced || self.lines.0.get().contains(name);
+        let is_forced = is_forced || self.invitations.0.get().contains(name);
         let (keys, known) = (self.ledger.credentials.get().key_ids(), self.ledger.removals.get());
         let (removal, mut text) = plan(name, is_forced, &self.roster.get(), &keys, &known)?;
         self.ledger.merge(&removal);
@@ -128,10 +129,10 @@ impl Remover {
         let has_it = |list: &&PeerList| list.removals.covers(&removal.only(|key| list.keys.contains(&key)));
         let reason = |other: &OtherBalancer| match lists.get(&other.id).filter(has_it) {
             Some(list) if list.keys.iter().any(|key| !keys.contains(key)) => {
-                Some("it has a cluster key that this balancer lacks: run this command there".to_owned())
+                Some("it has a cluster key that this balancer lacks. Run this command there".to_owned())
             }
             Some(list) => list.obstacle.as_ref().map(ToString::to_string),
-            None => Some("it has not confirmed the removal: allow TCP port 7377 between the balancers".to_owned()),
+            None => Some("it has not confirmed the removal. Allow TCP port 7377 between the balancers".to_owned()),
         };
         let present = others.iter().filter(|other| other.is_present());
         let own = self.ledger.effect.obstacle(removal).map(|reason| ("this balancer".to_owned(), reason.to_string()));
@@ -143,10 +144,10 @@ impl Remover {
 fn absent(others: &[OtherBalancer], roster: &Roster) -> BTreeMap<String, String> {
     let reason = |other: &OtherBalancer| match other.membership {
         MemberState::Left if other.state.as_ref().is_some_and(|state| state.generates) => {
-            Some("scrimp is stopped there, but nginx or HAProxy serves on: start scrimp, or stop that program")
+            Some("scrimp is stopped there, but nginx or HAProxy still serves. Start scrimp, or stop that program")
         }
         MemberState::Left => None,
-        _ => Some("it does not answer: if its machine is on, run this command there too"),
+        _ => Some("it does not answer. If its machine is on, run this command there too"),
     };
     let since =
         |run: &OtherBalancer| roster.members.iter().find(|member| member.id == run.id).map(|member| member.since);
@@ -166,19 +167,19 @@ fn plan(
     known: &Removals,
 ) -> Result<(Removals, Answer), String> {
     let passes = roster.members.iter().filter_map(|member| member.pass.as_deref());
-    let hit: Vec<&Pass> = passes.filter(|pass| names_of(pass).any(|issued| issued.name == *name)).collect();
+    let revoked: Vec<&Pass> = passes.filter(|pass| names_of(pass).any(|issued| issued.name == *name)).collect();
     let has_key = |member: &&Member| {
         member.role == Some(Role::Balancer) || member.pass.as_deref().is_some_and(|pass| !is_removable(pass))
     };
     let mut holders = roster.members.iter().filter(|member| member.name.as_ref() == Some(name)).filter(has_key);
     // A backend that got a key of its own is still listed with its last run, which had the cluster key.
-    let keeps_key = holders.any(|holder| hit.is_empty() || holder.state.is_active());
+    let keeps_key = holders.any(|holder| revoked.is_empty() || holder.state.is_active());
     let refusal = keeps_key.then(|| format!("{name} has the cluster key, so it cannot be removed. {REPLACE_THE_KEY}"));
-    if hit.is_empty() {
+    if revoked.is_empty() {
         refusal.clone().map_or(Ok(()), Err)?;
         if !is_forced && !known.has(name) {
             return Err(format!(
-                "this balancer has not seen {name} in the last hour: check the name with `scrimp members`, or add --force"
+                "this balancer has not seen {name} in the last hour. Check the name with `scrimp members`, or add --force"
             ));
         }
     }
@@ -186,7 +187,7 @@ fn plan(
     for key in keys {
         // A pass can be newer than this balancer's list, if that was lost.
         let issued =
-            hit.iter().flat_map(|pass| names_of(pass)).filter(|issued| (&issued.name, issued.key) == (name, *key));
+            revoked.iter().flat_map(|pass| names_of(pass)).filter(|issued| (&issued.name, issued.key) == (name, *key));
         let last = issued.map(|issued| issued.generation).fold(known.issue(*key, name).generation, u32::max);
         match last.checked_add(1).filter(|_| known.has_room(*key, name)) {
             Some(generation) => drop(removal.merge(&Removals::of(*key, [(name.clone(), generation)]))),
@@ -198,7 +199,7 @@ fn plan(
     if removal.is_empty() {
         return Err(errors.join("\n"));
     }
-    Ok((removal, Answer { lines: describe(name, &hit), errors }))
+    Ok((removal, Answer { lines: describe(name, &revoked), errors }))
 }
 
 /// Returns the names whose removal revokes a pass.
@@ -213,19 +214,19 @@ fn invitation_of(pass: &Pass) -> Option<&IssuedName> {
     }
 }
 
-/// Says what the removal of `name` hits, and which reusable invitations of these machines stay valid.
-fn describe(name: &NodeName, hit: &[&Pass]) -> Vec<String> {
-    let mut invitations: BTreeSet<_> = hit.iter().filter_map(|pass| Some(&invitation_of(pass)?.name)).collect();
+/// Describes what the removal of `name` revokes, and which reusable invitations of these machines stay valid.
+fn describe(name: &NodeName, revoked: &[&Pass]) -> Vec<String> {
+    let mut invitations: BTreeSet<_> = revoked.iter().filter_map(|pass| Some(&invitation_of(pass)?.name)).collect();
     let first = if invitations.remove(name) {
-        let machines = list(hit.iter().map(|pass| &pass.node.name).collect::<BTreeSet<_>>());
-        format!("removed the reusable line {name}, and all machines that used it: {machines}")
+        let machines = list(revoked.iter().map(|pass| &pass.node.name).collect::<BTreeSet<_>>());
+        format!("removed the reusable invitation {name}, and all machines that used it: {machines}")
     } else {
         format!("removed {name}")
     };
-    let still_valid = invitations.into_iter().map(|line| {
+    let still_valid = invitations.into_iter().map(|invitation| {
         format!(
-            "It joined with the reusable line {line}, which is still in its user data and lets it join again. \
-             `scrimp remove {line}` ends that line, with all machines that used it."
+            "It joined with the reusable invitation {invitation}, which is still in its user data and lets it join again. \
+             `scrimp remove {invitation}` revokes that invitation, and removes all machines that used it."
         )
     });
     [first].into_iter().chain(still_valid).collect()
@@ -251,12 +252,12 @@ impl Answer {
         };
         let failures: Vec<String> = stores.iter().filter_map(failure).collect();
         if failures.len() == stores.len() {
-            self.errors.push("Nothing keeps the removal, so this balancer forgets it when it stops.".to_owned());
+            self.errors.push("No store has the removal, so this balancer forgets it when it stops.".to_owned());
         }
         self.lines.extend(failures);
     }
 
-    /// `users` are the balancers that may still use the backend, with the reasons.
+    /// Adds the state of the other balancers. `users` are those that may still use the backend, with the reasons.
     fn add_balancers(&mut self, others: &[OtherBalancer], users: Vec<(String, String)>) {
         let running: BTreeSet<_> = others.iter().filter(|other| other.is_present()).map(|other| &other.name).collect();
         let down: BTreeSet<_> = others.iter().map(|other| &other.name).filter(|name| !running.contains(name)).collect();
@@ -266,7 +267,7 @@ impl Answer {
         if !down.is_empty() {
             self.lines.push(format!(
                 "These balancers are down: {}. They learn it from a balancer or a seed store when they return. One that \
-                 reaches neither uses the backend again: repeat this command there.",
+                 reaches neither uses the backend again. Repeat this command there.",
                 list(down)
             ));
         }

@@ -25,7 +25,7 @@ use crate::{Reader, exchange};
 /// Number of names in a page. With the longest names, a page has 40 KB.
 const PAGE_NAMES: usize = 512;
 
-/// The pauses between two checks whether the removals are in effect.
+/// The backoff between two checks whether the removals are in effect.
 const RECHECK: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 #[derive(Serialize, Deserialize)]
@@ -42,11 +42,11 @@ struct Index {
 #[derive(Debug, Clone)]
 pub(super) struct PeerList {
     digest: DocumentDigest,
-    /// The keys with which this balancer has read it. With others, it may prove more.
+    /// The keys with which this balancer has read it. Other keys may prove more of it.
     read_with: Vec<KeyId>,
     /// The cluster keys of that balancer.
     pub(super) keys: Vec<KeyId>,
-    /// Whether that balancer has ended its wait after the start.
+    /// Whether that balancer has loaded the list of removals.
     pub(super) is_known: bool,
     pub(super) removals: Arc<Removals>,
     /// Why that balancer may still use a backend in `removals`.
@@ -67,7 +67,8 @@ pub(super) fn start(tasks: &mut JoinSet<()>, gossip: &Arc<Gossip>, ledger: &Ledg
     inbox.lists
 }
 
-/// Offers each new list. Without an obstacle, another balancer takes that as a confirmation, so the list is first written to the disk.
+/// Offers each new list after it is written to the disk. The other balancers take a list without an obstacle as the
+/// confirmation of its removals.
 async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Documents>>) {
     let (mut changes, mut known) = (ledger.removals.subscribe(), ledger.is_known.subscribe());
     let mut credentials = ledger.credentials.clone();

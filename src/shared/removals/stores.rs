@@ -18,7 +18,8 @@ use tokio::task::JoinSet;
 use super::Ledger;
 use crate::store::{Document, Locations, Store, StoreState, StoreStates, Update, keep};
 
-/// Maximum number of names in the list of a deleted key that the state directory keeps. A longer one is the work of a thief.
+/// Maximum number of names in the list of a deleted key that the state directory keeps. Only a stolen key gives a
+/// longer list.
 const FORMER_NAMES_MAX: usize = 4096;
 
 /// The states of all stores: first the state directory, then the seed stores.

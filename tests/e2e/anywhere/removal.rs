@@ -338,7 +338,7 @@ fn remove_fails_if_nothing_keeps_the_removal() {
     let gossip = format!("127.0.0.1:{}", free_port());
     cluster.env = vec![("STATE_DIRECTORY".to_owned(), "/dev/null/state".to_owned())];
     let lb = balancer(&cluster, 1, "", &["--bind", &gossip, "--seed", &gossip]);
-    lb.expect("remove bad --force", 1, &["Nothing keeps the removal", "/dev/null/state"]);
+    lb.expect("remove bad --force", 1, &["No store has the removal", "/dev/null/state"]);
     lb.wait_problem(&["cannot keep the list of removed backends"]);
 }
 
@@ -357,7 +357,7 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
     lb.wait_ready_backends("web", 3);
     lb.expect("remove a", 0, &["still in its user data", "`scrimp remove fleet`"]);
     lb.wait_ready_backends("web", 2);
-    lb.expect("remove fleet", 0, &["reusable line fleet", "b, c"]);
+    lb.expect("remove fleet", 0, &["reusable invitation fleet", "b, c"]);
     lb.wait_ready_backends("web", 0);
     let _from_a_new_line = start("d", 1);
     lb.wait_ready_backends("web", 1);

@@ -86,7 +86,7 @@ fn remove_fails_while_nginx_runs_without_scrimp() {
     site.proxy.expect("remove other --force", 0, &["confirmed it: lb-1"]);
     site.generator.end();
     site.proxy.wait_alive(&["bad", "lb-2"]);
-    site.proxy.expect("remove bad", 1, &["requests from lb-1", "nginx or HAProxy serves on"]);
+    site.proxy.expect("remove bad", 1, &["requests from lb-1", "nginx or HAProxy still serves"]);
     assert!(site.reaches_bad());
 }
 
