@@ -65,6 +65,12 @@ fn assert_absent(sources: &[(String, String)], names: &[&str]) {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
+/// Returns the table `[dependencies]` of a crate in `src`.
+fn dependencies(name: &str) -> toml::Table {
+    let manifest = fs::read_to_string(support::repository(&format!("src/{name}/Cargo.toml"))).unwrap();
+    manifest.parse::<toml::Table>().unwrap()["dependencies"].as_table().unwrap().clone()
+}
+
 /// Cargo refuses cycles. This test also refuses a dependency on a crate of the same or a higher layer.
 #[test]
 fn crates_use_only_lower_layers_of_the_map() {
@@ -77,9 +83,7 @@ fn crates_use_only_lower_layers_of_the_map() {
     let mut checked = 0;
     for (file, _) in sources() {
         let Some(name) = file.strip_suffix("/lib.rs") else { continue };
-        let manifest = fs::read_to_string(support::repository(&format!("src/{name}/Cargo.toml"))).unwrap();
-        let manifest: toml::Table = manifest.parse().unwrap();
-        for (dependency, settings) in manifest["dependencies"].as_table().unwrap() {
+        for (dependency, settings) in &dependencies(name) {
             // Only the feature `testing` has optional dependencies.
             let Some(used) = dependency.strip_prefix("scrimp-").filter(|_| settings.get("optional").is_none()) else {
                 continue;
@@ -89,6 +93,24 @@ fn crates_use_only_lower_layers_of_the_map() {
         }
     }
     assert!(checked > 50, "only {checked} dependencies were recognised");
+}
+
+/// The layers would allow these imports.
+#[test]
+fn crates_avoid_the_forbidden_imports() {
+    let forbidden = [
+        ("offer", "admin"),
+        ("offer", "generate"),
+        ("config", "proxy"),
+        ("acme", "proxy"),
+        ("acme", "generate"),
+        // `acme` imports `shared`.
+        ("shared", "proxy"),
+        ("shared", "generate"),
+    ];
+    let is_found = |(name, used): &(&str, &str)| dependencies(name).contains_key(&format!("scrimp-{used}"));
+    let found: Vec<_> = forbidden.into_iter().filter(is_found).collect();
+    assert!(found.is_empty(), "move the common types down to model or report: {found:?}");
 }
 
 #[test]
