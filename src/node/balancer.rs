@@ -9,7 +9,6 @@ mod output;
 mod pools;
 mod probes;
 mod readiness;
-pub(crate) mod removals;
 mod renewals;
 
 use std::collections::HashMap;
@@ -37,9 +36,11 @@ use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
 use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
 use scrimp_report::problem::{Alerting, Kind, Problem};
-use scrimp_report::{ConfigReport, ListReport, changes, problem};
+use scrimp_report::{ConfigReport, CountOldWorkers, ListReport, changes, problem};
+use scrimp_shared::removals;
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{AliasListeners, Front};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -134,7 +135,7 @@ struct Balancer {
     /// The certificates in use, for the reports about them.
     certificates: watch::Sender<Vec<Certificate>>,
     renewals: Renewals,
-    /// The settings of generate mode, for the ACME client.
+    /// The settings of generate mode, for the parts that follow its reloads.
     generate: watch::Sender<Option<scrimp_generate::Config>>,
     /// Passes new keys to the ACME client. `None` if automatic HTTPS is off.
     inbox: Option<Inbox>,
@@ -157,8 +158,8 @@ impl Balancer {
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
-        let (lines, effect) = (removals::SeenLines::default(), removals::Effect::default());
-        let (removal_requests, trust) = removals::start(&mut node, lines.clone(), effect.clone());
+        let removals::Handles { requests: removal_requests, trust, invitations: seen, effect } =
+            start_removals(&mut node);
         let (open_ports, taken_aliases) = (watch::Sender::default(), watch::Sender::default());
         let (listed_backends, listed_pools) = watch::channel(Arc::default());
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
@@ -177,8 +178,9 @@ impl Balancer {
             secure_hosts: hosts.subscribe(),
             listed: listed_pools,
         };
-        let generate = node.config.lb.generate.as_ref().filter(|_| node.config.lb.mode == Mode::Generate);
-        let feedback = Feedback::new(generate.map(Program::of), elsewhere.clone(), Arc::clone(problem::board()));
+        let (generate, settings) = watch::channel(node.config.lb.generate.clone());
+        let old_workers = (node.config.lb.mode == Mode::Generate).then(|| count_old_workers(settings.clone()));
+        let feedback = Feedback::new(old_workers.clone(), elsewhere.clone(), problem::board());
         let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), open_here);
         let is_generating = node.config.lb.mode == Mode::Generate;
         let tunnels = Arc::clone(&node.tunnels);
@@ -191,7 +193,7 @@ impl Balancer {
         let mut sources = node.sources(Role::Balancer);
         sources.lists = Some(lists);
         sources.pools = Some(pools.clone());
-        sources.invitations = Some(invitations::serve(&mut node, lines));
+        sources.invitations = Some(invitations::serve(&mut node, seen));
         sources.removals = Some(removal_requests);
         sources.local_apps = Some(offering.offered());
         let https = acme::prepare(&node.config);
@@ -215,9 +217,7 @@ impl Balancer {
         let (files, closed) = (certificate_reports.clone(), node.closed.clone());
         node.spawn(secure_hosts::watch(managed, files, hosts, events, closed));
         let inbox = https.as_ref().map(Https::inbox);
-        let (generate, settings) = watch::channel(node.config.lb.generate.clone());
-        let file = sources.generate.clone();
-        effect.follow(removals::Senders { pools: pools.clone(), file, settings: settings.clone() });
+        effect.follow(removals::Senders { pools: pools.clone(), generate: sources.generate.clone().zip(old_workers) });
         node.balancers.publish(|state| state.generates = is_generating);
         if let Some(https) = https {
             let files = certificate_reports.clone();
@@ -352,7 +352,8 @@ impl Balancer {
         // Other balancers may still use the applications of this machine through this process, and nginx its tunnels.
         let relays = node.relays.clone();
         relays.close();
-        tokio::spawn(removals::follow_successor(&node, pools.clone(), output.drain_notifier()));
+        let state = node.config.state.clone();
+        tokio::spawn(removals::follow_successor(state, node.removals.clone(), pools.clone(), output.drain_notifier()));
         tokio::spawn(new.report_open(pools, elsewhere.clone(), output.drain_notifier()));
         // The new process learns about the connections of older ones through this one.
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
@@ -373,6 +374,11 @@ fn share_settings(node: &Node) {
     node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
 }
 
+/// Returns the function that counts the old workers of the nginx or HAProxy in the newest `settings`.
+fn count_old_workers(settings: watch::Receiver<Option<scrimp_generate::Config>>) -> CountOldWorkers {
+    Arc::new(move || settings.get().map_or(0, |settings| Program::of(&settings).count_old_workers()))
+}
+
 /// Returns the nginx or HAProxy that uses the aliases, or `None` in proxy mode.
 fn front(lb: &LbConfig) -> Option<Front> {
     let generate = lb.generate.as_ref().filter(|_| lb.mode == Mode::Generate)?;
@@ -387,6 +393,18 @@ fn with_lists(config: &Config) -> Vec<AppConfig> {
 /// Returns the applications of its own machine that the balancer can offer. It starts no program and serves no files.
 fn of_this_machine(config: &Config) -> Vec<AppConfig> {
     config.apps.iter().filter(|app| app.backends.is_empty() && !app.needs_backend()).cloned().collect()
+}
+
+/// Starts to store and exchange the list of removed backends.
+fn start_removals(node: &mut Node) -> removals::Handles {
+    let (handles, tasks) = removals::start(&removals::Inputs {
+        gossip: Arc::clone(&node.gossip),
+        balancers: node.balancers.clone(),
+        seeds: node.seeds.clone(),
+        locations: node.locations(),
+    });
+    node.spawn_until_closed(tasks);
+    handles
 }
 
 /// Starts service discovery for backends that run no scrimp. Returns the applications with lists, which may change, and

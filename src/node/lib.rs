@@ -45,9 +45,9 @@ use scrimp_offer::{DRAIN_TIMEOUT, notices};
 use scrimp_report::balancers::Balancers;
 use scrimp_report::events::EventLog;
 use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, SeedReport, changes, problem};
+use scrimp_shared::store::Locations;
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::Tunnels;
 use supervisor::Supervisor;
 use tokio::sync::{mpsc, watch};
@@ -158,8 +158,7 @@ impl Node {
             None => None,
         };
         let gossip = Arc::new(bound.start(advertise, counters)?);
-        let saved = balancer::removals::saved(&config.state).unwrap_or_default();
-        gossip.removals.send_replace(Arc::new(balancer::removals::of_keys(&saved, &gossip.credentials.get())));
+        scrimp_shared::removals::restore(&gossip, &config.state);
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
             balancers.publish(|state| state.clone_from(&node.state));
@@ -232,7 +231,7 @@ impl Node {
         }
         if role == Role::Balancer {
             node.start_tunnels();
-            node.spawn_until_closed(scrimp_gossip::exchange_states(Arc::clone(&node.gossip), node.balancers.clone()));
+            node.spawn_until_closed(scrimp_shared::exchange_states(Arc::clone(&node.gossip), node.balancers.clone()));
         }
         Ok(node)
     }
@@ -257,6 +256,16 @@ impl Node {
         self.parts.spawn_named(name, async move {
             let _ = closed.run_until_cancelled(stopped).await;
         });
+    }
+
+    /// Returns the settings that name the stores for shared documents.
+    fn locations(&self) -> Locations {
+        Locations {
+            state: self.config.state.clone(),
+            seeds: self.config.cluster.seed_urls().map(str::to_owned).collect(),
+            cluster: self.config.cluster.name.clone(),
+            node: self.config.node.name.clone(),
+        }
     }
 
     /// Starts the health checks of this node's applications. See [`Offering::new`].

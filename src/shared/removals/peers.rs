@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use scrimp_gossip::{Gossip, KEYS_MAX, Reader};
+use scrimp_gossip::{Gossip, KEYS_MAX};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic, digest_of};
 use scrimp_model::key::KeyId;
@@ -15,16 +15,17 @@ use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tracing::debug;
 
 use super::Ledger;
-use super::stores::Places;
-use crate::Node;
+use super::stores::Stores;
+use crate::{Reader, exchange};
 
 /// Number of names in a page. With the longest names, a page has 40 KB.
 const PAGE_NAMES: usize = 512;
 
-/// The pauses between two checks whether the removals are in effect.
+/// The backoff between two checks whether the removals are in effect.
 const RECHECK: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 #[derive(Serialize, Deserialize)]
@@ -41,11 +42,11 @@ struct Index {
 #[derive(Debug, Clone)]
 pub(super) struct PeerList {
     digest: DocumentDigest,
-    /// The keys with which this balancer has read it. With others, it may prove more.
+    /// The keys with which this balancer has read it. Other keys may prove more of it.
     read_with: Vec<KeyId>,
     /// The cluster keys of that balancer.
     pub(super) keys: Vec<KeyId>,
-    /// Whether that balancer has ended its wait after the start.
+    /// Whether that balancer has loaded the list of removals.
     pub(super) is_known: bool,
     pub(super) removals: Arc<Removals>,
     /// Why that balancer may still use a backend in `removals`.
@@ -56,24 +57,25 @@ pub(super) struct PeerList {
 pub(super) type PeerLists = watch::Sender<BTreeMap<NodeId, PeerList>>;
 
 /// Starts the exchange.
-pub(super) fn start(node: &mut Node, ledger: &Ledger, places: &Places) -> PeerLists {
+pub(super) fn start(tasks: &mut JoinSet<()>, gossip: &Arc<Gossip>, ledger: &Ledger, stores: &Stores) -> PeerLists {
     let inbox = Inbox { ledger: ledger.clone(), lists: PeerLists::default() };
     let removals = ledger.removals.get();
     let obstacle = ledger.effect.obstacle(&removals);
     let (documents, offered) = watch::channel(Arc::new(encode(ledger, &removals, ledger.is_known.get(), obstacle)));
-    node.spawn_until_closed(offer(ledger.clone(), places.clone(), documents));
-    node.spawn_until_closed(scrimp_gossip::exchange(Arc::clone(&node.gossip), offered, inbox.clone()));
+    tasks.spawn(offer(ledger.clone(), stores.clone(), documents));
+    tasks.spawn(exchange(Arc::clone(gossip), offered, inbox.clone()));
     inbox.lists
 }
 
-/// Offers each new list. Without an obstacle, another balancer takes that as a confirmation, so the list is first written to the disk.
-async fn offer(ledger: Ledger, places: Places, documents: watch::Sender<Arc<Documents>>) {
+/// Offers each new list after it is written to the disk. The other balancers take a list without an obstacle as the
+/// confirmation of its removals.
+async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Documents>>) {
     let (mut changes, mut known) = (ledger.removals.subscribe(), ledger.is_known.subscribe());
     let mut credentials = ledger.credentials.clone();
     loop {
         let (is_known, removals) = (known.get_and_update(), changes.get_and_update());
         if is_known {
-            let _ = places.subscribe().wait_for(|places| places[0].has_tried(&removals)).await;
+            let _ = stores.subscribe().wait_for(|stores| stores[0].has_tried(&removals)).await;
         }
         let mut last = None;
         for checks in 0.. {

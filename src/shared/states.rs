@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_gossip::Gossip;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Indexes, Topic, digest_of};
 use scrimp_model::member::{NodeId, Reach, Roster};
 use scrimp_report::balancers::{BalancerState, Balancers, OtherBalancer};
@@ -11,7 +12,7 @@ use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-use crate::{Gossip, Reader, exchange};
+use crate::{Reader, exchange};
 
 /// A balancer answers over UDP, but its state cannot be fetched over TCP. Or the state of this one is too long.
 const STATE_EXCHANGE: Kind =
@@ -58,7 +59,7 @@ impl Reader for Copies {
 }
 
 impl Copies {
-    /// Forgets the nodes that are not in the roster, and the failures that silence explains.
+    /// Forgets the nodes that are not in the roster, and the failed fetches from balancers that are down.
     fn prune(&self, roster: &Roster) {
         self.0.send_if_modified(|copies| {
             copies.retain(|node, fetched| {
@@ -113,12 +114,11 @@ async fn follow(
     }
 }
 
-/// Offers a state. Returns a problem if it is too long; the last one stays on offer then.
+/// Offers a state. Returns a problem if it is too long; the other balancers then keep the last one.
 fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Option<Problem> {
     let json = state.to_json();
     if json.len() > DOCUMENT_BYTES_MAX {
-        let text =
-            format!("the other balancers get no news from this one: its state exceeds {DOCUMENT_BYTES_MAX} bytes");
+        let text = format!("the state of this balancer is too long to share (over {DOCUMENT_BYTES_MAX} bytes)");
         return Some(Problem::new("this balancer", text).with_remedy("please report this defect of scrimp"));
     }
     let mut next = Documents::default();
