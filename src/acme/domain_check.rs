@@ -3,8 +3,7 @@
 //! Before an order, each address of the name gets a made-up HTTP-01 challenge, which only this cluster can answer.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use http::Request;
@@ -13,7 +12,7 @@ use http_body_util::Full;
 use rustls_pki_types::CertificateDer;
 use scrimp_model::certificate::CertificateName;
 use scrimp_sys::dns::txt_records;
-use scrimp_sys::local_address::{is_local, is_public};
+use scrimp_sys::local_address::is_public;
 use scrimp_sys::{http_client, tls_client};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, lookup_host};
@@ -134,24 +133,18 @@ async fn ask(
 }
 
 /// Checks whether each address of a name serves this certificate on port 443. If `needs_public`, private addresses
-/// prove nothing. A check of this machine's own address does not pass the firewall, so such an address must be in
-/// `visited`, unless that is `None`.
+/// prove nothing. A check of this machine's own address does not pass its firewall.
 pub(super) async fn check_tls(
     name: &CertificateName,
     certificate: &CertificateDer<'static>,
     needs_public: bool,
-    visited: Option<Arc<BTreeSet<SocketAddr>>>,
 ) -> TlsFinding {
     let host = host_of(name);
     let Ok(addresses) = resolve(&host).await else { return TlsFinding::Silent };
     let mut tasks = JoinSet::new();
     for address in addresses {
-        let (host, certificate, visited) = (host.clone(), certificate.clone(), visited.clone());
+        let (host, certificate) = (host.clone(), certificate.clone());
         tasks.spawn(async move {
-            let is_open = |address: IpAddr| {
-                let at = SocketAddr::new(address, TLS_PORT);
-                visited.as_ref().is_none_or(|visited| visited.contains(&at))
-            };
             if needs_public && !is_public(address) {
                 return TlsFinding::Uncertain(format!("{host} leads to {address} here, which is not on the internet"));
             }
@@ -159,10 +152,7 @@ pub(super) async fn check_tls(
                 Ok(leaf) if leaf != certificate => TlsFinding::Uncertain(format!(
                     "{address} shows another certificate, perhaps that of a CDN, which can redirect by itself"
                 )),
-                Ok(_) if !is_own(address) || is_open(address) => TlsFinding::Secure,
-                Ok(_) => TlsFinding::Uncertain(format!(
-                    "no client from outside has used port 443 of {address} yet: open https://{host} once"
-                )),
+                Ok(_) => TlsFinding::Secure,
                 Err(reason) if answers(address).await => TlsFinding::Closed(format!(
                     "{address} does not answer on port 443 ({reason}), so clients of {host} are not redirected to HTTPS: \
                      open the port"
@@ -180,11 +170,6 @@ pub(super) async fn check_tls(
         TlsFinding::Closed(_) => 3,
     };
     all.into_iter().max_by_key(rank).unwrap_or(TlsFinding::Silent)
-}
-
-/// Whether packets to an address stay on this machine. Loopback addresses do not count, because they have no firewall.
-fn is_own(address: IpAddr) -> bool {
-    !address.is_loopback() && is_local(address)
 }
 
 async fn leaf_at(host: &str, address: IpAddr) -> Result<CertificateDer<'static>, String> {

@@ -37,9 +37,9 @@ pub(super) struct Entry {
 pub struct Index {
     /// The names that it knows.
     pub(super) entries: Vec<Entry>,
-    /// Why the balancer cannot serve HTTPS. Such a balancer orders no certificates. Older versions omit this field.
-    pub(super) no_https: Option<Remark>,
-    /// The [tag](super::keys::Keys::tag) of the key with which it answers challenges. Older versions omit this field.
+    /// Whether an application has the balancer's port 443. Such a balancer orders no certificates.
+    pub(super) no_https: bool,
+    /// The [tag](super::keys::Keys::tag) of the key with which it answers challenges.
     pub(super) key: Option<String>,
 }
 
@@ -90,9 +90,7 @@ impl Inbox {
     /// # Errors
     /// If it is malformed.
     pub fn read(&self, index: &[u8]) -> Result<(Index, Vec<DocumentDigest>), String> {
-        // The zeros stand for the last fields, which older versions do not send. In other cases they are ignored.
-        let index: Index = postcard::from_bytes(&[index, &[0, 0]].concat())
-            .map_err(|error| format!("the index is malformed: {error}"))?;
+        let index: Index = postcard::from_bytes(index).map_err(|error| format!("the index is malformed: {error}"))?;
         let chains = self.chains.get();
         // Within the same second, a certificate with the new key is the newer one.
         let is_newer = |name: &CertificateName, not_before: u64, digest: DocumentDigest| {

@@ -31,23 +31,20 @@ mod dns_record;
 mod domain_check;
 mod exchange;
 mod finding;
+mod https_port;
 mod keys;
 mod names;
 mod order;
 mod peers;
-pub mod port_443;
 mod quota;
 mod redirects;
 mod rotation;
 mod schedule;
 pub mod secure_hosts;
-mod serving;
 mod settings;
 pub mod store;
 
-use std::collections::BTreeSet;
-use std::future::pending;
-use std::net::SocketAddr;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
@@ -62,7 +59,7 @@ pub use exchange::{Inbox, Index};
 use finding::Finding;
 use keys::KeySource;
 use order::{OrderError, Session, Window};
-use redirects::TlsFinding;
+use redirects::{Redirects, TlsFinding};
 use rotation::Rotation;
 use scrimp_model::certificate::{CertificateName, Managed};
 use scrimp_model::document::{DocumentDigest, Documents};
@@ -72,11 +69,10 @@ use scrimp_model::name::ClusterName;
 use scrimp_model::pool::Pools;
 use scrimp_provider::dns::DnsSettings;
 use scrimp_report::problem::{Alerting, Kind, Problem};
-use scrimp_report::{CertificateReport, HttpsCounters, ListenReport};
+use scrimp_report::{CertificateReport, HttpsCounters};
 use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::time::sleep_until;
-use scrimp_sys::watch::{SendIfNew as _, Watched};
-use serving::{Port443, Serving};
+use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 pub use settings::{Authority, Mode, Settings};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
@@ -94,43 +90,12 @@ pub struct Sources {
     pub files: watch::Receiver<Arc<Vec<CertificateReport>>>,
     /// The members, which decide who orders a name.
     pub roster: watch::Receiver<Arc<Roster>>,
-    /// The proxy's listeners, or the state of port 443 for nginx or HAProxy. `None` if they are known to own that port.
-    pub listeners: Option<watch::Receiver<Arc<Vec<ListenReport>>>>,
-    /// Whether certificates may be used only after `listeners` reports port 443 as usable. If `false`, the port opens
-    /// when a name needs it.
-    pub asks_first: bool,
-    /// The addresses of this machine at which clients from other networks have used HTTP or HTTPS. `None` if they are
-    /// not tracked.
-    pub visited: Option<watch::Receiver<Arc<BTreeSet<SocketAddr>>>>,
-    /// Whether the user has declared that port 443 is reachable and meant for this balancer. If so, the port opens
-    /// without a delay at boot, and redirects to HTTPS do not wait for a client from outside.
-    pub is_open: bool,
+    /// The addresses of `lb.public-addresses`. They get certificates for an application without a domain.
+    pub addresses: watch::Receiver<Vec<IpAddr>>,
     /// The provider of `[lb.dns]`. Each reload sends it again.
     pub dns: watch::Receiver<Option<DnsSettings>>,
     /// Counts the address records that the failover has added. A name may lead here after each of them.
     pub records_added: watch::Receiver<u64>,
-}
-
-impl Sources {
-    fn visited(&self) -> Arc<BTreeSet<SocketAddr>> {
-        self.visited.as_ref().map(Watched::get).unwrap_or_default()
-    }
-
-    fn port_443(&mut self) -> Port443 {
-        let listeners = self.listeners.as_mut().map(Watched::get_and_update);
-        Port443::of(&self.pools.get(), listeners.as_ref().map(|all| all.as_slice()))
-    }
-}
-
-/// Waits for a new value. Never returns without a sender.
-async fn changed<T>(source: &mut Option<watch::Receiver<T>>) {
-    let has_changed = match source {
-        Some(source) => source.changed().await.is_ok(),
-        None => false,
-    };
-    if !has_changed {
-        pending::<()>().await;
-    }
 }
 
 /// The certificate manager: orders and renews certificates, and publishes them on watch channels.
@@ -145,8 +110,6 @@ pub struct Https {
     others: watch::Sender<Arc<Others>>,
     documents: watch::Sender<Arc<Documents>>,
     may_order: watch::Sender<bool>,
-    /// Whether a name needs port 443.
-    needs_port: watch::Sender<bool>,
     /// The answers to this balancer's TLS-ALPN-01 challenges.
     challenges: watch::Sender<Challenges>,
     dns_01: Arc<Dns01>,
@@ -181,7 +144,6 @@ impl Https {
             others: watch::Sender::new(Arc::default()),
             documents: watch::Sender::new(Arc::default()),
             may_order: watch::Sender::new(false),
-            needs_port: watch::Sender::new(false),
             challenges: watch::Sender::new(Challenges::new()),
             dns_01: Arc::new(Dns01::new(cluster, state.file("challenges"))),
             heard: watch::Sender::new(None),
@@ -216,12 +178,6 @@ impl Https {
         }
     }
 
-    /// Returns a channel that tells whether any name needs port 443.
-    #[must_use]
-    pub fn needs_port(&self) -> watch::Receiver<bool> {
-        self.needs_port.subscribe()
-    }
-
     /// Returns the counters for the metrics.
     #[must_use]
     pub fn counters(&self) -> Arc<HttpsCounters> {
@@ -251,7 +207,7 @@ impl Https {
     /// Starts the tasks that the schedule asks for, and publishes their results.
     async fn manage(&self, mut sources: Sources, tasks: &mut JoinSet<Done>) {
         let (mut core, mut rotation) = (Core::new(), Rotation::default());
-        let mut serving = Serving::new(!sources.is_open, sources.asks_first, Instant::now());
+        let (mut redirects, mut had_conflict) = (Redirects::default(), false);
         let mut chains = self.chains.subscribe();
         chains.mark_changed();
         let mut others = self.others.subscribe();
@@ -261,18 +217,22 @@ impl Https {
         let mut session: Option<Arc<Session>> = None;
         loop {
             let now = self.now();
-            if serving.set_port(sources.port_443()) {
+            let pools = sources.pools.get_and_update();
+            let has_conflict = https_port::conflict(&pools).is_some();
+            if had_conflict && !has_conflict {
+                // The results of the domain checks may be weeks old.
                 core.restart_domain_checks(now);
             }
-            core.set_no_https(serving.port().problem());
+            had_conflict = has_conflict;
+            core.set_no_https(has_conflict);
             core.set_balancers(&sources.roster.get_and_update(), others.get_and_update(), now);
-            serving.set_without_https(core.balancer_without_https(), &sources.roster.get(), Instant::now());
-            core.set_names(self.wanted(&mut sources), now);
+            let (files, addresses) = (sources.files.get_and_update(), sources.addresses.get_and_update());
+            core.set_names(names::wanted(&pools, &files, &addresses, self.authority.is_public()), now);
             if rotation.update(&self.chains.get(), &self.others.get(), core.has_heard_all(now), now) {
                 core.restart_all_domain_checks(now);
             }
             let is_allowed = may_order.get_and_update() && !rotation.delays_orders(now.instant);
-            core.set_may_order(is_allowed && *serving.port() == Port443::Ours);
+            core.set_may_order(is_allowed && !has_conflict);
             if chains.has_changed().unwrap_or(false) {
                 core.set_certificates(chains.get_and_update().dates(), now);
             }
@@ -285,16 +245,16 @@ impl Https {
                 session = None;
             }
             let everywhere = core.everywhere(now);
-            self.check_tls(everywhere.clone(), &mut serving, &sources, tasks);
-            self.publish(&core, &serving, everywhere, &challenges.get_and_update());
-            self.publish_report(&core, &serving, &rotation, &sources);
-            let due = core.due(self.now()).into_iter().chain(serving.due(Instant::now()));
+            self.check_tls(everywhere.clone(), &mut redirects, tasks);
+            self.publish(&core, redirects.filter(everywhere), &challenges.get_and_update());
+            self.publish_report(&core, &redirects, &rotation, &sources);
+            let due = core.due(self.now()).into_iter().chain(redirects.due());
             let due = due.chain(rotation.due(now.instant)).min();
             tokio::select! {
                 Some(done) = tasks.join_next() => {
                     let more = std::iter::from_fn(|| tasks.try_join_next());
                     let all: Vec<Done> = std::iter::once(done).chain(more).filter_map(Result::ok).collect();
-                    all.into_iter().for_each(|done| self.finish(&mut core, &mut serving, &mut rotation, done));
+                    all.into_iter().for_each(|done| self.finish(&mut core, &mut redirects, &mut rotation, done));
                 }
                 changed = sources.pools.changed() => if changed.is_err() { return },
                 changed = sources.files.changed() => if changed.is_err() { return },
@@ -303,15 +263,14 @@ impl Https {
                 changed = others.changed() => if changed.is_err() { return },
                 changed = challenges.changed() => if changed.is_err() { return },
                 changed = may_order.changed() => if changed.is_err() { return },
-                () = changed(&mut sources.listeners) => {}
-                () = changed(&mut sources.visited) => serving.redirects.hurry(Instant::now()),
+                Ok(()) = sources.addresses.changed() => {}
                 Ok(()) = sources.dns.changed() => {
                     let has_changed = self.dns_01.set_settings(sources.dns.get_and_update());
                     core.retry_wildcards(has_changed, self.now());
                 }
                 Ok(()) = sources.records_added.changed() => {
                     core.restart_all_domain_checks(self.now());
-                    serving.redirects.hurry(Instant::now());
+                    redirects.hurry(Instant::now());
                 }
                 () = sleep_until(due) => {}
             }
@@ -370,30 +329,17 @@ impl Https {
     }
 
     /// Spawns the checks whether port 443 serves the certificates of the names in `everywhere`.
-    fn check_tls(
-        &self,
-        everywhere: Vec<CertificateName>,
-        serving: &mut Serving,
-        sources: &Sources,
-        tasks: &mut JoinSet<Done>,
-    ) {
+    fn check_tls(&self, everywhere: Vec<CertificateName>, redirects: &mut Redirects, tasks: &mut JoinSet<Done>) {
         let chains = self.chains.get();
-        serving.redirects.set_names(everywhere, |name| chains.document(name).is_some(), Instant::now());
-        for name in serving.redirects.start(Instant::now()) {
+        redirects.set_names(everywhere, |name| chains.document(name).is_some(), Instant::now());
+        for name in redirects.start(Instant::now()) {
             let Some(leaf) = chains.leaf(&name) else { continue };
             let is_public = self.authority.is_public();
-            let visited = (!sources.is_open).then(|| sources.visited());
             tasks.spawn(async move {
-                let finding = domain_check::check_tls(&name, &leaf, is_public, visited).await;
+                let finding = domain_check::check_tls(&name, &leaf, is_public).await;
                 Done::CheckedTls(name, finding)
             });
         }
-    }
-
-    fn wanted(&self, sources: &mut Sources) -> names::Names {
-        let files = sources.files.get_and_update();
-        let visited = sources.visited();
-        names::wanted(&sources.pools.get_and_update(), &files, &visited, self.authority.is_public())
     }
 
     fn open_session(&self) -> Option<Arc<Session>> {
@@ -419,10 +365,10 @@ impl Https {
         Now::new(Instant::now(), SystemTime::now(), self.heard.get())
     }
 
-    fn finish(&self, core: &mut Core, serving: &mut Serving, rotation: &mut Rotation, done: Done) {
+    fn finish(&self, core: &mut Core, redirects: &mut Redirects, rotation: &mut Rotation, done: Done) {
         let now = self.now();
         match done {
-            Done::CheckedTls(name, finding) => serving.redirects.checked(&name, finding, Instant::now()),
+            Done::CheckedTls(name, finding) => redirects.checked(&name, finding, Instant::now()),
             Done::Revoked(name, digest, result) => {
                 match &result {
                     Ok(()) => {
@@ -474,26 +420,15 @@ impl Https {
         }
     }
 
-    /// Publishes the certificates, the names that wait for one, and the reports. All balancers have the certificates for the
-    /// names in `everywhere`.
-    fn publish(&self, core: &Core, serving: &Serving, everywhere: Vec<CertificateName>, challenges: &Challenges) {
+    /// Publishes the certificates, and the names that wait for one. Port 80 may redirect the names in `everywhere`.
+    fn publish(&self, core: &Core, everywhere: Vec<CertificateName>, challenges: &Challenges) {
         let chains = self.chains.get();
-        let (mut certificates, mut pending) = (chains.certificates(), serving.pending(core.pending(), Instant::now()));
-        self.needs_port.send_replace(!certificates.is_empty() || !pending.is_empty());
-        let held: Vec<CertificateName> = certificates.iter().map(|one| one.name.clone()).collect();
-        let mut challenged = Vec::new();
-        if serving.port().problem().is_some() && core.balancer_without_https().is_some() {
-            challenged = pending.iter().chain(&held).cloned().collect();
-        }
-        if !serving.may_use_certificates() {
-            (certificates, pending) = (Vec::new(), Vec::new());
-        }
-        let everywhere = serving.redirects.filter(everywhere);
+        let (certificates, pending) = (chains.certificates(), core.pending());
         let own = challenges.iter().map(|(name, digest)| (name, *digest));
         let alpn: Vec<_> =
             own.chain(core.challenges_of_others()).map(|(name, digest)| (name.clone(), digest)).collect();
         let thumbprint = chains.keys().map(|keys| keys.thumbprint().into());
-        let next = Managed { certificates, held, pending, everywhere, alpn, thumbprint, challenged };
+        let next = Managed { certificates, pending, everywhere, alpn, thumbprint };
         self.managed.send_if_new(Arc::new(next));
         let documents = exchange::documents(&chains, challenges, core.index());
         self.documents.send_if_modified(|old| {
@@ -505,7 +440,7 @@ impl Https {
         });
     }
 
-    fn publish_report(&self, core: &Core, serving: &Serving, rotation: &Rotation, sources: &Sources) {
+    fn publish_report(&self, core: &Core, redirects: &Redirects, rotation: &Rotation, sources: &Sources) {
         let mut report = core.report(self.now());
         let (pools, files, needs_public) = (sources.pools.get(), sources.files.get(), self.authority.is_public());
         for unwanted in report.iter_mut().filter(|one| one.expires.is_some() && one.renews.is_none()) {
@@ -513,7 +448,10 @@ impl Https {
             unwanted.not_renewed = unwanted.names.first().map(reason);
         }
         rotation.explain(&mut report, &sources.roster.get(), Instant::now());
-        serving.explain(&mut report, Instant::now());
+        match https_port::conflict(&pools) {
+            Some(conflict) => report.iter_mut().for_each(|one| https_port::explain(&conflict, one)),
+            None => report.iter_mut().for_each(|one| redirects.explain(one)),
+        }
         report.extend(names::left_out(&pools, &files, &report, needs_public));
         self.report.send_if_modified(|old| {
             let is_new = **old != report;

@@ -1,8 +1,8 @@
 //! Decides which names get a certificate: those that a ready backend offers, and that the CA can validate. An
-//! application without a domain gets one for the address of this machine. This module does no I/O.
+//! application without a domain gets one for each of `lb.public-addresses`. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use scrimp_model::app::Transport;
 use scrimp_model::certificate::{CertificateName, covers};
@@ -47,17 +47,9 @@ const NOT_PUBLIC: &str = "this balancer's CA (lb.https.authority) issues no cert
 /// The port at which CAs validate IP addresses (HTTP-01).
 const CHALLENGE_PORT: u16 = 80;
 
-/// Maximum number of addresses per IP family that get a certificate. A machine can have whole networks of IPv6.
-const ADDRESSES_MAX: usize = 4;
-
-/// Returns the names that need a certificate. `files` are the certificates that the balancer already has. `visited` are
-/// the addresses of this machine at which clients from other networks have arrived, so a CA will too.
-pub(super) fn wanted(
-    pools: &Pools,
-    files: &[CertificateReport],
-    visited: &BTreeSet<SocketAddr>,
-    needs_public: bool,
-) -> Names {
+/// Returns the names that need a certificate. `files` are the certificates that the balancer already has. `addresses`
+/// are those of `lb.public-addresses`.
+pub(super) fn wanted(pools: &Pools, files: &[CertificateReport], addresses: &[IpAddr], needs_public: bool) -> Names {
     let mut names = domains(pools, files, needs_public);
     let is_web = |route: &&Route| {
         route.domain.is_none() && route.transport == Transport::Http && route.listen.get() == CHALLENGE_PORT
@@ -65,12 +57,8 @@ pub(super) fn wanted(
     let backend = pools.routes.iter().filter(is_web).find_map(|route| route.pool.backends.first());
     // With a certificate in a file, such an application is usually for all of its names.
     if let Some(backend) = backend.filter(|_| files.is_empty()) {
-        let reached = visited.iter().filter(|at| at.port() == CHALLENGE_PORT).map(SocketAddr::ip);
-        let (ipv4, ipv6): (Vec<IpAddr>, Vec<IpAddr>) = reached
-            .filter(|ip| !is_link_local(*ip) && (!needs_public || is_on_internet(*ip)))
-            .partition(IpAddr::is_ipv4);
-        let chosen = [ipv4, ipv6].into_iter().flat_map(|all| all.into_iter().take(ADDRESSES_MAX));
-        names.extend(chosen.map(|ip| (CertificateName::Address(ip), Claimant::of(backend))));
+        let accepted = addresses.iter().filter(|ip| !needs_public || is_on_internet(**ip));
+        names.extend(accepted.map(|ip| (CertificateName::Address(*ip), Claimant::of(backend))));
     }
     names
 }
@@ -129,11 +117,6 @@ fn obstacle(domain: &DomainPattern, files: &[CertificateReport], needs_public: b
         return Some("a certificate in a file covers this domain");
     }
     (needs_public && !is_public(name)).then_some(NOT_PUBLIC)
-}
-
-/// Whether an address is valid only together with an interface, so that no certificate can name it.
-fn is_link_local(ip: IpAddr) -> bool {
-    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 /// Whether a public CA can issue a certificate for a name.
@@ -202,21 +185,16 @@ mod tests {
     }
 
     #[test]
-    fn few_addresses_of_each_kind_get_certificates() {
+    fn public_addresses_get_certificates() {
         let (mut any, state) = app("any.de", AppState::Ready);
         any.domains.clear();
         let pools = pools(vec![(any, state)], Allow::default());
-        let wanted = |visited: &BTreeSet<SocketAddr>, needs_public| -> Vec<String> {
-            wanted(&pools, &[], visited, needs_public).keys().map(ToString::to_string).collect()
+        let addresses = ["203.0.114.7", "10.0.0.1", "2a01:4f8::1", "fd00::1"].map(|ip| ip.parse().unwrap());
+        let wanted = |needs_public| -> Vec<String> {
+            wanted(&pools, &[], &addresses, needs_public).keys().map(ToString::to_string).collect()
         };
-        let at = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let few =
-            ["203.0.114.7:80", "203.0.114.8:443", "10.0.0.1:80", "[2a01:4f8::1]:80", "[fd00::1]:80", "[fe80::1]:80"];
-        let few = few.map(at).into();
-        assert_eq!(wanted(&few, true), ["203.0.114.7", "2a01:4f8::1"]);
-        assert_eq!(wanted(&few, false), ["10.0.0.1", "203.0.114.7", "2a01:4f8::1", "fd00::1"]);
-        let many = (1..60).map(|host| at(&format!("[2a01:4f8::{host}]:80"))).chain([at("203.0.114.7:80")]).collect();
-        assert_eq!(wanted(&many, true).len(), 1 + ADDRESSES_MAX);
+        assert_eq!(wanted(true), ["203.0.114.7", "2a01:4f8::1"]);
+        assert_eq!(wanted(false), ["10.0.0.1", "203.0.114.7", "2a01:4f8::1", "fd00::1"]);
     }
 
     #[test]

@@ -115,9 +115,9 @@ pub(super) struct Core {
     /// The balancers that get certificates, sorted. They share the names among themselves.
     owners: Vec<NodeId>,
     others: Arc<Others>,
-    /// Why this balancer cannot serve HTTPS, if it cannot.
-    no_https: Option<Remark>,
-    /// Whether orders may start: the certificate stores were read, and this balancer has port 443.
+    /// Whether an application has port 443, so that this balancer cannot serve HTTPS.
+    no_https: bool,
+    /// Whether orders may start: the certificate stores were read, and no application has port 443.
     may_order: bool,
     /// The orders for new names, by any balancer.
     quota: Quota,
@@ -134,7 +134,7 @@ impl Core {
             balancers: BTreeMap::new(),
             owners: Vec::new(),
             others: Arc::default(),
-            no_https: None,
+            no_https: false,
             may_order: false,
             quota: Quota::default(),
             outage: None,
@@ -172,20 +172,14 @@ impl Core {
         }
     }
 
-    /// Sets why this balancer cannot serve HTTPS, if it cannot. [`Core::set_balancers`] must follow.
-    pub(super) fn set_no_https(&mut self, reason: Option<&str>) {
-        self.no_https = reason.map(|reason| reason.to_owned().into());
+    /// Sets whether this balancer cannot serve HTTPS. [`Core::set_balancers`] must follow.
+    pub(super) fn set_no_https(&mut self, no_https: bool) {
+        self.no_https = no_https;
     }
 
-    /// Returns why a balancer cannot serve HTTPS, if it has said so.
-    fn no_https(&self, node: NodeId) -> Option<&Remark> {
-        if node == self.me { self.no_https.as_ref() } else { self.others.get(&node)?.1.no_https.as_ref() }
-    }
-
-    /// Returns a balancer that cannot serve HTTPS although others can, and the reason. This balancer comes first.
-    pub(super) fn balancer_without_https(&self) -> Option<(NodeId, &Remark)> {
-        let mut balancers = std::iter::once(&self.me).chain(self.balancers.keys()).filter(|_| !self.owners.is_empty());
-        balancers.find_map(|node| Some((*node, self.no_https(*node)?)))
+    /// Whether a balancer has said that it cannot serve HTTPS.
+    fn no_https(&self, node: NodeId) -> bool {
+        if node == self.me { self.no_https } else { self.others.get(&node).is_some_and(|(_, index)| index.no_https) }
     }
 
     /// Sets the active balancers and their indexes, and reassigns the names. A balancer owns no names if it sends no
@@ -205,7 +199,7 @@ impl Core {
             let node = balancer.0;
             self.silent_until(*balancer).is_none_or(|end| now.instant < end)
                 && !suspects.contains(node)
-                && self.no_https(*node).is_none()
+                && !self.no_https(*node)
         };
         let owners: Vec<NodeId> = self.balancers.iter().filter(is_owner).map(|(node, _)| *node).collect();
         if !is_same || self.owners != owners {
@@ -236,7 +230,7 @@ impl Core {
             is_public: state.is_public(),
             problem: state.reason(name).filter(|_| state.is_mine && state.backend.is_some()).map(Remark::from),
         };
-        Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https.clone(), key: None }
+        Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https, key: None }
     }
 
     /// Sets the names that are offered now. Certificates of other names stay in use until they expire.

@@ -52,7 +52,7 @@ fn secure_hosts(managed: &Managed, files: &[CertificateReport]) -> SecureHosts {
             CertificateName::Address(_) => hosts.has_address = true,
         }
     }
-    hosts.issued.extend(managed.held.iter().cloned());
+    hosts.issued.extend(managed.certificates.iter().map(|one| one.name.clone()));
     hosts.in_files.extend(files.iter().flat_map(|file| file.names.iter().cloned()));
     hosts.names.extend(hosts.in_files.iter().cloned());
     hosts.everywhere.extend(managed.everywhere.iter().map(ToString::to_string));

@@ -24,7 +24,7 @@ pub struct Settings {
 /// When a balancer gets certificates automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Only if the cluster may be reachable from the internet.
+    /// Only if the cluster may be reachable from the internet, and the template of generate mode is known to serve HTTPS.
     Auto,
     /// Always.
     On,

@@ -211,8 +211,7 @@ fn set_ports(board: &Board, listeners: &[ListenReport]) {
         Kind::new("listen-port", Alerting::Local("ports")).logged_after(Duration::from_millis(500));
     let subject = |listener: &ListenReport| format!("{}/{}", listener.port, listener.transport);
     let problem = |listener: &ListenReport| {
-        // The certificates say that another program has an optional port.
-        let error = listener.error.as_ref().filter(|_| !listener.optional)?;
+        let error = listener.error.as_ref()?;
         let (port, transport) = (listener.port, listener.transport.clone());
         let text = format!("port {port} ({transport}) is not open everywhere: {error}");
         Some(Problem::new(subject(listener), text).with_impact(Impact::ClosedPort { port, transport }))
@@ -488,8 +487,7 @@ mod tests {
         assert!(only_problem(|board| set_stores(board, &[store])).contains("seed store file:///s fails: 503"));
 
         let (transport, error) = ("http".to_owned(), Some("taken by nginx".to_owned()));
-        let taken =
-            ListenReport { port: port(), transport, addresses: Vec::new(), error: error.clone(), optional: false };
+        let taken = ListenReport { port: port(), transport, addresses: Vec::new(), error: error.clone() };
         assert!(only_problem(|board| set_ports(board, &[taken])).contains("port 80 (http)"));
 
         let generate = GenerateReport { target: "/etc/x".into(), error, ..GenerateReport::default() };

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::name::Port;
 use scrimp_report::GenerateCounters;
+use scrimp_sys::procfs;
 
 use super::nginx::{self, Block};
 use super::program::{self, ProgramError, shorten};
@@ -189,40 +190,6 @@ impl Apply {
             return outcome.map(|_| ());
         }
         self.run_check(&self.target.path).await.map(|_| ())
-    }
-
-    /// Checks whether the program can serve more names on port 443 without harm to the user's own sites. Returns
-    /// whether the generated file already listens on the port.
-    ///
-    /// # Errors
-    /// If another configuration file listens on the port, or if that cannot be determined. The message says what to do.
-    pub async fn check_port_443(&self) -> Result<bool, String> {
-        let present = self.present_text().await.unwrap_or_default();
-        let remedy = "set lb.https.mode = \"on\" and restart scrimp";
-        match self.template {
-            TemplateSource::Haproxy if haproxy::opens(&present, 443) => Ok(true),
-            TemplateSource::Haproxy => match haproxy::conflicting_port(&self.check, &self.target.path, "bind *:443") {
-                Some((place, _)) => Err(format!(
-                    "{place} opens port 443: remove that line and run `scrimp reload` to let scrimp serve HTTPS"
-                )),
-                None => Ok(false),
-            },
-            TemplateSource::Nginx | TemplateSource::NginxStream if include::has_server_on("443", &present) => Ok(true),
-            TemplateSource::Nginx | TemplateSource::NginxStream => match self.dump().await {
-                Some(dump) => match include::other_server_on("443", &dump, &self.target.path) {
-                    Some(file) => Err(format!(
-                        "{file} has a server on port 443 too, perhaps for the same name: if that is not so, {remedy}"
-                    )),
-                    None => Ok(false),
-                },
-                None => Err(format!(
-                    "scrimp cannot read nginx's configuration, which may have servers on port 443: if it has none, {remedy}"
-                )),
-            },
-            TemplateSource::File(_) => Err(format!(
-                "your own template may not serve HTTPS as templates/nginx.conf.tera does: if it does, {remedy}"
-            )),
-        }
     }
 
     /// Returns the text of the present file, or `None` if there is none.
@@ -546,7 +513,12 @@ impl Apply {
 
 /// Whether a program has the TCP port, on IPv4 or IPv6.
 fn is_in_use(port: Port) -> bool {
-    let is_in_use = |ip| TcpListener::bind((ip, port.get())).is_err_and(|error| error.kind() == ErrorKind::AddrInUse);
+    let is_in_use = |ip| match TcpListener::bind((ip, port.get())).map_err(|error| error.kind()) {
+        Err(ErrorKind::AddrInUse) => true,
+        // This process may lack the right to open ports below 1024.
+        Err(ErrorKind::PermissionDenied) => procfs::tcp_listeners(port.get()).is_ok_and(|found| !found.is_empty()),
+        Ok(_) | Err(_) => false,
+    };
     is_in_use(IpAddr::from(Ipv4Addr::UNSPECIFIED)) || is_in_use(Ipv6Addr::UNSPECIFIED.into())
 }
 

@@ -90,14 +90,6 @@ pub fn conflicting_default_server(dump: &str, target: &Path, text: &str) -> Opti
         .next()
 }
 
-/// Returns a file of the configuration `dump`, other than `target`, that has a server on a port.
-#[must_use]
-pub fn other_server_on(port: &str, dump: &str, target: &Path) -> Option<String> {
-    let target = canonical(target);
-    let mut servers = directives(dump).into_iter().filter(|directive| directive.listens_on(port));
-    servers.find(|directive| canonical(Path::new(directive.file)) != target).map(|directive| directive.file.to_owned())
-}
-
 /// Whether a file has a server on a port.
 #[must_use]
 pub fn has_server_on(port: &str, text: &str) -> bool {
@@ -327,19 +319,9 @@ server {
     }
 
     #[test]
-    fn other_servers_on_a_port_are_found() {
-        let target = Path::new("/etc/nginx/conf.d/scrimp.conf");
-        let find = |port: &str, listen: &str| {
-            let blog =
-                format!("# configuration file /etc/nginx/sites-enabled/blog:\nserver {{ listen {listen} ssl; }}\n");
-            other_server_on(port, &(DEBIAN.to_owned() + &blog), target)
-        };
-        for listen in ["443", "[::]:443", "10.0.0.1:443"] {
-            assert_eq!(find("443", listen).as_deref(), Some("/etc/nginx/sites-enabled/blog"), "{listen}");
-        }
-        assert_eq!(find("443", "8443"), None);
-        let ours = "# configuration file /etc/nginx/conf.d/scrimp.conf:\nserver { listen 443 ssl; }";
-        assert_eq!((other_server_on("443", ours, target), has_server_on("443", ours)), (None, true));
+    fn servers_on_a_port_are_found() {
+        let finds = |listen: &str| has_server_on("443", &format!("server {{ listen {listen} ssl; }}"));
+        assert_eq!(["443", "[::]:443", "10.0.0.1:443", "8443"].map(finds), [true, true, true, false]);
     }
 
     #[test]

@@ -42,6 +42,7 @@ pub mod template;
 pub mod variables;
 pub mod workers;
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{Ipv6Addr, TcpListener};
 use std::path::PathBuf;
@@ -52,13 +53,14 @@ use apply::{Apply, Outcome};
 use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
 use probe::Probe;
-use rejected::{Check, Groups, Rejected, Search};
+use rejected::{Check, Group, Groups, HTTPS, Rejected, Search};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::Drain;
 use scrimp_model::backoff::Backoff;
 pub use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::certificate::{Managed, ManagedSummary};
+use scrimp_model::name::Port;
 use scrimp_model::pool::{Pools, Route};
 use scrimp_report::{GenerateCounters, GenerateReport};
 use scrimp_sys::time::sleep_until;
@@ -154,15 +156,6 @@ pub fn preview(config: &Config, pools: &Pools, managed: &ManagedSummary) -> Resu
         .map(|rendered| rendered.text)
 }
 
-/// Checks whether nginx or HAProxy can serve more names on port 443 without harm to the user's own sites. Returns
-/// whether the generated file already listens on the port.
-///
-/// # Errors
-/// If another configuration file listens on the port, or if that cannot be determined. The message says what to do.
-pub async fn check_port_443(config: &Config) -> Result<bool, String> {
-    Apply::new(config, Arc::default()).map_err(|error| error.to_string())?.check_port_443().await
-}
-
 /// Generate mode, ready to run.
 #[derive(Debug)]
 pub struct Generator {
@@ -216,7 +209,7 @@ impl Renderer {
         let mut environment = self.environment.clone();
         environment.certificates.extend_from_slice(&own.certificates);
         (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
-        environment.challenged = own.challenged.clone();
+        environment.is_https_port_taken = left_out.contains(&Group::Port(HTTPS));
         let (forgeable, mut routes): (Vec<&Route>, Vec<&Route>) =
             rejected::routes(pools, left_out).into_iter().partition(|route| omitted::is_forgeable(route, pools));
         let mut omitted: Vec<String> = forgeable.into_iter().map(omitted::forgeable_warning).collect();
@@ -480,7 +473,10 @@ impl Run {
     /// Renders and applies the pools. Schedules a retry if that fails.
     async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
         let in_use = self.generator.apply.ports_in_use(self.rejected.ports()).await;
-        self.rejected.retry_ports(&pools, &in_use, Instant::now());
+        let for_acme = self.ports_for_acme(&pools, &managed);
+        self.rejected.retry_ports(&pools, &for_acme, &in_use, Instant::now());
+        // Once the new file is in place, the port would count as its own.
+        let mut taken = self.generator.apply.ports_in_use(for_acme).await;
         if let Some(backend) = self.rejected.due_backend(&pools, Instant::now()) {
             let others = &self.rejected.groups() - &[backend.clone()].into();
             let check = self.try_out(&pools, &managed, others).await;
@@ -505,8 +501,12 @@ impl Run {
             self.rejected = found;
             (outcome, warnings) = self.write(&pools, &managed).await;
         }
-        if matches!(outcome, Err(Error::Reload(_)))
-            && let Some(written) = self.write_without_taken_ports(&pools, &managed).await
+        if matches!(outcome, Err(Error::Reload(_))) {
+            taken.extend(self.generator.apply.ports_in_use(rejected::claimed_ports(&pools)).await);
+        }
+        // A taken port 443 can also fail the check, or keep a stopped nginx from starting.
+        if outcome.is_err()
+            && let Some(written) = self.write_without_ports(&taken, &pools, &managed).await
         {
             (outcome, warnings) = written;
         }
@@ -547,19 +547,26 @@ impl Run {
         (outcome, [self.rejected.warnings(pools), omitted].concat())
     }
 
-    /// Like [`Run::write`], without the claimed ports that are in use. Returns `None` if that does not help.
-    async fn write_without_taken_ports(
+    /// Returns port 443 if only automatic HTTPS needs it. The sites are still served over HTTP without it.
+    fn ports_for_acme(&self, pools: &Pools, managed: &Managed) -> BTreeSet<Port> {
+        let has_names = !managed.certificates.is_empty() || !managed.pending.is_empty();
+        let has_files = !self.generator.renderer.environment.certificates.is_empty();
+        (has_names && !has_files && !rejected::claims_https_port(pools)).then_some(HTTPS).into_iter().collect()
+    }
+
+    /// Like [`Run::write`], without the `taken` ports. Returns `None` if that does not help.
+    async fn write_without_ports(
         &mut self,
+        taken: &BTreeSet<Port>,
         pools: &Arc<Pools>,
         managed: &Arc<Managed>,
     ) -> Option<(Result<Outcome, Error>, Vec<String>)> {
-        let in_use = self.generator.apply.ports_in_use(rejected::claimed_ports(pools)).await;
-        let without = self.rejected.without_ports(&in_use, Instant::now())?;
+        let without = self.rejected.without_ports(taken, Instant::now())?;
         let before = std::mem::replace(&mut self.rejected, without);
         // Only a reload that succeeds shows that the ports were the cause.
         self.generator.apply.force_reload();
         let written = self.write(pools, managed).await;
-        if written.0.is_err() {
+        if !matches!(written.0, Ok(_) | Err(Error::NotRunning(_))) {
             self.rejected = before;
             return None;
         }

@@ -27,8 +27,6 @@ pub(super) struct Own {
     pub(super) thumbprint: String,
     /// The certificates. The first one is for clients whose SNI is missing or unknown.
     pub(super) certificates: Vec<CertificateNames>,
-    /// The names without a certificate here whose ACME challenges are answered.
-    pub(super) challenged: BTreeSet<String>,
     /// The names whose certificate every balancer has. Their clients may be redirected to HTTPS.
     pub(super) everywhere: BTreeSet<String>,
 }
@@ -48,9 +46,8 @@ impl CertificateDirectory {
     /// Returns the certificates with the paths of their files. Reads and writes nothing.
     pub(super) fn describe(&self, managed: &ManagedSummary) -> Own {
         let Some(thumbprint) = &managed.thumbprint else { return Own::default() };
-        let [everywhere, challenged] =
-            [&managed.everywhere, &managed.challenged].map(|names| names.iter().map(ToString::to_string).collect());
-        let mut own = Own { thumbprint: thumbprint.to_string(), everywhere, challenged, certificates: Vec::new() };
+        let everywhere = managed.everywhere.iter().map(ToString::to_string).collect();
+        let mut own = Own { thumbprint: thumbprint.to_string(), everywhere, certificates: Vec::new() };
         if managed.issued.is_empty() && managed.pending.is_empty() {
             return own;
         }

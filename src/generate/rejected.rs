@@ -4,7 +4,8 @@
 //! decides, in a binary search. Only backends with `--domain` are left out: the others may take any site anyway. Small offers
 //! are tried first, so a large one cannot put the blame on another with which it collides.
 //!
-//! The check does not notice a port that another program has. Only the reload fails then, and that port is left out.
+//! The check does not notice a port that another program has. Only the reload fails then, and that port is left out
+//! if only backends with `--domain` or automatic HTTPS need it.
 //!
 //! This module does no I/O.
 
@@ -24,6 +25,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const RETRY_FACTOR: u32 = 6;
 /// Time until a port is tried again although it is still in use. nginx itself may have it, and then it does no harm.
 const PORT_RETRY_PAUSE: Duration = Duration::from_secs(600);
+
+/// The port of automatic HTTPS.
+pub(crate) const HTTPS: Port = const { Port::new(443).unwrap() };
 
 /// Routes that are left out together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -51,10 +55,15 @@ pub(crate) fn claimed_ports(pools: &Pools) -> BTreeSet<Port> {
     let limited = limited_backends(pools);
     let is_claimed =
         |route: &&Route| route.https == AutoHttps::None && backends_of(route).any(|one| limited.contains(&one));
-    let tcp = pools.routes.iter().filter(|route| tcp_port(route).is_some());
+    let tcp = pools.routes.iter().filter(|route| tcp_port(route).is_some() && route.https != AutoHttps::Copy);
     let (claimed, others): (Vec<&Route>, Vec<&Route>) = tcp.partition(is_claimed);
     let ports = |routes: Vec<&Route>| routes.iter().map(|route| route.listen).collect::<BTreeSet<_>>();
     &ports(claimed) - &ports(others)
+}
+
+/// Whether an application asks for port 443. Otherwise the port is open only for certificates.
+pub(crate) fn claims_https_port(pools: &Pools) -> bool {
+    pools.routes.iter().any(|route| tcp_port(route) == Some(HTTPS) && route.https != AutoHttps::Copy)
 }
 
 /// Returns the routes in which none of `left_out` has a part. A route that is shared goes too: without the backend's other
@@ -122,9 +131,16 @@ impl Rejected {
         (!new.is_empty()).then_some(next)
     }
 
-    /// Puts the ports back into the file that are no longer claimed or `in_use`, and one whose retry is due.
-    pub(crate) fn retry_ports(&mut self, pools: &Pools, in_use: &BTreeSet<Port>, now: Instant) {
-        let claimed = if self.ports.is_empty() { return } else { claimed_ports(pools) };
+    /// Puts the ports back into the file that are no longer claimed or `in_use`, and one whose retry is due. `for_acme` are
+    /// the ports that automatic HTTPS claims.
+    pub(crate) fn retry_ports(
+        &mut self,
+        pools: &Pools,
+        for_acme: &BTreeSet<Port>,
+        in_use: &BTreeSet<Port>,
+        now: Instant,
+    ) {
+        let claimed = if self.ports.is_empty() { return } else { &claimed_ports(pools) | for_acme };
         self.ports.retain(|port, _| claimed.contains(port) && in_use.contains(port));
         if let Some((&port, _)) = self.ports.iter().find(|(_, due)| **due <= now) {
             self.ports.remove(&port);
@@ -138,6 +154,11 @@ impl Rejected {
             format!("the applications of {whose} are not served: change them, or use lb.mode = \"proxy\"; with them, {error}")
         });
         let ports = self.ports.keys().map(|port| {
+            if *port == HTTPS && !claims_https_port(pools) {
+                return "HTTPS is not served, because another program or your own configuration has port 443: free the \
+                        port, or set lb.https.mode = \"off\" and restart scrimp"
+                    .to_owned();
+            }
             let nodes = pools.routes.iter().filter(|route| tcp_port(route) == Some(*port)).flat_map(|route| route.nodes.iter());
             let names = Vec::from_iter(nodes.map(NodeName::as_str).collect::<BTreeSet<_>>()).join(", ");
             format!(

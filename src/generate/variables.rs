@@ -36,8 +36,8 @@ pub struct Environment {
     pub certificates: Vec<CertificateNames>,
     /// The thumbprint of the ACME account key, for HTTP-01 challenges. Empty if automatic HTTPS is off.
     pub thumbprint: String,
-    /// The names without a certificate whose ACME challenges are answered.
-    pub challenged: BTreeSet<String>,
+    /// Whether port 443 is left out of the file, because another program has it.
+    pub is_https_port_taken: bool,
     /// The names whose ACME certificate every balancer has.
     pub everywhere: BTreeSet<String>,
     /// Settings for the verification of backends' certificates. If no `ca` is configured, it is the system's CA bundle.
@@ -365,6 +365,7 @@ fn http_ports(
 /// Returns the ports that are open even if no application claims them.
 fn standing_ports(needs_port_80: bool, environment: &Environment) -> Vec<u16> {
     match (environment.certificates.is_empty(), needs_port_80) {
+        (false, _) if environment.is_https_port_taken => vec![80],
         (false, _) => vec![80, 443],
         (true, true) => vec![80],
         (true, false) => vec![],

@@ -134,7 +134,7 @@ struct Balancer {
     /// The certificates in use, for the reports about them.
     certificates: watch::Sender<Vec<Certificate>>,
     renewals: Renewals,
-    /// The settings of generate mode, for the ACME client.
+    /// The settings of generate mode, for the removals.
     generate: watch::Sender<Option<scrimp_generate::Config>>,
     /// Passes new keys to the ACME client. `None` if automatic HTTPS is off.
     inbox: Option<Inbox>,
@@ -217,11 +217,11 @@ impl Balancer {
         let inbox = https.as_ref().map(Https::inbox);
         let (generate, settings) = watch::channel(node.config.lb.generate.clone());
         let file = sources.generate.clone();
-        effect.follow(removals::Senders { pools: pools.clone(), file, settings: settings.clone() });
+        effect.follow(removals::Senders { pools: pools.clone(), file, settings });
         node.balancers.publish(|state| state.generates = is_generating);
         if let Some(https) = https {
             let files = certificate_reports.clone();
-            acme::start(https, &mut node, &mut sources, pools.clone(), files, output.visited(), settings, &failover);
+            acme::start(https, &mut node, &mut sources, pools.clone(), files, &failover);
         }
         let (roster, files) = (node.gossip.roster.clone(), certificate_reports.clone());
         let (managed, ports) = (sources.managed.clone(), sources.listeners.clone());

@@ -34,8 +34,6 @@ mod udp;
 mod upstream;
 mod worker;
 
-use std::collections::BTreeSet;
-use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -46,7 +44,6 @@ use anyhow::Context;
 use arc_swap::ArcSwap;
 #[cfg(feature = "testing")]
 pub use http::testing;
-pub use listen::port_443_problem;
 use scrimp_model::certificate::Managed;
 use scrimp_model::pool::Pools;
 use scrimp_report::balancers::BalancerState;
@@ -67,7 +64,6 @@ use crate::limit::logins::Logins;
 use crate::limit::memory::{self, Budget};
 use crate::limit::rates::Rates;
 use crate::listen::manager;
-pub use crate::listen::visited::Visited;
 use crate::log::failures::FailureLog;
 use crate::log::requests;
 #[cfg(feature = "testing")]
@@ -114,7 +110,6 @@ impl Proxy {
             tls: tls::Tls::new(&config)?,
             tunnels,
             state,
-            visited: Visited::default(),
             failures: FailureLog::default(),
             reconfigured: Notify::new(),
             admission: Arc::new(Admission::new(&config.limits, memory, worker_count)),
@@ -159,12 +154,6 @@ impl Proxy {
         self.listeners.clone()
     }
 
-    /// Returns a watch of the addresses of this machine at which clients from other networks have used HTTP or HTTPS.
-    #[must_use]
-    pub fn visited(&self) -> watch::Receiver<Arc<BTreeSet<SocketAddr>>> {
-        self.shared.visited.watch()
-    }
-
     /// Returns a future that is ready when a worker or another part of the proxy has ended. Unless the proxy was
     /// drained or dropped, that means a panic, and that some clients are not served any more.
     pub fn stopped(&self) -> WaitForCancellationFutureOwned {
@@ -200,7 +189,7 @@ impl Proxy {
     pub fn sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
         let sockets = self.sockets.get();
         let copies: Vec<Vec<PassedSocket>> =
-            sockets.iter().map(|one| one.socket.copy()).collect::<std::io::Result<_>>()?;
+            sockets.iter().map(listen::ListenSocket::copy).collect::<std::io::Result<_>>()?;
         Ok(copies.into_iter().flatten().collect())
     }
 

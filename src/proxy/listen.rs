@@ -1,8 +1,6 @@
 //! Opens the listening sockets for TCP and UDP, and explains why a port cannot be opened.
 
 pub(crate) mod manager;
-pub(crate) mod port_owner;
-pub(crate) mod visited;
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
@@ -15,38 +13,47 @@ use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
+use scrimp_sys::procfs::{self, SocketOwner};
 use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
 
-use crate::listen::port_owner::{Marked, PortMarker, PortOwner};
 use crate::upstream::connect::{keep_alive, set_options};
 
 /// The listen backlog: how many clients may wait to be accepted. The kernel lowers it to net.core.somaxconn (4,096 on
 /// Linux).
 const BACKLOG: i32 = 4096;
 
-/// Advice if another program has port 443 and no application asks for it.
-pub(super) const LEAVE_HTTPS: &str = "let it serve HTTPS and pass requests on to port 80";
-
 /// An open listen port at one address.
 #[derive(Debug, Clone)]
 pub(super) struct ListenSocket {
     pub(super) port: Port,
     pub(super) socket: Listening,
+    /// Whether systemd keeps the sockets open too, so that the port cannot be closed. See [`scrimp_sys::inherited`].
+    is_kept: bool,
+}
+
+impl ListenSocket {
+    /// Copies the file descriptors of the port, for the process that replaces this one.
+    pub(super) fn copy(&self) -> io::Result<Vec<PassedSocket>> {
+        match &self.socket {
+            Listening::Tcp(socket) => Ok(vec![PassedSocket::copy(socket, self.is_kept)?]),
+            Listening::Udp(all) => all.iter().map(|socket| PassedSocket::copy(socket, self.is_kept)).collect(),
+        }
+    }
 }
 
 /// The sockets of a listen port.
 #[derive(Debug, Clone)]
 pub(super) enum Listening {
     /// One socket for all workers.
-    Tcp(Arc<Marked<TcpListener>>),
+    Tcp(Arc<TcpListener>),
     /// One socket for each worker.
-    Udp(Arc<Marked<Vec<Arc<UdpSocket>>>>),
+    Udp(Arc<Vec<Arc<UdpSocket>>>),
 }
 
 /// Returns how many descriptors a listen port takes at each address. With TCP, that is one and another one for each
-/// worker; with UDP, one for each worker. The sign (see `holder`) takes one more.
+/// worker; with UDP, one for each worker.
 pub(super) fn descriptors(protocol: IpProtocol, workers: usize) -> usize {
-    workers + if protocol == IpProtocol::Udp { 1 } else { 2 }
+    workers + usize::from(protocol == IpProtocol::Tcp)
 }
 
 impl Listening {
@@ -55,27 +62,6 @@ impl Listening {
         match self {
             Self::Tcp(socket) => Arc::as_ptr(socket) as usize,
             Self::Udp(sockets) => Arc::as_ptr(sockets) as usize,
-        }
-    }
-
-    /// Copies the file descriptors of the port, for the process that replaces this one.
-    pub(super) fn copy(&self) -> io::Result<Vec<PassedSocket>> {
-        let (mut copies, sign) = match self {
-            Self::Tcp(socket) => (vec![PassedSocket::copy(&socket.sockets, socket.is_kept)?], &socket.sign),
-            Self::Udp(all) => {
-                let copies = all.iter().map(|socket| PassedSocket::copy(socket, all.is_kept));
-                (copies.collect::<io::Result<_>>()?, &all.sign)
-            }
-        };
-        copies.extend(sign.as_deref().map(PortMarker::copy).transpose()?);
-        Ok(copies)
-    }
-
-    /// Whether systemd keeps the sockets open too. Such a port cannot be closed.
-    pub(super) fn is_kept(&self) -> bool {
-        match self {
-            Self::Tcp(socket) => socket.is_kept,
-            Self::Udp(sockets) => sockets.is_kept,
         }
     }
 }
@@ -88,31 +74,34 @@ pub(super) type Sockets = Arc<Vec<ListenSocket>>;
 pub(super) enum ListenError {
     /// This machine does not support IPv4 or IPv6, which is fine.
     NoSuchFamily,
-    /// The port is in use. Holds the reason and a remedy, to which another can be added.
-    Taken(String),
+    /// The port is in use. [`explain_taken`] names the program.
+    Taken,
     /// Any other error. Holds the reason and a remedy.
     Failed(String),
 }
 
-/// Opens a port for TCP. An IPv6 socket accepts only IPv6, since IPv4 has its own address in `lb.bind`.
-pub(super) fn open(address: SocketAddr) -> Result<Marked<TcpListener>, ListenError> {
-    let given = inherited::take(Type::STREAM, &address.into());
-    let is_kept = given.as_ref().is_some_and(|given| given.is_kept);
-    let listener = given.map_or_else(|| bind(address), |given| Ok(given.socket)).and_then(listen);
-    let listener = listener.map_err(|error| explain(address, &error, IpProtocol::Tcp))?;
-    Ok(Marked { sign: PortMarker::create(&listener), sockets: listener, is_kept })
-}
-
-/// Opens a port for UDP.
-pub(super) fn open_udp(address: SocketAddr, workers: usize) -> Result<Marked<Vec<Arc<UdpSocket>>>, ListenError> {
-    let given: Vec<PassedSocket> =
-        std::iter::from_fn(|| inherited::take(Type::DGRAM, &address.into())).take(workers).collect();
+/// Opens a port at one address, or takes its sockets from systemd or from the process before this one.
+pub(super) fn open(
+    port: Port,
+    address: SocketAddr,
+    protocol: IpProtocol,
+    workers: usize,
+) -> Result<ListenSocket, ListenError> {
+    let (kind, count) = if protocol == IpProtocol::Udp { (Type::DGRAM, workers) } else { (Type::STREAM, 1) };
+    let given: Vec<PassedSocket> = std::iter::from_fn(|| inherited::take(kind, &address.into())).take(count).collect();
     let is_kept = given.iter().any(|given| given.is_kept);
-    let given = given.into_iter().map(|given| given.socket).collect();
-    let sockets = open_shared(address, workers, given).map_err(|error| explain(address, &error, IpProtocol::Udp))?;
-    Ok(Marked { sign: sockets.first().and_then(PortMarker::create), sockets, is_kept })
+    let mut given: Vec<Socket> = given.into_iter().map(|given| given.socket).collect();
+    let socket = match protocol {
+        IpProtocol::Tcp => {
+            let socket = given.pop().map_or_else(|| bind(address), Ok);
+            socket.and_then(listen).map(|listener| Listening::Tcp(Arc::new(listener)))
+        }
+        IpProtocol::Udp => open_shared(address, workers, given).map(|sockets| Listening::Udp(Arc::new(sockets))),
+    };
+    Ok(ListenSocket { port, socket: socket.map_err(|error| explain(address, &error))?, is_kept })
 }
 
+/// Binds a TCP socket. An IPv6 socket accepts only IPv6, since IPv4 has its own address in `lb.bind`.
 fn bind(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
@@ -224,31 +213,30 @@ fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns why port 443 cannot be opened at all addresses, if a program uses it. Opens nothing.
-#[must_use]
-pub fn port_443_problem() -> Option<String> {
-    let mut addresses = [SocketAddr::from(([0; 4], 443)), SocketAddr::from(([0_u16; 8], 443))].into_iter();
-    let address = addresses.find(|address| PortOwner::of(*address, IpProtocol::Tcp) != PortOwner::Nobody)?;
-    Some(format!("{}, or {LEAVE_HTTPS}", taken(address, IpProtocol::Tcp)))
-}
-
-fn taken(address: SocketAddr, protocol: IpProtocol) -> String {
-    let (port, ip, kind) = (address.port(), address.ip(), if protocol == IpProtocol::Udp { 'u' } else { 't' });
-    let program = match port_owner::process(address, protocol) {
-        // A port for applications would have a sign.
-        Some(process) if process.is_scrimp() && PortOwner::of(address, protocol) == PortOwner::Other => {
-            return format!(
-                "port {port} is taken at {ip} by {process}, for its gossip or its admin API: change node.bind or admin.listen"
-            );
-        }
-        Some(process) => format!("{process}, which has it,"),
-        None => format!("the program that has it (ss -l{kind}np 'sport = :{port}')"),
+/// Names the program that has a port, and a remedy. This searches the file descriptors of all processes.
+pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> String {
+    let (port, ip) = (address.port(), address.ip());
+    let (sockets, flag) = match protocol {
+        IpProtocol::Tcp => (procfs::tcp_listeners(port), 't'),
+        IpProtocol::Udp => (procfs::udp_listeners(port), 'u'),
     };
-    format!("port {port} is taken at {ip}: stop {program} and run `scrimp reload`")
+    let mut sockets = sockets.unwrap_or_default();
+    sockets.retain(|socket| {
+        let other = socket.address.ip().to_canonical();
+        other == ip || other.is_ipv4() == ip.is_ipv4() && (other.is_unspecified() || ip.is_unspecified())
+    });
+    let taken = format!("port {port} is taken at {ip}");
+    match SocketOwner::of(&sockets) {
+        Some(owner) if owner.id == std::process::id() || owner.name == "scrimp" => {
+            format!("{taken} by {owner}: if that is its gossip or admin port, change node.bind or admin.listen")
+        }
+        Some(owner) => format!("{taken} by {owner}: stop that program"),
+        None => format!("{taken}: stop the program that has it (ss -l{flag}np 'sport = :{port}')"),
+    }
 }
 
 /// Explains an error.
-fn explain(address: SocketAddr, error: &io::Error, protocol: IpProtocol) -> ListenError {
+fn explain(address: SocketAddr, error: &io::Error) -> ListenError {
     use rustix::io::Errno;
     let code = error.raw_os_error();
     let is = |errno: Errno| code == Some(errno.raw_os_error());
@@ -258,7 +246,7 @@ fn explain(address: SocketAddr, error: &io::Error, protocol: IpProtocol) -> List
     }
     let port = address.port();
     if error.kind() == io::ErrorKind::AddrInUse {
-        return ListenError::Taken(taken(address, protocol));
+        return ListenError::Taken;
     }
     ListenError::Failed(match error.kind() {
         io::ErrorKind::PermissionDenied => format!(
@@ -276,6 +264,13 @@ fn explain(address: SocketAddr, error: &io::Error, protocol: IpProtocol) -> List
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn open_tcp(address: SocketAddr) -> Result<Arc<TcpListener>, ListenError> {
+        match open(Port::new(1).unwrap(), address, IpProtocol::Tcp, 1)?.socket {
+            Listening::Tcp(listener) => Ok(listener),
+            Listening::Udp(_) => panic!("{address} is open for UDP"),
+        }
+    }
 
     #[test]
     fn closing_port_keeps_queued_clients_and_takes_no_new_ones() {
@@ -299,31 +294,28 @@ mod tests {
     #[test]
     fn listen_errors_name_the_remedy() {
         let address: SocketAddr = "0.0.0.0:1".parse().unwrap();
-        let reason = |errno: rustix::io::Errno| match explain(address, &errno.into(), IpProtocol::Tcp) {
-            ListenError::Failed(reason) | ListenError::Taken(reason) => reason,
+        let reason = |errno: rustix::io::Errno| match explain(address, &errno.into()) {
+            ListenError::Failed(reason) => reason,
+            ListenError::Taken => explain_taken(address, IpProtocol::Tcp),
             ListenError::NoSuchFamily => panic!("{errno:?}"),
         };
         assert!(reason(rustix::io::Errno::ADDRINUSE).contains("ss -ltnp 'sport = :1'"));
         assert!(reason(rustix::io::Errno::ACCESS).contains("CAP_NET_BIND_SERVICE"));
         assert!(reason(rustix::io::Errno::ADDRNOTAVAIL).contains("does not have that address"));
-        let nothing = explain("[::]:80".parse().unwrap(), &rustix::io::Errno::AFNOSUPPORT.into(), IpProtocol::Tcp);
+        let nothing = explain("[::]:80".parse().unwrap(), &rustix::io::Errno::AFNOSUPPORT.into());
         assert!(matches!(nothing, ListenError::NoSuchFamily));
     }
 
     #[test]
     fn port_of_the_gossip_needs_no_stop_of_scrimp() {
         let gossip = TcpListener::bind("127.0.0.1:0").unwrap();
-        match open(gossip.local_addr().unwrap()) {
-            Err(ListenError::Taken(reason)) => {
-                assert!(reason.ends_with("its admin API: change node.bind or admin.listen"), "{reason}");
-            }
-            other => panic!("{other:?}"),
-        }
+        let reason = explain_taken(gossip.local_addr().unwrap(), IpProtocol::Tcp);
+        assert!(reason.ends_with("change node.bind or admin.listen"), "{reason}");
     }
 
     #[test]
     fn accepted_connections_inherit_socket_options() {
-        let listener = open("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = open_tcp("127.0.0.1:0".parse().unwrap()).unwrap();
         let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         listener.set_nonblocking(false).unwrap();
         let accepted = Socket::from(listener.accept().unwrap().0);
@@ -335,13 +327,13 @@ mod tests {
 
     #[test]
     fn ipv4_and_ipv6_open_the_same_port() {
-        let v4 = open("0.0.0.0:0".parse().unwrap()).unwrap();
+        let v4 = open_tcp("0.0.0.0:0".parse().unwrap()).unwrap();
         let port = v4.local_addr().unwrap().port();
-        match open(SocketAddr::from(([0_u16; 8], port))) {
+        match open_tcp(SocketAddr::from(([0_u16; 8], port))) {
             Ok(_) | Err(ListenError::NoSuchFamily) => {}
-            Err(ListenError::Failed(reason) | ListenError::Taken(reason)) => panic!("{reason}"),
+            Err(error) => panic!("{error:?}"),
         }
-        assert!(matches!(open(SocketAddr::from(([0, 0, 0, 0], port))), Err(ListenError::Taken(_))));
+        assert!(matches!(open_tcp(SocketAddr::from(([0, 0, 0, 0], port))), Err(ListenError::Taken)));
     }
 
     #[test]

@@ -203,7 +203,7 @@ impl Worker {
         }
     }
 
-    async fn accept(self: Rc<Self>, ListenSocket { port, socket: listening }: ListenSocket) {
+    async fn accept(self: Rc<Self>, ListenSocket { port, socket: listening, .. }: ListenSocket) {
         let ended = match &listening {
             // All workers accept from one socket, so that no client waits for a busy worker while another one is free.
             Listening::Tcp(socket) => match socket.try_clone().and_then(TcpListener::from_std) {
@@ -214,7 +214,7 @@ impl Worker {
                 Err(error) => Err(error),
             },
             Listening::Udp(sockets) => match sockets.get(self.index) {
-                Some(socket) => udp::serve(Rc::clone(&self), port, Arc::clone(socket), sockets.sign.clone()).await,
+                Some(socket) => udp::serve(Rc::clone(&self), port, Arc::clone(socket)).await,
                 None => Ok(()),
             },
         };
@@ -340,21 +340,14 @@ impl Worker {
             PortProtocol::Http if self.shared.tls.is_tls_port(port, &self.shared.config.load()) => {
                 self.spawn(at, async move {
                     let shared = &worker.shared;
-                    let local = client.local_addr();
                     if let Some(client) = shared.tls.accept(shared, guard.account(), client, port, since).await {
-                        local.into_iter().for_each(|local| shared.visited.note(peer, local));
                         // The time for the handshake does not count for the first request.
                         let serving = http1::serve(Rc::clone(&worker), client, peer, port, Instant::now(), guard);
                         worker.spawn(at, serving);
                     }
                 });
             }
-            PortProtocol::Http => {
-                if port == self.shared.config.load().https.clear_port {
-                    client.local_addr().into_iter().for_each(|local| self.shared.visited.note(peer, local));
-                }
-                self.spawn(at, http1::serve(worker, client.into(), peer, port, since, guard));
-            }
+            PortProtocol::Http => self.spawn(at, http1::serve(worker, client.into(), peer, port, since, guard)),
             PortProtocol::None => {}
         }
     }

@@ -17,7 +17,6 @@ use crate::limit::logins::Logins;
 use crate::limit::memory::Budget;
 use crate::limit::rates::Rates;
 use crate::limit::temporary_file::Usage;
-use crate::listen::visited::Visited;
 use crate::log::failures::FailureLog;
 use crate::settings::Config;
 use crate::tls;
@@ -31,7 +30,6 @@ pub(super) struct Shared {
     pub(super) tunnels: Arc<Tunnels>,
     /// The state of this balancer, for the ready path.
     pub(super) state: watch::Receiver<Arc<BalancerState>>,
-    pub(super) visited: Visited,
     pub(super) failures: FailureLog,
     /// Notified when the settings have changed.
     pub(super) reconfigured: Notify,

@@ -186,11 +186,6 @@ impl Tls {
     pub(super) fn is_managed(&self, host: &str) -> bool {
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || self.server.table().is_managed(host)
     }
-
-    /// Whether another balancer obtains the certificate for this host with ACME, although this one cannot serve it.
-    pub(super) fn is_challenged(&self, host: &str) -> bool {
-        self.server.table().is_challenged(host)
-    }
 }
 
 /// Whether a client's connection uses TLS.

@@ -38,7 +38,6 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::limit::admission::FlowSlot;
-use crate::listen::port_owner::PortMarker;
 use crate::udp::flow::{Entry, Flow, Listener};
 use crate::upstream::connect::{is_local_error, is_own_listener};
 use crate::upstream::removal::{RemovalWatch, is_cut};
@@ -86,15 +85,10 @@ fn watched<T: AsRawFd>(socket: T) -> io::Result<AsyncFd<T>> {
     AsyncFd::with_interest(socket, INTEREST)
 }
 
-/// Serves the datagrams that one socket receives, until it is aborted. `sign` is the port marker of the socket.
-pub(super) async fn serve(
-    worker: Rc<Worker>,
-    port: Port,
-    socket: Arc<UdpSocket>,
-    sign: Option<Arc<PortMarker>>,
-) -> io::Result<()> {
+/// Serves the datagrams that one socket receives, until it is aborted.
+pub(super) async fn serve(worker: Rc<Worker>, port: Port, socket: Arc<UdpSocket>) -> io::Result<()> {
     let bound = socket.local_addr()?;
-    let listener = Rc::new(Listener { socket: watched(socket)?, bound, _sign: sign });
+    let listener = Rc::new(Listener { socket: watched(socket)?, bound });
     let group = worker.udp.flows.borrow_mut().open_group();
     let guard = GroupGuard { worker: Rc::clone(&worker), group };
     loop {

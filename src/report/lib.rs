@@ -503,9 +503,6 @@ pub struct ListenReport {
     pub addresses: Vec<SocketAddr>,
     /// Why the port is not open, or not at all addresses.
     pub error: Option<String>,
-    /// Whether no application asks for the port. It is port 443, with certificates that the balancer gets by itself.
-    #[serde(default)]
-    pub optional: bool,
 }
 
 impl ListenReport {

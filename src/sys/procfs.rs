@@ -165,6 +165,31 @@ pub fn processes() -> impl Iterator<Item = Process> {
     procfs::process::all_processes().into_iter().flatten().flatten().map(Process)
 }
 
+/// The process that has a socket. It is displayed as `nginx (process 12)`.
+#[derive(Debug)]
+pub struct SocketOwner {
+    /// The name of the program.
+    pub name: String,
+    /// The process id.
+    pub id: u32,
+}
+
+impl SocketOwner {
+    /// Finds a process that has one of the sockets. Returns `None` if none is visible: only root may look into the
+    /// processes of other users.
+    #[must_use]
+    pub fn of(sockets: &[Socket]) -> Option<Self> {
+        let process = processes().find(|process| process.has_any(sockets))?;
+        Some(Self { name: process.stat()?.name, id: process.id() })
+    }
+}
+
+impl std::fmt::Display for SocketOwner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} (process {})", self.name, self.id)
+    }
+}
+
 /// A process. Each method reads `/proc` again, and returns an empty result if the process has ended or may not be read.
 #[derive(Debug)]
 pub struct Process(procfs::process::Process);

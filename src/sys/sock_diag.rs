@@ -1,4 +1,4 @@
-//! Asks the kernel about the TCP connections of this machine: their clients, send queues and unanswered requests.
+//! Asks the kernel about the TCP connections of this machine: their users, send queues and unanswered requests.
 //!
 //! nginx does not tell scrimp about its requests, and the proxy does not understand the protocols of TCP applications.
 //! But for each connection, the kernel knows when data was last sent and received. The program `ss` asks in the same way:
@@ -109,7 +109,7 @@ fn ask(addresses: &HashSet<SocketAddr>, now: Instant) -> io::Result<HashMap<Sock
         [(AF_INET, addresses.iter().any(SocketAddr::is_ipv4)), (AF_INET6, addresses.iter().any(SocketAddr::is_ipv6))]
     {
         if is_needed {
-            list(&request(family, Side::Remote, port), |socket| {
+            list(&request(family, port), |socket| {
                 let connection = Connection::read(socket).filter(|connection| addresses.contains(&connection.to));
                 if let Some(connection) = connection {
                     connection.add_to(traffic.entry(connection.to).or_default(), now);
@@ -118,20 +118,6 @@ fn ask(addresses: &HashSet<SocketAddr>, now: Instant) -> io::Result<HashMap<Sock
         }
     }
     Ok(traffic)
-}
-
-/// Calls `found` for each client that uses a TCP port of this machine, or has used it within the last minute, with the address
-/// of the client and the own one.
-///
-/// # Errors
-/// If the kernel refuses the request, for example without the module `tcp_diag`.
-pub fn clients(port: u16, mut found: impl FnMut(SocketAddr, SocketAddr)) -> io::Result<()> {
-    for family in [AF_INET, AF_INET6] {
-        list(&request(family, Side::Own, port), |socket| {
-            found(address(socket, Side::Remote), address(socket, Side::Own));
-        })?;
-    }
-    Ok(())
 }
 
 /// Returns how many bytes were written to a TCP connection that its peer has not acknowledged yet. `ss` calls this `Send-Q`.
@@ -230,21 +216,11 @@ enum Side {
     Remote,
 }
 
-/// Returns the request for all TCP connections with this port, or with any port for 0. With the own port, it includes
-/// connections that have ended a moment ago.
-fn request(family: u8, side: Side, port: u16) -> Vec<u8> {
-    let ended = StateFlags::FIN_WAIT1
-        | StateFlags::FIN_WAIT2
-        | StateFlags::TIME_WAIT
-        | StateFlags::CLOSE_WAIT
-        | StateFlags::LAST_ACK
-        | StateFlags::CLOSING;
+/// Returns the request for all TCP connections to this remote port, or to any port for 0.
+fn request(family: u8, port: u16) -> Vec<u8> {
     // The addresses are all zeros, which is the same for both families.
-    let any = SocketId::new_v4();
-    let (extensions, states, socket_id) = match side {
-        Side::Own => (ExtensionFlags::empty(), StateFlags::ESTABLISHED | ended, SocketId { source_port: port, ..any }),
-        Side::Remote => (ExtensionFlags::INFO, StateFlags::ESTABLISHED, SocketId { destination_port: port, ..any }),
-    };
+    let socket_id = SocketId { destination_port: port, ..SocketId::new_v4() };
+    let (extensions, states) = (ExtensionFlags::INFO, StateFlags::ESTABLISHED);
     encode(InetRequest { family, protocol: IPPROTO_TCP, extensions, states, socket_id }, NLM_F_DUMP)
 }
 
@@ -361,26 +337,6 @@ mod tests {
     }
 
     #[test]
-    fn kernel_tells_which_clients_use_a_port() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let own = listener.local_addr().unwrap();
-        let seen = || {
-            let mut seen = Vec::new();
-            clients(own.port(), |client, own| seen.push((client, own))).unwrap();
-            seen
-        };
-        assert_eq!(seen(), []);
-        let mut client = TcpStream::connect(own).unwrap();
-        let expected = [(client.local_addr().unwrap(), own)];
-        assert_eq!(seen(), expected);
-        // The server ends the connection first, as nginx does with idle ones.
-        drop(listener.accept().unwrap());
-        assert_eq!(client.read(&mut [0]).unwrap(), 0);
-        drop(client);
-        assert_eq!(seen(), expected);
-    }
-
-    #[test]
     fn kernel_tells_how_much_is_unacknowledged() {
         check_send_queue("127.0.0.1", "127.0.0.1");
     }
@@ -406,7 +362,7 @@ mod tests {
 
     #[test]
     fn damaged_messages_are_refused() {
-        let full = request(AF_INET, Side::Remote, 80);
+        let full = request(AF_INET, 80);
         for length in 0..full.len() {
             assert!(split_message(&full[..length]).is_err());
         }

@@ -482,7 +482,7 @@ async fn status_lists_all_problems() {
     reports.seeds.send_replace(Arc::new(SeedReport { stores: vec![store] }));
     let (port, error) = (Port::new(80).unwrap(), Some("in use by another process".into()));
     let addresses = vec!["[::1]:80".parse().unwrap()];
-    let port = ListenReport { port, transport: "http".into(), addresses, error, optional: false };
+    let port = ListenReport { port, transport: "http".into(), addresses, error };
     reports.listeners.send_replace(Arc::new(vec![port]));
     let error = Some("nginx -t failed".into());
     reports.generate.send_replace(Arc::new(GenerateReport {
@@ -536,8 +536,7 @@ async fn status_lists_all_problems() {
         ),
         (
             "listeners",
-            json!([{"port": 80, "transport": "http", "addresses": ["[::1]:80"], "error": "in use by another process",
-                    "optional": false}]),
+            json!([{"port": 80, "transport": "http", "addresses": ["[::1]:80"], "error": "in use by another process"}]),
         ),
         (
             "generate",
@@ -567,7 +566,7 @@ async fn explain_says_that_a_port_is_closed() {
     let report = |addresses: &[&str], error: Option<&str>| {
         let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
         let (port, error) = (Port::new(80).unwrap(), error.map(str::to_owned));
-        let report = ListenReport { port, transport: "http".into(), addresses, error, optional: false };
+        let report = ListenReport { port, transport: "http".into(), addresses, error };
         server.reports.listeners.send_replace(Arc::new(vec![report]));
     };
     report(&["0.0.0.0:80", "[::]:80"], None);

@@ -570,7 +570,7 @@ fn nginx_answers_challenges_and_uses_managed_certificates() {
     };
     let apps = vec![web("web", origin.port(), 80, &["held.example", "soon.example", "own.example"])];
     let inputs = PoolInputs { secure_hosts, ..PoolInputs::default() };
-    let (served, first) = (pools_by(vec![member(1, "127.0.0.1", apps.clone())], &inputs), state("first"));
+    let (served, first) = (pools_by(vec![member(1, "127.0.0.1", apps)], &inputs), state("first"));
     let preview = scrimp_generate::preview(&config, &served.snapshot().restore().unwrap(), &first.summary()).unwrap();
     let target = config.target.clone();
     let running = Running::start(config, served);
@@ -603,18 +603,6 @@ fn nginx_answers_challenges_and_uses_managed_certificates() {
     running.managed.send_replace(Arc::new(state("second")));
     eventually("nginx has the renewed certificate", || tls_get(https, "held.example").1 == "second");
     eventually("the file of the old one is removed", || modes().count() == 2);
-
-    // Another program has port 443. Challenges of other balancers are still answered.
-    running.publish(pools(vec![member(1, "127.0.0.1", apps)]));
-    let challenged = state("second").pending;
-    running.managed.send_replace(Arc::new(Managed {
-        challenged,
-        thumbprint: Some("thumb".into()),
-        ..Managed::default()
-    }));
-    eventually("port 443 is closed", || TcpStream::connect(("127.0.0.1", https)).is_err());
-    await_answer("soon.example");
-    assert_eq!(get(http, "soon.example", "/").unwrap().origin(), "backend");
 }
 
 /// Sends one request over TLS. Returns the response and the common name of the server's certificate.

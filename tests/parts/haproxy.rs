@@ -157,21 +157,6 @@ fn haproxy_forwards_tcp_by_server_name_and_sends_the_proxy_protocol() {
 
 #[test]
 #[ignore = "needs haproxy"]
-fn https_is_left_to_a_haproxy_that_has_port_443() {
-    let haproxy = Haproxy::prepare();
-    let bind = "frontend a\n    bind *:443\n";
-    let check = |ours: &str, main: &str| {
-        std::fs::write(haproxy.path("scrimp.cfg"), ours).unwrap();
-        std::fs::write(haproxy.path("haproxy.cfg"), main).unwrap();
-        block_on(scrimp_generate::check_port_443(&haproxy.config()))
-    };
-    assert_eq!((check("", ""), check(bind, "")), (Ok(false), Ok(true)));
-    let reason = check("", bind).unwrap_err();
-    assert!(reason.contains("haproxy.cfg:2 opens port 443: remove that line"), "{reason}");
-}
-
-#[test]
-#[ignore = "needs haproxy"]
 fn haproxy_uses_the_configured_certificates() {
     let (haproxy, authority) = (Haproxy::start(), tls::Authority::new());
     let [first, second] = ["first", "second"].map(|name| authority.site(name, &[&format!("{name}.example")]));

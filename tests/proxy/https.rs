@@ -126,16 +126,18 @@ fn challenges_are_answered_on_both_ports() {
 }
 
 #[test]
-fn application_gets_challenges_if_another_program_has_port_443() {
+fn taken_port_443_is_reported_and_ends_neither_http_nor_challenges() {
     let mut site = Site::new(|_| {});
     let _other = TcpListener::bind(site.proxy.address(site.sealed)).unwrap();
     let origin = Origin::named("backend");
     let node = Node::new(1, vec![http_app("web", site.clear, origin.address, &["a.com"], "/")]);
-    site.update(|managed| managed.pending = vec!["a.com".parse().unwrap()], &[node]);
+    let names = || vec!["a.com".parse().unwrap()];
+    site.update(|managed| (managed.pending, managed.everywhere) = (names(), names()), &[node]);
     site.proxy.until_open(site.clear);
+    let error = || site.proxy.report(site.sealed).and_then(|report| report.error);
+    until("the remedy names the setting", || error().is_some_and(|error| error.contains("lb.https.mode")));
     until("the application is served", || site.clear("a.com", "/") == "200 backend");
-    until("the names are known", || site.clear("unknown.com", CHALLENGE) == format!("200 {ANSWER}"));
-    assert_eq!(site.clear("a.com", CHALLENGE), "200 backend");
+    assert_eq!(site.clear("a.com", CHALLENGE), format!("200 {ANSWER}"));
 }
 
 #[test]

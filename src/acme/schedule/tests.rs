@@ -376,17 +376,13 @@ fn balancers_share_the_names_and_replace_each_other() {
     let left = mine(&[1, 2]);
     assert!(left.is_superset(&one) && left.len() > one.len(), "the names of the third one are taken over");
 
-    // Another program has port 443 of the second balancer.
+    // An application has port 443 of the second balancer.
     let mut world = World::new(&offers);
-    let index = Index { no_https: Some("port 443 is taken".to_owned().into()), ..Index::default() };
+    let index = Index { no_https: true, ..Index::default() };
     let others = Arc::new(Others::from([(NodeId(2), ([0; 16], index.into()))]));
-    world.core.set_balancers(&roster(&[1, 2]), Arc::clone(&others), world.now);
-    assert_eq!(world.core.balancer_without_https().unwrap().0, NodeId(2));
+    world.core.set_balancers(&roster(&[1, 2]), others, world.now);
     world.run(minutes(1));
     assert_eq!(world.orders.len(), 100, "the first one orders all certificates");
-    world.core.set_no_https(Some("port 443 is taken"));
-    world.core.set_balancers(&roster(&[1, 2]), others, world.now);
-    assert_eq!(world.core.balancer_without_https(), None, "no balancer serves HTTPS");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use scrimp_config::GOSSIP_PORT;
 use scrimp_model::member::Role;
-use scrimp_sys::procfs::{self, Socket};
+use scrimp_sys::procfs::{self, Socket, SocketOwner};
 
 use super::Setup;
 
@@ -27,9 +27,7 @@ fn check(ports: impl Iterator<Item = (&'static str, u16, std::io::Result<Vec<Soc
         .filter_map(|(protocol, port, sockets)| {
             // Without /proc, the node reports a taken port when it starts.
             let sockets = sockets.ok().filter(|sockets| !sockets.is_empty())?;
-            let process = procfs::processes().find(|process| process.has_any(&sockets));
-            let owner =
-                process.and_then(|process| Some(format!("{} (process {})", process.stat()?.name, process.id())));
+            let owner = SocketOwner::of(&sockets).map(|owner| owner.to_string());
             Some(format!("{} has {protocol} port {port}", owner.as_deref().unwrap_or("another program")))
         })
         .collect();

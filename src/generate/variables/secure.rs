@@ -113,9 +113,8 @@ impl Environment {
         self.certificates.iter().any(|one| !one.is_managed)
     }
 
-    /// Whether this balancer or another one gets the certificate for this host through ACME.
+    /// Whether the cluster gets the certificate for this host through ACME.
     pub(super) fn is_managed(&self, domain: &DomainPattern) -> bool {
-        let own = self.certificates.iter().find(|one| one.covers(domain));
-        own.map_or_else(|| self.challenged.contains(&domain.to_string()), |one| one.is_managed)
+        self.certificates.iter().find(|one| one.covers(domain)).is_some_and(|one| one.is_managed)
     }
 }

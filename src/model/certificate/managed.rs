@@ -19,8 +19,6 @@ use crate::name::{DomainPattern, Hostname, NameError};
 pub struct Managed {
     /// The certificates that exist. There is at most one for each name.
     pub certificates: Vec<Arc<ManagedCertificate>>,
-    /// The names that have a certificate. Unlike `certificates`, they are also listed while port 443 cannot be used.
-    pub held: Vec<CertificateName>,
     /// Names that have no certificate yet, also those whose DNS records do not point to this cluster. Port 443 is open
     /// for them with a self-signed certificate, because a proxy in front may forward the CA's validation there.
     pub pending: Vec<CertificateName>,
@@ -30,9 +28,6 @@ pub struct Managed {
     /// Thumbprint of the ACME account key (RFC 8555, 8.1). The response to the HTTP-01 challenge with the token `TOKEN`
     /// is `TOKEN.THUMBPRINT`. `None` if this balancer does not use ACME.
     pub thumbprint: Option<Box<str>>,
-    /// Names that other balancers serve over HTTPS, but not this one, because another program has its port 443. Their
-    /// HTTP-01 challenges are answered on port 80.
-    pub challenged: Vec<CertificateName>,
     /// Open TLS-ALPN-01 challenges (RFC 8737): the name, and the SHA-256 digest of the key authorization.
     pub alpn: Vec<(CertificateName, [u8; 32])>,
 }
@@ -52,7 +47,6 @@ impl Managed {
             pending: self.pending.clone(),
             everywhere: self.everywhere.clone(),
             thumbprint: self.thumbprint.clone(),
-            challenged: self.challenged.clone(),
         }
     }
 }
@@ -68,8 +62,6 @@ pub struct ManagedSummary {
     pub everywhere: Vec<CertificateName>,
     /// See [`Managed::thumbprint`].
     pub thumbprint: Option<Box<str>>,
-    /// See [`Managed::challenged`].
-    pub challenged: Vec<CertificateName>,
 }
 
 /// A certificate from a CA, with its key.

@@ -1,8 +1,6 @@
 //! The part that serves the pools: the proxy, or the generator of nginx's or HAProxy's configuration.
 
-use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -117,14 +115,6 @@ fn log_ignored_keys(config: &Config, generator: Option<&Generator>) {
 }
 
 impl Running {
-    /// See [`Proxy::visited`]. Generate mode has no such data.
-    pub(super) fn visited(&self) -> Option<watch::Receiver<Arc<BTreeSet<SocketAddr>>>> {
-        match self {
-            Self::Proxy(proxy) => Some(proxy.visited()),
-            Self::Generate(_) => None,
-        }
-    }
-
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Proxy(_) => "proxy",

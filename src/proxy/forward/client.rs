@@ -126,8 +126,7 @@ impl Client {
         }
     }
 
-    /// Whether this balancer serves HTTP on port 443. If another program has the port, that program may be the one that
-    /// ends TLS, gets the certificates and forwards requests to port 80.
+    /// Whether this balancer serves HTTP on port 443. It does not while another program has the port.
     pub(crate) fn serves_https(&self) -> bool {
         let port = self.config.https.tls_port;
         self.worker.with_pools(|pools| matches!(pools.stream(port), Some(PortRoutes::Http(_))))

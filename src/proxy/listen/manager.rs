@@ -10,7 +10,7 @@ use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::Port;
-use scrimp_model::pool::{AutoHttps, Pools, PortRoutes, RESTART};
+use scrimp_model::pool::{AutoHttps, Pools, PortRoutes};
 use scrimp_report::ListenReport;
 use scrimp_sys::inherited;
 use scrimp_sys::time::sleep_until;
@@ -19,15 +19,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::listen;
-use crate::listen::port_owner::PortOwner;
 use crate::listen::{ListenError, ListenSocket, Listening, Sockets};
 use crate::shared::Shared;
 
 /// Backoff after a port could not be opened. The first delay is short, because the old sockets of a port that is
 /// closed and wanted again close only when the last worker drops them.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(5));
-/// How often a port of another program is checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long clients of a port that systemd has opened wait for the first application there. After that they get an
 /// error, as if the port were served.
@@ -61,56 +58,33 @@ pub(crate) struct Manager {
 
 /// The state of one listen port at one address.
 enum PortState {
-    Open(Listening),
+    Open(ListenSocket),
     /// This machine does not support IPv4 or IPv6.
     Skipped,
     Failed {
         reason: String,
+        /// Whether another socket has the port.
+        is_taken: bool,
         retry_at: Instant,
         wait: Duration,
-    },
-    /// Another program has the port, or had it a moment ago and may only be restarting.
-    Yielded {
-        /// Why the port could not be opened.
-        reason: String,
-        check_at: Instant,
-        free_since: Option<Instant>,
     },
 }
 
 impl PortState {
     /// A port that is opened at the next opportunity.
     fn new() -> Self {
-        Self::Failed { reason: String::new(), retry_at: Instant::now(), wait: BACKOFF.initial }
+        Self::Failed { reason: String::new(), is_taken: false, retry_at: Instant::now(), wait: BACKOFF.initial }
     }
 
-    fn failed(reason: String, now: Instant, wait: Duration) -> Self {
-        Self::Failed { reason, retry_at: now + wait, wait: BACKOFF.after(wait) }
+    fn failed(reason: String, is_taken: bool, now: Instant, wait: Duration) -> Self {
+        Self::Failed { reason, is_taken, retry_at: now + wait, wait: BACKOFF.after(wait) }
     }
 
-    /// Returns when to try or check this port next.
+    /// Returns when to try this port next.
     fn due(&self) -> Option<Instant> {
         match self {
             Self::Open(_) | Self::Skipped => None,
             Self::Failed { retry_at, .. } => Some(*retry_at),
-            Self::Yielded { check_at, .. } => Some(*check_at),
-        }
-    }
-
-    /// Checks whether to try a port that another program has or had. It must have been free for long enough, unless
-    /// another balancer has it, which may be about to end. An optional port stays with the other program.
-    fn may_open(&mut self, address: SocketAddr, protocol: IpProtocol, is_optional: bool, now: Instant) -> bool {
-        let Self::Yielded { check_at, free_since, .. } = self else {
-            return true;
-        };
-        *check_at = now + CHECK_INTERVAL;
-        match PortOwner::of(address, protocol) {
-            PortOwner::Balancer => true,
-            PortOwner::Nobody => now.duration_since(*free_since.get_or_insert(now)) >= RESTART && !is_optional,
-            PortOwner::Other => {
-                *free_since = None;
-                false
-            }
         }
     }
 }
@@ -173,8 +147,7 @@ impl Manager {
         }
         let mut closing = Vec::new();
         for state in self.ports.values() {
-            if let PortState::Open(Listening::Tcp(socket)) = state
-                && !socket.is_kept
+            if let PortState::Open(ListenSocket { socket: Listening::Tcp(socket), is_kept: false, .. }) = state
                 && listen::refuse_new_clients(socket).is_ok()
             {
                 closing.push(socket);
@@ -205,8 +178,7 @@ impl Manager {
         self.update_wanted_ports();
     }
 
-    /// Applies new settings, and tries all ports again at once: with `scrimp reload`, users give the balancer a port
-    /// that another program had.
+    /// Applies new settings, and tries all ports again at once.
     fn reconfigure(&mut self) {
         self.ports.retain(|_, state| matches!(state, PortState::Open(_) | PortState::Skipped));
         self.update_wanted_ports();
@@ -218,7 +190,7 @@ impl Manager {
         let config = self.shared.config.load_full();
         let extra_port = self.shared.tls.extra_port(&config, &pools).map(|port| (port, IpProtocol::Tcp));
         let wanted: BTreeSet<(Port, IpProtocol)> = pools.ports.keys().copied().chain(extra_port).collect();
-        let is_kept = |state: &PortState| matches!(state, PortState::Open(listening) if listening.is_kept());
+        let is_kept = |state: &PortState| matches!(state, PortState::Open(socket) if socket.is_kept);
         self.ports.retain(|(port, protocol, _), state| wanted.contains(&(*port, *protocol)) || is_kept(state));
         for (port, protocol) in &wanted {
             for ip in &config.bind {
@@ -240,51 +212,46 @@ impl Manager {
     fn open_ports(&mut self) {
         let now = Instant::now();
         let mut descriptors = self.descriptors();
-        let optional = self.optional_port();
         for ((port, protocol, address), state) in &mut self.ports {
-            let is_optional = *protocol == IpProtocol::Tcp && optional == Some(*port);
-            if state.due().is_none_or(|due| due > now) || !state.may_open(*address, *protocol, is_optional, now) {
+            if state.due().is_none_or(|due| due > now) {
                 continue;
             }
             let wait = if let PortState::Failed { wait, .. } = state { *wait } else { BACKOFF.initial };
             let more = listen::descriptors(*protocol, self.worker_count);
             let opened = if let Err(reason) = self.shared.admission.check_listening(descriptors + more) {
                 Err(ListenError::Failed(format!("port {port} is not opened at {}: {reason}", address.ip())))
-            } else if *protocol == IpProtocol::Udp {
-                listen::open_udp(*address, self.worker_count).map(|sockets| Listening::Udp(Arc::new(sockets)))
             } else {
-                listen::open(*address).map(|socket| Listening::Tcp(Arc::new(socket)))
+                listen::open(*port, *address, *protocol, self.worker_count)
             };
             *state = match opened {
-                Ok(listening) => {
+                Ok(socket) => {
                     descriptors += more;
-                    PortState::Open(listening)
+                    PortState::Open(socket)
                 }
                 Err(ListenError::NoSuchFamily) => PortState::Skipped,
-                Err(ListenError::Taken(reason)) => {
-                    let other = match is_optional {
-                        true => listen::LEAVE_HTTPS,
-                        false => "give the application another listen port",
+                Err(ListenError::Taken) => {
+                    // The search for the program is too slow for each retry.
+                    let reason = match state {
+                        PortState::Failed { reason, is_taken: true, .. } => std::mem::take(reason),
+                        _ => listen::explain_taken(*address, *protocol),
                     };
-                    let reason = format!("{reason}, or {other}");
-                    match PortOwner::of(*address, *protocol) {
-                        PortOwner::Other => {
-                            PortState::Yielded { reason, check_at: now + CHECK_INTERVAL, free_since: None }
-                        }
-                        PortOwner::Balancer | PortOwner::Nobody => PortState::failed(reason, now, wait),
-                    }
+                    PortState::failed(reason, true, now, wait)
                 }
-                Err(ListenError::Failed(reason)) => PortState::failed(reason, now, wait),
+                Err(ListenError::Failed(reason)) => PortState::failed(reason, false, now, wait),
             };
         }
     }
 
-    /// Returns port 443 for TCP if no application and no certificate in a file asks for it. A program that terminates
-    /// TLS in front of this balancer may need it again, even after a long time.
-    fn optional_port(&self) -> Option<Port> {
-        let (pools, port) = (self.pools.get(), self.shared.config.load().https.tls_port);
-        let mut routes = pools.routes.iter().filter(|route| route.listen == port && route.transport != Transport::Udp);
-        (routes.all(|route| route.https == AutoHttps::Copy) && !self.shared.tls.has_files()).then_some(port)
+    /// Returns what the user can do so that this balancer does not need a port.
+    fn alternative(&self, port: Port, transport: Transport) -> &'static str {
+        let pools = self.pools.get();
+        let mut routes = pools.routes.iter().filter(|route| route.listen == port && route.transport == transport);
+        let is_for_acme = routes.all(|route| route.https == AutoHttps::Copy) && !self.shared.tls.has_files();
+        if is_for_acme {
+            "set lb.https.mode = \"off\" and restart scrimp"
+        } else {
+            "give the application another listen port"
+        }
     }
 
     /// Returns how many file descriptors the open listen ports take.
@@ -297,10 +264,10 @@ impl Manager {
         self.shared.admission.set_listening(self.descriptors());
         let sockets: Vec<ListenSocket> = self
             .ports
-            .iter()
-            .filter_map(|((port, _, _), state)| match state {
-                PortState::Open(socket) => Some(ListenSocket { port: *port, socket: socket.clone() }),
-                PortState::Skipped | PortState::Failed { .. } | PortState::Yielded { .. } => None,
+            .values()
+            .filter_map(|state| match state {
+                PortState::Open(socket) => Some(socket.clone()),
+                PortState::Skipped | PortState::Failed { .. } => None,
             })
             .collect();
         let open = self.ports.iter().filter(|(_, state)| matches!(state, PortState::Open(_)));
@@ -325,18 +292,16 @@ impl Manager {
         if self.shared.closing.is_cancelled() {
             return Vec::new();
         }
-        let (optional, pools) = (self.optional_port(), self.pools.get());
+        let pools = self.pools.get();
         let claimed = pools.ports.iter().map(|((port, _), routes)| (*port, transport(routes)));
         let extra_port = self.shared.tls.extra_port(&self.shared.config.load(), &pools);
         let all = claimed.chain(extra_port.map(|port| (port, Transport::Http)));
-        let is_optional = |port, transport| transport != Transport::Udp && optional == Some(port);
-        let mut reports: Vec<ListenReport> =
-            all.map(|(port, transport)| self.report(port, transport, is_optional(port, transport))).collect();
+        let mut reports: Vec<ListenReport> = all.map(|(port, transport)| self.report(port, transport)).collect();
         reports.sort_by_key(|report| report.port);
         reports
     }
 
-    fn report(&self, port: Port, transport: Transport, is_optional: bool) -> ListenReport {
+    fn report(&self, port: Port, transport: Transport) -> ListenReport {
         let protocol = transport.ip_protocol();
         let mut addresses = Vec::new();
         let mut reasons = Vec::new();
@@ -345,10 +310,10 @@ impl Manager {
         for ((_, _, address), state) in self.ports.range(first..).take_while(|(at, _)| is_same(at)) {
             match state {
                 PortState::Open(_) => addresses.push(*address),
-                PortState::Yielded { free_since: Some(_), .. } => {
-                    reasons.push(explain_yielded(*address, is_optional));
+                PortState::Failed { reason, is_taken: true, .. } => {
+                    reasons.push(format!("{reason}, or {}", self.alternative(port, transport)));
                 }
-                PortState::Failed { reason, .. } | PortState::Yielded { reason, .. } => reasons.push(reason.clone()),
+                PortState::Failed { reason, .. } => reasons.push(reason.clone()),
                 PortState::Skipped => {}
             }
         }
@@ -356,7 +321,7 @@ impl Manager {
             reasons.push("this machine supports none of the addresses in lb.bind".to_owned());
         }
         let error = (!reasons.is_empty()).then(|| reasons.join("; "));
-        ListenReport { port, transport: transport.as_str().to_owned(), addresses, error, optional: is_optional }
+        ListenReport { port, transport: transport.as_str().to_owned(), addresses, error }
     }
 }
 
@@ -365,19 +330,6 @@ async fn changed<T>(source: &mut watch::Receiver<T>) {
     if source.changed().await.is_err() {
         pending::<()>().await;
     }
-}
-
-/// Explains why a free port is not open yet.
-fn explain_yielded(address: SocketAddr, is_optional: bool) -> String {
-    let (port, ip) = (address.port(), address.ip());
-    if is_optional {
-        return format!("port {port} at {ip} is left to the program that had it: run `scrimp reload` to open it");
-    }
-    format!(
-        "port {port} at {ip} is left to the program that had it until it has been free for {} s: run `scrimp reload` to \
-         open it at once",
-        RESTART.as_secs()
-    )
 }
 
 fn transport(routes: &PortRoutes) -> Transport {

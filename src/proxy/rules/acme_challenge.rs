@@ -41,11 +41,9 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
 }
 
 /// Whether the challenge is meant for a balancer. An application may have an ACME client of its own, unless a balancer
-/// gets the certificate for its host and serves the host with it.
+/// gets the certificate for its host.
 fn is_for_balancer(request: &RequestContext<'_>) -> bool {
-    let (client, host) = (request.client, &request.target.host);
-    let tls = &client.worker.shared.tls;
-    request.pool.is_err() || tls.is_challenged(host) || tls.is_managed(host) && client.serves_https()
+    request.pool.is_err() || request.client.worker.shared.tls.is_managed(&request.target.host)
 }
 
 #[cfg(test)]

@@ -206,11 +206,6 @@ impl Table {
         self.names.find(host).iter().any(|at| *at >= self.file_count)
     }
 
-    /// Whether another balancer obtains the certificate for this host with ACME, although this one cannot serve it.
-    pub(super) fn is_challenged(&self, host: &str) -> bool {
-        self.managed.challenged.iter().any(|name| name.to_string() == host)
-    }
-
     /// Whether clients may be told to use only HTTPS for this host: its certificate is in a file, or every balancer has
     /// it.
     pub(super) fn is_secure(&self, host: &str) -> bool {

@@ -14,7 +14,6 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::limit::admission::FlowSlot;
-use crate::listen::port_owner::PortMarker;
 use crate::udp::flows::{FlowId, Flows};
 use crate::udp::socket::Control;
 
@@ -84,6 +83,4 @@ pub(crate) struct Flow {
 pub(crate) struct Listener {
     pub(crate) socket: AsyncFd<Arc<UdpSocket>>,
     pub(crate) bound: SocketAddr,
-    /// Marks the socket as a balancer's. Both outlive the listen port while a flow waits for its last answer.
-    pub(crate) _sign: Option<Arc<PortMarker>>,
 }

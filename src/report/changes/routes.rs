@@ -176,7 +176,7 @@ mod tests {
         let mut update = |error: Option<&str>| {
             let addresses = vec!["[::]:80".parse().unwrap()];
             let (port, error) = (Port::new(80).unwrap(), error.map(str::to_owned));
-            let report = ListenReport { port, transport: "http".into(), addresses, error, optional: false };
+            let report = ListenReport { port, transport: "http".into(), addresses, error };
             texts(&update_routes(&mut log, &pools.routes, Some(&[report]), Instant::now()).0)
         };
         assert_eq!(update(Some("port 80 is taken at 0.0.0.0")), [""; 0]);

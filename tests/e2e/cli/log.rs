@@ -324,8 +324,8 @@ fn port_of_another_program_is_logged() {
     let lb = cluster.balancer("lb", "");
     let backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), at.port())]);
     let taken =
-        format!(" WARN port {0} (http) is not open everywhere: port {0} is taken at {1}: stop ", at.port(), at.ip());
-    wait_line(&lb, &[&taken, &format!("(process {}), which has it", std::process::id())]);
+        format!(" WARN port {0} (http) is not open everywhere: port {0} is taken at {1} by ", at.port(), at.ip());
+    wait_line(&lb, &[&taken, &format!("(process {}): stop that program", std::process::id())]);
     let refused = format!("balancer lb refuses application web: its port {} is not open there", at.port());
     eventually("the backend knows it", || backend.problems().contains(&refused));
     let metric = || lb.metric("scrimp_problems{kind=\"listen-port\"}");

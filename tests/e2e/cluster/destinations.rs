@@ -144,7 +144,7 @@ fn port_of_a_local_application_is_never_opened() {
 }
 
 #[test]
-fn restarted_program_gets_its_port_back() {
+fn taken_port_is_a_problem_until_it_is_free() {
     let cluster = Cluster::new();
     let (listen, origin) = (cluster.listen(), Origin::line("backend"));
     let program = TcpListener::bind(listen).unwrap();
@@ -157,18 +157,6 @@ fn restarted_program_gets_its_port_back() {
     let (_, text) = run(&["status", "--admin", &admin]);
     assert!(text.contains(&taken), "{text}");
     stop_listening(program);
-    let stopped = Instant::now();
-    while stopped.elapsed() < Duration::from_secs(3) {
-        assert!(TcpStream::connect(listen).is_err(), "the balancer took the port after {:?}", stopped.elapsed());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    lb.wait_problem(&[&format!("port {port} at {}", listen.ip()), "is left to the program that had it"]);
-    let program = TcpListener::bind(listen).expect("the program starts again");
-    lb.wait_problem(&[&taken, "run `scrimp reload`"]);
-    // `scrimp reload` gives the port to the balancer.
-    stop_listening(program);
-    let (status, text) = run(&["reload", "--admin", &admin]);
-    assert!(status.success(), "{text}");
     eventually("the balancer serves at the port", || receive(listen).is_ok_and(|text| text == "backend\n"));
     lb.wait_json("/v1/status", "no problem left", |status| status["problems"].as_array().is_some_and(Vec::is_empty));
 }
@@ -184,7 +172,6 @@ fn balancer_takes_over_the_ports_of_one_that_ends() {
     new.wait_problem(&["is taken at"]);
     old.signal(rustix::process::Signal::TERM);
     let stopped = Instant::now();
-    // This waits at most 20 s. The port of another program would be left alone for 30 s.
     new.wait_ready_backends("db", 1);
     promise::time("the takeover of the port", stopped.elapsed(), Duration::from_secs(8));
     assert_eq!(receive(listen).unwrap(), "backend\n");

@@ -14,6 +14,7 @@ use scrimp_generate::TemplateSource;
 use scrimp_model::certificate::{dns_names, is_for_address};
 use serde_json::Value;
 use support::faulty_authority::Faulty;
+use support::haproxy::Haproxy;
 use support::hosts::Lab;
 use support::nginx::Nginx;
 use support::node::{self, Cluster, Node, http_get, run};
@@ -391,75 +392,99 @@ fn port_80_redirects_only_while_port_443_is_open() {
 }
 
 #[test]
-#[ignore = "needs pebble and nftables"]
-fn clients_from_outside_open_redirects_and_bring_a_certificate_for_the_address() {
+#[ignore = "needs pebble"]
+fn public_addresses_get_certificates() {
     let mut lab = Lab::new(&["outside", "lb", "web"], false);
     let IpAddr::V4(ip) = lab.address("lb") else { panic!("IPv4 is expected") };
-    let pebble = lab.inside("lb", || Pebble::start(ip, &[]));
-    write_hosts(&["shop.test"], &[ip]);
-    lab.cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
-    lab.filter("lb", &["tcp dport 443 drop".to_owned()]);
-    let settings = format!("[lb.https]\nauthority = {:?}\n", pebble.directory());
-    lab.start_with("lb", "lb", &settings, &[]);
-    lab.start_backend("web", &["web,domain=shop.test", "any"], &[]);
-    // The balancer reaches its own port 443 in spite of the firewall.
-    lab.node("lb").wait_json("/v1/status", "a certificate without a redirect", |status| {
-        let reason = status["certificates"][0]["no_redirect"].as_str();
-        reason.is_some_and(|reason| reason.contains("no client from outside has used port 443"))
-    });
-    lab.node("lb").wait_no_problem();
-    let get = |lab: &Lab, host: &str| {
-        lab.inside("outside", || http_get((ip, 80).into(), host, "/").map_or(0, |answer| answer.0))
-    };
-    assert_eq!(get(&lab, "shop.test"), 200);
-    lab.filter("lb", &[]);
-    let shown_at =
-        |ip: IpAddr, name| lab.inside("outside", || leaf(&connect((ip, 443).into(), &any_client(), name).unwrap()));
-    let shown = |name| shown_at(ip.into(), name);
-    assert_eq!(dns_names(&shown(Some("shop.test"))), ["shop.test"]);
-    eventually("port 80 redirects", || get(&lab, "shop.test") == 301);
-    eventually("a certificate for the address", || is_for_address(&shown(None), ip.into()));
-    wait_held(lab.node("lb"), 2);
-    assert_eq!(get(&lab, &ip.to_string()), 200, "its clients are not redirected");
     for (host, address) in [("outside", "fd77::1"), ("lb", "fd77::2")] {
         lab.ip(host, &format!("address add {address}/64 dev eth0 nodad\n"));
     }
     let ipv6: IpAddr = "fd77::2".parse().unwrap();
-    assert_eq!(lab.inside("outside", || http_get((ipv6, 80).into(), "[fd77::2]", "/").unwrap().0), 200);
-    eventually("a certificate for the IPv6 address", || is_for_address(&shown_at(ipv6, None), ipv6));
-    assert!(is_for_address(&shown(None), ip.into()), "clients of the IPv4 address still get its certificate");
+    let pebble = lab.inside("lb", || Pebble::start(ip, &[]));
+    write_hosts(&["shop.test"], &[ip]);
+    lab.cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
+    let settings =
+        format!("[lb]\npublic-addresses = ['{ip}', '{ipv6}']\n[lb.https]\nauthority = {:?}\n", pebble.directory());
     lab.start_with("lb", "lb", &settings, &[]);
-    eventually("port 80 redirects after a restart", || get(&lab, "shop.test") == 301);
+    lab.start_backend("web", &["web,domain=shop.test", "any"], &[]);
+    wait_held(lab.node("lb"), 3);
+    let get = |host: &str| lab.inside("outside", || http_get((ip, 80).into(), host, "/").map_or(0, |answer| answer.0));
+    eventually("port 80 redirects", || get("shop.test") == 301);
+    assert_eq!(get(&ip.to_string()), 200, "clients of the address are not redirected");
+    for address in [ip.into(), ipv6] {
+        let shown = || lab.inside("outside", || leaf(&connect((address, 443).into(), &any_client(), None).unwrap()));
+        eventually("the certificate of the address is served", || is_for_address(&shown(), address));
+    }
+}
+
+/// Checks that a site gets its certificate and stays on HTTP while port 443 is taken, and moves to HTTPS after `free`.
+fn check_taken_port_443(cluster: &Cluster, settings: &str, ip: Ipv4Addr, free: impl FnOnce(&Node)) {
+    write_hosts(&["shop.test"], &[ip]);
+    let lb = cluster.balancer("lb", settings);
+    let origin = Origin::http_line("origin");
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    lb.wait_problem(&["port 443", "lb.https.mode = \"off\""]);
+    wait_held(&lb, 1);
+    lb.wait_json("/v1/status", "the TLS check fails", |status| status["certificates"][0]["no_redirect"].is_string());
+    let status = |host| http_get((ip, 80).into(), host, "/").map_or(0, |(status, _)| status);
+    assert_eq!(status("shop.test"), 200);
+    let _later = cluster.backend("two", &[&format!("blog:{},domain=blog.test", origin.port())]);
+    eventually("a new site is served", || status("blog.test") == 200);
+    free(&lb);
+    let redirects = || (status("shop.test") == 301).then_some(());
+    eventually_within(Duration::from_secs(60), "port 80 redirects", || lb.log(), redirects);
+    let shown = leaf(&connect((ip, 443).into(), &any_client(), Some("shop.test")).unwrap());
+    assert_eq!(dns_names(&shown), ["shop.test"]);
+    lb.wait_no_problem();
+}
+
+/// Listens on port 443 and closes each connection. The returned function frees the port.
+fn take_port_443(ip: Ipv4Addr) -> impl FnOnce(&Node) {
+    let listener = TcpListener::bind((ip, 443)).unwrap();
+    let copy = listener.try_clone().unwrap();
+    thread::spawn(move || copy.incoming().map_while(Result::ok).for_each(drop));
+    move |_| rustix::net::shutdown(&listener, rustix::net::Shutdown::Both).unwrap()
 }
 
 #[test]
 #[ignore = "needs pebble"]
-fn port_443_is_left_to_another_program() {
-    let names: Vec<String> = (0..4).map(|number| format!("site{number}.test")).collect();
-    let (cluster, pebble) = cluster(&names, &[]);
-    let other = TcpListener::bind((cluster.ip, 443)).unwrap();
-    let lb = cluster.balancer("lb", &settings(&pebble));
-    let origin = Origin::http_line("origin");
-    let domains = names.iter().map(|name| format!(",domain={name}")).collect::<String>();
-    let _backend = cluster.backend("one", &[&format!("web:{}{domains}", origin.port())]);
-    wait_reason(&lb, "or let it serve HTTPS and pass requests on to port 80");
-    assert!(!pebble.log().contains("POST"), "nobody could use a certificate: {}", pebble.log());
-    lb.wait_no_problem();
+fn taken_port_443_keeps_a_site_on_http() {
+    let (cluster, pebble) = cluster(&[], &[]);
+    check_taken_port_443(&cluster, &settings(&pebble), cluster.ip, take_port_443(cluster.ip));
+}
 
-    // A second balancer can serve HTTPS, so it orders all certificates.
-    let [a, b, c, d] = cluster.ip.octets();
-    let second_ip = Ipv4Addr::new(a, b, c, d.wrapping_add(1).max(1));
-    write_hosts(&names, &[cluster.ip, second_ip]);
-    let second = cluster.start("lb", "second", &format!("[lb]\nbind = [\"{second_ip}\"]\n{}", settings(&pebble)), &[]);
-    wait_held(&second, names.len());
-    lb.wait_problem(&["this balancer serves no HTTPS, but others do: port 443 is taken"]);
-    second.wait_problem(&["balancer lb serves no HTTPS, but others do: port 443 is taken"]);
-    drop(other);
-    lb.wait_problem(&["is left to the program that had it: run `scrimp reload` to open it"]);
-    let (status, _) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
-    assert!(status.success());
-    lb.wait_no_problem();
-    second.wait_no_problem();
+/// Returns the settings of a balancer that writes the file of `config`.
+fn generating(pebble: &Pebble, template: &str, config: &scrimp_generate::Config) -> String {
+    let reload = config.reload.as_ref().map(|reload| format!("reload = {reload:?}\n")).unwrap_or_default();
+    format!(
+        "[lb]\nmode = 'generate'\n[lb.generate]\ntemplate = '{template}'\ntarget = {:?}\ncheck = {:?}\n{reload}{}",
+        config.target,
+        config.check.as_ref().unwrap(),
+        settings(pebble)
+    )
+}
+
+#[test]
+#[ignore = "needs pebble and nginx"]
+fn taken_port_443_keeps_a_site_on_http_behind_nginx() {
+    let ((cluster, pebble), nginx) = (cluster(&[], &[]), Nginx::start());
+    let settings = generating(&pebble, "nginx", &nginx.config(TemplateSource::Nginx));
+    check_taken_port_443(&cluster, &settings, cluster.ip, take_port_443(cluster.ip));
+}
+
+#[test]
+#[ignore = "needs pebble and haproxy"]
+fn own_frontend_on_port_443_keeps_a_site_on_http_behind_haproxy() {
+    let ((cluster, pebble), mut haproxy) = (cluster(&[], &[]), Haproxy::prepare());
+    let main = haproxy.path("haproxy.cfg");
+    let without = std::fs::read_to_string(&main).unwrap();
+    let frontend = "frontend mine\n    mode http\n    timeout client 1s\n    bind :443\n";
+    std::fs::write(&main, format!("{without}{frontend}")).unwrap();
+    haproxy.launch();
+    check_taken_port_443(&cluster, &generating(&pebble, "haproxy", &haproxy.config()), cluster.ip, |lb| {
+        std::fs::write(&main, without).unwrap();
+        lb.signal(rustix::process::Signal::HUP);
+    });
 }
 
 #[test]
@@ -589,35 +614,21 @@ fn nginx_answers_the_authority_and_serves_the_certificate() {
     lab.cluster.env = vec![("SSL_CERT_FILE".to_owned(), pebble.trusted().display().to_string())];
     let nginx = lab.inside("lb", Nginx::start);
     let commands = nginx.config(TemplateSource::Nginx);
-    let blog = commands.target.with_file_name("blog.conf");
-    std::fs::write(&blog, "server { listen 443; }\n").unwrap();
+    // The user's own site shares the port.
+    std::fs::write(commands.target.with_file_name("blog.conf"), "server { listen 443; }\n").unwrap();
     let generate = format!(
         "[lb]\nmode = \"generate\"\n[lb.generate]\ntemplate = \"nginx\"\ntarget = {:?}\ncheck = {:?}\nreload = {:?}\n",
         commands.target,
         commands.check.unwrap(),
-        commands.reload.clone().unwrap()
+        commands.reload.unwrap()
     );
     let config = generate + &format!("[lb.https]\nauthority = {:?}\n", pebble.directory());
     lab.start_with("lb", "lb", &config, &[]);
     lab.start_backend("web", &["web,domain=shop.test"], &[]);
-    wait_reason(lab.node("lb"), "blog.conf has a server on port 443 too");
-    assert!(!pebble.log().contains("POST"), "no certificate could be used: {}", pebble.log());
-    lab.node("lb").wait_no_problem();
-    std::fs::remove_file(blog).unwrap();
-    let reload = commands.reload.unwrap();
-    let is_free = || TcpStream::connect((ip, 443)).is_err();
-    lab.inside("lb", || {
-        assert!(std::process::Command::new(&reload[0]).args(&reload[1..]).status().unwrap().success());
-        eventually("nginx closes port 443", is_free);
-    });
-    let (status, _) = run(&["reload", "--admin", &format!("unix:{}", lab.node("lb").socket.display())]);
-    assert!(status.success());
     wait_held(lab.node("lb"), 1);
     let shown =
         || lab.inside("outside", || Some(leaf(&connect((ip, 443).into(), &any_client(), Some("shop.test")).ok()?)));
     eventually("nginx has the certificate", || shown().is_some_and(|leaf| dns_names(&leaf) == ["shop.test"]));
-    // The balancer sees connections that stay open for some seconds, as those of browsers do.
-    let _client = lab.inside("outside", || connect((ip, 443).into(), &any_client(), Some("shop.test")).unwrap());
     let status = || lab.inside("outside", || http_get((ip, 80).into(), "shop.test", "/").map_or(0, |answer| answer.0));
     eventually("port 80 redirects", || status() == 301);
     lab.node("lb").wait_no_problem();

@@ -156,7 +156,7 @@ fn status_names_a_taken_port_80() {
     let _other = std::net::TcpListener::bind((cluster.ip, 80)).unwrap();
     let lb = cluster.balancer("lb", "");
     let _backend = cluster.backend("one", &[&format!("web:{}", origin.port())]);
-    lb.wait_problem(&["port 80 is taken", &format!("(process {})", std::process::id()), "run `scrimp reload`"]);
+    lb.wait_problem(&["port 80 is taken", &format!("(process {})", std::process::id()), "stop that program"]);
 }
 
 #[test]

@@ -1,0 +1,32 @@
+//! Finds an application of the cluster that keeps this balancer from serving HTTPS on port 443.
+//!
+//! No certificate is ordered meanwhile, because a site with a certificate would take the port from that application. A
+//! port that another program has is different: the proxy or the generator reports it, and certificates are ordered.
+//!
+//! This module does no I/O.
+
+use scrimp_model::app::{IpProtocol, Transport};
+use scrimp_model::name::Port;
+use scrimp_model::pool::{Pools, Route};
+use scrimp_report::CertificateReport;
+
+const HTTPS: Port = const { Port::new(443).unwrap() };
+
+/// Returns which application has port 443, with a remedy. Returns `None` if the port is free for HTTPS.
+pub(super) fn conflict(pools: &Pools) -> Option<String> {
+    let is_tcp = |route: &&Route| route.listen == HTTPS && route.transport == Transport::Tcp;
+    let owner = match pools.routes.iter().find(is_tcp) {
+        Some(route) => format!("the TCP application {}", route.pool.app),
+        None => format!("the application {} of this machine", pools.local_ports.get(&(HTTPS, IpProtocol::Tcp))?.name),
+    };
+    Some(format!("{owner} has port 443: give it another port, or set lb.https.mode = \"off\" and restart scrimp"))
+}
+
+/// Adds the conflict to the report of a name.
+pub(super) fn explain(conflict: &String, report: &mut CertificateReport) {
+    match &mut report.waits {
+        Some(reason) => reason.clone_from(conflict),
+        None => report.no_redirect = Some(conflict.clone()),
+    }
+    report.problem = Some(format!("{} is served without HTTPS: {conflict}", report.names.join(", ")));
+}
