@@ -1,65 +1,150 @@
-//! Watches the certificates that the user provides in files: whether they expire soon, and whether their files can still be read.
+//! Watches the certificates that the user provides in files. Reports when they expire soon or cannot be read, and notices
+//! when they change, so that a renewal by certbot or another tool needs no reload.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::certificate;
-use scrimp_model::certificate::{Certificate, Chain};
-use scrimp_proxy::tls;
+use scrimp_model::certificate::{BackendTls, Certificate, Chain};
 use scrimp_report::CertificateReport;
 use scrimp_report::problem::{Alerting, Kind, Problem};
-use scrimp_sys::watch::Watched as _;
+use scrimp_sys::pem_file::read_chain;
+use scrimp_sys::watch::SendIfNew as _;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
-/// How often the files are read.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Poll interval. A change counts when two polls find the same, because a tool writes chain and key one after the other.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time after which refused files are tried again without a change. A new certificate may not have been valid yet.
+const RETRY: Duration = Duration::from_secs(60);
 
 /// A certificate expires soon or has expired, or its file cannot be read.
 const CERTIFICATE_FILE: Kind = Kind::new("certificate-file", Alerting::Shared("certificate"));
+/// The files of a certificate have changed, but cannot be used. An alert comes when the old one is about to expire.
+const CERTIFICATE_CHANGE: Kind = Kind::new("certificate-change", Alerting::Never);
 
-/// Reports the state of the `configured` certificates until `closed`. `configured` must change whenever the balancer has
-/// loaded its certificates, even if it has the same files. `is_generating` says that nginx or HAProxy serves them.
-///
-/// Each new problem is logged. The text of a certificate that expires soon changes once a day, so it is logged daily.
-pub async fn watch(
-    mut configured: watch::Receiver<Vec<Certificate>>,
+/// The inode, size and `ctime` of a file behind all links. `ctime` also changes with the permissions.
+type Stamp = (u64, u64, i64, i64);
+
+/// The files of `[[lb.certificate]]` and `lb.backend-tls.ca` at one moment.
+#[derive(Debug, Clone, Default)]
+pub struct Snapshot {
+    /// The stamp of each file, or `None` if it is missing. Only stamps show a change, because in generate mode nginx
+    /// alone may have the permission to read the files.
+    stamps: Vec<(PathBuf, Option<Stamp>)>,
+    /// The content of each chain's file, or why it cannot be read.
+    chains: Vec<(PathBuf, Result<Chain, String>)>,
+}
+
+impl Snapshot {
+    /// Reads the files. Call it before the proxy or the generator loads them, so that no change is missed.
+    pub async fn take(certificates: &[Certificate], backend_tls: &BackendTls) -> Self {
+        let files = certificates.iter().flat_map(|one| [&one.chain, &one.key]).chain(&backend_tls.ca);
+        Self::read(files.cloned().collect(), certificates.iter().map(|one| one.chain.clone()).collect()).await
+    }
+
+    /// Reads the same files again.
+    async fn take_again(&self) -> Self {
+        let files = self.stamps.iter().map(|(file, _)| file.clone());
+        Self::read(files.collect(), self.chains.iter().map(|(file, _)| file.clone()).collect()).await
+    }
+
+    async fn read(files: Vec<PathBuf>, chains: Vec<PathBuf>) -> Self {
+        if files.is_empty() {
+            return Self::default();
+        }
+        let stamp = |file: PathBuf| {
+            let found = file.metadata().ok();
+            (file, found.map(|found| (found.ino(), found.size(), found.ctime(), found.ctime_nsec())))
+        };
+        let read = move || Self {
+            stamps: files.into_iter().map(stamp).collect(),
+            chains: chains.into_iter().map(|file| (file.clone(), read_chain(&file))).collect(),
+        };
+        // In a thread of its own, because a network file system can block for long.
+        tokio::task::spawn_blocking(read).await.unwrap_or_default()
+    }
+}
+
+/// The watcher of the files.
+#[derive(Debug)]
+pub struct Watcher {
+    /// The files whose content is in use.
+    loaded: Snapshot,
+    /// Newer files that could not be loaded, and when they are tried again.
+    refused: Option<(Snapshot, Instant)>,
+    /// Whether nginx or HAProxy serves the certificates.
     is_generating: bool,
     reports: watch::Sender<Arc<Vec<CertificateReport>>>,
-    closed: CancellationToken,
-) {
-    let (mut loaded, mut is_new): (Vec<Chain>, bool) = (Vec::new(), true);
-    loop {
-        let files: Vec<PathBuf> = configured.get_and_update().iter().map(|files| files.chain.clone()).collect();
-        // A thread of its own, because a network file system can block for long.
-        let read = move || files.into_iter().map(|file| (tls::read_chain(&file), file)).collect::<Vec<_>>();
-        let Ok(read) = tokio::task::spawn_blocking(read).await else { return };
-        // nginx loads files when it likes, so the present content counts.
-        if is_new || is_generating {
-            loaded = read.iter().map(|(chain, _)| chain.clone().unwrap_or_default()).collect();
+}
+
+impl Watcher {
+    /// Begins with the files that were `loaded` at the start. `is_generating` says that nginx or HAProxy serves them.
+    #[must_use]
+    pub fn new(loaded: Snapshot, is_generating: bool) -> Self {
+        let watcher = Self { loaded, refused: None, is_generating, reports: watch::Sender::default() };
+        watcher.publish(&watcher.loaded);
+        watcher
+    }
+
+    /// Returns a report for each certificate.
+    #[must_use]
+    pub fn reports(&self) -> watch::Receiver<Arc<Vec<CertificateReport>>> {
+        self.reports.subscribe()
+    }
+
+    /// Keeps the reports up to date until the files must be loaded again. It may be cancelled.
+    pub async fn next_change(&self) -> Snapshot {
+        if self.loaded.stamps.is_empty() {
+            return std::future::pending().await;
         }
-        let now = SystemTime::now();
-        let next = loaded.iter().zip(&read).map(|(loaded, (chain, file))| match chain {
-            // nginx reads the files as root. This process may lack the permission.
-            Err(_) if is_generating => report(file, loaded, Ok(loaded), now),
-            chain => report(file, loaded, chain.as_ref(), now),
+        let tried = self.refused.as_ref().map_or(&self.loaded, |(refused, _)| refused);
+        let mut last = tried.stamps.clone();
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let present = self.loaded.take_again().await;
+            self.publish(&present);
+            let is_retry_due = self.refused.as_ref().is_some_and(|(_, retry_at)| *retry_at <= Instant::now());
+            if present.stamps == last && (present.stamps != tried.stamps || is_retry_due) {
+                return present;
+            }
+            last = present.stamps;
+        }
+    }
+
+    /// Records that the files are in use.
+    pub fn set_loaded(&mut self, files: Snapshot) {
+        (self.loaded, self.refused) = (files, None);
+        CERTIFICATE_CHANGE.clear();
+        self.publish(&self.loaded);
+    }
+
+    /// Records that the files could not be loaded. This is a problem until an attempt succeeds.
+    pub fn set_refused(&mut self, files: Snapshot, error: &str) {
+        self.refused = Some((files, Instant::now() + RETRY));
+        let text =
+            format!("certificate files have changed, but the old ones stay in use: {}", error.replace('\n', "; "));
+        CERTIFICATE_CHANGE.set([Problem::new("lb.certificate", text).logged_again_with_text()]);
+    }
+
+    /// Publishes the reports and problems. The text of a certificate that expires soon changes daily, so it is logged daily.
+    fn publish(&self, present: &Snapshot) {
+        let (now, unknown) = (SystemTime::now(), Chain::new());
+        let pairs = self.loaded.chains.iter().zip(&present.chains);
+        let reports = pairs.map(|((file, loaded), (_, present))| {
+            if self.is_generating {
+                // nginx may load the file at any time, and as root. This process may lack the permission.
+                let present = present.as_ref().unwrap_or(&unknown);
+                report(file, present, Ok(present), now)
+            } else {
+                report(file, loaded.as_ref().unwrap_or(&unknown), present.as_ref(), now)
+            }
         });
-        let next: Vec<CertificateReport> = next.collect();
-        CERTIFICATE_FILE.set(
-            next.iter().filter_map(|report| {
-                Some(Problem::new(&report.file, report.problem.as_ref()?).logged_again_with_text())
-            }),
-        );
-        reports.send_replace(Arc::new(next));
-        tokio::select! {
-            changed = configured.changed() => match changed {
-                Ok(()) => is_new = true,
-                Err(_) => return,
-            },
-            () = tokio::time::sleep(CHECK_INTERVAL) => is_new = false,
-            () = closed.cancelled() => return,
-        }
+        let reports: Vec<CertificateReport> = reports.collect();
+        let problem = |one: &CertificateReport| Some(Problem::new(&one.file, one.problem.as_ref()?));
+        CERTIFICATE_FILE.set(reports.iter().filter_map(problem).map(Problem::logged_again_with_text));
+        self.reports.send_if_new(Arc::new(reports));
     }
 }
 

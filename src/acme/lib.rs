@@ -46,7 +46,7 @@ pub mod store;
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 pub use account::Binding;
 pub use chains::ChainError;
@@ -80,6 +80,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::schedule::{Action, Core};
+
+/// Longest time between two updates of the reports and redirects. They depend on the wall clock.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The inputs of [`Https::run`].
 #[derive(Debug)]
@@ -249,7 +252,7 @@ impl Https {
             self.publish(&core, redirects.filter(everywhere), &challenges.get_and_update());
             self.publish_report(&core, &redirects, &rotation, &sources);
             let due = core.due(self.now()).into_iter().chain(redirects.due());
-            let due = due.chain(rotation.due(now.instant)).min();
+            let due = due.chain(rotation.due(now.instant)).chain([now.instant + UPDATE_INTERVAL]).min();
             tokio::select! {
                 Some(done) = tasks.join_next() => {
                     let more = std::iter::from_fn(|| tasks.try_join_next());

@@ -10,7 +10,6 @@ mod pools;
 mod probes;
 mod readiness;
 pub(crate) mod removals;
-mod renewals;
 
 use std::collections::HashMap;
 use std::io;
@@ -19,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use output::{FINISH_TIMEOUT, Output, Running};
 use pools::{InputChannels, Publisher, update_pools};
-use renewals::{Renewals, Stamps};
-use scrimp_acme::{Https, Inbox, certificate_files, secure_hosts};
+use scrimp_acme::certificate_files::{Snapshot, Watcher};
+use scrimp_acme::{Https, Inbox, secure_hosts};
 use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, LbConfig, Mode};
 use scrimp_discovery::saved_lists::SavedLists;
@@ -28,7 +27,7 @@ use scrimp_generate::TemplateSource;
 use scrimp_generate::workers::{self, Program};
 use scrimp_health::{connect_probes, open_ports, outliers};
 use scrimp_model::app::AppState;
-use scrimp_model::certificate::{Certificate, Managed};
+use scrimp_model::certificate::Managed;
 use scrimp_model::member::Role;
 use scrimp_model::pool::{ListedApp, PoolSettings, Pools, SecureHosts};
 use scrimp_model::ready_path::Identity;
@@ -66,8 +65,8 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
     loop {
         let event = tokio::select! {
             event = balancer.node.next_event() => event,
-            stamps = balancer.renewals.next_change() => {
-                balancer.reload_certificates(stamps).await;
+            files = balancer.certificate_files.next_change() => {
+                balancer.reload_certificates(files).await;
                 continue;
             }
         };
@@ -131,9 +130,7 @@ struct Balancer {
     leave: leave::Handle,
     /// Whether this process has replaced an older one.
     is_successor: bool,
-    /// The certificates in use, for the reports about them.
-    certificates: watch::Sender<Vec<Certificate>>,
-    renewals: Renewals,
+    certificate_files: Watcher,
     /// The settings of generate mode, for the removals.
     generate: watch::Sender<Option<scrimp_generate::Config>>,
     /// Passes new keys to the ACME client. `None` if automatic HTTPS is off.
@@ -146,7 +143,7 @@ struct Balancer {
 
 impl Balancer {
     async fn start(config: Config) -> anyhow::Result<Self> {
-        let renewals = Renewals::new(Stamps::of(&config).await);
+        let loaded = Snapshot::take(&config.lb.certificates, &config.lb.proxy.backend_tls).await;
         // Check templates and certificates before binding any socket.
         let output = Output::prepare(&config)?;
         let mut node = Node::start(config, Role::Balancer).await?;
@@ -207,11 +204,8 @@ impl Balancer {
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
         node.spawn(changes::deploys::run(node.gossip.roster.clone(), Arc::clone(&events), node.closed.clone()));
-        let (certificates, loaded) = watch::channel(node.config.lb.certificates.clone());
-        let (reports, mut certificate_reports) = watch::channel(Arc::default());
-        let is_generating = node.config.lb.mode == Mode::Generate;
-        node.spawn(certificate_files::watch(loaded, is_generating, reports, node.closed.clone()));
-        let _ = certificate_reports.changed().await;
+        let certificate_files = Watcher::new(loaded, is_generating);
+        let certificate_reports = certificate_files.reports();
         let (files, closed) = (certificate_reports.clone(), node.closed.clone());
         node.spawn(secure_hosts::watch(managed, files, hosts, events, closed));
         let inbox = https.as_ref().map(Https::inbox);
@@ -260,8 +254,7 @@ impl Balancer {
             offering,
             leave,
             is_successor,
-            certificates,
-            renewals,
+            certificate_files,
             generate,
             inbox,
             alerts,
@@ -272,9 +265,9 @@ impl Balancer {
     async fn reload(&mut self, read_config: &ReadConfig) -> Result<(String, ConfigReport), Refusal> {
         let (new, note, report) = read_again(&self.node.config, Role::Balancer, read_config)?;
         listed::check_input(&with_lists(&new), self.is_successor).map_err(|error| error.to_string())?;
-        let stamps = Stamps::of(&new).await;
+        let files = Snapshot::take(&new.lb.certificates, &new.lb.proxy.backend_tls).await;
         self.output.reload(&self.node.config, &new).await?;
-        self.renewals.record(stamps, None);
+        self.certificate_files.set_loaded(files);
         let keys = self.node.apply_keys(&new).await?;
         self.pool_settings.send_replace(new.lb.pools.clone());
         self.node.config.apps = new.apps;
@@ -282,7 +275,6 @@ impl Balancer {
         self.offering.replace_apps(of_this_machine(&self.node.config)).await;
         let lb = &mut self.node.config.lb;
         lb.reload(new.lb);
-        self.certificates.send_replace(lb.certificates.clone());
         self.generate.send_replace(lb.generate.clone());
         self.alerts.send_replace(lb.alerts.clone());
         self.failover.settings.send_replace(lb.failover.clone());
@@ -295,12 +287,13 @@ impl Balancer {
     }
 
     /// Loads the certificates again after their files have changed. The rest of the configuration is not read.
-    async fn reload_certificates(&mut self, stamps: Stamps) {
-        let error = self.output.reload_certificates(&self.node.config).await.err();
-        self.renewals.record(stamps, error.as_deref());
-        if error.is_none() {
-            info!("certificate files have changed, and were read again");
-            self.certificates.send_replace(self.node.config.lb.certificates.clone());
+    async fn reload_certificates(&mut self, files: Snapshot) {
+        match self.output.reload_certificates(&self.node.config).await {
+            Ok(()) => {
+                info!("certificate files have changed, and were read again");
+                self.certificate_files.set_loaded(files);
+            }
+            Err(error) => self.certificate_files.set_refused(files, &error),
         }
     }
 

@@ -21,7 +21,6 @@ pub(crate) use backends::BackendHello;
 use backends::Backends;
 use bytes::{Bytes, BytesMut};
 use hello::Hello;
-pub use load::read_chain;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::backend::Backend;
 use scrimp_model::certificate::Managed;

@@ -25,7 +25,7 @@ use webpki::RawPublicKeyEntity;
 
 use crate::io::stream::{ALPN_HTTP2, Stream};
 use crate::io::tls_socket::{Carrier, TlsSocket};
-use crate::tls::{TlsError, load};
+use crate::tls::TlsError;
 
 /// The ALPN identifier of HTTP/1.1.
 const ALPN_HTTP: &[u8] = b"http/1.1";
@@ -151,7 +151,7 @@ fn node_ip(backend: &Backend) -> IpAddr {
 /// Loads a CA bundle.
 fn load_ca_bundle(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let wrong = |error| TlsError(vec![format!("lb.backend-tls.ca: {error}")]);
-    let all = load::read_chain(file).map_err(wrong)?;
+    let all = scrimp_sys::pem_file::read_chain(file).map_err(wrong)?;
     let mut roots = RootCertStore::empty();
     for (at, certificate) in all.iter().enumerate() {
         roots.add(certificate.clone()).map_err(|error| {

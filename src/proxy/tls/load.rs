@@ -1,18 +1,14 @@
 //! Loads certificates from files and checks them. Every error names the file and says what to do.
 
-use std::io::{ErrorKind, Read};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::CertificateDer;
 use scrimp_model::certificate;
-use scrimp_model::certificate::{Certificate, Chain};
+use scrimp_model::certificate::Certificate;
+use scrimp_sys::pem_file::{no_certificate, read_chain, read_key};
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::sign::{CertifiedKey, SigningKey};
-
-/// Maximum length of a file. Certificate chains and CA bundles are far shorter.
-const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A certificate with its key. All checks have passed, except that it may have expired.
 #[derive(Debug)]
@@ -44,58 +40,6 @@ pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTi
             .and_then(|validity| certificate::validity_error(&files.chain, validity, now, certificate::RENEW)),
         key: Arc::new(key),
     })
-}
-
-/// Loads the certificates of a file.
-///
-/// # Errors
-/// The file cannot be read, or it holds no valid certificates.
-pub fn read_chain(path: &Path) -> Result<Chain, String> {
-    let pem = read(path, "certificate")?;
-    certificate::read_chain(&pem).ok_or_else(|| no_certificate(path))
-}
-
-fn no_certificate(path: &Path) -> String {
-    format!(
-        "{} holds no certificates in PEM form, or a damaged one: give the path of the full chain, the site's own \
-         certificate first (fullchain.pem)",
-        path.display()
-    )
-}
-
-fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    let pem = read(path, "key")?;
-    certificate::read_key(&pem).ok_or_else(|| {
-        let shown = path.display();
-        if pem.windows(9).any(|window| window == b"ENCRYPTED") {
-            format!("the key in {shown} is locked with a password: openssl pkey -in {shown} -out NEW_FILE removes it")
-        } else {
-            format!("{shown} holds no private key in PEM form: give the path of the certificate's key (privkey.pem)")
-        }
-    })
-}
-
-fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
-    let shown = path.display();
-    let failed = |error: std::io::Error| {
-        let remedy = match error.kind() {
-            ErrorKind::NotFound => ": correct lb.certificate, or put the file there",
-            ErrorKind::PermissionDenied => {
-                ": the user that scrimp runs as must be able to read it (with its group: chgrp scrimp, chmod 640)"
-            }
-            _ => "",
-        };
-        format!("cannot read the {what} {shown}: {error}{remedy}")
-    };
-    let mut bytes = Vec::new();
-    let file = scrimp_sys::paths::open(path).map_err(failed)?;
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
-    match u64::try_from(bytes.len()) {
-        Ok(0..=FILE_BYTES_MAX) => Ok(bytes),
-        _ => {
-            Err(format!("the {what} {shown} is longer than {} MiB: give the path of a PEM file", FILE_BYTES_MAX >> 20))
-        }
-    }
 }
 
 /// Checks that a key belongs to the first certificate of a chain.

@@ -1,0 +1,68 @@
+//! Reads certificates and private keys from PEM files. Every error names the file and says what to do.
+
+use std::io::{ErrorKind, Read as _};
+use std::path::Path;
+
+use rustls_pki_types::PrivateKeyDer;
+use scrimp_model::certificate::{self, Chain};
+
+/// Maximum length of a file. Certificate chains and CA bundles are far shorter.
+const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// Loads the certificates of a file.
+///
+/// # Errors
+/// The file cannot be read, or it holds no valid certificates.
+pub fn read_chain(path: &Path) -> Result<Chain, String> {
+    let pem = read(path, "certificate")?;
+    certificate::read_chain(&pem).ok_or_else(|| no_certificate(path))
+}
+
+/// Returns the error for a file without a valid certificate.
+#[must_use]
+pub fn no_certificate(path: &Path) -> String {
+    format!(
+        "{} holds no certificates in PEM form, or a damaged one: give the path of the full chain, the site's own \
+         certificate first (fullchain.pem)",
+        path.display()
+    )
+}
+
+/// Loads the private key of a file.
+///
+/// # Errors
+/// The file cannot be read, or it holds no unencrypted private key.
+pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    let pem = read(path, "key")?;
+    certificate::read_key(&pem).ok_or_else(|| {
+        let shown = path.display();
+        if pem.windows(9).any(|window| window == b"ENCRYPTED") {
+            format!("the key in {shown} is locked with a password: openssl pkey -in {shown} -out NEW_FILE removes it")
+        } else {
+            format!("{shown} holds no private key in PEM form: give the path of the certificate's key (privkey.pem)")
+        }
+    })
+}
+
+fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
+    let shown = path.display();
+    let failed = |error: std::io::Error| {
+        let remedy = match error.kind() {
+            ErrorKind::NotFound => ": correct lb.certificate, or put the file there",
+            ErrorKind::PermissionDenied => {
+                ": the user that scrimp runs as must be able to read it (with its group: chgrp scrimp, chmod 640)"
+            }
+            _ => "",
+        };
+        format!("cannot read the {what} {shown}: {error}{remedy}")
+    };
+    let mut bytes = Vec::new();
+    let file = crate::paths::open(path).map_err(failed)?;
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
+    match u64::try_from(bytes.len()) {
+        Ok(0..=FILE_BYTES_MAX) => Ok(bytes),
+        _ => {
+            Err(format!("the {what} {shown} is longer than {} MiB: give the path of a PEM file", FILE_BYTES_MAX >> 20))
+        }
+    }
+}
