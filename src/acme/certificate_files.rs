@@ -142,8 +142,8 @@ impl Watcher {
             }
         });
         let reports: Vec<CertificateReport> = reports.collect();
-        let problem = |one: &CertificateReport| Some(Problem::new(&one.file, one.problem.as_ref()?));
-        CERTIFICATE_FILE.set(reports.iter().filter_map(problem).map(Problem::logged_again_with_text));
+        CERTIFICATE_FILE
+            .set(reports.iter().filter_map(CertificateReport::to_problem).map(Problem::logged_again_with_text));
         self.reports.send_if_new(Arc::new(reports));
     }
 }
@@ -151,21 +151,25 @@ impl Watcher {
 /// Describes one certificate. `loaded` is the chain in use, and `chain` the current content of its file.
 fn report(file: &Path, loaded: &Chain, chain: Result<&Chain, &String>, now: SystemTime) -> CertificateReport {
     let validity = loaded.first().and_then(certificate::validity);
-    let remedy = match chain {
-        Ok(chain) if chain != loaded => "its file has another one, which is not in use yet",
-        _ => certificate::RENEW,
-    };
-    let problem = validity.and_then(|validity| {
-        certificate::validity_error(file, validity, now, remedy)
-            .or_else(|| certificate::expiry_warning(file, validity.1, now, remedy))
-    });
-    CertificateReport {
+    let mut report = CertificateReport {
         file: file.display().to_string(),
         names: loaded.first().map(certificate::dns_names).unwrap_or_default(),
         expires: validity.map(|(_, until)| until.into()),
-        problem: problem.or_else(|| chain.err().cloned()),
         ..CertificateReport::default()
+    };
+    let problem = validity.and_then(|validity| {
+        let warning = || Some((certificate::expiry_warning(file, validity.1, now)?, certificate::RENEW));
+        certificate::validity_error(file, validity, now).or_else(warning)
+    });
+    match (problem, chain) {
+        (Some((text, _)), Ok(chain)) if chain != loaded => {
+            report.set_problem(text, Some("run `scrimp reload` to use the new one in its file".to_owned()));
+        }
+        (Some((text, remedy)), _) => report.set_problem(text, Some(remedy.to_owned())),
+        (None, Err(error)) => report.set_problem(error.clone(), None),
+        (None, Ok(_)) => {}
     }
+    report
 }
 
 #[cfg(test)]
@@ -187,7 +191,8 @@ mod tests {
     fn certificate_is_a_problem_from_14_days_before_its_end() {
         let (file, error) = (Path::new("/shop.pem"), "cannot read it".to_owned());
         let problem = |loaded: &Chain, chain: Result<&Chain, &String>, after: u32| {
-            report(file, loaded, chain, SystemTime::now() + DAY * after).problem
+            let report = report(file, loaded, chain, SystemTime::now() + DAY * after);
+            Some(report.problem? + &report.remedy.map(|remedy| format!(": {remedy}")).unwrap_or_default())
         };
         let (long, short) = (chain(60), chain(13));
         assert_eq!(problem(&long, Ok(&long), 0), None);
@@ -196,7 +201,7 @@ mod tests {
         let soon = "the certificate /shop.pem expires in 13 days: ".to_owned();
         assert_eq!(problem(&short, Ok(&short), 0), Some(soon.clone() + "renew it"));
         assert_eq!(problem(&short, Err(&error), 0), Some(soon.clone() + "renew it"));
-        assert_eq!(problem(&short, Ok(&long), 0), Some(soon + "its file has another one, which is not in use yet"));
+        assert_eq!(problem(&short, Ok(&long), 0), Some(soon + "run `scrimp reload` to use the new one in its file"));
         assert!(problem(&short, Ok(&short), 14).is_some_and(|text| text.contains("/shop.pem expired on 20")));
         assert!(problem(&short, Ok(&short), 13).is_some_and(|text| text.contains("expires in 0 days")));
     }

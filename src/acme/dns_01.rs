@@ -51,11 +51,12 @@ impl Provider {
         match self.replaced.run_until_cancelled(work).await {
             Some(Ok(result)) => Ok(result),
             Some(Err(error)) => {
-                let remedy = error.remedy.as_ref().map(|remedy| format!(": {remedy}")).unwrap_or_default();
-                Err(OrderError::of_provider(
-                    format!("dns-01 with [lb.dns] fails: {error}{remedy}"),
-                    retry_after(&error),
-                ))
+                let failed =
+                    OrderError::of_provider(format!("dns-01 with [lb.dns] fails: {error}"), retry_after(&error));
+                Err(match error.remedy {
+                    Some(remedy) => failed.with_remedy(remedy),
+                    None => failed,
+                })
             }
             None => Err(OrderError::of_provider("[lb.dns] has changed, so the order begins again".to_owned(), None)),
         }

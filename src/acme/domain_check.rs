@@ -22,6 +22,7 @@ use tokio::time::timeout;
 use super::finding::{Answer, Finding};
 use super::redirects::TlsFinding;
 use crate::dns_record::Record;
+use crate::reason::Reason;
 
 /// The port of HTTP-01 challenges (RFC 8555, 8.3).
 const CHALLENGE_PORT: u16 = 80;
@@ -146,17 +147,20 @@ pub(super) async fn check_tls(
         let (host, certificate) = (host.clone(), certificate.clone());
         tasks.spawn(async move {
             if needs_public && !is_public(address) {
-                return TlsFinding::Uncertain(format!("{host} leads to {address} here, which is not on the internet"));
+                return TlsFinding::Uncertain(format!("{host} points to {address} here, which is not on the internet"));
             }
-            match timeout(RESPONSE_TIMEOUT, leaf_at(&host, address)).await.unwrap_or_else(|_| Err("no answer".to_owned())) {
+            match timeout(RESPONSE_TIMEOUT, leaf_at(&host, address))
+                .await
+                .unwrap_or_else(|_| Err("no answer".to_owned()))
+            {
                 Ok(leaf) if leaf != certificate => TlsFinding::Uncertain(format!(
                     "{address} shows another certificate, perhaps that of a CDN, which can redirect by itself"
                 )),
                 Ok(_) => TlsFinding::Secure,
-                Err(reason) if answers(address).await => TlsFinding::Closed(format!(
-                    "{address} does not answer on port 443 ({reason}), so clients of {host} are not redirected to HTTPS: \
-                     open the port"
-                )),
+                Err(error) if answers(address).await => {
+                    let text = format!("{host} at {address} does not answer on port 443 ({error})");
+                    TlsFinding::Closed(Reason::new(text).with_remedy("open the port"))
+                }
                 Err(_) => TlsFinding::Silent,
             }
         });

@@ -8,13 +8,13 @@ use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::NodeId;
-use scrimp_report::Remark;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::chains::{ChainError, Chains, Object};
 use super::keys::KeySource;
+use crate::reason::Reason;
 
 /// One name in a balancer's index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(super) struct Entry {
     /// Whether the name has an address on the internet.
     pub(super) is_public: bool,
     /// Why the balancer cannot get a certificate.
-    pub(super) problem: Option<Remark>,
+    pub(super) problem: Option<Reason>,
 }
 
 /// A balancer's list of names and their certificates, which the other balancers fetch.

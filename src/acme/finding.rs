@@ -6,6 +6,8 @@ use std::net::IpAddr;
 
 use scrimp_model::certificate::CertificateName;
 
+use crate::reason::Reason;
+
 /// The result of asking each address of a name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Finding {
@@ -73,48 +75,48 @@ impl Finding {
         self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Other(_)))
     }
 
-    /// Returns a sentence about the first address that does not point to this cluster, or about the missing addresses.
-    pub(super) fn problem(&self, name: &CertificateName) -> Option<String> {
+    /// Describes the first address that does not point to this cluster, or the lack of addresses.
+    pub(super) fn problem(&self, name: &CertificateName) -> Option<Reason> {
         if let Some(error) = &self.dns_error {
-            return Some(format!("{name} has no address in the DNS ({error}): let it lead to the balancers"));
+            let text = format!("{name} has no address in the DNS ({error})");
+            return Some(Reason::new(text).with_remedy("add a record that points to the balancers"));
         }
         let wrong = self.answers.iter().find_map(|(address, answer)| wrong(name, *address, answer));
         wrong.or_else(|| self.answers.iter().find_map(|(address, answer)| self.silent(name, *address, answer)))
     }
 
-    fn silent(&self, name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<String> {
-        let Answer::Silent(reason) = answer else { return None };
+    fn silent(&self, name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Reason> {
+        let Answer::Silent(error) = answer else { return None };
         Some(if self.reaches_us() {
-            format!(
-                "{address} is in the DNS of {name} but does not answer on port 80 ({reason}): open the port, or remove \
-                 the address from the DNS"
-            )
+            Reason::new(format!("{address} is in the DNS of {name} but does not answer on port 80 ({error})"))
+                .with_remedy("open the port, or remove the address from the DNS")
         } else {
-            format!(
-                "{name} leads to {address}, which answers neither on port 80 ({reason}) nor on port 443: open both ports \
-                 to the internet"
-            )
+            Reason::new(format!(
+                "{name} points to {address}, which answers neither on port 80 ({error}) nor on port 443"
+            ))
+            .with_remedy("open both ports to the internet")
         })
     }
 }
 
-/// Returns a sentence about an address where something else than a balancer of this cluster answers.
-fn wrong(name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<String> {
-    match answer {
-        Answer::Other(status @ 300..400) => Some(format!(
-            "{name} leads to {address}, which redirects the check of the name (status {status}) to a place where no \
-             balancer answers: let it pass /.well-known/acme-challenge/ on to port 80 of the balancers"
-        )),
-        Answer::Other(status) => Some(format!(
-            "{name} leads to {address}, which is not a balancer of this cluster (it answers with status {status}): change \
-             the DNS"
-        )),
-        Answer::Private if address.is_loopback() => {
-            Some(format!("{name} leads to {address} on this machine: remove it from /etc/hosts"))
+/// Describes an address where something else than a balancer of this cluster answers.
+fn wrong(name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Reason> {
+    let points = format!("{name} points to {address}");
+    Some(match answer {
+        Answer::Other(status @ 300..400) => {
+            Reason::new(format!("{points}, which redirects ACME challenges away from the balancers (status {status})"))
+                .with_remedy("let it pass /.well-known/acme-challenge/ on to port 80 of the balancers")
         }
-        Answer::Private => Some(format!("{name} leads to {address}, which is not reachable from the internet")),
-        Answer::Ours | Answer::OursOverTls | Answer::Silent(_) => None,
-    }
+        Answer::Other(status) => {
+            Reason::new(format!("{points}, which is not a balancer of this cluster (status {status})"))
+                .with_remedy("change the DNS")
+        }
+        Answer::Private if address.is_loopback() => {
+            Reason::new(format!("{points} on this machine")).with_remedy("remove it from /etc/hosts")
+        }
+        Answer::Private => Reason::new(format!("{points}, which is not reachable from the internet")),
+        Answer::Ours | Answer::OursOverTls | Answer::Silent(_) => return None,
+    })
 }
 
 #[cfg(test)]
@@ -136,12 +138,21 @@ mod tests {
         assert!(finding(&[Answer::OursOverTls]).is_ready() && finding(&[Answer::OursOverTls]).needs_tls());
         assert!(!finding(&[]).is_ready() && !finding(&[silent()]).is_ready());
         let mixed = finding(&[Answer::Ours, silent()]);
-        assert!(mixed.is_ready() && mixed.problem(&name).unwrap().contains("203.0.113.1 is in the DNS of shop.de"));
+        assert!(
+            mixed.is_ready()
+                && mixed.problem(&name).unwrap().to_string().contains("203.0.113.1 is in the DNS of shop.de")
+        );
         let wrong = finding(&[silent(), Answer::Ours, Answer::Other(404)]);
-        assert!(!wrong.is_ready() && wrong.problem(&name).unwrap().contains("203.0.113.2, which is not a balancer"));
+        assert!(
+            !wrong.is_ready()
+                && wrong.problem(&name).unwrap().to_string().contains("203.0.113.2, which is not a balancer")
+        );
         assert!(!finding(&[Answer::Ours, Answer::Private]).is_ready());
-        assert!(finding(&[silent()]).problem(&name).unwrap().contains("open both ports"));
+        assert!(finding(&[silent()]).problem(&name).unwrap().to_string().contains("both ports"));
         let redirected = finding(&[Answer::Other(301)]);
-        assert!(!redirected.is_ready() && redirected.problem(&name).unwrap().contains("redirects the check"));
+        assert!(
+            !redirected.is_ready()
+                && redirected.problem(&name).unwrap().to_string().contains("redirects ACME challenges")
+        );
     }
 }

@@ -10,23 +10,23 @@ use scrimp_model::name::Port;
 use scrimp_model::pool::{Pools, Route};
 use scrimp_report::CertificateReport;
 
+use crate::reason::Reason;
+
 const HTTPS: Port = const { Port::new(443).unwrap() };
 
 /// Returns which application has port 443, with a remedy. Returns `None` if the port is free for HTTPS.
-pub(super) fn conflict(pools: &Pools) -> Option<String> {
+pub(super) fn conflict(pools: &Pools) -> Option<Reason> {
     let is_tcp = |route: &&Route| route.listen == HTTPS && route.transport == Transport::Tcp;
     let owner = match pools.routes.iter().find(is_tcp) {
         Some(route) => format!("the TCP application {}", route.pool.app),
         None => format!("the application {} of this machine", pools.local_ports.get(&(HTTPS, IpProtocol::Tcp))?.name),
     };
-    Some(format!("{owner} has port 443: give it another port, or set lb.https.mode = \"off\" and restart scrimp"))
+    let remedy = "give it another port, or set lb.https.mode = \"off\" and restart scrimp";
+    Some(Reason::new(format!("{owner} has port 443")).with_remedy(remedy))
 }
 
 /// Adds the conflict to the report of a name.
-pub(super) fn explain(conflict: &String, report: &mut CertificateReport) {
-    match &mut report.waits {
-        Some(reason) => reason.clone_from(conflict),
-        None => report.no_redirect = Some(conflict.clone()),
-    }
-    report.problem = Some(format!("{} is served without HTTPS: {conflict}", report.names.join(", ")));
+pub(super) fn explain(conflict: &Reason, report: &mut CertificateReport) {
+    report.no_redirect = report.expires.map(|_| conflict.to_string());
+    conflict.set_cause_of(&format!("{} is served without HTTPS", report.names.join(", ")), report);
 }

@@ -37,6 +37,7 @@ mod names;
 mod order;
 mod peers;
 mod quota;
+mod reason;
 mod redirects;
 mod rotation;
 mod schedule;
@@ -68,7 +69,7 @@ use scrimp_model::member::Roster;
 use scrimp_model::name::ClusterName;
 use scrimp_model::pool::Pools;
 use scrimp_provider::dns::DnsSettings;
-use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{CertificateReport, HttpsCounters};
 use scrimp_sys::state_file::StateDirectory;
 use scrimp_sys::time::sleep_until;
@@ -444,12 +445,9 @@ impl Https {
     }
 
     fn publish_report(&self, core: &Core, redirects: &Redirects, rotation: &Rotation, sources: &Sources) {
-        let mut report = core.report(self.now());
         let (pools, files, needs_public) = (sources.pools.get(), sources.files.get(), self.authority.is_public());
-        for unwanted in report.iter_mut().filter(|one| one.expires.is_some() && one.renews.is_none()) {
-            let reason = |name: &String| names::why_unwanted(name, &pools, &files, needs_public).to_owned();
-            unwanted.not_renewed = unwanted.names.first().map(reason);
-        }
+        let mut report =
+            core.report(self.now(), |name| names::why_unwanted(&name.to_string(), &pools, &files, needs_public));
         rotation.explain(&mut report, &sources.roster.get(), Instant::now());
         match https_port::conflict(&pools) {
             Some(conflict) => report.iter_mut().for_each(|one| https_port::explain(&conflict, one)),
@@ -472,8 +470,8 @@ fn set_problems(reports: &[CertificateReport], now: SystemTime) {
     /// A name has no certificate from the CA, or its certificate is not renewed or not served.
     const AUTOMATIC_HTTPS: Kind = Kind::new("automatic-https", Alerting::Shared("certificate"));
     AUTOMATIC_HTTPS.set(reports.iter().filter_map(|report| {
-        let problem = Problem::new(report.names.join(", "), report.problem.as_ref()?);
-        let is_overdue = report.renews.is_some_and(|at| at.get() < now);
+        let problem = report.to_problem()?;
+        let is_overdue = report.state.renews().is_some_and(|at| at.get() < now);
         Some(if is_overdue { problem.logged_again_with_text() } else { problem })
     }));
 }

@@ -8,10 +8,11 @@ use scrimp_model::app::Transport;
 use scrimp_model::certificate::{CertificateName, covers};
 use scrimp_model::name::{DomainPattern, Hostname};
 use scrimp_model::pool::{Pools, Route};
-use scrimp_report::CertificateReport;
+use scrimp_report::{CertificateReport, CertificateState};
 use scrimp_sys::local_address::is_public as is_on_internet;
 
 use super::quota::Claimant;
+use crate::reason::Reason;
 
 /// The names that get a certificate, each with a backend that offers it.
 pub(super) type Names = BTreeMap<CertificateName, Claimant>;
@@ -43,6 +44,15 @@ const RESERVED: [&str; 3] = ["example.com", "example.net", "example.org"];
 
 /// Why a public CA is not asked for a name.
 const NOT_PUBLIC: &str = "this balancer's CA (lb.https.authority) issues no certificates for private or reserved names";
+
+/// Why this balancer orders no certificate for a domain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    /// A certificate in a file covers it.
+    InFile,
+    /// It is private or reserved, and the CA is public.
+    NotPublic,
+}
 
 /// The port at which CAs validate IP addresses (HTTP-01).
 const CHALLENGE_PORT: u16 = 80;
@@ -78,7 +88,11 @@ fn domains(pools: &Pools, files: &[CertificateReport], needs_public: bool) -> Na
 /// Returns why a name that has a certificate is not among the [`wanted`] ones.
 pub(super) fn why_unwanted(name: &str, pools: &Pools, files: &[CertificateReport], needs_public: bool) -> &'static str {
     match sites(pools).find(|(domain, _)| domain.to_string() == name) {
-        Some((domain, _)) => obstacle(domain, files, needs_public).unwrap_or("its application has no ready backend"),
+        Some((domain, _)) => match obstacle(domain, files, needs_public) {
+            Some(Obstacle::InFile) => "a certificate in a file covers this domain",
+            Some(Obstacle::NotPublic) => NOT_PUBLIC,
+            None => "its application has no ready backend",
+        },
         None => "this balancer serves no application with this domain",
     }
 }
@@ -91,15 +105,15 @@ pub(super) fn left_out(
     reports: &[CertificateReport],
     needs_public: bool,
 ) -> Option<CertificateReport> {
-    let refused = sites(pools).filter(|(domain, _)| obstacle(domain, files, needs_public) == Some(NOT_PUBLIC));
+    let refused = sites(pools).filter(|(domain, _)| obstacle(domain, files, needs_public) == Some(Obstacle::NotPublic));
     let mut names: BTreeSet<String> = refused.map(|(domain, _)| domain.to_string()).collect();
     for name in reports.iter().flat_map(|report| &report.names) {
         names.remove(name);
     }
+    let reason = Reason::new(NOT_PUBLIC).with_remedy("use a domain that you own, or add [[lb.certificate]]");
     (!names.is_empty()).then(|| CertificateReport {
         names: names.into_iter().collect(),
-        waits: Some(format!("{NOT_PUBLIC}. For HTTPS, use a domain that you own, or add [[lb.certificate]]")),
-        is_left_out: true,
+        state: CertificateState::LeftOut { reason: reason.to_string() },
         ..CertificateReport::default()
     })
 }
@@ -111,12 +125,12 @@ fn sites(pools: &Pools) -> impl Iterator<Item = (&DomainPattern, &Route)> {
 }
 
 /// Returns why this balancer orders no certificate for a domain, or `None` if it does.
-fn obstacle(domain: &DomainPattern, files: &[CertificateReport], needs_public: bool) -> Option<&'static str> {
+fn obstacle(domain: &DomainPattern, files: &[CertificateReport], needs_public: bool) -> Option<Obstacle> {
     let (DomainPattern::Exact(name) | DomainPattern::Wildcard(name)) = domain;
     if files.iter().flat_map(|file| &file.names).any(|own| covers(own, &domain.to_string())) {
-        return Some("a certificate in a file covers this domain");
+        return Some(Obstacle::InFile);
     }
-    (needs_public && !is_public(name)).then_some(NOT_PUBLIC)
+    (needs_public && !is_public(name)).then_some(Obstacle::NotPublic)
 }
 
 /// Whether a public CA can issue a certificate for a name.
@@ -245,7 +259,7 @@ mod tests {
             .map(|name| [CertificateReport { names: vec![name.to_owned()], ..CertificateReport::default() }]);
         let report = left_out(&pools, &files, &held, true).unwrap();
         assert_eq!(report.names, ["example.com", "wiki.internal"]);
-        assert!(report.waits.unwrap().contains("reserved names") && report.problem.is_none());
+        assert!(report.state.why_missing().unwrap().contains("reserved names") && report.problem.is_none());
         assert_eq!(left_out(&pools, &files, &held, false), None);
     }
 

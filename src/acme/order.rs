@@ -13,7 +13,6 @@ use rustls_pki_types::{CertificateDer, Der};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, issuer_key_and_serial};
 use scrimp_model::name::Hostname;
-use scrimp_report::Remark;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
 
@@ -25,6 +24,7 @@ use super::keys::Keys;
 use crate::dns_01::{Claim, Dns01, Provider};
 use crate::dns_record::Record;
 use crate::domain_check::has_record;
+use crate::reason::Reason;
 
 /// Timeout for an order. Validations can take half a minute, and some CAs issue slowly.
 pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -50,7 +50,7 @@ pub(super) type Window = (SystemTime, SystemTime);
 /// The reason why an order has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OrderError {
-    pub(super) reason: String,
+    pub(super) reason: Reason,
     /// The minimum delay before a retry, usually the CA's `Retry-After`.
     pub(super) retry_after: Option<Duration>,
     /// Whether the CA has not answered, so that other orders would fail too.
@@ -84,15 +84,19 @@ struct Progress {
 
 impl OrderError {
     pub(super) fn new(reason: impl Into<String>) -> Self {
-        // The CA's message may be long or hold control characters.
         Self {
-            reason: Remark::from(reason.into()).to_string(),
+            reason: Reason::new(reason),
             retry_after: None,
             is_outage: false,
             is_of_provider: false,
             unfinished: None,
             todo: None,
         }
+    }
+
+    /// Adds what the user should do.
+    pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
+        Self { reason: self.reason.with_remedy(remedy), ..self }
     }
 
     /// Returns the error for a failure of the DNS provider.
@@ -102,16 +106,16 @@ impl OrderError {
 
     /// Returns the error of an order that waits for a manual step.
     pub(super) fn waits_for(todo: ManualStep) -> Self {
-        let (reason, retry_after) = match &todo {
-            ManualStep::AddRecord(record) => (format!("set the TXT record {record}"), None),
+        let error = match &todo {
+            ManualStep::AddRecord(record) => Self::new(format!("set the TXT record {record}")),
             ManualStep::SetProvider => {
-                let reason = "the CA does not offer dns-persist-01, and no token has the zone of this wildcard: set \
-                              [lb.dns] with such a token, which works with Let's Encrypt (dns-01), or use a certificate \
-                              from a file ([[lb.certificate]])";
-                (reason.to_owned(), Some(REFUSED_PAUSE))
+                let error =
+                    Self::new("the CA does not offer dns-persist-01, and no token has the zone of this wildcard");
+                let remedy = "set [lb.dns] with a token for the zone, or add [[lb.certificate]]";
+                Self { retry_after: Some(REFUSED_PAUSE), ..error.with_remedy(remedy) }
             }
         };
-        Self { retry_after, todo: Some(todo), ..Self::new(reason) }
+        Self { todo: Some(todo), ..error }
     }
 }
 
@@ -152,9 +156,9 @@ impl Session {
         unfinished: Option<String>,
     ) -> Result<Issued, OrderError> {
         if name.to_string().contains('_') {
-            let reason = "CAs issue none for a name with an underscore: use another name, or a wildcard certificate \
-                          from a file ([[lb.certificate]])";
-            return Err(OrderError { retry_after: Some(REFUSED_PAUSE), ..OrderError::new(reason) });
+            let error = OrderError::new("CAs issue none for a name with an underscore")
+                .with_remedy("use another name, or add a wildcard in [[lb.certificate]]");
+            return Err(OrderError { retry_after: Some(REFUSED_PAUSE), ..error });
         }
         let mut progress = Progress { order: unfinished, is_answered: false, claim: None };
         if let Some((provider, domain)) = provider.zip(name.wildcard_parent()) {
@@ -401,7 +405,7 @@ async fn why_invalid(order: &mut Order) -> OrderError {
         if let Ok(state) = authorization.refresh().await
             && let Some(problem) = state.challenges.iter().find_map(|challenge| challenge.error.as_ref())
         {
-            return OrderError::new(explain(&describe(problem)));
+            return explain(&describe(problem));
         }
     }
     OrderError::new(of_order.unwrap_or_else(|| "the CA has refused the order without a reason".to_owned()))
@@ -426,11 +430,15 @@ fn is_about_renewal(error: &Error) -> bool {
     }
 }
 
-/// Adds an explanation to a phrase of Let's Encrypt that few people understand.
-fn explain(detail: &str) -> String {
+/// Returns the error for a failed validation. Adds a remedy to a phrase of Let's Encrypt that few people understand.
+fn explain(detail: &str) -> OrderError {
+    let error = OrderError::new(format!("the CA says: {detail}"));
     let is_remote = detail.to_ascii_lowercase().contains("secondary validation");
-    let hint = if is_remote { " (the CA asks from several countries: port 80 must be open to all)" } else { "" };
-    format!("the CA says: {detail}{hint}")
+    if is_remote {
+        error.with_remedy("open port 80 to all countries, because the CA connects from several")
+    } else {
+        error
+    }
 }
 
 /// The retry count of one step of an order.

@@ -12,6 +12,8 @@ use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::CertificateName;
 use scrimp_report::CertificateReport;
 
+use crate::reason::Reason;
+
 /// Maximum number of names that are checked at the same time. It is low, because new certificates come first.
 const CHECKS_MAX: usize = 2;
 /// Backoff between the checks of a name until the first success.
@@ -31,8 +33,8 @@ pub(super) enum TlsFinding {
     Silent,
     /// Perhaps clients do not reach a balancer. The sentence says why.
     Uncertain(String),
-    /// Clients reach port 80 but not port 443. The sentence names the address and a remedy.
-    Closed(String),
+    /// Clients reach port 80 but not port 443.
+    Closed(Reason),
 }
 
 /// The names whose certificate every balancer has.
@@ -120,8 +122,10 @@ impl Redirects {
         match name.and_then(|name| self.names.get(&name)).map(|check| &check.result) {
             Some(TlsFinding::Uncertain(reason)) => report.no_redirect = Some(reason.clone()),
             Some(TlsFinding::Closed(reason)) => {
-                report.no_redirect = Some(reason.clone());
-                report.problem.get_or_insert_with(|| reason.clone());
+                report.no_redirect = Some(reason.to_string());
+                if report.problem.is_none() {
+                    reason.set_cause_of("port 80 does not redirect to HTTPS", report);
+                }
             }
             Some(TlsFinding::Secure | TlsFinding::Silent) | None => {}
         }
@@ -148,12 +152,13 @@ mod tests {
             redirects.checked(&name(), result, now);
             redirected(redirects)
         };
-        let closed = || TlsFinding::Closed("open port 443".to_owned());
+        let closed = || TlsFinding::Closed(Reason::new("port 443 is closed").with_remedy("open it"));
         assert_eq!(redirected(&redirects), 0);
         assert_eq!(check(&mut redirects, closed()), 0);
         let mut report = CertificateReport { names: vec![name().to_string()], ..CertificateReport::default() };
         redirects.explain(&mut report);
-        assert_eq!(report.problem.as_deref(), Some("open port 443"));
+        assert!(report.problem.unwrap().ends_with("port 443 is closed"));
+        assert_eq!(report.remedy.as_deref(), Some("open it"));
         assert_eq!(check(&mut redirects, TlsFinding::Secure), 1);
         assert_eq!(check(&mut redirects, closed()), 1, "one failure changes nothing");
         assert_eq!(check(&mut redirects, TlsFinding::Silent), 1);

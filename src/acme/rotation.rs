@@ -20,6 +20,10 @@ use scrimp_report::CertificateReport;
 use crate::chains::Chains;
 use crate::clock::Now;
 use crate::exchange::{Index, Others, seconds};
+use crate::reason::Reason;
+
+/// The remedy while a certificate needs the old cluster key.
+pub(super) const KEEP_OLD_KEY: &str = "leave the old key in the key file until this message is gone";
 
 /// Longest wait of orders for a balancer with another key. A forgotten balancer must not let certificates expire.
 const ORDER_DELAY_MAX: Duration = Duration::from_secs(3600);
@@ -101,10 +105,9 @@ impl Rotation {
     pub(super) fn explain(&self, reports: &mut [CertificateReport], roster: &Roster, now: Instant) {
         let other_key = self.other_key.map(|(node, _)| {
             let name = roster.members.iter().find(|member| member.id == node).and_then(|member| member.name.as_ref());
-            format!(
-                "balancer {} has another cluster key first: give all balancers the same key file and reload them; if \
-                 that machine is lost, delete the old key",
-                name.map_or_else(|| node.to_string(), ToString::to_string)
+            let name = name.map_or_else(|| node.to_string(), ToString::to_string);
+            Reason::new(format!("balancer {name} has another cluster key first")).with_remedy(
+                "give all balancers the same key file and reload them, or delete the old key if that one is lost",
             )
         });
         let revocations: BTreeMap<String, &Revocation> =
@@ -112,16 +115,16 @@ impl Rotation {
         for report in reports {
             let name = report.names.join(", ");
             if let Some(revocation) = revocations.get(&name) {
-                let reason = other_key.as_ref().or(revocation.error.as_ref());
-                let reason =
-                    reason.map_or("leave the old key in the key file until this message is gone", String::as_str);
-                report.problem = Some(format!("the old certificate of {name} is not revoked yet: {reason}"));
+                let text = format!("the old certificate of {name} is not revoked yet");
+                match other_key.clone().or_else(|| revocation.error.as_ref().map(Reason::new)) {
+                    Some(reason) => reason.set_cause_of(&text, report),
+                    None => report.set_problem(text, Some(KEEP_OLD_KEY.to_owned())),
+                }
                 report.needs_old_key = true;
             } else if let Some(reason) = other_key.as_ref().filter(|_| self.delays_orders(now))
-                && (report.needs_old_key || report.waits.is_some())
+                && (report.needs_old_key || report.state.why_missing().is_some())
             {
-                report.problem = Some(format!("{name} gets no new certificate yet, because {reason}"));
-                report.waits = report.waits.take().map(|_| reason.clone());
+                reason.set_cause_of(&format!("{name} gets no new certificate yet"), report);
             }
         }
     }

@@ -25,7 +25,7 @@ use name::{Dates, Failure, Name, Task, hash, jitter_of};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::member::{MemberState, NodeId, Role, Roster};
-use scrimp_report::{CertificateReport, Remark};
+use scrimp_report::CertificateReport;
 
 use super::clock::Now;
 use super::exchange::{Entry, Index, Others};
@@ -34,6 +34,7 @@ use super::names::Names;
 use super::order::{ManualStep, OrderError, Window};
 use super::quota::{self, Claimant, Quota};
 use crate::dns_record::Record;
+use crate::reason::Reason;
 
 /// Maximum number of concurrent domain checks.
 const DOMAIN_CHECKS_MAX: usize = 16;
@@ -228,7 +229,7 @@ impl Core {
             tls_challenge: None,
             is_ordering: state.task == Some(Task::Order),
             is_public: state.is_public(),
-            problem: state.reason(name).filter(|_| state.is_mine && state.backend.is_some()).map(Remark::from),
+            problem: state.reason(name).filter(|_| state.is_mine && state.backend.is_some()),
         };
         Index { entries: self.names.iter().map(entry).collect(), no_https: self.no_https, key: None }
     }
@@ -539,18 +540,22 @@ impl Core {
         self.names.iter().filter(is_everywhere).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Describes the certificate of each name.
-    pub(super) fn report(&self, now: Now) -> Vec<CertificateReport> {
+    /// Describes the certificate of each name. `why_unwanted` says why a name that is not offered is not renewed.
+    pub(super) fn report(
+        &self,
+        now: Now,
+        why_unwanted: impl Fn(&CertificateName) -> &'static str,
+    ) -> Vec<CertificateReport> {
         let elsewhere = entries(&self.others);
-        let elsewhere: BTreeMap<&CertificateName, String> =
-            elsewhere.filter_map(|entry| Some((&entry.name, entry.problem.as_ref()?.to_string()))).collect();
+        let elsewhere: BTreeMap<&CertificateName, &Reason> =
+            elsewhere.filter_map(|entry| Some((&entry.name, entry.problem.as_ref()?))).collect();
         // Leave out the IP addresses of other balancers, and expired certificates of names that are gone.
         let is_known = |(name, state): &(&CertificateName, &Name)| {
             let is_valid = state.held.is_some_and(|held| now.clock <= held.not_after);
             state.backend.is_some() || is_valid && name.address().is_none()
         };
         let names = self.names.iter().filter(is_known);
-        names.map(|(name, state)| state.report(name, elsewhere.get(name), now)).collect()
+        names.map(|(name, state)| state.report(name, elsewhere.get(name).copied(), &why_unwanted, now)).collect()
     }
 }
 

@@ -303,7 +303,11 @@ impl World {
             for name in self.issued.keys() {
                 let dates = chains.dates().find(|(known, ..)| *known == name);
                 if !dates.is_some_and(|(_, from, until, _)| (from..until).contains(&self.now.date)) {
-                    self.expired.push(format!("{name} at {:?}: {:?}", one.id, one.core.report(one.now(self.now))));
+                    self.expired.push(format!(
+                        "{name} at {:?}: {:?}",
+                        one.id,
+                        one.core.report(one.now(self.now), |_| "")
+                    ));
                 }
             }
         }

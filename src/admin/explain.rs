@@ -16,7 +16,7 @@ use scrimp_model::name::{DomainPattern, Hostname, Port};
 use scrimp_model::path::{RequestPath, merge_first_slashes};
 use scrimp_model::pool::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, TcpRoutes};
 use scrimp_model::redact;
-use scrimp_report::{CertificateReport, ListenReport};
+use scrimp_report::{CertificateReport, CertificateState, ListenReport};
 use scrimp_sys::watch::Watched as _;
 
 use super::view::{AppView, BackendView, ExplainView};
@@ -244,7 +244,7 @@ fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport]
         Some(PortRoutes::Http(routes)) if *port == CLEAR => matches!(routes.route(host, path), Ok(Some(_))),
         _ => false,
     };
-    let is_redirected = |one: &CertificateReport| one.waits.is_none() && one.no_redirect.is_none();
+    let is_redirected = |one: &CertificateReport| one.state.why_missing().is_none() && one.no_redirect.is_none();
     if at_tls && serves_tls && pools.https_redirect && covering(certificates, host).is_some_and(is_redirected) {
         return format!("{target}: clients are sent to https://{host}{path}");
     }
@@ -338,8 +338,10 @@ fn covering<'a>(certificates: &'a [CertificateReport], host: &str) -> Option<&'a
 
 fn certificate(certificates: &[CertificateReport], host: &str) -> String {
     let found = covering(certificates, host);
-    if let Some(CertificateReport { waits: Some(reason), is_left_out, .. }) = found {
-        let yet = if *is_left_out { "" } else { " yet" };
+    if let Some(CertificateReport { state, .. }) = found
+        && let Some(reason) = state.why_missing()
+    {
+        let yet = if matches!(state, CertificateState::LeftOut { .. }) { "" } else { " yet" };
         return format!("{host} has no certificate{yet}, so browsers refuse it: {reason}");
     }
     match found.map(|one| (one, one.expires)) {

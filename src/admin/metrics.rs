@@ -21,7 +21,8 @@ use scrimp_model::app::AppState;
 use scrimp_model::backend::{BOUNDS_MICROS, ResponseCounts};
 use scrimp_model::member::{MemberState, Reach, Role};
 use scrimp_report::{
-    CertificateReport, Counter, GenerateCounters, GossipCounters, ProxyCounters, RuleStep, SeedCounters, log,
+    CertificateReport, CertificateState, Counter, GenerateCounters, GossipCounters, ProxyCounters, RuleStep,
+    SeedCounters, log,
 };
 use scrimp_sys::watch::Watched;
 use scrimp_sys::{heartbeat, procfs};
@@ -568,19 +569,20 @@ fn certificates(sources: &Sources) -> Option<Family> {
 /// Describes the certificates that this balancer gets by itself.
 fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
     let (reports, own) = (sources.https.as_ref()?.get(), sources.https_counters.as_ref()?);
-    let state = |one: &CertificateReport| match (&one.expires, &one.problem) {
-        (Some(_), None) => "held",
-        (Some(_), Some(_)) => "overdue",
-        (None, Some(_)) => "failed",
-        (None, None) => "waiting",
+    let state = |one: &CertificateReport| match one.state {
+        CertificateState::Held { .. } | CertificateState::NotRenewed { .. } => Some("held"),
+        CertificateState::Overdue { .. } => Some("overdue"),
+        CertificateState::Failed { .. } => Some("failed"),
+        CertificateState::Waiting { .. } => Some("waiting"),
+        CertificateState::File | CertificateState::LeftOut { .. } => None,
     };
     let states = ["held", "overdue", "failed", "waiting"].map(|word| {
-        let found = reports.iter().filter(|one| !one.is_left_out && state(one) == word).count();
+        let found = reports.iter().filter(|one| state(one) == Some(word)).count();
         (vec![("state", word.to_owned())], count(found))
     });
     let orders = [("issued", &own.issued), ("failed", &own.failed)];
     // Names that are no longer offered are not renewed.
-    let next = reports.iter().filter(|one| one.renews.is_some()).filter_map(|one| one.expires).min();
+    let next = reports.iter().filter(|one| one.state.renews().is_some()).filter_map(|one| one.expires).min();
     let next = next.map(|end| (Vec::new(), seconds(end.get())));
     Some(vec![
         gauges(

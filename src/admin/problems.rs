@@ -19,8 +19,8 @@ use scrimp_model::name::{DomainPattern, NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Endpoint, Pools, Refused, Route};
 use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, Summary};
 use scrimp_report::{
-    CertificateReport, GenerateReport, JoinReport, ListReport, ListenReport, LocalAppReport, OfferProblem, StoreReport,
-    log,
+    CertificateReport, CertificateState, GenerateReport, JoinReport, ListReport, ListenReport, LocalAppReport,
+    OfferProblem, StoreReport, log,
 };
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
@@ -343,22 +343,28 @@ fn failing(pools: &Pools, now: Instant) -> Vec<Problem> {
 
 /// Returns a problem for each application that clients cannot reach over HTTPS for want of a certificate.
 fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec<Problem> {
-    let certificates: Vec<_> = certificates.iter().filter(|one| !one.is_left_out).collect();
-    let has_files = certificates.iter().any(|one| !one.file.is_empty());
+    let certificates: Vec<_> =
+        certificates.iter().filter(|one| !matches!(one.state, CertificateState::LeftOut { .. })).collect();
+    let has_files = certificates.iter().any(|one| one.state == CertificateState::File);
     let uses_tls = |port: u16| port == 443 || port != 80 && has_files;
     let is_covered = |domain: &DomainPattern| {
         let domain = domain.to_string();
         // nginx may read a file that this process cannot read, so its names are unknown.
-        let is_unknown = |one: &CertificateReport| one.expires.is_none() && !one.file.is_empty();
-        let covers =
-            |one: &CertificateReport| one.waits.is_none() && one.names.iter().any(|name| covers(name, &domain));
+        let is_unknown = |one: &CertificateReport| one.expires.is_none() && one.state == CertificateState::File;
+        let covers = |one: &CertificateReport| {
+            one.state.why_missing().is_none() && one.names.iter().any(|name| covers(name, &domain))
+        };
         certificates.iter().any(|one| is_unknown(one) || covers(one))
     };
     // The report of such a name has its own problem. A wildcard may wait for a manual step, which only HTTPS needs.
     let waits = |domain: &DomainPattern| {
         let (is_wildcard, domain) = (matches!(domain, DomainPattern::Wildcard(_)), domain.to_string());
-        let is_known = |one: &CertificateReport| !is_wildcard || one.problem.is_some();
-        certificates.iter().any(|one| one.waits.is_some() && is_known(one) && one.names.contains(&domain))
+        let is_known = |one: &CertificateReport| match one.state {
+            CertificateState::Failed { .. } => true,
+            CertificateState::Waiting { .. } => !is_wildcard,
+            _ => false,
+        };
+        certificates.iter().any(|one| is_known(one) && one.names.contains(&domain))
     };
     let is_claimed = |route: &&Route| route.transport == Transport::Http && route.https != AutoHttps::Copy;
     let routes = pools.routes.iter().filter(is_claimed).filter(|route| uses_tls(route.listen.get()));

@@ -17,7 +17,7 @@ use comfy_table::presets::NOTHING;
 pub use overview::{Choice, event, explain, period, top};
 use scrimp_admin::view::{AppView, AppsView, BackendView, BalancerView, KeyView, MemberView, MembersView, StatusView};
 use scrimp_model::tunnel::SOCKET_PORT;
-use scrimp_report::{CertificateReport, ListReport, ListenReport, StoreReport};
+use scrimp_report::{CertificateReport, CertificateState, ListReport, ListenReport, StoreReport};
 use scrimp_sys::time::Time;
 use textwrap::{WordSeparator, WordSplitter, WrapAlgorithm};
 
@@ -341,10 +341,6 @@ fn port_word(port: &ListenReport) -> String {
 fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usize) -> String {
     let names = shorten(&certificate.names, width.saturating_sub(50), "no names");
     let left = |end: Time| end.get().duration_since(now).map(|left| number(left.as_secs() as usize / 86_400, "day"));
-    if let Some(reason) = &certificate.waits {
-        let none = if certificate.is_left_out { "none" } else { "none yet" };
-        return format!("{names}: {none}: {reason}");
-    }
     let end = certificate.expires.map_or_else(
         || "may be read only by nginx".to_owned(),
         |end| match left(end) {
@@ -352,8 +348,13 @@ fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usi
             Err(_) => format!("{names}, expired on {:.10}", end.to_string()),
         },
     );
-    match certificate.renews {
-        Some(renews) => {
+    match &certificate.state {
+        CertificateState::File => format!("{end}, {}", certificate.file),
+        CertificateState::LeftOut { reason } => format!("{names}: none: {reason}"),
+        CertificateState::Waiting { reason } | CertificateState::Failed { reason } => {
+            format!("{names}: none yet: {reason}")
+        }
+        CertificateState::Held { renews } | CertificateState::Overdue { renews } => {
             let renews = format!("{end}, renews {:.10}", renews.to_string());
             let no_redirect = certificate.no_redirect.as_ref().filter(|_| certificate.problem.is_none());
             match no_redirect {
@@ -361,10 +362,7 @@ fn certificate_line(certificate: &CertificateReport, now: SystemTime, width: usi
                 None => renews,
             }
         }
-        None => match &certificate.not_renewed {
-            Some(reason) => format!("{end}, not renewed: {reason}"),
-            None => format!("{end}, {}", certificate.file),
-        },
+        CertificateState::NotRenewed { reason } => format!("{end}, not renewed: {reason}"),
     }
 }
 

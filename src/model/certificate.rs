@@ -143,22 +143,19 @@ pub const RENEW: &str = "renew it";
 /// Number of days before its expiry from which a certificate is reported as a problem.
 const WARNING_DAYS: u64 = 14;
 
-/// Returns why clients refuse the certificate in `path` at `now`, or `None` if it is valid.
+/// Returns why clients refuse the certificate in `path` at `now`, and a remedy. Returns `None` if it is valid.
 #[must_use]
 pub fn validity_error(
     path: &Path,
     (from, until): (SystemTime, SystemTime),
     now: SystemTime,
-    remedy: &str,
-) -> Option<String> {
+) -> Option<(String, &'static str)> {
     let (shown, date) = (path.display(), |time| humantime::format_rfc3339_seconds(time));
     if now > until {
-        Some(format!("the certificate {shown} expired on {}: {remedy}", date(until)))
+        Some((format!("the certificate {shown} expired on {}", date(until)), RENEW))
     } else if now < from {
-        Some(format!(
-            "the certificate {shown} is not valid before {}: set this machine's clock, or use another certificate",
-            date(from)
-        ))
+        let remedy = "set this machine's clock, or use another certificate";
+        Some((format!("the certificate {shown} is not valid before {}", date(from)), remedy))
     } else {
         None
     }
@@ -166,9 +163,9 @@ pub fn validity_error(
 
 /// Returns a warning if the certificate in `path` expires within 14 days.
 #[must_use]
-pub fn expiry_warning(path: &Path, until: SystemTime, now: SystemTime, remedy: &str) -> Option<String> {
+pub fn expiry_warning(path: &Path, until: SystemTime, now: SystemTime) -> Option<String> {
     let days = until.duration_since(now).ok()?.as_secs() / (24 * 3600);
-    (days < WARNING_DAYS).then(|| format!("the certificate {} expires in {days} days: {remedy}", path.display()))
+    (days < WARNING_DAYS).then(|| format!("the certificate {} expires in {days} days", path.display()))
 }
 
 #[cfg(test)]

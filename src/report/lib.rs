@@ -568,26 +568,106 @@ pub struct CertificateReport {
     pub names: Vec<String>,
     /// The last moment at which it is valid. `None` if this process may not read the file, but nginx may.
     pub expires: Option<Time>,
-    /// When this balancer will renew it by itself. `None` if it does not.
-    #[serde(default)]
-    pub renews: Option<Time>,
-    /// Why this balancer does not renew a certificate that it or another balancer has got by itself.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub not_renewed: Option<String>,
-    /// The reason why the certificate is still missing, if this balancer gets it by itself.
-    #[serde(default)]
-    pub waits: Option<String>,
-    /// Whether this balancer orders no certificate for these names, because its CA would refuse them. `waits` says so.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_left_out: bool,
+    /// The state. In JSON, `state` has its name, and its fields stand beside the others.
+    #[serde(flatten)]
+    pub state: CertificateState,
     /// Why port 80 does not redirect to HTTPS although there is a certificate, if this balancer gets it by itself.
     #[serde(default)]
     pub no_redirect: Option<String>,
     /// Whether its private key comes from an old cluster key, which must stay in the key file until the renewal.
     #[serde(default)]
     pub needs_old_key: bool,
-    /// Why clients refuse it now or soon, or why a restart would fail, with a remedy.
+    /// Why clients refuse it now or soon, or why a restart would fail. Set it with [`CertificateReport::set_problem`].
     pub problem: Option<String>,
+    /// What the user can do about the problem.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remedy: Option<String>,
+}
+
+impl CertificateReport {
+    /// Sets the problem. A waiting name then counts as failed, and a held one as overdue.
+    pub fn set_problem(&mut self, text: String, remedy: Option<String>) {
+        (self.problem, self.remedy) = (Some(text), remedy);
+        self.state = match std::mem::take(&mut self.state) {
+            CertificateState::Waiting { reason } => CertificateState::Failed { reason },
+            CertificateState::Held { renews } => CertificateState::Overdue { renews },
+            other => other,
+        };
+    }
+
+    /// Returns the problem for the board, or `None` if there is none. Its subject is the file, or else the names.
+    #[must_use]
+    pub fn to_problem(&self) -> Option<Problem> {
+        let subject = if self.state == CertificateState::File { self.file.clone() } else { self.names.join(", ") };
+        let problem = Problem::new(subject, self.problem.as_ref()?);
+        Some(match &self.remedy {
+            Some(remedy) => problem.with_remedy(remedy),
+            None => problem,
+        })
+    }
+}
+
+/// The state of a certificate for clients. All states but the first belong to automatic HTTPS.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "kebab-case")]
+pub enum CertificateState {
+    /// The user provides the certificate in a file.
+    #[default]
+    File,
+    /// No certificate is ordered, because the CA would refuse the names.
+    LeftOut {
+        /// Why the CA would refuse them.
+        #[serde(rename = "waits")]
+        reason: String,
+    },
+    /// The name has no certificate yet, which is no problem.
+    Waiting {
+        /// What the name waits for.
+        #[serde(rename = "waits")]
+        reason: String,
+    },
+    /// The name has no certificate, and has a problem.
+    Failed {
+        /// Why it has none.
+        #[serde(rename = "waits")]
+        reason: String,
+    },
+    /// The name has a certificate.
+    Held {
+        /// When it is renewed.
+        renews: Time,
+    },
+    /// The name has a certificate and a problem, usually a late renewal.
+    Overdue {
+        /// When it is or was due for renewal.
+        renews: Time,
+    },
+    /// The name has a certificate that this balancer lets expire.
+    NotRenewed {
+        /// Why it is not renewed.
+        #[serde(rename = "not_renewed")]
+        reason: String,
+    },
+}
+
+impl CertificateState {
+    /// Returns why there is no certificate, or `None` if there is one.
+    #[must_use]
+    pub fn why_missing(&self) -> Option<&str> {
+        match self {
+            Self::LeftOut { reason } | Self::Waiting { reason } | Self::Failed { reason } => Some(reason),
+            Self::File | Self::Held { .. } | Self::Overdue { .. } | Self::NotRenewed { .. } => None,
+        }
+    }
+
+    /// Returns when this balancer renews the certificate, or `None` if it does not.
+    #[must_use]
+    pub fn renews(&self) -> Option<Time> {
+        match self {
+            Self::Held { renews } | Self::Overdue { renews } => Some(*renews),
+            _ => None,
+        }
+    }
 }
 
 /// The state of the configuration generator.

@@ -18,8 +18,8 @@ use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
 use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_report::{
-    CertificateReport, ContactReport, GenerateReport, GossipCounters, JoinReport, KeyReport, ListenReport,
-    LocalAppReport, MemberKeys, ProxyCounters, SeedReport, StoreReport,
+    CertificateReport, CertificateState, ContactReport, GenerateReport, GossipCounters, JoinReport, KeyReport,
+    ListenReport, LocalAppReport, MemberKeys, ProxyCounters, SeedReport, StoreReport,
 };
 use scrimp_sys::time::Time;
 use scrimp_sys::watch::Watched as _;
@@ -106,17 +106,20 @@ fn balancer() -> (Sources, Reports) {
     let (listeners_sender, listeners) = watch::channel(Arc::default());
     let generated = GenerateReport { ok: true, ..GenerateReport::default() };
     let (generate_sender, generate) = watch::channel(Arc::new(generated));
-    let expires = Some((SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000)).into());
+    let end = (SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000)).into();
+    let expires = Some(end);
     let names = vec!["example.com".to_owned()];
     let certificate = CertificateReport { file: "/example.pem".into(), names, expires, ..CertificateReport::default() };
     let (_, certificates) = watch::channel(Arc::new(vec![certificate]));
     let reason = "shop.example.com leads to 203.0.113.9, which is not a balancer of this cluster";
-    let own = [("held.example.com", expires, expires, None), ("shop.example.com", None, None, Some(reason.to_owned()))];
-    let own = own.map(|(name, expires, renews, waits)| CertificateReport {
+    let own = [
+        ("held.example.com", expires, CertificateState::Held { renews: end }),
+        ("shop.example.com", None, CertificateState::Waiting { reason: reason.to_owned() }),
+    ];
+    let own = own.map(|(name, expires, state)| CertificateReport {
         names: vec![name.to_owned()],
         expires,
-        renews,
-        waits,
+        state,
         ..CertificateReport::default()
     });
     let (_, https) = watch::channel(Arc::new(own.to_vec()));

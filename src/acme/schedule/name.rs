@@ -7,13 +7,15 @@ use std::time::{Duration, Instant, SystemTime};
 
 use aws_lc_rs::digest::{SHA256, digest};
 use scrimp_model::certificate::CertificateName;
-use scrimp_report::CertificateReport;
+use scrimp_report::{CertificateReport, CertificateState};
 
 use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, PROVIDER_BACKOFF, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
 use crate::clock::Now;
 use crate::finding::Finding;
 use crate::order::{ManualStep, OrderError};
 use crate::quota::Claimant;
+use crate::reason::Reason;
+use crate::rotation::KEEP_OLD_KEY;
 
 /// Number of domain checks from which a wrong answer is reported. They take at least 3.1 s. Before that, the answer may
 /// come from a balancer of this cluster that has not learned the name or the new cluster key yet.
@@ -75,7 +77,7 @@ pub(super) struct Failure {
     pub(super) retry_at: Instant,
     /// The addresses of the name at that time.
     pub(super) addresses: Vec<IpAddr>,
-    pub(super) reason: String,
+    pub(super) reason: Reason,
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
     /// The manual step that the user must take before the next order.
@@ -86,7 +88,7 @@ pub(super) struct Failure {
 pub(super) struct ProviderFailure {
     /// Number of earlier failures in a row.
     pub(super) retries: u32,
-    pub(super) reason: String,
+    pub(super) reason: Reason,
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
 }
@@ -234,7 +236,7 @@ impl Name {
     }
 
     /// Returns the reason why the certificate is missing or could not be renewed.
-    pub(super) fn reason(&self, name: &CertificateName) -> Option<String> {
+    pub(super) fn reason(&self, name: &CertificateName) -> Option<Reason> {
         let reason = self.provider_failure.as_ref().map(|failure| &failure.reason);
         let reason = reason.or_else(|| Some(&self.failure.as_ref()?.reason)).cloned();
         let finding = self.finding.as_ref().filter(|last| !last.has_other() || self.looks >= LOOKS_UNTIL_BLAME);
@@ -242,50 +244,76 @@ impl Name {
     }
 
     /// Describes the certificate. `elsewhere` is the problem of the balancer that orders it.
-    pub(super) fn report(&self, name: &CertificateName, elsewhere: Option<&String>, now: Now) -> CertificateReport {
-        let reason = || elsewhere.filter(|_| !self.is_mine).cloned().or_else(|| self.reason(name));
-        let mut report = CertificateReport { names: vec![name.to_string()], ..CertificateReport::default() };
-        let provider_failure = self.provider_failure.as_ref().filter(|_| self.is_mine);
+    pub(super) fn report(
+        &self,
+        name: &CertificateName,
+        elsewhere: Option<&Reason>,
+        why_unwanted: impl Fn(&CertificateName) -> &'static str,
+        now: Now,
+    ) -> CertificateReport {
+        let reason = elsewhere.filter(|_| !self.is_mine).cloned().or_else(|| self.reason(name));
+        let expires = self.held.map(|held| held.not_after.into());
+        let mut report = CertificateReport { names: vec![name.to_string()], expires, ..CertificateReport::default() };
         match self.held {
             None => {
-                // Another proxy may serve a name that points only elsewhere. A wildcard that needs a manual step may do
-                // without HTTPS. Neither is a problem.
-                let is_partly_here = || self.finding.as_ref().is_some_and(Finding::reaches_us);
-                let is_problem = self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.todo.is_none());
-                report.problem = self.reason(name).filter(|_| is_problem || provider_failure.is_some());
-                report.problem = report.problem.map(|reason| format!("{name} has no certificate: {reason}"));
-                report.waits = Some(reason().unwrap_or_else(|| "it is being ordered".to_owned()));
-            }
-            // No backend offers the name any more, so its certificate may expire.
-            Some(held) if self.backend.is_none() => report.expires = Some(held.not_after.into()),
-            Some(held) => {
-                report.expires = Some(held.not_after.into());
-                let renew_at = self.renew_at().unwrap_or(held.renew_at);
-                report.renews = Some(renew_at.into());
-                report.needs_old_key = held.is_old;
-                let is_overdue = now.clock > renew_at + held.lifetime / 10;
-                if held.is_old && now.clock <= held.not_after {
-                    let reason = reason().map(|reason| format!("; it is not replaced yet, because {reason}"));
-                    report.problem = Some(format!(
-                        "the certificate of {name} needs the old key: leave it in the key file until this message is gone{}",
-                        reason.unwrap_or_default()
-                    ));
-                } else if is_overdue {
-                    let state = if now.clock > held.not_after { "expired" } else { "expires" };
-                    let reason = reason().map(|reason| format!(": {reason}")).unwrap_or_default();
-                    report.problem = Some(format!(
-                        "the certificate of {name} {state} on {} and could not be renewed{reason}",
-                        humantime::format_rfc3339_seconds(held.not_after)
-                    ));
-                } else if let Some(ProviderFailure { reason, .. }) = provider_failure {
-                    report.problem = Some(format!("the certificate of {name} cannot be renewed: {reason}"));
-                } else if self.is_mine {
-                    // Only the balancer that orders a name still checks it.
-                    report.problem =
-                        self.finding.as_ref().filter(|last| last.has_silent()).and_then(|last| last.problem(name));
+                let reason = reason.map_or_else(|| "it is being ordered".to_owned(), |reason| reason.to_string());
+                report.state = CertificateState::Waiting { reason };
+                if let Some(own) = self.reason(name).filter(|_| self.has_failed()) {
+                    own.set_cause_of(&format!("{name} has no certificate"), &mut report);
                 }
             }
+            // No backend offers the name any more, so its certificate may expire.
+            Some(_) if self.backend.is_none() => {
+                report.state = CertificateState::NotRenewed { reason: why_unwanted(name).to_owned() };
+            }
+            Some(held) => self.report_renewal(name, held, reason, &mut report, now),
         }
         report
+    }
+
+    /// Whether the lack of a certificate is a problem. It is none if the name points only elsewhere, where another proxy may
+    /// serve it, or if a wildcard needs a manual step.
+    fn has_failed(&self) -> bool {
+        let is_partly_here = || self.finding.as_ref().is_some_and(Finding::reaches_us);
+        self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.todo.is_none())
+            || self.is_mine && self.provider_failure.is_some()
+    }
+
+    /// Adds the time and the problem of the renewal to a report. `reason` says why it has failed so far.
+    fn report_renewal(
+        &self,
+        name: &CertificateName,
+        held: Dates,
+        reason: Option<Reason>,
+        report: &mut CertificateReport,
+        now: Now,
+    ) {
+        let renew_at = self.renew_at().unwrap_or(held.renew_at);
+        report.state = CertificateState::Held { renews: renew_at.into() };
+        report.needs_old_key = held.is_old;
+        let subject = format!("the certificate of {name}");
+        if held.is_old && now.clock <= held.not_after {
+            let text = format!("{subject} needs the old key");
+            match reason {
+                Some(reason) => reason.set_cause_of(&format!("{text} and is not replaced yet"), report),
+                None => report.set_problem(text, Some(KEEP_OLD_KEY.to_owned())),
+            }
+        } else if now.clock > renew_at + held.lifetime / 10 {
+            let verb = if now.clock > held.not_after { "expired" } else { "expires" };
+            let end = humantime::format_rfc3339_seconds(held.not_after);
+            let text = format!("{subject} {verb} on {end} and could not be renewed");
+            match reason {
+                Some(reason) => reason.set_cause_of(&text, report),
+                None => report.set_problem(text, None),
+            }
+        } else if self.is_mine {
+            // Only the balancer that orders a name still checks it.
+            let finding = self.finding.as_ref().filter(|last| last.has_silent());
+            if let Some(failure) = &self.provider_failure {
+                failure.reason.set_cause_of(&format!("{subject} cannot be renewed"), report);
+            } else if let Some(reason) = finding.and_then(|last| last.problem(name)) {
+                reason.set_problem(report);
+            }
+        }
     }
 }

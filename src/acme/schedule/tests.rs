@@ -3,6 +3,8 @@ use std::net::IpAddr;
 
 use scrimp_model::member::{Member, MemberState, Reach};
 
+use scrimp_report::CertificateState;
+
 use super::*;
 use crate::exchange::Entry;
 use crate::finding::Answer;
@@ -70,6 +72,10 @@ fn roster(balancers: &[u64]) -> Roster {
 }
 
 impl World {
+    fn report(&self) -> Vec<CertificateReport> {
+        self.core.report(self.now, |_| "it is not offered")
+    }
+
     fn new(names: &Names) -> Self {
         let clock = SystemTime::UNIX_EPOCH + 20_000 * DAY;
         let now = Now { instant: Instant::now(), clock, is_from_ca: true };
@@ -161,8 +167,11 @@ fn name_that_leads_elsewhere_is_never_ordered() {
     world.leads_here = false;
     world.run(DAY);
     assert_eq!(world.orders, []);
-    let report = world.core.report(world.now);
-    assert!(report[0].waits.as_ref().unwrap().contains("leads to 203.0.113.1, which is not a balancer"), "{report:?}");
+    let report = world.report();
+    assert!(
+        report[0].state.why_missing().unwrap().contains("points to 203.0.113.1, which is not a balancer"),
+        "{report:?}"
+    );
     world.leads_here = true;
     world.run(BACKOFF_MAX);
     assert_eq!(world.orders.len(), 1, "it is ordered within a minute after the DNS has changed");
@@ -175,7 +184,7 @@ fn dns_is_blamed_only_3_s_after_a_start_or_a_new_key() {
         world.leads_here = false;
         for (seconds, is_blamed) in [(0, false), (3, false), (1, true)] {
             world.run(Duration::from_secs(seconds));
-            let shown = format!("{:?} {:?}", world.core.report(world.now), world.core.index());
+            let shown = format!("{:?} {:?}", world.report(), world.core.index());
             assert_eq!(shown.contains("change the DNS"), is_blamed, "{shown}");
         }
     };
@@ -195,11 +204,16 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     world.todo = record.map(|record| ManualStep::AddRecord(record.into()));
     world.run(10 * DAY);
     assert_eq!(world.orders.len(), 1);
-    let report = &world.core.report(world.now)[0];
+    let report = &world.report()[0];
     assert!(
-        report.waits.as_ref().unwrap().starts_with("set the TXT record _validation-persist.shop.de to ca.example;")
+        report
+            .state
+            .why_missing()
+            .unwrap()
+            .starts_with("set the TXT record _validation-persist.shop.de to ca.example;")
     );
     assert_eq!(report.problem, None, "a wildcard may do without HTTPS");
+    assert!(matches!(report.state, CertificateState::Waiting { .. }), "{report:?}");
     world.todo = None;
     world.run(BACKOFF_MAX);
     assert_eq!(world.certificates.len(), 1);
@@ -211,7 +225,7 @@ fn authority_is_asked_daily_whether_it_can_check_wildcards() {
     world.todo = Some(ManualStep::SetProvider);
     world.run(10 * DAY);
     assert!((9..=11).contains(&world.orders.len()), "{}", world.orders.len());
-    assert!(world.core.report(world.now)[0].waits.as_ref().unwrap().contains("set [lb.dns]"));
+    assert!(world.report()[0].state.why_missing().unwrap().contains("[lb.dns] with a token"));
     world.has_zone = true;
     world.core.retry_wildcards(false, world.now);
     world.run(Duration::ZERO);
@@ -222,11 +236,12 @@ fn authority_is_asked_daily_whether_it_can_check_wildcards() {
 fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     let (mut world, wildcard) = (World::new(&offers(&["*.shop.de"])), name("*.shop.de"));
     let error = |retry_after| OrderError::of_provider("it is read-only".to_owned(), retry_after);
-    let problem = |world: &World| world.core.report(world.now)[0].problem.clone();
+    let problem = |world: &World| world.report()[0].problem.clone();
     (world.has_zone, world.provider_error) = (true, Some(OrderError { unfinished: Some("url".into()), ..error(None) }));
     world.run(minutes(30));
     assert_eq!(world.orders.len(), 13, "after 2 s, 4 s and so on, then every 5 min");
     assert_eq!(problem(&world).unwrap(), "*.shop.de has no certificate: it is read-only");
+    assert_eq!(world.report()[0].state, CertificateState::Failed { reason: "it is read-only".to_owned() });
     world.provider_error = Some(error(Some(minutes(60))));
     world.run(minutes(60));
     assert_eq!(world.orders.len(), 14, "Retry-After is obeyed");
@@ -238,6 +253,7 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     world.provider_error = Some(error(None));
     world.run(31 * DAY);
     assert_eq!(problem(&world).unwrap(), "the certificate of *.shop.de cannot be renewed: it is read-only");
+    assert!(matches!(world.report()[0].state, CertificateState::Overdue { .. }));
 }
 
 #[test]
@@ -266,7 +282,7 @@ fn failed_orders_are_repeated_less_and_less_often() {
     world.is_authority_up = false;
     world.run(10 * DAY);
     assert!((10..=14).contains(&world.orders.len()), "{}", world.orders.len());
-    let problem = world.core.report(world.now)[0].problem.clone().unwrap();
+    let problem = world.report()[0].problem.clone().unwrap();
     assert_eq!(problem, "shop.de has no certificate: it is down");
     // The limit of Let's Encrypt holds although the name changes its address again and again.
     world.orders.clear();
@@ -342,7 +358,7 @@ fn backend_that_comes_and_goes_causes_no_more_orders() {
         world.core.set_names(offers(&["shop.de"]), world.now);
         world.run(minutes(1) / 2);
         world.core.set_names(offers(&[]), world.now);
-        assert_eq!(world.core.report(world.now), []);
+        assert_eq!(world.report(), []);
         world.run(minutes(1) / 2);
     }
     assert!((2..=3).contains(&world.orders.len()), "{:?}", world.orders);
@@ -452,10 +468,10 @@ fn expired_certificate_is_reported_while_its_name_is_offered() {
     world.is_authority_up = false;
     world.run(world.lifetime);
     assert_eq!(world.core.everywhere(world.now), [], "port 80 does not redirect to an expired certificate");
-    let [report] = &world.core.report(world.now)[..] else { panic!() };
-    assert!(report.problem.as_ref().unwrap().contains("expired on") && report.renews.is_some(), "{report:?}");
+    let [report] = &world.report()[..] else { panic!() };
+    assert!(report.problem.as_ref().unwrap().contains("expired on") && report.state.renews().is_some(), "{report:?}");
     world.core.set_names(offers(&[]), world.now);
-    assert_eq!(world.core.report(world.now), [], "no backend offers the name");
+    assert_eq!(world.report(), [], "no backend offers the name");
 }
 
 #[test]
@@ -483,7 +499,7 @@ fn authority_can_ask_for_an_early_renewal_now_and_then() {
     assert_eq!(world.issued, 5, "Let's Encrypt allows five a week");
     world.window = Some((world.now.clock + 40 * DAY, world.now.clock + 41 * DAY));
     world.run(2 * DAY);
-    let renews = world.core.report(world.now)[0].renews.unwrap().get();
+    let renews = world.report()[0].state.renews().unwrap().get();
     let now = world.now.clock;
     assert!(renews > now + 37 * DAY && renews < now + 41 * DAY, "the CA can also ask for a later one");
 }

@@ -161,9 +161,10 @@ function readFailover({ target, is_floating: isFloating, provider, ok, read_at: 
   return { name: target, state, details: [destinations.map(isFloating ? holder : record).join(", "), source] };
 }
 
-function readCertificate({ names, file, expires, renews, waits, is_left_out, problem }, now) {
+function readCertificate({ names, file, expires, state, renews, waits, problem: text, remedy }, now) {
+  const problem = remedy ? `${text}: ${remedy}` : text;
   const name = formatNames(names) || file;
-  if (is_left_out) return { name, state: { tone: "unknown", label: "None" }, detail: waits };
+  if (state === "left-out") return { name, state: { tone: "unknown", label: "None" }, detail: waits };
   if (waits) return { name, state: { tone: problem ? "bad" : "warn", label: "Pending" }, detail: problem ?? waits };
   if (!expires) return { name, state: { tone: "unknown", label: "Unknown" }, detail: "Only nginx may read the file." };
   const left = parseTime(expires) - now;

@@ -37,7 +37,8 @@ pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTi
     Ok(Loaded {
         names: certificate::dns_names(leaf),
         validity_error: certificate::validity(leaf)
-            .and_then(|validity| certificate::validity_error(&files.chain, validity, now, certificate::RENEW)),
+            .and_then(|validity| certificate::validity_error(&files.chain, validity, now))
+            .map(|(text, remedy)| format!("{text}: {remedy}")),
         key: Arc::new(key),
     })
 }

@@ -244,7 +244,7 @@ fn status_says_why_a_name_has_no_certificate() {
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
-    let sentence = format!("shop.test leads to {other}, which is not a balancer of this cluster");
+    let sentence = format!("shop.test points to {other}, which is not a balancer of this cluster");
     wait_reason(&lb, &sentence);
     assert!(!pebble.log().contains("POST"), "the CA was not contacted: {}", pebble.log());
     write_hosts(&names, &[cluster.ip.to_string().as_str(), dead]);
@@ -319,7 +319,7 @@ fn proxy_in_front_may_send_the_challenge_to_https() {
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
-    wait_reason(&lb, "redirects the check of the name (status 301) to a place where no balancer answers");
+    wait_reason(&lb, "redirects ACME challenges away from the balancers (status 301)");
     forward((front, 443).into(), (cluster.ip, 443).into());
     wait_held(&lb, 1);
 }

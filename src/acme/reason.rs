@@ -1,0 +1,48 @@
+//! The reason why a name has no certificate, no renewal or no redirect. This module does no I/O.
+
+use std::fmt;
+
+use scrimp_report::problem::Problem;
+use scrimp_report::{CertificateReport, CertificateState, Remark};
+use serde::{Deserialize, Serialize};
+
+/// One sentence that says what is wrong, and perhaps one that says what to do. Both are cut and cleaned, because they may
+/// quote a CA or another balancer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Reason {
+    text: Remark,
+    remedy: Option<Remark>,
+}
+
+impl Reason {
+    pub(super) fn new(text: impl Into<String>) -> Self {
+        Self { text: text.into().into(), remedy: None }
+    }
+
+    pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
+        Self { remedy: Some(remedy.into().into()), ..self }
+    }
+
+    /// Makes this reason the problem of a report.
+    pub(super) fn set_problem(&self, report: &mut CertificateReport) {
+        report.set_problem(self.text.to_string(), self.remedy.clone().map(String::from));
+    }
+
+    /// Makes `effect` the problem of a report, followed by this reason. A name without a certificate waits for it too.
+    pub(super) fn set_cause_of(&self, effect: &str, report: &mut CertificateReport) {
+        report.set_problem(format!("{effect}: {}", self.text), self.remedy.clone().map(String::from));
+        if let CertificateState::Failed { reason } = &mut report.state {
+            *reason = self.to_string();
+        }
+    }
+}
+
+/// Joins text and remedy as `scrimp status` does for a problem.
+impl fmt::Display for Reason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.remedy {
+            Some(remedy) => Problem::new("", self.text.clone()).with_remedy(remedy.clone()).fmt(f),
+            None => self.text.fmt(f),
+        }
+    }
+}
