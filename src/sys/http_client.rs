@@ -229,9 +229,11 @@ pub fn is_on_this_machine(url: &Url) -> bool {
 /// If the name lookup, the connection, the proxy or the TLS handshake fails.
 pub async fn check_connection(url: &Url, trust: &Trust, timeout: Duration) -> Result<(), ExchangeError> {
     /// reqwest cannot connect without a request. So its connector reports this error in place of the connection.
-    const CONNECTED: &str = "connected";
+    #[derive(Debug, thiserror::Error)]
+    #[error("connected")]
+    struct Connected;
     fn close<C>(connection: Result<C, BoxError>) -> Result<C, BoxError> {
-        connection.and_then(|_| Err(CONNECTED.into()))
+        connection.and_then(|_| Err(Connected.into()))
     }
     let builder = reqwest::Client::builder()
         .tls_backend_preconfigured(trust.config().map_err(ExchangeError::Invalid)?)
@@ -239,9 +241,9 @@ pub async fn check_connection(url: &Url, trust: &Trust, timeout: Duration) -> Re
         .connector_layer(MapResultLayer::new(close));
     let builder = if is_on_this_machine(url) { builder.no_proxy() } else { builder };
     let failed = |error| ExchangeError::new(error, Some(timeout));
-    match builder.build().map_err(failed)?.head(url.clone()).send().await.map_err(failed) {
-        Err(ExchangeError::Connect(cause)) if cause == CONNECTED => Ok(()),
-        outcome => outcome.map(drop),
+    match builder.build().map_err(failed)?.head(url.clone()).send().await {
+        Err(error) if innermost(&error).is::<Connected>() => Ok(()),
+        outcome => outcome.map(drop).map_err(failed),
     }
 }
 
@@ -333,11 +335,15 @@ impl Body {
 /// Returns the message of the innermost error, which is the most exact one: "connection reset by peer" instead of
 /// "error reading a body from connection".
 pub fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut error = error;
+    error.source().map_or_else(|| error.to_string(), |source| innermost(source).to_string())
+}
+
+/// Returns the last error in a chain of sources.
+fn innermost<'a>(mut error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::error::Error + 'static) {
     while let Some(source) = error.source() {
         error = source;
     }
-    error.to_string()
+    error
 }
 
 #[cfg(test)]
