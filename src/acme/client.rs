@@ -13,7 +13,7 @@ use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use scrimp_sys::http_client::{self, Route};
 use scrimp_sys::tls_client::Trust;
 
-use super::clock::{Heard, LastHeard};
+use super::clock::{CaDate, LastCaDate};
 
 /// Timeout for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,13 +28,13 @@ const BAD_NONCE: &str = "urn:ietf:params:acme:error:badNonce";
 #[derive(Debug, Clone)]
 pub(super) struct Client {
     http: http_client::Client,
-    heard: LastHeard,
+    ca_date: LastCaDate,
 }
 
 impl Client {
-    /// Creates a client. It loads the CAs that this machine trusts. `heard` takes the date of each response.
-    pub(super) fn new(heard: LastHeard) -> Self {
-        Self { http: http_client::Client::new(&Route::Environment, &Trust::system(), Some(REQUEST_TIMEOUT)), heard }
+    /// Creates a client. It loads the CAs that this machine trusts. `ca_date` takes the date of each response.
+    pub(super) fn new(ca_date: LastCaDate) -> Self {
+        Self { http: http_client::Client::new(&Route::Environment, &Trust::system(), Some(REQUEST_TIMEOUT)), ca_date }
     }
 
     /// Reads a JSON document that needs no signature. Returns `None` if that fails.
@@ -51,17 +51,17 @@ impl Client {
         let (parts, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         let response = self.http.send(&Request::from_parts(parts, body)).await?;
-        self.heard.send_replace(Some(heard(response.headers())));
+        self.ca_date.send_replace(Some(ca_date(response.headers())));
         let (parts, body) = response.into_parts();
         Ok(Response::from_parts(parts, body.read(BODY_BYTES_MAX).await?))
     }
 }
 
 /// Returns the `Date` header of a response, or the local time if it has none.
-fn heard(headers: &HeaderMap) -> Heard {
+fn ca_date(headers: &HeaderMap) -> CaDate {
     let (instant, clock) = (Instant::now(), SystemTime::now());
     let date = headers.get(DATE).and_then(|date| parse_http_date(date.to_str().ok()?).ok());
-    Heard { date: date.unwrap_or(clock), instant, clock }
+    CaDate { date: date.unwrap_or(clock), instant, clock }
 }
 
 /// A request got no complete response from the CA.
@@ -137,7 +137,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
-        Err(_) => parse_http_date(text).ok()?.duration_since(heard(headers).date).unwrap_or_default(),
+        Err(_) => parse_http_date(text).ok()?.duration_since(ca_date(headers).date).unwrap_or_default(),
     };
     Some(wait.min(RETRY_AFTER_MAX))
 }

@@ -21,24 +21,24 @@ pub(super) struct Now {
 
 /// A `Date` header from the CA, and the local clocks when it arrived.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Heard {
+pub(super) struct CaDate {
     pub(super) date: SystemTime,
     pub(super) instant: Instant,
     pub(super) clock: SystemTime,
 }
 
 /// The latest `Date` header from the CA.
-pub(super) type LastHeard = watch::Sender<Option<Heard>>;
+pub(super) type LastCaDate = watch::Sender<Option<CaDate>>;
 
 impl Now {
     /// Extrapolates the time from the CA's latest `Date`. Falls back to the local `clock` if that has jumped since,
     /// because the machine may have been suspended.
-    pub(super) fn new(instant: Instant, clock: SystemTime, heard: Option<Heard>) -> Self {
-        let date = heard.and_then(|heard| {
-            let passed = instant.saturating_duration_since(heard.instant);
-            let expected = heard.clock + passed;
+    pub(super) fn new(instant: Instant, clock: SystemTime, ca_date: Option<CaDate>) -> Self {
+        let date = ca_date.and_then(|ca_date| {
+            let passed = instant.saturating_duration_since(ca_date.instant);
+            let expected = ca_date.clock + passed;
             let jump = clock.duration_since(expected).unwrap_or_else(|error| error.duration());
-            (jump < JUMP_MIN).then(|| heard.date + passed)
+            (jump < JUMP_MIN).then(|| ca_date.date + passed)
         });
         Self { instant, clock: date.unwrap_or(clock), is_from_ca: date.is_some() }
     }
@@ -53,9 +53,9 @@ mod tests {
         let day = Duration::from_secs(24 * 3600);
         let (start, wrong) = (Instant::now(), SystemTime::UNIX_EPOCH + day);
         let date = SystemTime::UNIX_EPOCH + 20_000 * day;
-        let heard = Some(Heard { date, instant: start, clock: wrong });
+        let ca_date = Some(CaDate { date, instant: start, clock: wrong });
         let at = |passed: Duration, clock: SystemTime| {
-            let now = Now::new(start + passed, clock, heard);
+            let now = Now::new(start + passed, clock, ca_date);
             (now.clock, now.is_from_ca)
         };
         assert_eq!(at(day, wrong + day), (date + day, true));

@@ -113,7 +113,7 @@ impl Dns01 {
             // The file may have a new token.
             lock(&same.zones).clear();
         }
-        lock(&self.ledger).hurry(Instant::now());
+        lock(&self.ledger).recheck_now(Instant::now());
         self.wake.notify_one();
         has_changed
     }

@@ -19,8 +19,8 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::finding::{Answer, Finding};
-use super::redirects::TlsFinding;
+use super::finding::{Answer, DomainCheck};
+use super::redirects::TlsCheck;
 use crate::dns_record::Record;
 use crate::reason::Reason;
 
@@ -28,7 +28,7 @@ use crate::reason::Reason;
 const CHALLENGE_PORT: u16 = 80;
 /// The port of TLS-ALPN-01 challenges (RFC 8737).
 const TLS_PORT: u16 = 443;
-/// Maximum number of addresses that are asked for one name.
+/// Maximum number of addresses that are probed for one name.
 const ADDRESSES_MAX: usize = 16;
 /// Timeout for a DNS lookup.
 const DNS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -59,16 +59,16 @@ pub(super) async fn has_record(record: &Record) -> bool {
 
 /// Runs the domain check on the addresses of a name. With `needs_public`, private addresses get no request. `record`,
 /// if given, must also be in the DNS.
-pub(super) async fn look(
+pub(super) async fn check_domain(
     name: &CertificateName,
     thumbprint: &str,
     needs_public: bool,
     record: Option<&Record>,
-) -> Finding {
+) -> DomainCheck {
     let host = host_of(name);
     let addresses = match resolve(&host).await {
         Ok(addresses) => addresses,
-        Err(error) => return Finding { dns_error: Some(error), ..Finding::default() },
+        Err(error) => return DomainCheck { dns_error: Some(error), ..DomainCheck::default() },
     };
     let mut tasks = JoinSet::new();
     for address in addresses {
@@ -77,16 +77,16 @@ pub(super) async fn look(
             if needs_public && !is_public(address) {
                 return (address, Answer::Private);
             }
-            let in_clear = timeout(RESPONSE_TIMEOUT, ask_in_clear(&host, address, &thumbprint));
+            let over_http = timeout(RESPONSE_TIMEOUT, probe_over_http(&host, address, &thumbprint));
             let late = |_| Err(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()));
-            let (answer, over_tls) = match in_clear.await.unwrap_or_else(late) {
+            let (answer, over_tls) = match over_http.await.unwrap_or_else(late) {
                 // The CA follows redirects, as a proxy in front may send them.
                 Ok(Answer::Other(status @ 300..400)) => (Answer::Other(status), Answer::Ours),
                 Ok(answer) => return (address, answer),
                 // If port 80 is closed, the CA can use TLS-ALPN-01.
-                Err(reason) => (Answer::Silent(reason), Answer::OursOverTls),
+                Err(reason) => (Answer::Unreachable(reason), Answer::OursOverTls),
             };
-            match timeout(RESPONSE_TIMEOUT, ask_over_tls(&host, address, &thumbprint)).await {
+            match timeout(RESPONSE_TIMEOUT, probe_over_tls(&host, address, &thumbprint)).await {
                 Ok(Ok(Answer::Ours)) => (address, over_tls),
                 _ => (address, answer),
             }
@@ -98,21 +98,21 @@ pub(super) async fn look(
         Some(record) => !has_record(record).await,
         None => false,
     };
-    Finding { answers, lacks_record, ..Finding::default() }
+    DomainCheck { answers, lacks_record, ..DomainCheck::default() }
 }
 
-async fn ask_in_clear(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
+async fn probe_over_http(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
     let stream = TcpStream::connect((address, CHALLENGE_PORT)).await.map_err(|error| error.to_string())?;
-    ask(stream, host, thumbprint).await
+    probe(stream, host, thumbprint).await
 }
 
-async fn ask_over_tls(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
+async fn probe_over_tls(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
     let stream = TcpStream::connect((address, TLS_PORT)).await.map_err(|error| error.to_string())?;
-    ask(tls_client::connect(stream, host).await?, host, thumbprint).await
+    probe(tls_client::connect(stream, host).await?, host, thumbprint).await
 }
 
 /// Sends a made-up challenge.
-async fn ask(
+async fn probe(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     host: &str,
     thumbprint: &str,
@@ -139,41 +139,41 @@ pub(super) async fn check_tls(
     name: &CertificateName,
     certificate: &CertificateDer<'static>,
     needs_public: bool,
-) -> TlsFinding {
+) -> TlsCheck {
     let host = host_of(name);
-    let Ok(addresses) = resolve(&host).await else { return TlsFinding::Silent };
+    let Ok(addresses) = resolve(&host).await else { return TlsCheck::Unreachable };
     let mut tasks = JoinSet::new();
     for address in addresses {
         let (host, certificate) = (host.clone(), certificate.clone());
         tasks.spawn(async move {
             if needs_public && !is_public(address) {
-                return TlsFinding::Uncertain(format!("{host} points to {address} here, which is not on the internet"));
+                return TlsCheck::Uncertain(format!("{host} points to {address} here, which is not on the internet"));
             }
             match timeout(RESPONSE_TIMEOUT, leaf_at(&host, address))
                 .await
                 .unwrap_or_else(|_| Err("no answer".to_owned()))
             {
-                Ok(leaf) if leaf != certificate => TlsFinding::Uncertain(format!(
+                Ok(leaf) if leaf != certificate => TlsCheck::Uncertain(format!(
                     "{address} shows another certificate, perhaps that of a CDN, which can redirect by itself"
                 )),
-                Ok(_) => TlsFinding::Secure,
+                Ok(_) => TlsCheck::Secure,
                 Err(error) if answers(address).await => {
                     let text = format!("{host} at {address} does not answer on port 443 ({error})");
-                    TlsFinding::Closed(Reason::new(text).with_remedy("open the port"))
+                    TlsCheck::Closed(Reason::new(text).with_remedy("open the port"))
                 }
-                Err(_) => TlsFinding::Silent,
+                Err(_) => TlsCheck::Unreachable,
             }
         });
     }
     let all = tasks.join_all().await;
     // An address that is down fails HTTP and HTTPS alike, so it does not speak against a redirect.
-    let rank = |result: &TlsFinding| match result {
-        TlsFinding::Silent => 0,
-        TlsFinding::Secure => 1,
-        TlsFinding::Uncertain(_) => 2,
-        TlsFinding::Closed(_) => 3,
+    let rank = |result: &TlsCheck| match result {
+        TlsCheck::Unreachable => 0,
+        TlsCheck::Secure => 1,
+        TlsCheck::Uncertain(_) => 2,
+        TlsCheck::Closed(_) => 3,
     };
-    all.into_iter().max_by_key(rank).unwrap_or(TlsFinding::Silent)
+    all.into_iter().max_by_key(rank).unwrap_or(TlsCheck::Unreachable)
 }
 
 async fn leaf_at(host: &str, address: IpAddr) -> Result<CertificateDer<'static>, String> {

@@ -8,16 +8,16 @@ use scrimp_model::certificate::CertificateName;
 
 use crate::reason::Reason;
 
-/// The result of asking each address of a name.
+/// The result of probing each address of a name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Finding {
+pub(super) struct DomainCheck {
     /// The answers, sorted by address.
     pub(super) answers: Vec<(IpAddr, Answer)>,
     /// Why the name could not be resolved.
     pub(super) dns_error: Option<String>,
     /// Whether the TXT record that a wildcard needs is missing.
     pub(super) lacks_record: bool,
-    /// Whether the name is a wildcard in a zone of `[lb.dns]`. Then the CA needs no address, and none was asked.
+    /// Whether the name is a wildcard in a zone of `[lb.dns]`. Then the CA needs no address, and none was probed.
     pub(super) uses_dns_01: bool,
 }
 
@@ -31,12 +31,12 @@ pub(super) enum Answer {
     /// Something else has answered, with this status.
     Other(u16),
     /// The connection or the request failed, for this reason.
-    Silent(String),
-    /// The address is not part of the public internet. It was not asked.
+    Unreachable(String),
+    /// The address is not part of the public internet. It was not probed.
     Private,
 }
 
-impl Finding {
+impl DomainCheck {
     /// Whether the CA can validate the name: it reaches a balancer of this cluster, and finds the record for a
     /// wildcard. An unreachable address does not prevent that, because the CA may choose another one.
     pub(super) fn is_ready(&self) -> bool {
@@ -66,8 +66,8 @@ impl Finding {
     }
 
     /// Whether an address does not answer.
-    pub(super) fn has_silent(&self) -> bool {
-        self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Silent(_)))
+    pub(super) fn has_unreachable(&self) -> bool {
+        self.answers.iter().any(|(_, answer)| matches!(answer, Answer::Unreachable(_)))
     }
 
     /// Whether an address answers, but not as a balancer of this cluster.
@@ -82,11 +82,11 @@ impl Finding {
             return Some(Reason::new(text).with_remedy("add a record that points to the balancers"));
         }
         let wrong = self.answers.iter().find_map(|(address, answer)| wrong(name, *address, answer));
-        wrong.or_else(|| self.answers.iter().find_map(|(address, answer)| self.silent(name, *address, answer)))
+        wrong.or_else(|| self.answers.iter().find_map(|(address, answer)| self.unreachable(name, *address, answer)))
     }
 
-    fn silent(&self, name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Reason> {
-        let Answer::Silent(error) = answer else { return None };
+    fn unreachable(&self, name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Reason> {
+        let Answer::Unreachable(error) = answer else { return None };
         Some(if self.reaches_us() {
             Reason::new(format!("{address} is in the DNS of {name} but does not answer on port 80 ({error})"))
                 .with_remedy("open the port, or remove the address from the DNS")
@@ -115,7 +115,7 @@ fn wrong(name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Rea
             Reason::new(format!("{points} on this machine")).with_remedy("remove it from /etc/hosts")
         }
         Answer::Private => Reason::new(format!("{points}, which is not reachable from the internet")),
-        Answer::Ours | Answer::OursOverTls | Answer::Silent(_) => return None,
+        Answer::Ours | Answer::OursOverTls | Answer::Unreachable(_) => return None,
     })
 }
 
@@ -123,32 +123,32 @@ fn wrong(name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<Rea
 mod tests {
     use super::*;
 
-    fn finding(answers: &[Answer]) -> Finding {
+    fn finding(answers: &[Answer]) -> DomainCheck {
         let address = |at: usize| IpAddr::from([203, 0, 113, u8::try_from(at).unwrap()]);
         let answers = answers.iter().enumerate().map(|(at, answer)| (address(at), answer.clone())).collect();
-        Finding { answers, ..Finding::default() }
+        DomainCheck { answers, ..DomainCheck::default() }
     }
 
     #[test]
-    fn one_wrong_address_prevents_orders_but_a_silent_one_does_not() {
-        let silent = || Answer::Silent("no answer".to_owned());
+    fn one_wrong_address_prevents_orders_but_an_unreachable_one_does_not() {
+        let unreachable = || Answer::Unreachable("no answer".to_owned());
         let name = "shop.de".parse().unwrap();
         assert!(finding(&[Answer::Ours]).is_ready());
         assert_eq!(finding(&[Answer::Ours]).problem(&name), None);
         assert!(finding(&[Answer::OursOverTls]).is_ready() && finding(&[Answer::OursOverTls]).needs_tls());
-        assert!(!finding(&[]).is_ready() && !finding(&[silent()]).is_ready());
-        let mixed = finding(&[Answer::Ours, silent()]);
+        assert!(!finding(&[]).is_ready() && !finding(&[unreachable()]).is_ready());
+        let mixed = finding(&[Answer::Ours, unreachable()]);
         assert!(
             mixed.is_ready()
                 && mixed.problem(&name).unwrap().to_string().contains("203.0.113.1 is in the DNS of shop.de")
         );
-        let wrong = finding(&[silent(), Answer::Ours, Answer::Other(404)]);
+        let wrong = finding(&[unreachable(), Answer::Ours, Answer::Other(404)]);
         assert!(
             !wrong.is_ready()
                 && wrong.problem(&name).unwrap().to_string().contains("203.0.113.2, which is not a balancer")
         );
         assert!(!finding(&[Answer::Ours, Answer::Private]).is_ready());
-        assert!(finding(&[silent()]).problem(&name).unwrap().to_string().contains("both ports"));
+        assert!(finding(&[unreachable()]).problem(&name).unwrap().to_string().contains("both ports"));
         let redirected = finding(&[Answer::Other(301)]);
         assert!(
             !redirected.is_ready()

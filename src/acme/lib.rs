@@ -53,14 +53,14 @@ pub use account::Binding;
 pub use chains::ChainError;
 use chains::{Chains, Issued};
 use client::Client;
-use clock::{LastHeard, Now};
+use clock::{LastCaDate, Now};
 use dns_01::Dns01;
 use exchange::{Challenges, Others};
 pub use exchange::{Inbox, Index};
-use finding::Finding;
+use finding::DomainCheck;
 use keys::KeySource;
 use order::{OrderError, Session, Window};
-use redirects::{Redirects, TlsFinding};
+use redirects::{Redirects, TlsCheck};
 use rotation::Rotation;
 use scrimp_model::certificate::{CertificateName, Managed};
 use scrimp_model::document::{DocumentDigest, Documents};
@@ -117,7 +117,7 @@ pub struct Https {
     /// The answers to this balancer's TLS-ALPN-01 challenges.
     challenges: watch::Sender<Challenges>,
     dns_01: Arc<Dns01>,
-    heard: LastHeard,
+    ca_date: LastCaDate,
     managed: watch::Sender<Arc<Managed>>,
     report: watch::Sender<Arc<Vec<CertificateReport>>>,
     counters: Arc<HttpsCounters>,
@@ -125,10 +125,10 @@ pub struct Https {
 
 /// The result of a task.
 enum Done {
-    Looked(CertificateName, Result<Finding, OrderError>),
+    DomainChecked(CertificateName, Result<DomainCheck, OrderError>),
     Ordered(CertificateName, Result<Issued, OrderError>),
-    Asked(CertificateName, Option<Window>),
-    CheckedTls(CertificateName, TlsFinding),
+    RenewalInfo(CertificateName, Option<Window>),
+    TlsChecked(CertificateName, TlsCheck),
     Revoked(CertificateName, DocumentDigest, Result<(), String>),
 }
 
@@ -150,7 +150,7 @@ impl Https {
             may_order: watch::Sender::new(false),
             challenges: watch::Sender::new(Challenges::new()),
             dns_01: Arc::new(Dns01::new(cluster, state.file("challenges"))),
-            heard: watch::Sender::new(None),
+            ca_date: watch::Sender::new(None),
             managed: watch::Sender::new(Arc::new(Managed { thumbprint, ..Managed::default() })),
             report: watch::Sender::new(Arc::default()),
             counters: Arc::default(),
@@ -232,7 +232,7 @@ impl Https {
             core.set_balancers(&sources.roster.get_and_update(), others.get_and_update(), now);
             let (files, addresses) = (sources.files.get_and_update(), sources.addresses.get_and_update());
             core.set_names(names::wanted(&pools, &files, &addresses, self.authority.is_public()), now);
-            if rotation.update(&self.chains.get(), &self.others.get(), core.has_heard_all(now), now) {
+            if rotation.update(&self.chains.get(), &self.others.get(), core.has_all_indexes(now), now) {
                 core.restart_all_domain_checks(now);
             }
             let is_allowed = may_order.get_and_update() && !rotation.delays_orders(now.instant);
@@ -274,7 +274,7 @@ impl Https {
                 }
                 Ok(()) = sources.records_added.changed() => {
                     core.restart_all_domain_checks(self.now());
-                    redirects.hurry(Instant::now());
+                    redirects.recheck_now(Instant::now());
                 }
                 () = sleep_until(due) => {}
             }
@@ -284,7 +284,7 @@ impl Https {
     /// Spawns the task for an action. Concurrent orders share `session`.
     fn begin(&self, action: Action, core: &Core, session: &mut Option<Arc<Session>>, tasks: &mut JoinSet<Done>) {
         match action {
-            Action::Look(name) => {
+            Action::CheckDomain(name) => {
                 let is_public = self.authority.is_public();
                 let thumbprint = self.managed.get().thumbprint.clone().unwrap_or_default();
                 let (record, dns_01) = (core.missing_record(&name), Arc::clone(&self.dns_01));
@@ -294,19 +294,21 @@ impl Https {
                         None => Ok(false),
                     };
                     let finding = match has_zone {
-                        Ok(true) => Ok(Finding { uses_dns_01: true, ..Finding::default() }),
-                        Ok(false) => Ok(domain_check::look(&name, &thumbprint, is_public, record.as_ref()).await),
+                        Ok(true) => Ok(DomainCheck { uses_dns_01: true, ..DomainCheck::default() }),
+                        Ok(false) => {
+                            Ok(domain_check::check_domain(&name, &thumbprint, is_public, record.as_ref()).await)
+                        }
                         Err(error) => Err(error),
                     };
-                    Done::Looked(name, finding)
+                    Done::DomainChecked(name, finding)
                 });
             }
-            Action::Ask(name) => {
+            Action::FetchRenewalInfo(name) => {
                 let Some(session) = self.session() else { return };
                 let held = self.chains.get().leaf(&name);
                 tasks.spawn(async move {
                     let window = session.renewal_window(held.as_ref()).await;
-                    Done::Asked(name, window)
+                    Done::RenewalInfo(name, window)
                 });
             }
             Action::Order(name) => {
@@ -326,7 +328,7 @@ impl Https {
     /// Spawns the next revocation, if one is due.
     fn revoke(&self, rotation: &mut Rotation, tasks: &mut JoinSet<Done>) {
         let Some((digest, certificate)) = rotation.next_revocation(Instant::now()) else { return };
-        let (client, directory) = (Client::new(self.heard.clone()), self.authority.directory().to_owned());
+        let (client, directory) = (Client::new(self.ca_date.clone()), self.authority.directory().to_owned());
         tasks.spawn(async move {
             Done::Revoked(certificate.name.clone(), digest, account::revoke(client, &directory, &certificate).await)
         });
@@ -341,7 +343,7 @@ impl Https {
             let is_public = self.authority.is_public();
             tasks.spawn(async move {
                 let finding = domain_check::check_tls(&name, &leaf, is_public).await;
-                Done::CheckedTls(name, finding)
+                Done::TlsChecked(name, finding)
             });
         }
     }
@@ -360,19 +362,19 @@ impl Https {
             binding: self.binding.clone(),
             challenges: self.challenges.clone(),
             dns_01: Arc::clone(&self.dns_01),
-            client: Client::new(self.heard.clone()),
+            client: Client::new(self.ca_date.clone()),
             account: OnceCell::new(),
         }))
     }
 
     fn now(&self) -> Now {
-        Now::new(Instant::now(), SystemTime::now(), self.heard.get())
+        Now::new(Instant::now(), SystemTime::now(), self.ca_date.get())
     }
 
     fn finish(&self, core: &mut Core, redirects: &mut Redirects, rotation: &mut Rotation, done: Done) {
         let now = self.now();
         match done {
-            Done::CheckedTls(name, finding) => redirects.checked(&name, finding, Instant::now()),
+            Done::TlsChecked(name, finding) => redirects.checked(&name, finding, Instant::now()),
             Done::Revoked(name, digest, result) => {
                 match &result {
                     Ok(()) => {
@@ -383,9 +385,9 @@ impl Https {
                 }
                 rotation.finish(digest, result.err(), now.instant);
             }
-            Done::Looked(name, Ok(finding)) => core.looked(&name, finding, now),
-            Done::Looked(name, Err(error)) => core.failed(&name, error, now),
-            Done::Asked(name, window) => core.asked(&name, window, now),
+            Done::DomainChecked(name, Ok(finding)) => core.record_domain_check(&name, finding, now),
+            Done::DomainChecked(name, Err(error)) => core.failed(&name, error, now),
+            Done::RenewalInfo(name, window) => core.record_renewal_info(&name, window, now),
             Done::Ordered(name, Ok(issued)) => {
                 let is_first = self.chains.get().leaf(&name).is_none();
                 let mut added = Ok(false);
@@ -412,7 +414,7 @@ impl Https {
                 core.ordered(&name, now);
                 core.set_certificates(self.chains.get().dates(), now);
             }
-            Done::Ordered(name, Err(error)) if error.todo.is_some() => {
+            Done::Ordered(name, Err(error)) if error.manual_step.is_some() => {
                 info!("{name} gets no certificate yet: {}", error.reason);
                 core.failed(&name, error, now);
             }

@@ -60,7 +60,7 @@ pub(super) struct OrderError {
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
     /// The manual step that the user must take first.
-    pub(super) todo: Option<ManualStep>,
+    pub(super) manual_step: Option<ManualStep>,
 }
 
 /// A manual step that a wildcard needs.
@@ -90,7 +90,7 @@ impl OrderError {
             is_outage: false,
             is_of_provider: false,
             unfinished: None,
-            todo: None,
+            manual_step: None,
         }
     }
 
@@ -105,8 +105,8 @@ impl OrderError {
     }
 
     /// Returns the error of an order that waits for a manual step.
-    pub(super) fn waits_for(todo: ManualStep) -> Self {
-        let error = match &todo {
+    pub(super) fn waits_for(manual_step: ManualStep) -> Self {
+        let error = match &manual_step {
             ManualStep::AddRecord(record) => Self::new(format!("set the TXT record {record}")),
             ManualStep::SetProvider => {
                 let error =
@@ -115,7 +115,7 @@ impl OrderError {
                 Self { retry_after: Some(REFUSED_PAUSE), ..error.with_remedy(remedy) }
             }
         };
-        Self { todo: Some(todo), ..error }
+        Self { manual_step: Some(manual_step), ..error }
     }
 }
 
@@ -186,26 +186,26 @@ impl Session {
         over_tls: bool,
         progress: &mut Progress,
     ) -> Result<Issued, OrderError> {
-        let mut patience = StepRetries::default();
+        let mut retries = StepRetries::default();
         let account = loop {
             match self.account.get_or_try_init(|| self.open_account()).await {
                 Ok(account) => break account,
-                Err(error) => patience.back_off(error).await?,
+                Err(error) => retries.back_off(error).await?,
             }
         };
         let earlier = match &progress.order {
-            Some(url) => resume(account, url, &mut patience).await?,
+            Some(url) => resume(account, url, &mut retries).await?,
             None => None,
         };
         let mut order = match earlier {
             Some(order) => order,
-            None => begin(account, name, replaces, &mut patience).await?,
+            None => begin(account, name, replaces, &mut retries).await?,
         };
         let url = order.url().to_owned();
         (progress.order, progress.is_answered) = (Some(url.clone()), true);
         let result = self.finish(&mut order, name, account, over_tls, progress.claim.take()).await;
         // The challenges of an order never change, so only a new order may offer `dns-persist-01`.
-        let lacks_check = result.as_ref().is_err_and(|error| error.todo == Some(ManualStep::SetProvider));
+        let lacks_check = result.as_ref().is_err_and(|error| error.manual_step == Some(ManualStep::SetProvider));
         if lacks_check || order.state().status == OrderStatus::Invalid {
             progress.order = None;
         }
@@ -226,7 +226,7 @@ impl Session {
         over_tls: bool,
         mut claim: Option<Claim>,
     ) -> Result<String, OrderError> {
-        let (mut has_answered, mut pause, mut patience) = (false, BACKOFF_INITIAL, StepRetries::default());
+        let (mut has_answered, mut pause, mut retries) = (false, BACKOFF_INITIAL, StepRetries::default());
         loop {
             let step = match order.state().status {
                 OrderStatus::Pending if !has_answered => {
@@ -268,10 +268,10 @@ impl Session {
             };
             let mut error = step.err();
             if error.is_none() {
-                patience = StepRetries::default();
+                retries = StepRetries::default();
             }
             while let Some(last) = error {
-                patience.back_off(last).await?;
+                retries.back_off(last).await?;
                 has_answered = false;
                 error = order.refresh().await.err();
             }
@@ -329,12 +329,12 @@ impl Session {
 }
 
 /// Finds an order that was not finished. Returns `None` if it can no longer lead to a certificate.
-async fn resume(account: &Account, url: &str, patience: &mut StepRetries) -> Result<Option<Order>, OrderError> {
+async fn resume(account: &Account, url: &str, retries: &mut StepRetries) -> Result<Option<Order>, OrderError> {
     loop {
         match account.order(url.to_owned()).await {
             Ok(mut order) => return Ok((order.state().status != OrderStatus::Invalid).then_some(order)),
             Err(error) if refused(&error).is_some_and(|refused| refused.status.is_client_error()) => return Ok(None),
-            Err(error) => patience.back_off(error).await?,
+            Err(error) => retries.back_off(error).await?,
         }
     }
 }
@@ -344,7 +344,7 @@ async fn begin(
     account: &Account,
     name: &CertificateName,
     mut replaces: Option<CertificateIdentifier<'static>>,
-    patience: &mut StepRetries,
+    retries: &mut StepRetries,
 ) -> Result<Order, OrderError> {
     let address = name.address();
     let identifiers = [address.map_or_else(|| Identifier::Dns(name.to_string()), Identifier::Ip)];
@@ -362,7 +362,7 @@ async fn begin(
         match account.new_order(&wanted).await {
             Ok(order) => return Ok(order),
             Err(error) if replaces.is_some() && is_about_renewal(&error) => replaces = None,
-            Err(error) => patience.back_off(error).await?,
+            Err(error) => retries.back_off(error).await?,
         }
     }
 }

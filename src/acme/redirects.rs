@@ -26,11 +26,11 @@ const FAILURES_MIN: u32 = 3;
 
 /// The result of a check of all addresses of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum TlsFinding {
+pub(super) enum TlsCheck {
     /// Each address serves the certificate.
     Secure,
     /// Nothing has answered at all, so the earlier result counts.
-    Silent,
+    Unreachable,
     /// Perhaps clients do not reach a balancer. The sentence says why.
     Uncertain(String),
     /// Clients reach port 80 but not port 443.
@@ -46,7 +46,7 @@ pub(super) struct Redirects {
 #[derive(Debug)]
 struct Check {
     /// The result that decides about the redirect.
-    result: TlsFinding,
+    result: TlsCheck,
     /// Number of checks since the last success.
     failures: u32,
     next_at: Instant,
@@ -65,7 +65,7 @@ impl Redirects {
         self.names.retain(|name, _| has_certificate(name));
         // No redirects for IP addresses: browsers would notice when such a short-lived certificate expires.
         for name in everywhere.into_iter().filter(|name| name.address().is_none()) {
-            let check = || Check { result: TlsFinding::Silent, failures: 0, next_at: now, is_running: false };
+            let check = || Check { result: TlsCheck::Unreachable, failures: 0, next_at: now, is_running: false };
             self.names.entry(name).or_insert_with(check);
         }
     }
@@ -88,30 +88,30 @@ impl Redirects {
     }
 
     /// Records the result of a check.
-    pub(super) fn checked(&mut self, name: &CertificateName, result: TlsFinding, now: Instant) {
+    pub(super) fn checked(&mut self, name: &CertificateName, result: TlsCheck, now: Instant) {
         let Some(check) = self.names.get_mut(name) else { return };
         check.is_running = false;
-        if result == TlsFinding::Secure {
+        if result == TlsCheck::Secure {
             (check.result, check.failures, check.next_at) = (result, 0, now + RECHECK);
             return;
         }
         check.next_at = now + CHECK_BACKOFF.delay(check.failures);
         check.failures += 1;
-        if result != TlsFinding::Silent && (check.result != TlsFinding::Secure || check.failures >= FAILURES_MIN) {
+        if result != TlsCheck::Unreachable && (check.result != TlsCheck::Secure || check.failures >= FAILURES_MIN) {
             check.result = result;
         }
     }
 
     /// Schedules an immediate check of every name that is not `Secure`.
-    pub(super) fn hurry(&mut self, now: Instant) {
-        for check in self.names.values_mut().filter(|check| check.result != TlsFinding::Secure) {
+    pub(super) fn recheck_now(&mut self, now: Instant) {
+        for check in self.names.values_mut().filter(|check| check.result != TlsCheck::Secure) {
             check.next_at = now;
         }
     }
 
     /// Returns the names in `everywhere` whose clients may be redirected.
     pub(super) fn filter(&self, everywhere: Vec<CertificateName>) -> Vec<CertificateName> {
-        let secure = self.names.iter().filter(|(_, check)| check.result == TlsFinding::Secure);
+        let secure = self.names.iter().filter(|(_, check)| check.result == TlsCheck::Secure);
         let secure: BTreeSet<&CertificateName> = secure.map(|(name, _)| name).collect();
         everywhere.into_iter().filter(|name| secure.contains(name)).collect()
     }
@@ -120,14 +120,14 @@ impl Redirects {
     pub(super) fn explain(&self, report: &mut CertificateReport) {
         let name = report.names.first().and_then(|name| name.parse::<CertificateName>().ok());
         match name.and_then(|name| self.names.get(&name)).map(|check| &check.result) {
-            Some(TlsFinding::Uncertain(reason)) => report.no_redirect = Some(reason.clone()),
-            Some(TlsFinding::Closed(reason)) => {
+            Some(TlsCheck::Uncertain(reason)) => report.no_redirect = Some(reason.clone()),
+            Some(TlsCheck::Closed(reason)) => {
                 report.no_redirect = Some(reason.to_string());
                 if report.problem.is_none() {
                     reason.set_cause_of("port 80 does not redirect to HTTPS", report);
                 }
             }
-            Some(TlsFinding::Secure | TlsFinding::Silent) | None => {}
+            Some(TlsCheck::Secure | TlsCheck::Unreachable) | None => {}
         }
     }
 }
@@ -152,16 +152,16 @@ mod tests {
             redirects.checked(&name(), result, now);
             redirected(redirects)
         };
-        let closed = || TlsFinding::Closed(Reason::new("port 443 is closed").with_remedy("open it"));
+        let closed = || TlsCheck::Closed(Reason::new("port 443 is closed").with_remedy("open it"));
         assert_eq!(redirected(&redirects), 0);
         assert_eq!(check(&mut redirects, closed()), 0);
         let mut report = CertificateReport { names: vec![name().to_string()], ..CertificateReport::default() };
         redirects.explain(&mut report);
         assert!(report.problem.unwrap().ends_with("port 443 is closed"));
         assert_eq!(report.remedy.as_deref(), Some("open it"));
-        assert_eq!(check(&mut redirects, TlsFinding::Secure), 1);
+        assert_eq!(check(&mut redirects, TlsCheck::Secure), 1);
         assert_eq!(check(&mut redirects, closed()), 1, "one failure changes nothing");
-        assert_eq!(check(&mut redirects, TlsFinding::Silent), 1);
-        assert_eq!(check(&mut redirects, TlsFinding::Uncertain("a CDN".to_owned())), 0);
+        assert_eq!(check(&mut redirects, TlsCheck::Unreachable), 1);
+        assert_eq!(check(&mut redirects, TlsCheck::Uncertain("a CDN".to_owned())), 0);
     }
 }

@@ -54,9 +54,9 @@ struct Revocation {
 }
 
 impl Rotation {
-    /// Takes the certificates and the indexes of the other balancers. `has_heard_all` says that no index is missing.
+    /// Takes the certificates and the indexes of the other balancers. `has_all_indexes` says that no index is missing.
     /// Returns `true` when the last balancer has changed to this one's key.
-    pub(super) fn update(&mut self, chains: &Chains, others: &Others, has_heard_all: bool, now: Now) -> bool {
+    pub(super) fn update(&mut self, chains: &Chains, others: &Others, has_all_indexes: bool, now: Now) -> bool {
         let own = chains.keys().map(|keys| keys.tag());
         let differs = others.iter().find(|(_, (_, index))| index.key.is_some() && index.key != own);
         let last = self.other_key.take();
@@ -66,7 +66,7 @@ impl Rotation {
             let new = || Revocation { certificate: Arc::clone(old), at: None, failures: 0, error: None };
             let mut revocation = known.remove(&digest).unwrap_or_else(new);
             let is_served = others.values().any(|(_, index)| may_serve(index, digest, old));
-            let is_unused = has_heard_all && differs.is_none() && !is_served;
+            let is_unused = has_all_indexes && differs.is_none() && !is_served;
             revocation.at = is_unused.then(|| revocation.at.unwrap_or(now.instant + REVOKE_DELAY));
             self.revocations.insert(digest, revocation);
         }

@@ -29,7 +29,7 @@ use scrimp_report::CertificateReport;
 
 use super::clock::Now;
 use super::exchange::{Entry, Index, Others};
-use super::finding::Finding;
+use super::finding::DomainCheck;
 use super::names::Names;
 use super::order::{ManualStep, OrderError, Window};
 use super::quota::{self, Claimant, Quota};
@@ -87,11 +87,11 @@ const fn minutes(count: u64) -> Duration {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
     /// Run the domain check.
-    Look(CertificateName),
+    CheckDomain(CertificateName),
     /// Order a certificate.
     Order(CertificateName),
     /// Fetch the certificate's renewal information (ARI), and with it the CA's time.
-    Ask(CertificateName),
+    FetchRenewalInfo(CertificateName),
 }
 
 /// The backoff while the CA is unavailable. It applies to all names.
@@ -124,7 +124,7 @@ pub(super) struct Core {
     quota: Quota,
     outage: Option<Outage>,
     /// When the CA's time was last requested, and the backoff until the next request.
-    date_asked: Option<(Instant, Duration)>,
+    date_requested: Option<(Instant, Duration)>,
 }
 
 impl Core {
@@ -139,7 +139,7 @@ impl Core {
             may_order: false,
             quota: Quota::default(),
             outage: None,
-            date_asked: None,
+            date_requested: None,
         }
     }
 
@@ -151,21 +151,21 @@ impl Core {
     /// Restarts the domain checks of all names without a certificate.
     pub(super) fn restart_domain_checks(&mut self, now: Now) {
         for state in self.names.values_mut().filter(|state| state.held.is_none()) {
-            (state.is_ready, state.looks, state.look_at) = (false, 0, now.instant);
+            (state.is_ready, state.checks, state.check_at) = (false, 0, now.instant);
         }
     }
 
     /// Repeats at once the domain checks that have failed. Another balancer has begun to give the right answer, or the DNS
     /// has a new address.
     pub(super) fn restart_all_domain_checks(&mut self, now: Now) {
-        self.names.values_mut().for_each(|state| (state.looks, state.look_at) = (0, now.instant));
+        self.names.values_mut().for_each(|state| (state.checks, state.check_at) = (0, now.instant));
     }
 
     /// Repeats at once the domain checks of the wildcards, after a reload. If `[lb.dns]` has changed, the backoff of their
     /// failed orders ends too.
     pub(super) fn retry_wildcards(&mut self, has_changed: bool, now: Now) {
         for (_, state) in self.names.iter_mut().filter(|(name, _)| name.wildcard_parent().is_some()) {
-            (state.is_ready, state.looks, state.look_at) = (false, 0, now.instant);
+            (state.is_ready, state.checks, state.check_at) = (false, 0, now.instant);
             state.provider_failure.iter_mut().for_each(|failure| failure.retries = 0);
             if let Some(failure) = state.failure.as_mut().filter(|_| has_changed) {
                 failure.retry_at = now.instant;
@@ -198,7 +198,7 @@ impl Core {
         (self.me, self.balancers, self.others) = (roster.me, balancers, others);
         let is_owner = |balancer: &(&NodeId, &Instant)| {
             let node = balancer.0;
-            self.silent_until(*balancer).is_none_or(|end| now.instant < end)
+            self.index_deadline(*balancer).is_none_or(|end| now.instant < end)
                 && !suspects.contains(node)
                 && !self.no_https(*node)
         };
@@ -270,8 +270,8 @@ impl Core {
                 if state.is_limited() && now.clock < not_before + BACKDATE_MAX + quota::PERIOD {
                     self.quota.add(name, state.backend.unwrap_or(Claimant(0)), now.instant);
                 }
-                (state.held, state.suggested, state.ask_at) = (Some(dates), None, now.instant + ARI_FIRST_DELAY);
-                (state.looks, state.is_ready, state.failure, state.provider_failure) = (0, false, None, None);
+                (state.held, state.suggested, state.ari_at) = (Some(dates), None, now.instant + ARI_FIRST_DELAY);
+                (state.checks, state.is_ready, state.failure, state.provider_failure) = (0, false, None, None);
             }
         }
         self.names.retain(|name, state| {
@@ -287,12 +287,12 @@ impl Core {
             self.share_names(|state| state.turn(now) != state.turn, now);
         }
         while let Some(name) = self.next_domain_check(now) {
-            actions.push(Action::Look(name));
+            actions.push(Action::CheckDomain(name));
         }
-        actions.extend(self.next_ari_request(now).map(Action::Ask));
+        actions.extend(self.next_ari_request(now).map(Action::FetchRenewalInfo));
         self.quota.expire(now.instant);
         while self.may_order
-            && self.has_heard_all(now)
+            && self.has_all_indexes(now)
             && let Some(name) = self.next_order(now)
         {
             actions.push(Action::Order(name));
@@ -302,40 +302,42 @@ impl Core {
 
     /// Picks the next domain check: the longest waiting name of the backend with the fewest checks in progress.
     fn next_domain_check(&mut self, now: Now) -> Option<CertificateName> {
-        let looking: Vec<Claimant> = self.in_progress(Task::Look).collect();
-        let candidates = self.names.iter().filter(|(_, state)| state.look_due(now).is_some_and(|at| at <= now.instant));
-        let rank = |state: &Name| (looking.iter().filter(|node| state.backend == Some(**node)).count(), state.look_at);
+        let checking: Vec<Claimant> = self.in_progress(Task::CheckDomain).collect();
+        let candidates =
+            self.names.iter().filter(|(_, state)| state.check_due(now).is_some_and(|at| at <= now.instant));
+        let rank =
+            |state: &Name| (checking.iter().filter(|node| state.backend == Some(**node)).count(), state.check_at);
         let (name, _) =
-            candidates.min_by_key(|(_, state)| rank(state)).filter(|_| looking.len() < DOMAIN_CHECKS_MAX)?;
+            candidates.min_by_key(|(_, state)| rank(state)).filter(|_| checking.len() < DOMAIN_CHECKS_MAX)?;
         let name = name.clone();
-        self.names.get_mut(&name)?.task = Some(Task::Look);
+        self.names.get_mut(&name)?.task = Some(Task::CheckDomain);
         Some(name)
     }
 
     /// Picks the certificate for the next ARI request. Only one request runs at a time.
     fn next_ari_request(&mut self, now: Now) -> Option<CertificateName> {
-        let is_asking = self.in_progress(Task::Ask).next().is_some();
+        let is_fetching = self.in_progress(Task::FetchRenewalInfo).next().is_some();
         let date_at = self.date_due(now);
-        let is_due = |state: &Name| state.ask_due(date_at, now).is_some_and(|at| at <= now.instant);
+        let is_due = |state: &Name| state.ari_due(date_at, now).is_some_and(|at| at <= now.instant);
         let mut due = self.names.iter_mut().filter(|(_, state)| is_due(state));
-        let (name, state) = due.next().filter(|_| !is_asking)?;
-        state.task = Some(Task::Ask);
+        let (name, state) = due.next().filter(|_| !is_fetching)?;
+        state.task = Some(Task::FetchRenewalInfo);
         Some(name.clone())
     }
 
     /// Returns when to retry the request for the CA's time. `None` if the time is known, or was not requested yet: the
     /// first ARI request then follows soon.
     fn date_due(&self, now: Now) -> Option<Instant> {
-        self.date_asked.filter(|_| !now.is_from_ca).map(|(at, pause)| at + pause)
+        self.date_requested.filter(|_| !now.is_from_ca).map(|(at, pause)| at + pause)
     }
 
     /// Records the result of an ARI request. The renewal moves into the suggested window, but at the latest to the
     /// start of the last tenth of the lifetime.
-    pub(super) fn asked(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
-        let last = self.date_asked.filter(|_| !now.is_from_ca).map(|(_, pause)| DATE_BACKOFF.after(pause));
-        self.date_asked = Some((now.instant, last.unwrap_or(DATE_BACKOFF.initial)));
+    pub(super) fn record_renewal_info(&mut self, name: &CertificateName, window: Option<Window>, now: Now) {
+        let last = self.date_requested.filter(|_| !now.is_from_ca).map(|(_, pause)| DATE_BACKOFF.after(pause));
+        self.date_requested = Some((now.instant, last.unwrap_or(DATE_BACKOFF.initial)));
         let Some(state) = self.names.get_mut(name) else { return };
-        (state.task, state.ask_at) = (None, now.instant + ARI_INTERVAL);
+        (state.task, state.ari_at) = (None, now.instant + ARI_INTERVAL);
         if let (Some((start, end)), Some(held)) = (window, state.held) {
             let length = end.duration_since(start).unwrap_or_default();
             let latest = held.not_after - held.lifetime / 10;
@@ -365,14 +367,14 @@ impl Core {
 
     /// Whether every balancer's index has arrived or timed out. A balancer that has just started must not order
     /// certificates that the others have.
-    pub(super) fn has_heard_all(&self, now: Now) -> bool {
-        self.balancers.iter().filter_map(|balancer| self.silent_until(balancer)).all(|end| now.instant >= end)
+    pub(super) fn has_all_indexes(&self, now: Now) -> bool {
+        self.balancers.iter().filter_map(|balancer| self.index_deadline(balancer)).all(|end| now.instant >= end)
     }
 
     /// Returns the deadline for a balancer's first index. `None` if it has arrived.
-    fn silent_until(&self, (node, since): (&NodeId, &Instant)) -> Option<Instant> {
-        let has_spoken = *node == self.me || self.others.contains_key(node);
-        (!has_spoken).then(|| *since + INDEX_TIMEOUT)
+    fn index_deadline(&self, (node, since): (&NodeId, &Instant)) -> Option<Instant> {
+        let has_index = *node == self.me || self.others.contains_key(node);
+        (!has_index).then(|| *since + INDEX_TIMEOUT)
     }
 
     /// Returns the backends of the names with such a task.
@@ -391,24 +393,24 @@ impl Core {
     /// Returns when [`Core::start`] must be called again at the latest.
     pub(super) fn due(&self, now: Now) -> Option<Instant> {
         // Names that wait for a free slot get it when a task ends.
-        let is_full = self.in_progress(Task::Look).count() >= DOMAIN_CHECKS_MAX;
-        let looks =
-            self.names.values().filter_map(|state| state.look_due(now)).filter(|at| !is_full || *at > now.instant);
+        let is_full = self.in_progress(Task::CheckDomain).count() >= DOMAIN_CHECKS_MAX;
+        let checks =
+            self.names.values().filter_map(|state| state.check_due(now)).filter(|at| !is_full || *at > now.instant);
         // A waiting name may be held back by the quota, which frees up as time passes.
         let is_full = self.may_order && self.names.values().any(Name::is_waiting);
         let quota = is_full.then(|| now.instant + BACKOFF_MAX);
-        let silent = self.balancers.iter().filter_map(|balancer| self.silent_until(balancer));
+        let silent = self.balancers.iter().filter_map(|balancer| self.index_deadline(balancer));
         let silence = silent.filter(|end| *end > now.instant);
-        let is_asking = self.in_progress(Task::Ask).next().is_some();
+        let is_fetching = self.in_progress(Task::FetchRenewalInfo).next().is_some();
         let date_at = self.date_due(now);
-        let questions = self.names.values().filter_map(|state| state.ask_due(date_at, now)).filter(|_| !is_asking);
+        let ari_requests = self.names.values().filter_map(|state| state.ari_due(date_at, now)).filter(|_| !is_fetching);
         let turn = (!self.names.is_empty()).then(|| now.instant + TURN);
-        looks.chain(quota).chain(silence).chain(questions).chain(turn).min()
+        checks.chain(quota).chain(silence).chain(ari_requests).chain(turn).min()
     }
 
     /// Whether the order for a name must use TLS-ALPN-01.
     pub(super) fn needs_tls(&self, name: &CertificateName) -> bool {
-        self.names.get(name).and_then(|state| state.finding.as_ref()).is_some_and(Finding::needs_tls)
+        self.names.get(name).and_then(|state| state.finding.as_ref()).is_some_and(DomainCheck::needs_tls)
     }
 
     /// Whether the order for a name must use `dns-01`.
@@ -425,7 +427,7 @@ impl Core {
 
     /// Returns the TXT record that a name needs before the next order, as far as this balancer knows.
     pub(super) fn missing_record(&self, name: &CertificateName) -> Option<Record> {
-        match self.names.get(name)?.failure.as_ref()?.todo.as_ref()? {
+        match self.names.get(name)?.failure.as_ref()?.manual_step.as_ref()? {
             ManualStep::AddRecord(record) => Some(record.as_ref().clone()),
             ManualStep::SetProvider => None,
         }
@@ -438,17 +440,17 @@ impl Core {
     }
 
     /// Records the result of a domain check, and schedules the next one.
-    pub(super) fn looked(&mut self, name: &CertificateName, finding: Finding, now: Now) {
+    pub(super) fn record_domain_check(&mut self, name: &CertificateName, finding: DomainCheck, now: Now) {
         let outage = self.outage.filter(|outage| now.instant < outage.retry_at);
         let Some(state) = self.names.get_mut(name) else { return };
         let longest =
-            if state.held.is_some() && !finding.has_silent() { BACKOFF_MAX_WITH_CERTIFICATE } else { BACKOFF_MAX };
-        let pause = Backoff::new(BACKOFF_INITIAL, longest).delay(state.looks);
-        // While the authority does not answer, a name that leads here needs no more looks.
+            if state.held.is_some() && !finding.has_unreachable() { BACKOFF_MAX_WITH_CERTIFICATE } else { BACKOFF_MAX };
+        let pause = Backoff::new(BACKOFF_INITIAL, longest).delay(state.checks);
+        // While the CA does not answer, a name that points here needs no more checks.
         let again_at = outage.filter(|_| finding.is_ready()).map_or(now.instant + pause, |outage| outage.retry_at);
-        (state.task, state.looks, state.look_at) = (None, state.looks + 1, again_at);
+        (state.task, state.checks, state.check_at) = (None, state.checks + 1, again_at);
         // With dns-01, no manual step is needed.
-        state.failure.take_if(|failure| finding.uses_dns_01 && failure.todo.is_some());
+        state.failure.take_if(|failure| finding.uses_dns_01 && failure.manual_step.is_some());
         let may_order = state.failure.as_ref().is_none_or(|failure| {
             let has_changed = failure.addresses != finding.addresses();
             now.instant >= failure.retry_at || has_changed && now.instant >= failure.at + RETRY_AFTER_CHANGE
@@ -467,7 +469,7 @@ impl Core {
         if let Some(state) = self.names.get_mut(name) {
             let interval = state.held.map_or(ISSUE_INTERVAL, |held| ISSUE_INTERVAL.min(held.lifetime / 10));
             state.free_at = Some(state.free_at.map_or(now.instant, |last| (last + interval).max(now.instant)));
-            (state.task, state.failure, state.provider_failure, state.looks) = (None, None, None, 0);
+            (state.task, state.failure, state.provider_failure, state.checks) = (None, None, None, 0);
         }
     }
 
@@ -485,7 +487,7 @@ impl Core {
         let last = state.failure.as_ref().map_or(others, |last| last.count);
         let finding = state.finding.as_ref();
         // An outage is not the name's fault. A record that is missing is looked up in the DNS before the next order.
-        let (count, pause) = if error.is_outage || matches!(error.todo, Some(ManualStep::AddRecord(_))) {
+        let (count, pause) = if error.is_outage || matches!(error.manual_step, Some(ManualStep::AddRecord(_))) {
             (last, Duration::ZERO)
         } else {
             let pause = RETRIES[last.min(RETRIES.len() - 1)].min(state.backoff_max(now));
@@ -496,10 +498,10 @@ impl Core {
             count,
             at: now.instant,
             retry_at: now.instant + pause,
-            addresses: finding.map(Finding::addresses).unwrap_or_default(),
+            addresses: finding.map(DomainCheck::addresses).unwrap_or_default(),
             reason: error.reason,
             unfinished: error.unfinished,
-            todo: error.todo,
+            manual_step: error.manual_step,
         });
     }
 

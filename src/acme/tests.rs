@@ -16,9 +16,9 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
 use super::chains::{Chains, Issued};
-use super::clock::{Heard, Now};
+use super::clock::{CaDate, Now};
 use super::exchange::{Challenges, Inbox, Others, documents};
-use super::finding::{Answer, Finding};
+use super::finding::{Answer, DomainCheck};
 use super::keys::KeySource;
 use super::names::Names;
 use super::order::OrderError;
@@ -43,7 +43,7 @@ struct Balancer {
     id: NodeId,
     core: Core,
     inbox: Inbox,
-    heard: Option<Heard>,
+    ca_date: Option<CaDate>,
     /// The difference of its clock from the date, in seconds.
     error: i64,
     /// The certificates that were last written to its disk.
@@ -92,7 +92,7 @@ impl Balancer {
             id: NodeId(id),
             core: Core::new(),
             inbox,
-            heard: None,
+            ca_date: None,
             error: 0,
             written,
             disk: Vec::new(),
@@ -107,12 +107,12 @@ impl Balancer {
     }
 
     fn now(&self, now: Moment) -> Now {
-        Now::new(now.instant, self.clock(now), self.heard)
+        Now::new(now.instant, self.clock(now), self.ca_date)
     }
 
     /// Notes the date of an answer of the authority.
     fn hear(&mut self, now: Moment) {
-        self.heard = Some(Heard { date: now.date, instant: now.instant, clock: self.clock(now) });
+        self.ca_date = Some(CaDate { date: now.date, instant: now.instant, clock: self.clock(now) });
     }
 }
 
@@ -219,17 +219,17 @@ impl World {
     fn finish(&mut self, at: usize, action: Action) {
         let (now, is_reachable) = (self.now, self.is_reachable);
         let is_answered = self.is_authority_up && self.balancers[at].error.unsigned_abs() < TLS_TOLERANCE.as_secs();
-        if is_answered && !matches!(action, Action::Look(_)) {
+        if is_answered && !matches!(action, Action::CheckDomain(_)) {
             self.balancers[at].hear(now);
         }
         let time = self.balancers[at].now(now);
         let core = &mut self.balancers[at].core;
         match action {
-            Action::Look(name) => {
+            Action::CheckDomain(name) => {
                 let answers = vec![(IpAddr::from([203, 0, 113, 1]), Answer::Ours)];
-                core.looked(&name, Finding { answers, ..Finding::default() }, time);
+                core.record_domain_check(&name, DomainCheck { answers, ..DomainCheck::default() }, time);
             }
-            Action::Ask(name) => core.asked(&name, None, time),
+            Action::FetchRenewalInfo(name) => core.record_renewal_info(&name, None, time),
             Action::Order(name) if !is_answered => {
                 core.failed(&name, OrderError { is_outage: true, ..OrderError::new("no answer") }, time);
             }

@@ -118,7 +118,7 @@ impl<P: Clone> Ledger<P> {
     }
 
     /// Makes the sweeps that have failed due at once.
-    pub(super) fn hurry(&mut self, now: Instant) {
+    pub(super) fn recheck_now(&mut self, now: Instant) {
         for state in self.domains.values_mut().filter(|state| state.failures > 0) {
             state.sweep_at = state.sweep_at.map(|_| now);
         }

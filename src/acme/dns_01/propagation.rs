@@ -39,10 +39,10 @@ pub(super) async fn wait(name: &str, value: &str, primary: Option<&str>) -> Resu
             }
         }
         let is_confirmed = open.len() < zone.servers.len();
-        let patience = if is_confirmed { WAIT_FOR_SOME } else { WAIT_FOR_ALL };
+        let wait_max = if is_confirmed { WAIT_FOR_SOME } else { WAIT_FOR_ALL };
         match lagging.first() {
             Some(server) if start.elapsed() >= PROPAGATION_TIMEOUT => return Err(*server),
-            None if is_confirmed && open.is_empty() || start.elapsed() >= patience => return Ok(()),
+            None if is_confirmed && open.is_empty() || start.elapsed() >= wait_max => return Ok(()),
             _ => sleep(pause).await,
         }
         pause = QUERY_BACKOFF.after(pause);

@@ -11,7 +11,7 @@ use scrimp_report::{CertificateReport, CertificateState};
 
 use super::{ARI_FIRST_DELAY, CLOCK_INTERVAL, PROVIDER_BACKOFF, RETRY_AFTER_END, RETRY_OFTEN, TURN, minutes};
 use crate::clock::Now;
-use crate::finding::Finding;
+use crate::finding::DomainCheck;
 use crate::order::{ManualStep, OrderError};
 use crate::quota::Claimant;
 use crate::reason::Reason;
@@ -19,14 +19,14 @@ use crate::rotation::KEEP_OLD_KEY;
 
 /// Number of domain checks from which a wrong answer is reported. They take at least 3.1 s. Before that, the answer may
 /// come from a balancer of this cluster that has not learned the name or the new cluster key yet.
-const LOOKS_UNTIL_BLAME: u32 = 6;
+const CHECKS_BEFORE_REPORT: u32 = 6;
 
 /// A task in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Task {
-    Look,
+    CheckDomain,
     Order,
-    Ask,
+    FetchRenewalInfo,
 }
 
 #[derive(Debug)]
@@ -43,17 +43,17 @@ pub(super) struct Name {
     pub(super) held: Option<Dates>,
     /// The renewal time chosen from the CA's ARI window.
     pub(super) suggested: Option<SystemTime>,
-    pub(super) ask_at: Instant,
+    pub(super) ari_at: Instant,
     /// When the name may get another certificate. `None` if this balancer has not ordered one yet.
     pub(super) free_at: Option<Instant>,
     /// The result of the last domain check.
-    pub(super) finding: Option<Finding>,
+    pub(super) finding: Option<DomainCheck>,
     /// Whether any balancer has found an address of the name on the internet. This stays true if that balancer stops:
     /// the others must go on answering the CA, which may be validating the name.
     pub(super) was_public: bool,
     /// Number of domain checks since the name was added or got a certificate. It is the exponent of the backoff.
-    pub(super) looks: u32,
-    pub(super) look_at: Instant,
+    pub(super) checks: u32,
+    pub(super) check_at: Instant,
     /// Whether the name has passed its domain check and waits to be ordered.
     pub(super) is_ready: bool,
     pub(super) failure: Option<Failure>,
@@ -81,7 +81,7 @@ pub(super) struct Failure {
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
     /// The manual step that the user must take before the next order.
-    pub(super) todo: Option<ManualStep>,
+    pub(super) manual_step: Option<ManualStep>,
 }
 
 #[derive(Debug)]
@@ -127,12 +127,12 @@ impl Name {
             task: None,
             held: None,
             suggested: None,
-            ask_at: now + ARI_FIRST_DELAY,
+            ari_at: now + ARI_FIRST_DELAY,
             free_at: None,
             finding: None,
             was_public: false,
-            looks: 0,
-            look_at: now,
+            checks: 0,
+            check_at: now,
             is_ready: false,
             failure: None,
             provider_failure: None,
@@ -143,7 +143,7 @@ impl Name {
     /// that comes and goes must not cause an order each time.
     pub(super) fn is_needed(&self, now: Now) -> bool {
         let must_wait = self.failure.as_ref().is_some_and(|failure| now.instant < failure.retry_at)
-            || self.provider_failure.is_some() && now.instant < self.look_at;
+            || self.provider_failure.is_some() && now.instant < self.check_at;
         self.backend.is_some() || self.task.is_some() || self.held.is_some() || must_wait
     }
 
@@ -155,7 +155,7 @@ impl Name {
         let pause = PROVIDER_BACKOFF.delay(retries).max(error.retry_after.unwrap_or_default());
         let unfinished = error.unfinished.or_else(|| last?.unfinished);
         self.provider_failure = Some(ProviderFailure { retries, reason: error.reason, unfinished });
-        (self.task, self.look_at) = (None, now.instant + pause);
+        (self.task, self.check_at) = (None, now.instant + pause);
     }
 
     /// Returns how many balancers have had their turn to get a certificate. The CA may not answer one of them, or its
@@ -198,9 +198,9 @@ impl Name {
 
     /// Returns the maximum backoff after a failed order. It shrinks as the certificate's expiry comes closer.
     pub(super) fn backoff_max(&self, now: Now) -> Duration {
-        let has_silent = self.finding.as_ref().is_some_and(Finding::has_silent);
+        let has_unreachable = self.finding.as_ref().is_some_and(DomainCheck::has_unreachable);
         match self.held.map(|held| held.not_after.duration_since(now.clock)) {
-            _ if has_silent => RETRY_OFTEN,
+            _ if has_unreachable => RETRY_OFTEN,
             Some(Ok(left)) => (left / 4).max(RETRY_OFTEN),
             Some(Err(over)) if over.duration() < RETRY_AFTER_END => RETRY_OFTEN,
             Some(Err(_)) | None => Duration::MAX,
@@ -209,37 +209,37 @@ impl Name {
 
     /// Returns when the next ARI request is due, at the latest at `date_at`. `None` if there is no certificate, or if
     /// this balancer need not ask.
-    pub(super) fn ask_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
+    pub(super) fn ari_due(&self, date_at: Option<Instant>, now: Now) -> Option<Instant> {
         let is_due = self.backend.is_some() && self.task.is_none() && self.held.is_some() && !self.is_ready;
         // Without the CA's time, this balancer does not know when its turn comes.
-        (is_due && (self.is_mine || !now.is_from_ca)).then(|| date_at.map_or(self.ask_at, |at| at.min(self.ask_at)))
+        (is_due && (self.is_mine || !now.is_from_ca)).then(|| date_at.map_or(self.ari_at, |at| at.min(self.ari_at)))
     }
 
     /// Returns when the next domain check is due. `None` if another task or another balancer comes first.
-    pub(super) fn look_due(&self, now: Now) -> Option<Instant> {
+    pub(super) fn check_due(&self, now: Now) -> Option<Instant> {
         if !self.is_mine || self.backend.is_none() || self.task.is_some() || self.is_ready {
             return None;
         }
         match self.until_renewal(now) {
             // An unreachable address also harms clients, so the checks go on until it is fixed.
-            Some(wait) if !wait.is_zero() && self.finding.as_ref().is_some_and(Finding::has_silent) => {
-                Some(self.look_at.min(now.instant + wait))
+            Some(wait) if !wait.is_zero() && self.finding.as_ref().is_some_and(DomainCheck::has_unreachable) => {
+                Some(self.check_at.min(now.instant + wait))
             }
             Some(wait) if !wait.is_zero() => Some(now.instant + wait.min(CLOCK_INTERVAL)),
-            _ => Some(self.look_at),
+            _ => Some(self.check_at),
         }
     }
 
     /// Whether this balancer's last domain check found a public address.
     pub(super) fn is_public(&self) -> bool {
-        self.finding.as_ref().is_some_and(Finding::is_public)
+        self.finding.as_ref().is_some_and(DomainCheck::is_public)
     }
 
     /// Returns the reason why the certificate is missing or could not be renewed.
     pub(super) fn reason(&self, name: &CertificateName) -> Option<Reason> {
         let reason = self.provider_failure.as_ref().map(|failure| &failure.reason);
         let reason = reason.or_else(|| Some(&self.failure.as_ref()?.reason)).cloned();
-        let finding = self.finding.as_ref().filter(|last| !last.has_other() || self.looks >= LOOKS_UNTIL_BLAME);
+        let finding = self.finding.as_ref().filter(|last| !last.has_other() || self.checks >= CHECKS_BEFORE_REPORT);
         reason.or_else(|| finding?.problem(name))
     }
 
@@ -274,8 +274,8 @@ impl Name {
     /// Whether the lack of a certificate is a problem. It is none if the name points only elsewhere, where another proxy may
     /// serve it, or if a wildcard needs a manual step.
     fn has_failed(&self) -> bool {
-        let is_partly_here = || self.finding.as_ref().is_some_and(Finding::reaches_us);
-        self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.todo.is_none())
+        let is_partly_here = || self.finding.as_ref().is_some_and(DomainCheck::reaches_us);
+        self.failure.as_ref().map_or_else(is_partly_here, |failure| failure.manual_step.is_none())
             || self.is_mine && self.provider_failure.is_some()
     }
 
@@ -308,7 +308,7 @@ impl Name {
             }
         } else if self.is_mine {
             // Only the balancer that orders a name still checks it.
-            let finding = self.finding.as_ref().filter(|last| last.has_silent());
+            let finding = self.finding.as_ref().filter(|last| last.has_unreachable());
             if let Some(failure) = &self.provider_failure {
                 failure.reason.set_cause_of(&format!("{subject} cannot be renewed"), report);
             } else if let Some(reason) = finding.and_then(|last| last.problem(name)) {

@@ -29,12 +29,12 @@ struct World {
     /// When the authority wants certificates to be renewed.
     window: Option<Window>,
     address: IpAddr,
-    leads_here: bool,
+    points_here: bool,
     is_authority_up: bool,
     /// Whether the authority is silent while it is down. Otherwise it refuses all orders.
     is_outage: bool,
     /// The step that a person must take before the authority issues a certificate.
-    todo: Option<ManualStep>,
+    manual_step: Option<ManualStep>,
     /// Whether `[lb.dns]` has the zones of all names.
     has_zone: bool,
     /// The error of each order while the DNS provider fails.
@@ -92,10 +92,10 @@ impl World {
             issued: 0,
             window: None,
             address: [203, 0, 113, 1].into(),
-            leads_here: true,
+            points_here: true,
             is_authority_up: true,
             is_outage: false,
-            todo: None,
+            manual_step: None,
             has_zone: false,
             provider_error: None,
         }
@@ -125,22 +125,27 @@ impl World {
 
     fn finish(&mut self, action: Action) {
         match action {
-            Action::Ask(name) => self.core.asked(&name, self.window, self.now),
-            Action::Look(name) if self.has_zone => {
-                self.core.looked(&name, Finding { uses_dns_01: true, ..Finding::default() }, self.now);
+            Action::FetchRenewalInfo(name) => self.core.record_renewal_info(&name, self.window, self.now),
+            Action::CheckDomain(name) if self.has_zone => {
+                self.core.record_domain_check(
+                    &name,
+                    DomainCheck { uses_dns_01: true, ..DomainCheck::default() },
+                    self.now,
+                );
             }
-            Action::Look(name) => {
-                let answer = if self.leads_here { Answer::Ours } else { Answer::Other(404) };
-                let lacks_record = self.todo.is_some() && self.core.missing_record(&name).is_some();
-                let finding = Finding { answers: vec![(self.address, answer)], lacks_record, ..Finding::default() };
-                self.core.looked(&name, finding, self.now);
+            Action::CheckDomain(name) => {
+                let answer = if self.points_here { Answer::Ours } else { Answer::Other(404) };
+                let lacks_record = self.manual_step.is_some() && self.core.missing_record(&name).is_some();
+                let finding =
+                    DomainCheck { answers: vec![(self.address, answer)], lacks_record, ..DomainCheck::default() };
+                self.core.record_domain_check(&name, finding, self.now);
             }
             Action::Order(name) => {
                 self.orders.push((self.now.instant, name.clone()));
                 if let Some(error) = self.provider_error.clone() {
                     self.core.failed(&name, error, self.now);
-                } else if let Some(todo) = self.todo.clone().filter(|_| !self.core.uses_dns_01(&name)) {
-                    self.core.failed(&name, OrderError::waits_for(todo), self.now);
+                } else if let Some(manual_step) = self.manual_step.clone().filter(|_| !self.core.uses_dns_01(&name)) {
+                    self.core.failed(&name, OrderError::waits_for(manual_step), self.now);
                 } else if self.is_authority_up {
                     self.issued += 1;
                     let dates = (self.now.clock - minutes(60), self.now.clock - minutes(60) + self.lifetime);
@@ -164,7 +169,7 @@ impl World {
 #[test]
 fn name_that_leads_elsewhere_is_never_ordered() {
     let mut world = World::new(&offers(&["shop.de"]));
-    world.leads_here = false;
+    world.points_here = false;
     world.run(DAY);
     assert_eq!(world.orders, []);
     let report = world.report();
@@ -172,24 +177,24 @@ fn name_that_leads_elsewhere_is_never_ordered() {
         report[0].state.why_missing().unwrap().contains("points to 203.0.113.1, which is not a balancer"),
         "{report:?}"
     );
-    world.leads_here = true;
+    world.points_here = true;
     world.run(BACKOFF_MAX);
     assert_eq!(world.orders.len(), 1, "it is ordered within a minute after the DNS has changed");
 }
 
 #[test]
-fn dns_is_blamed_only_3_s_after_a_start_or_a_new_key() {
+fn wrong_dns_is_reported_only_3_s_after_a_start_or_a_new_key() {
     let mut world = World::new(&offers(&["shop.de"]));
     let check = |world: &mut World| {
-        world.leads_here = false;
-        for (seconds, is_blamed) in [(0, false), (3, false), (1, true)] {
+        world.points_here = false;
+        for (seconds, is_reported) in [(0, false), (3, false), (1, true)] {
             world.run(Duration::from_secs(seconds));
             let shown = format!("{:?} {:?}", world.report(), world.core.index());
-            assert_eq!(shown.contains("change the DNS"), is_blamed, "{shown}");
+            assert_eq!(shown.contains("change the DNS"), is_reported, "{shown}");
         }
     };
     check(&mut world);
-    world.leads_here = true;
+    world.points_here = true;
     world.run(DAY);
     let with_old_key = world.certificates.iter().map(|(name, (from, until))| (name, *from, *until, true));
     world.core.set_certificates(with_old_key, world.now);
@@ -201,7 +206,7 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     let directory = serde_json::json!({ "meta": { "caaIdentities": ["ca.example"] } });
     let record = Record::new(&"shop.de".parse().unwrap(), &directory, "https://ca.example/1", std::iter::empty());
     let mut world = World::new(&offers(&["*.shop.de"]));
-    world.todo = record.map(|record| ManualStep::AddRecord(record.into()));
+    world.manual_step = record.map(|record| ManualStep::AddRecord(record.into()));
     world.run(10 * DAY);
     assert_eq!(world.orders.len(), 1);
     let report = &world.report()[0];
@@ -214,7 +219,7 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     );
     assert_eq!(report.problem, None, "a wildcard may do without HTTPS");
     assert!(matches!(report.state, CertificateState::Waiting { .. }), "{report:?}");
-    world.todo = None;
+    world.manual_step = None;
     world.run(BACKOFF_MAX);
     assert_eq!(world.certificates.len(), 1);
 }
@@ -222,7 +227,7 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
 #[test]
 fn authority_is_asked_daily_whether_it_can_check_wildcards() {
     let mut world = World::new(&offers(&["*.shop.de"]));
-    world.todo = Some(ManualStep::SetProvider);
+    world.manual_step = Some(ManualStep::SetProvider);
     world.run(10 * DAY);
     assert!((9..=11).contains(&world.orders.len()), "{}", world.orders.len());
     assert!(world.report()[0].state.why_missing().unwrap().contains("[lb.dns] with a token"));
@@ -299,8 +304,8 @@ fn failed_orders_are_repeated_less_and_less_often() {
 #[test]
 fn authority_decides_when_it_is_asked_again() {
     let mut world = World::new(&offers(&["shop.de"]));
-    let [look] = &world.core.start(world.now)[..] else { panic!("one look") };
-    world.finish(look.clone());
+    let [check] = &world.core.start(world.now)[..] else { panic!("one check") };
+    world.finish(check.clone());
     assert_eq!(world.core.start(world.now), [Action::Order(name("shop.de"))]);
     let error = OrderError { retry_after: Some(DAY), ..OrderError::new("too many") };
     world.core.failed(&name("shop.de"), error, world.now);
@@ -405,9 +410,9 @@ fn balancers_share_the_names_and_replace_each_other() {
 fn only_so_many_orders_run_at_once() {
     let names: Names = (0..50).map(|number| (name(&format!("a{number}.de")), Claimant(1))).collect();
     let mut world = World::new(&names);
-    let looks = world.core.start(world.now);
-    assert_eq!(looks.len(), DOMAIN_CHECKS_MAX);
-    looks.into_iter().for_each(|look| world.finish(look));
+    let checks = world.core.start(world.now);
+    assert_eq!(checks.len(), DOMAIN_CHECKS_MAX);
+    checks.into_iter().for_each(|check| world.finish(check));
     let actions = world.core.start(world.now);
     assert_eq!(actions.iter().filter(|action| matches!(action, Action::Order(_))).count(), ORDERS_MAX);
 }
