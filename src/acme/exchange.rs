@@ -8,13 +8,13 @@ use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::NodeId;
-use scrimp_report::Remark;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::chains::{ChainError, Chains, Object};
 use super::keys::KeySource;
+use crate::reason::Reason;
 
 /// One name in a balancer's index.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(super) struct Entry {
     /// Whether the name has an address on the internet.
     pub(super) is_public: bool,
     /// Why the balancer cannot get a certificate.
-    pub(super) problem: Option<Remark>,
+    pub(super) problem: Option<Reason>,
 }
 
 /// A balancer's list of names and their certificates, which the other balancers fetch.
@@ -37,9 +37,9 @@ pub(super) struct Entry {
 pub struct Index {
     /// The names that it knows.
     pub(super) entries: Vec<Entry>,
-    /// Why the balancer cannot serve HTTPS. Such a balancer orders no certificates. Older versions omit this field.
-    pub(super) no_https: Option<Remark>,
-    /// The [tag](super::keys::Keys::tag) of the key with which it answers challenges. Older versions omit this field.
+    /// Whether an application has the balancer's port 443. Such a balancer orders no certificates.
+    pub(super) no_https: bool,
+    /// The [tag](super::keys::Keys::tag) of the key with which it answers challenges.
     pub(super) key: Option<String>,
 }
 
@@ -90,9 +90,7 @@ impl Inbox {
     /// # Errors
     /// If it is malformed.
     pub fn read(&self, index: &[u8]) -> Result<(Index, Vec<DocumentDigest>), String> {
-        // The zeros stand for the last fields, which older versions do not send. In other cases they are ignored.
-        let index: Index = postcard::from_bytes(&[index, &[0, 0]].concat())
-            .map_err(|error| format!("the index is malformed: {error}"))?;
+        let index: Index = postcard::from_bytes(index).map_err(|error| format!("the index is malformed: {error}"))?;
         let chains = self.chains.get();
         // Within the same second, a certificate with the new key is the newer one.
         let is_newer = |name: &CertificateName, not_before: u64, digest: DocumentDigest| {

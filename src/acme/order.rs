@@ -13,7 +13,6 @@ use rustls_pki_types::{CertificateDer, Der};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, issuer_key_and_serial};
 use scrimp_model::name::Hostname;
-use scrimp_report::Remark;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{sleep, timeout};
 
@@ -25,6 +24,7 @@ use super::keys::Keys;
 use crate::dns_01::{Claim, Dns01, Provider};
 use crate::dns_record::Record;
 use crate::domain_check::has_record;
+use crate::reason::Reason;
 
 /// Timeout for an order. Validations can take half a minute, and some CAs issue slowly.
 pub(super) const ORDER_TIMEOUT: Duration = Duration::from_secs(300);
@@ -50,7 +50,7 @@ pub(super) type Window = (SystemTime, SystemTime);
 /// The reason why an order has failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OrderError {
-    pub(super) reason: String,
+    pub(super) reason: Reason,
     /// The minimum delay before a retry, usually the CA's `Retry-After`.
     pub(super) retry_after: Option<Duration>,
     /// Whether the CA has not answered, so that other orders would fail too.
@@ -60,7 +60,7 @@ pub(super) struct OrderError {
     /// The URL of the order, if it may still lead to a certificate.
     pub(super) unfinished: Option<String>,
     /// The manual step that the user must take first.
-    pub(super) todo: Option<ManualStep>,
+    pub(super) manual_step: Option<ManualStep>,
 }
 
 /// A manual step that a wildcard needs.
@@ -84,15 +84,19 @@ struct Progress {
 
 impl OrderError {
     pub(super) fn new(reason: impl Into<String>) -> Self {
-        // The CA's message may be long or hold control characters.
         Self {
-            reason: Remark::from(reason.into()).to_string(),
+            reason: Reason::new(reason),
             retry_after: None,
             is_outage: false,
             is_of_provider: false,
             unfinished: None,
-            todo: None,
+            manual_step: None,
         }
+    }
+
+    /// Adds what the user should do.
+    pub(super) fn with_remedy(self, remedy: impl Into<String>) -> Self {
+        Self { reason: self.reason.with_remedy(remedy), ..self }
     }
 
     /// Returns the error for a failure of the DNS provider.
@@ -101,17 +105,17 @@ impl OrderError {
     }
 
     /// Returns the error of an order that waits for a manual step.
-    pub(super) fn waits_for(todo: ManualStep) -> Self {
-        let (reason, retry_after) = match &todo {
-            ManualStep::AddRecord(record) => (format!("set the TXT record {record}"), None),
+    pub(super) fn waits_for(manual_step: ManualStep) -> Self {
+        let error = match &manual_step {
+            ManualStep::AddRecord(record) => Self::new(format!("set the TXT record {record}")),
             ManualStep::SetProvider => {
-                let reason = "the CA does not offer dns-persist-01, and no token has the zone of this wildcard: set \
-                              [lb.dns] with such a token, which works with Let's Encrypt (dns-01), or use a certificate \
-                              from a file ([[lb.certificate]])";
-                (reason.to_owned(), Some(REFUSED_PAUSE))
+                let error =
+                    Self::new("the CA does not offer dns-persist-01, and no token has the zone of this wildcard");
+                let remedy = "set [lb.dns] with a token for the zone, or add [[lb.certificate]]";
+                Self { retry_after: Some(REFUSED_PAUSE), ..error.with_remedy(remedy) }
             }
         };
-        Self { retry_after, todo: Some(todo), ..Self::new(reason) }
+        Self { manual_step: Some(manual_step), ..error }
     }
 }
 
@@ -152,9 +156,9 @@ impl Session {
         unfinished: Option<String>,
     ) -> Result<Issued, OrderError> {
         if name.to_string().contains('_') {
-            let reason = "CAs issue none for a name with an underscore: use another name, or a wildcard certificate \
-                          from a file ([[lb.certificate]])";
-            return Err(OrderError { retry_after: Some(REFUSED_PAUSE), ..OrderError::new(reason) });
+            let error = OrderError::new("CAs issue none for a name with an underscore")
+                .with_remedy("use another name, or add a wildcard in [[lb.certificate]]");
+            return Err(OrderError { retry_after: Some(REFUSED_PAUSE), ..error });
         }
         let mut progress = Progress { order: unfinished, is_answered: false, claim: None };
         if let Some((provider, domain)) = provider.zip(name.wildcard_parent()) {
@@ -182,26 +186,26 @@ impl Session {
         over_tls: bool,
         progress: &mut Progress,
     ) -> Result<Issued, OrderError> {
-        let mut patience = StepRetries::default();
+        let mut retries = StepRetries::default();
         let account = loop {
             match self.account.get_or_try_init(|| self.open_account()).await {
                 Ok(account) => break account,
-                Err(error) => patience.back_off(error).await?,
+                Err(error) => retries.back_off(error).await?,
             }
         };
         let earlier = match &progress.order {
-            Some(url) => resume(account, url, &mut patience).await?,
+            Some(url) => resume(account, url, &mut retries).await?,
             None => None,
         };
         let mut order = match earlier {
             Some(order) => order,
-            None => begin(account, name, replaces, &mut patience).await?,
+            None => begin(account, name, replaces, &mut retries).await?,
         };
         let url = order.url().to_owned();
         (progress.order, progress.is_answered) = (Some(url.clone()), true);
         let result = self.finish(&mut order, name, account, over_tls, progress.claim.take()).await;
         // The challenges of an order never change, so only a new order may offer `dns-persist-01`.
-        let lacks_check = result.as_ref().is_err_and(|error| error.todo == Some(ManualStep::SetProvider));
+        let lacks_check = result.as_ref().is_err_and(|error| error.manual_step == Some(ManualStep::SetProvider));
         if lacks_check || order.state().status == OrderStatus::Invalid {
             progress.order = None;
         }
@@ -222,7 +226,7 @@ impl Session {
         over_tls: bool,
         mut claim: Option<Claim>,
     ) -> Result<String, OrderError> {
-        let (mut has_answered, mut pause, mut patience) = (false, BACKOFF_INITIAL, StepRetries::default());
+        let (mut has_answered, mut pause, mut retries) = (false, BACKOFF_INITIAL, StepRetries::default());
         loop {
             let step = match order.state().status {
                 OrderStatus::Pending if !has_answered => {
@@ -264,10 +268,10 @@ impl Session {
             };
             let mut error = step.err();
             if error.is_none() {
-                patience = StepRetries::default();
+                retries = StepRetries::default();
             }
             while let Some(last) = error {
-                patience.back_off(last).await?;
+                retries.back_off(last).await?;
                 has_answered = false;
                 error = order.refresh().await.err();
             }
@@ -325,12 +329,12 @@ impl Session {
 }
 
 /// Finds an order that was not finished. Returns `None` if it can no longer lead to a certificate.
-async fn resume(account: &Account, url: &str, patience: &mut StepRetries) -> Result<Option<Order>, OrderError> {
+async fn resume(account: &Account, url: &str, retries: &mut StepRetries) -> Result<Option<Order>, OrderError> {
     loop {
         match account.order(url.to_owned()).await {
             Ok(mut order) => return Ok((order.state().status != OrderStatus::Invalid).then_some(order)),
             Err(error) if refused(&error).is_some_and(|refused| refused.status.is_client_error()) => return Ok(None),
-            Err(error) => patience.back_off(error).await?,
+            Err(error) => retries.back_off(error).await?,
         }
     }
 }
@@ -340,7 +344,7 @@ async fn begin(
     account: &Account,
     name: &CertificateName,
     mut replaces: Option<CertificateIdentifier<'static>>,
-    patience: &mut StepRetries,
+    retries: &mut StepRetries,
 ) -> Result<Order, OrderError> {
     let address = name.address();
     let identifiers = [address.map_or_else(|| Identifier::Dns(name.to_string()), Identifier::Ip)];
@@ -358,7 +362,7 @@ async fn begin(
         match account.new_order(&wanted).await {
             Ok(order) => return Ok(order),
             Err(error) if replaces.is_some() && is_about_renewal(&error) => replaces = None,
-            Err(error) => patience.back_off(error).await?,
+            Err(error) => retries.back_off(error).await?,
         }
     }
 }
@@ -401,7 +405,7 @@ async fn why_invalid(order: &mut Order) -> OrderError {
         if let Ok(state) = authorization.refresh().await
             && let Some(problem) = state.challenges.iter().find_map(|challenge| challenge.error.as_ref())
         {
-            return OrderError::new(explain(&describe(problem)));
+            return explain(&describe(problem));
         }
     }
     OrderError::new(of_order.unwrap_or_else(|| "the CA has refused the order without a reason".to_owned()))
@@ -426,11 +430,15 @@ fn is_about_renewal(error: &Error) -> bool {
     }
 }
 
-/// Adds an explanation to a phrase of Let's Encrypt that few people understand.
-fn explain(detail: &str) -> String {
+/// Returns the error for a failed validation. Adds a remedy to a phrase of Let's Encrypt that few people understand.
+fn explain(detail: &str) -> OrderError {
+    let error = OrderError::new(format!("the CA says: {detail}"));
     let is_remote = detail.to_ascii_lowercase().contains("secondary validation");
-    let hint = if is_remote { " (the CA asks from several countries: port 80 must be open to all)" } else { "" };
-    format!("the CA says: {detail}{hint}")
+    if is_remote {
+        error.with_remedy("open port 80 to all countries, because the CA connects from several")
+    } else {
+        error
+    }
 }
 
 /// The retry count of one step of an order.

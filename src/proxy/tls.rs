@@ -21,7 +21,6 @@ pub(crate) use backends::BackendHello;
 use backends::Backends;
 use bytes::{Bytes, BytesMut};
 use hello::Hello;
-pub use load::read_chain;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::backend::Backend;
 use scrimp_model::certificate::Managed;
@@ -185,11 +184,6 @@ impl Tls {
     /// Whether the certificate for this host comes from ACME. That is so for all IP addresses.
     pub(super) fn is_managed(&self, host: &str) -> bool {
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() || self.server.table().is_managed(host)
-    }
-
-    /// Whether another balancer obtains the certificate for this host with ACME, although this one cannot serve it.
-    pub(super) fn is_challenged(&self, host: &str) -> bool {
-        self.server.table().is_challenged(host)
     }
 }
 

@@ -3,6 +3,8 @@ use std::net::IpAddr;
 
 use scrimp_model::member::{Member, MemberState, Reach};
 
+use scrimp_report::CertificateState;
+
 use super::*;
 use crate::exchange::Entry;
 use crate::finding::Answer;
@@ -27,12 +29,12 @@ struct World {
     /// When the authority wants certificates to be renewed.
     window: Option<Window>,
     address: IpAddr,
-    leads_here: bool,
+    points_here: bool,
     is_authority_up: bool,
     /// Whether the authority is silent while it is down. Otherwise it refuses all orders.
     is_outage: bool,
     /// The step that a person must take before the authority issues a certificate.
-    todo: Option<ManualStep>,
+    manual_step: Option<ManualStep>,
     /// Whether `[lb.dns]` has the zones of all names.
     has_zone: bool,
     /// The error of each order while the DNS provider fails.
@@ -70,6 +72,10 @@ fn roster(balancers: &[u64]) -> Roster {
 }
 
 impl World {
+    fn report(&self) -> Vec<CertificateReport> {
+        self.core.report(self.now, |_| "it is not offered")
+    }
+
     fn new(names: &Names) -> Self {
         let clock = SystemTime::UNIX_EPOCH + 20_000 * DAY;
         let now = Now { instant: Instant::now(), clock, is_from_ca: true };
@@ -86,10 +92,10 @@ impl World {
             issued: 0,
             window: None,
             address: [203, 0, 113, 1].into(),
-            leads_here: true,
+            points_here: true,
             is_authority_up: true,
             is_outage: false,
-            todo: None,
+            manual_step: None,
             has_zone: false,
             provider_error: None,
         }
@@ -119,22 +125,27 @@ impl World {
 
     fn finish(&mut self, action: Action) {
         match action {
-            Action::Ask(name) => self.core.asked(&name, self.window, self.now),
-            Action::Look(name) if self.has_zone => {
-                self.core.looked(&name, Finding { uses_dns_01: true, ..Finding::default() }, self.now);
+            Action::FetchRenewalInfo(name) => self.core.record_renewal_info(&name, self.window, self.now),
+            Action::CheckDomain(name) if self.has_zone => {
+                self.core.record_domain_check(
+                    &name,
+                    DomainCheck { uses_dns_01: true, ..DomainCheck::default() },
+                    self.now,
+                );
             }
-            Action::Look(name) => {
-                let answer = if self.leads_here { Answer::Ours } else { Answer::Other(404) };
-                let lacks_record = self.todo.is_some() && self.core.missing_record(&name).is_some();
-                let finding = Finding { answers: vec![(self.address, answer)], lacks_record, ..Finding::default() };
-                self.core.looked(&name, finding, self.now);
+            Action::CheckDomain(name) => {
+                let answer = if self.points_here { Answer::Ours } else { Answer::Other(404) };
+                let lacks_record = self.manual_step.is_some() && self.core.missing_record(&name).is_some();
+                let finding =
+                    DomainCheck { answers: vec![(self.address, answer)], lacks_record, ..DomainCheck::default() };
+                self.core.record_domain_check(&name, finding, self.now);
             }
             Action::Order(name) => {
                 self.orders.push((self.now.instant, name.clone()));
                 if let Some(error) = self.provider_error.clone() {
                     self.core.failed(&name, error, self.now);
-                } else if let Some(todo) = self.todo.clone().filter(|_| !self.core.uses_dns_01(&name)) {
-                    self.core.failed(&name, OrderError::waits_for(todo), self.now);
+                } else if let Some(manual_step) = self.manual_step.clone().filter(|_| !self.core.uses_dns_01(&name)) {
+                    self.core.failed(&name, OrderError::waits_for(manual_step), self.now);
                 } else if self.is_authority_up {
                     self.issued += 1;
                     let dates = (self.now.clock - minutes(60), self.now.clock - minutes(60) + self.lifetime);
@@ -158,29 +169,32 @@ impl World {
 #[test]
 fn name_that_leads_elsewhere_is_never_ordered() {
     let mut world = World::new(&offers(&["shop.de"]));
-    world.leads_here = false;
+    world.points_here = false;
     world.run(DAY);
     assert_eq!(world.orders, []);
-    let report = world.core.report(world.now);
-    assert!(report[0].waits.as_ref().unwrap().contains("leads to 203.0.113.1, which is not a balancer"), "{report:?}");
-    world.leads_here = true;
+    let report = world.report();
+    assert!(
+        report[0].state.why_missing().unwrap().contains("points to 203.0.113.1, which is not a balancer"),
+        "{report:?}"
+    );
+    world.points_here = true;
     world.run(BACKOFF_MAX);
     assert_eq!(world.orders.len(), 1, "it is ordered within a minute after the DNS has changed");
 }
 
 #[test]
-fn dns_is_blamed_only_3_s_after_a_start_or_a_new_key() {
+fn wrong_dns_is_reported_only_3_s_after_a_start_or_a_new_key() {
     let mut world = World::new(&offers(&["shop.de"]));
     let check = |world: &mut World| {
-        world.leads_here = false;
-        for (seconds, is_blamed) in [(0, false), (3, false), (1, true)] {
+        world.points_here = false;
+        for (seconds, is_reported) in [(0, false), (3, false), (1, true)] {
             world.run(Duration::from_secs(seconds));
-            let shown = format!("{:?} {:?}", world.core.report(world.now), world.core.index());
-            assert_eq!(shown.contains("change the DNS"), is_blamed, "{shown}");
+            let shown = format!("{:?} {:?}", world.report(), world.core.index());
+            assert_eq!(shown.contains("change the DNS"), is_reported, "{shown}");
         }
     };
     check(&mut world);
-    world.leads_here = true;
+    world.points_here = true;
     world.run(DAY);
     let with_old_key = world.certificates.iter().map(|(name, (from, until))| (name, *from, *until, true));
     world.core.set_certificates(with_old_key, world.now);
@@ -192,15 +206,20 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
     let directory = serde_json::json!({ "meta": { "caaIdentities": ["ca.example"] } });
     let record = Record::new(&"shop.de".parse().unwrap(), &directory, "https://ca.example/1", std::iter::empty());
     let mut world = World::new(&offers(&["*.shop.de"]));
-    world.todo = record.map(|record| ManualStep::AddRecord(record.into()));
+    world.manual_step = record.map(|record| ManualStep::AddRecord(record.into()));
     world.run(10 * DAY);
     assert_eq!(world.orders.len(), 1);
-    let report = &world.core.report(world.now)[0];
+    let report = &world.report()[0];
     assert!(
-        report.waits.as_ref().unwrap().starts_with("set the TXT record _validation-persist.shop.de to ca.example;")
+        report
+            .state
+            .why_missing()
+            .unwrap()
+            .starts_with("set the TXT record _validation-persist.shop.de to ca.example;")
     );
     assert_eq!(report.problem, None, "a wildcard may do without HTTPS");
-    world.todo = None;
+    assert!(matches!(report.state, CertificateState::Waiting { .. }), "{report:?}");
+    world.manual_step = None;
     world.run(BACKOFF_MAX);
     assert_eq!(world.certificates.len(), 1);
 }
@@ -208,10 +227,10 @@ fn wildcard_is_ordered_again_only_when_its_record_is_in_the_dns() {
 #[test]
 fn authority_is_asked_daily_whether_it_can_check_wildcards() {
     let mut world = World::new(&offers(&["*.shop.de"]));
-    world.todo = Some(ManualStep::SetProvider);
+    world.manual_step = Some(ManualStep::SetProvider);
     world.run(10 * DAY);
     assert!((9..=11).contains(&world.orders.len()), "{}", world.orders.len());
-    assert!(world.core.report(world.now)[0].waits.as_ref().unwrap().contains("set [lb.dns]"));
+    assert!(world.report()[0].state.why_missing().unwrap().contains("[lb.dns] with a token"));
     world.has_zone = true;
     world.core.retry_wildcards(false, world.now);
     world.run(Duration::ZERO);
@@ -222,11 +241,12 @@ fn authority_is_asked_daily_whether_it_can_check_wildcards() {
 fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     let (mut world, wildcard) = (World::new(&offers(&["*.shop.de"])), name("*.shop.de"));
     let error = |retry_after| OrderError::of_provider("it is read-only".to_owned(), retry_after);
-    let problem = |world: &World| world.core.report(world.now)[0].problem.clone();
+    let problem = |world: &World| world.report()[0].problem.clone();
     (world.has_zone, world.provider_error) = (true, Some(OrderError { unfinished: Some("url".into()), ..error(None) }));
     world.run(minutes(30));
     assert_eq!(world.orders.len(), 13, "after 2 s, 4 s and so on, then every 5 min");
     assert_eq!(problem(&world).unwrap(), "*.shop.de has no certificate: it is read-only");
+    assert_eq!(world.report()[0].state, CertificateState::Failed { reason: "it is read-only".to_owned() });
     world.provider_error = Some(error(Some(minutes(60))));
     world.run(minutes(60));
     assert_eq!(world.orders.len(), 14, "Retry-After is obeyed");
@@ -238,6 +258,7 @@ fn failure_of_the_provider_is_a_problem_and_has_its_own_backoff() {
     world.provider_error = Some(error(None));
     world.run(31 * DAY);
     assert_eq!(problem(&world).unwrap(), "the certificate of *.shop.de cannot be renewed: it is read-only");
+    assert!(matches!(world.report()[0].state, CertificateState::Overdue { .. }));
 }
 
 #[test]
@@ -266,7 +287,7 @@ fn failed_orders_are_repeated_less_and_less_often() {
     world.is_authority_up = false;
     world.run(10 * DAY);
     assert!((10..=14).contains(&world.orders.len()), "{}", world.orders.len());
-    let problem = world.core.report(world.now)[0].problem.clone().unwrap();
+    let problem = world.report()[0].problem.clone().unwrap();
     assert_eq!(problem, "shop.de has no certificate: it is down");
     // The limit of Let's Encrypt holds although the name changes its address again and again.
     world.orders.clear();
@@ -283,8 +304,8 @@ fn failed_orders_are_repeated_less_and_less_often() {
 #[test]
 fn authority_decides_when_it_is_asked_again() {
     let mut world = World::new(&offers(&["shop.de"]));
-    let [look] = &world.core.start(world.now)[..] else { panic!("one look") };
-    world.finish(look.clone());
+    let [check] = &world.core.start(world.now)[..] else { panic!("one check") };
+    world.finish(check.clone());
     assert_eq!(world.core.start(world.now), [Action::Order(name("shop.de"))]);
     let error = OrderError { retry_after: Some(DAY), ..OrderError::new("too many") };
     world.core.failed(&name("shop.de"), error, world.now);
@@ -342,7 +363,7 @@ fn backend_that_comes_and_goes_causes_no_more_orders() {
         world.core.set_names(offers(&["shop.de"]), world.now);
         world.run(minutes(1) / 2);
         world.core.set_names(offers(&[]), world.now);
-        assert_eq!(world.core.report(world.now), []);
+        assert_eq!(world.report(), []);
         world.run(minutes(1) / 2);
     }
     assert!((2..=3).contains(&world.orders.len()), "{:?}", world.orders);
@@ -376,26 +397,22 @@ fn balancers_share_the_names_and_replace_each_other() {
     let left = mine(&[1, 2]);
     assert!(left.is_superset(&one) && left.len() > one.len(), "the names of the third one are taken over");
 
-    // Another program has port 443 of the second balancer.
+    // An application has port 443 of the second balancer.
     let mut world = World::new(&offers);
-    let index = Index { no_https: Some("port 443 is taken".to_owned().into()), ..Index::default() };
+    let index = Index { no_https: true, ..Index::default() };
     let others = Arc::new(Others::from([(NodeId(2), ([0; 16], index.into()))]));
-    world.core.set_balancers(&roster(&[1, 2]), Arc::clone(&others), world.now);
-    assert_eq!(world.core.balancer_without_https().unwrap().0, NodeId(2));
+    world.core.set_balancers(&roster(&[1, 2]), others, world.now);
     world.run(minutes(1));
     assert_eq!(world.orders.len(), 100, "the first one orders all certificates");
-    world.core.set_no_https(Some("port 443 is taken"));
-    world.core.set_balancers(&roster(&[1, 2]), others, world.now);
-    assert_eq!(world.core.balancer_without_https(), None, "no balancer serves HTTPS");
 }
 
 #[test]
 fn only_so_many_orders_run_at_once() {
     let names: Names = (0..50).map(|number| (name(&format!("a{number}.de")), Claimant(1))).collect();
     let mut world = World::new(&names);
-    let looks = world.core.start(world.now);
-    assert_eq!(looks.len(), DOMAIN_CHECKS_MAX);
-    looks.into_iter().for_each(|look| world.finish(look));
+    let checks = world.core.start(world.now);
+    assert_eq!(checks.len(), DOMAIN_CHECKS_MAX);
+    checks.into_iter().for_each(|check| world.finish(check));
     let actions = world.core.start(world.now);
     assert_eq!(actions.iter().filter(|action| matches!(action, Action::Order(_))).count(), ORDERS_MAX);
 }
@@ -456,10 +473,10 @@ fn expired_certificate_is_reported_while_its_name_is_offered() {
     world.is_authority_up = false;
     world.run(world.lifetime);
     assert_eq!(world.core.everywhere(world.now), [], "port 80 does not redirect to an expired certificate");
-    let [report] = &world.core.report(world.now)[..] else { panic!() };
-    assert!(report.problem.as_ref().unwrap().contains("expired on") && report.renews.is_some(), "{report:?}");
+    let [report] = &world.report()[..] else { panic!() };
+    assert!(report.problem.as_ref().unwrap().contains("expired on") && report.state.renews().is_some(), "{report:?}");
     world.core.set_names(offers(&[]), world.now);
-    assert_eq!(world.core.report(world.now), [], "no backend offers the name");
+    assert_eq!(world.report(), [], "no backend offers the name");
 }
 
 #[test]
@@ -487,7 +504,7 @@ fn authority_can_ask_for_an_early_renewal_now_and_then() {
     assert_eq!(world.issued, 5, "Let's Encrypt allows five a week");
     world.window = Some((world.now.clock + 40 * DAY, world.now.clock + 41 * DAY));
     world.run(2 * DAY);
-    let renews = world.core.report(world.now)[0].renews.unwrap().get();
+    let renews = world.report()[0].state.renews().unwrap().get();
     let now = world.now.clock;
     assert!(renews > now + 37 * DAY && renews < now + 41 * DAY, "the CA can also ask for a later one");
 }
