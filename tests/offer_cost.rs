@@ -147,7 +147,8 @@ impl Shape {
         app.paths = (0..self.paths).map(path).collect();
         let Rule { headers, users, clients, rate, .. } = self.values[0].rule(PathPrefix::root(), number);
         let settings = app.settings_mut();
-        (settings.headers, settings.users, settings.clients, settings.rate) = (headers, users, clients, rate);
+        (settings.root.headers, settings.root.users, settings.root.clients, settings.root.rate) =
+            (headers, users, clients, rate);
         for at in 0..self.rules {
             let inner = if self.are_rules_nested { "/r".repeat(at + 1) } else { format!("/{number}-{at}") };
             settings.rules.push(self.values[1].rule(format!("{}{inner}", path(0)).parse().unwrap(), number + at));
@@ -291,7 +292,7 @@ fn ordinary(name: &str, domains: &[String]) -> App {
     let mut app = web(name, 8080, 80, &domains.iter().map(String::as_str).collect::<Vec<_>>());
     let rule = |path: &str, values: Values| values.rule(path.parse().unwrap(), 0);
     let none = Values::default();
-    app.settings_mut().headers = rule("/", Values { headers: 5, header_bytes: 60, ..none }).headers;
+    app.settings_mut().root.headers = rule("/", Values { headers: 5, header_bytes: 60, ..none }).headers;
     app.settings_mut().rules = vec![
         rule("/admin", Values { users: 3, clients: 4, ..none }),
         rule("/login", Values { has_rate: true, ..none }),

@@ -279,7 +279,7 @@ fn passed_on(port: Port, pool: &Pool) -> String {
 
 /// Names the clients that may use a pool. Returns `None` if all may.
 fn only_for(pool: &Pool) -> Option<String> {
-    pool.settings.clients.as_ref().map(|clients| format!("the setting `clients` admits: {clients}"))
+    pool.settings.root.clients.as_ref().map(|clients| format!("the setting `clients` admits: {clients}"))
 }
 
 /// Returns a port or a path at which the same host is served, or else the most similar host.
@@ -402,8 +402,8 @@ mod tests {
     fn lasting_difference_names_application_and_keys() {
         let old = [app("web", Protocol::Http, 80, &[]), app("db", Protocol::Tcp, 5432, &[])];
         let mut new = old.clone().map(|app| App { port: Port::new(8081).unwrap(), ..app });
-        new[0].settings_mut().rate = "5/m".parse().ok();
-        new[1].settings_mut().clients = Some(scrimp_model::app::Clients::any());
+        new[0].settings_mut().root.rate = "5/m".parse().ok();
+        new[1].settings_mut().root.clients = Some(scrimp_model::app::Clients::any());
         assert_eq!(crate::problems::rules::differences(&pools(new.clone())), []);
         let problems = crate::problems::rules::differences(&pools(old.into_iter().chain(new)));
         assert!(problems[0].to_string().starts_with("the backends of application db differ in clients: "));

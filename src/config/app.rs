@@ -17,7 +17,7 @@ use rules::RuleReader;
 use scrimp_discovery::Engine;
 use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
-    App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Rule, Transport,
+    App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
 };
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 use scrimp_model::tunnel::SOCKET_PORT;
@@ -227,7 +227,7 @@ fn read_settings<'n>(
     let drain_grace_ms = grace.and_then(|grace| u32::try_from(grace.as_millis()).ok());
     let canonical = section.take("canonical", value::word);
     let strip_path = section.take_or("strip-path", false, value::boolean);
-    let Rule { max_body, response_timeout_ms, headers, rate, burst, clients, users, .. } = rule_reader.values(section);
+    let root = rule_reader.values(section);
     let rules = rule_reader.rules(section);
     section.take::<()>("redirect", |_| {
         Err("only a rule can have it: move it to an [[app.rule]] with a path, or in --app behind rule=PATH".to_owned())
@@ -241,14 +241,8 @@ fn read_settings<'n>(
         compress: compress?,
         limits,
         buffer_requests: buffer_requests?,
-        clients,
+        root,
         drain_grace_ms,
-        max_body,
-        response_timeout_ms,
-        headers,
-        rate,
-        burst,
-        users,
         canonical,
         strip_path: strip_path?,
         rules,

@@ -22,7 +22,7 @@ pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
     let mut own = pools.own_address.into_iter().chain([Ipv4Addr::LOCALHOST.into()]);
     route.transport == Transport::Udp
         && route.pool.all_backends().any(|backend| is_alias(backend.address))
-        && route.pool.settings.clients.as_ref().is_some_and(|clients| !own.any(|ip| pools.is_listed(clients, ip)))
+        && route.pool.settings.root.clients.as_ref().is_some_and(|clients| !own.any(|ip| pools.is_listed(clients, ip)))
 }
 
 /// Returns the warning for a route that is left out because it [`is_forgeable`].

@@ -181,7 +181,7 @@ impl<'a> PoolTable<'a> {
                     if pool.backends.is_empty() || rules::is_guarded(&route.pool) {
                         pool.settings.access = Access { guarded_pool: pool.name.clone(), ..Access::default() };
                     }
-                } else if let Some(clients) = &route.pool.settings.clients {
+                } else if let Some(clients) = &route.pool.settings.root.clients {
                     pool.clients = networks_text(&clients.networks(self.members));
                     pool.settings.access.list = self.pools.len() + 1;
                 }

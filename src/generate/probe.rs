@@ -42,18 +42,11 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
         compress,
         limits,
         buffer_requests,
-        clients: _,
+        root: own,
         drain_grace_ms: _,
         canonical,
-        // `own_rule` has these.
-        max_body: _,
-        response_timeout_ms: _,
-        headers: _,
-        rate: _,
-        burst: _,
         rules: inner,
         // See `GUARDED`.
-        users: _,
         strip_path: _,
         // Without the retry of a 404, a template still serves the files.
         serves_files: _,
@@ -62,8 +55,7 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
         ignored: _,
     } = &*backend.settings;
     let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
-    let own = backend.settings.own_rule();
-    let any = |is_set: fn(&Rule) -> bool| inner.iter().chain([&own]).any(is_set);
+    let any = |is_set: fn(&Rule) -> bool| inner.iter().chain([own]).any(is_set);
     let keys: &[(&str, bool, Change)] = &[
         ("weight", backend.weight != Weight::default(), |app| app.weight = Weight::try_from(7).unwrap_or_default()),
         ("policy", policy.is_some(), |app| app.settings_mut().policy = Some(PolicyName::Hash)),
@@ -83,25 +75,25 @@ fn given_keys(pool: &Pool, backend: &Backend) -> impl Iterator<Item = (&'static 
             app.settings_mut().buffer_requests = Some(false);
         }),
         // The pool also knows the default.
-        ("clients", pool.settings.clients.is_some() && rules::table(pool).is_none(), |app| {
-            app.settings_mut().clients = sample_clients();
+        ("clients", pool.settings.root.clients.is_some() && rules::table(pool).is_none(), |app| {
+            app.settings_mut().root.clients = sample_clients();
         }),
         (GUARDED, rules::is_guarded(pool), |app| {
             let rule = |path| Rule { clients: sample_clients(), ..Rule::new(path) };
             app.settings_mut().rules.extend("/admin".parse().map(rule));
         }),
         ("max-body", any(|rule| matches!(rule.max_body, Some(Switch::On(_)))), |app| {
-            app.settings_mut().max_body = NonZeroU64::new(70_000).map(Switch::On);
+            app.settings_mut().root.max_body = NonZeroU64::new(70_000).map(Switch::On);
         }),
         ("response-timeout", any(|rule| rule.response_timeout_ms.is_some()), |app| {
-            app.settings_mut().response_timeout_ms = NonZeroU32::new(7000);
+            app.settings_mut().root.response_timeout_ms = NonZeroU32::new(7000);
         }),
         ("headers", any(|rule| !rule.headers.is_empty()), |app| {
             let headers: Vec<_> = ResponseHeader::new("X-Sample", "7").into_iter().collect();
-            app.settings_mut().headers = headers.try_into().unwrap_or_default();
+            app.settings_mut().root.headers = headers.try_into().unwrap_or_default();
         }),
         ("rate", any(|rule| matches!(rule.rate, Some(Switch::On(_)))), |app| {
-            app.settings_mut().rate = "7/s".parse().ok();
+            app.settings_mut().root.rate = "7/s".parse().ok();
         }),
         ("canonical", canonical.is_some(), |app| app.settings_mut().canonical = "sample.example".parse().ok()),
         ("redirect", any(|rule| rule.redirect.is_some()), |app| {
@@ -166,7 +158,7 @@ impl Probe<'_> {
         let (port, listen) = const { (Port::new(8080).unwrap(), Port::new(8000).unwrap()) };
         let Ok(name) = "sample".parse() else { return String::new() };
         let mut app = App::new(name, protocol, port, listen);
-        app.settings_mut().clients = Some(Clients::any());
+        app.settings_mut().root.clients = Some(Clients::any());
         if protocol.transport() == Transport::Http {
             app.domains.extend("sample.example".parse());
         }

@@ -171,7 +171,7 @@ pub(crate) fn table(pool: &Pool) -> Option<&RuleTable> {
     let PathValues { clients, rate, redirect_here, redirect_below, max_body, .. } = &table.base;
     let response = table.base.response(None);
     let is_plain = table.below.is_empty()
-        && *clients == pool.settings.clients
+        && *clients == pool.settings.root.clients
         && (table.canonical.is_none() && rate.is_none() && max_body.is_none())
         && (redirect_here.is_none() && redirect_below.is_none())
         && (response.headers.is_empty() && response.timeout.is_none())

@@ -252,15 +252,14 @@ impl Plan {
             paths: vec![route.path.clone()],
             ..App::new(app_name(&site.name_of(route)), protocol, first.port, listen)
         };
-        let (Rule { max_body, response_timeout_ms, headers, rate, burst, clients, users, .. }, rules) = draft.rules();
+        let (own, rules) = draft.rules();
         let settings = app.settings_mut();
         (settings.policy, settings.proxy_protocol) = (policy, proxy_protocol);
         (settings.compress, settings.strip_path) = (route.compress, route.stripped.is_some());
         settings.buffer_requests = route.streams_requests.then_some(false);
-        settings.clients = clients.or_else(|| site.clients.clone());
-        (settings.max_body, settings.response_timeout_ms) = (max_body, response_timeout_ms);
-        (settings.headers, settings.rate, settings.burst) = (headers, rate, burst);
-        (settings.users, settings.rules) = (users, rules);
+        let clients = own.clients.clone().or_else(|| site.clients.clone());
+        settings.root = Rule { path: PathPrefix::root(), clients, ..own };
+        settings.rules = rules;
         app.normalize();
         let (place, setting, mut backends) = (route.place.clone(), route.setting.clone(), backends);
         if backends.len() > BACKENDS_MAX {

@@ -153,7 +153,7 @@ impl Plan {
         if !app.domains.is_empty() {
             lines.push(format!("domains = {}", Setting::Texts(texts(&app.domains))));
         }
-        lines.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.own_rule())).map(Key::line));
+        lines.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.root)).map(Key::line));
         lines.extend(health.as_ref().map(health_line));
         if let Some(Local::Files { directory, fallback }) = local {
             lines.push(format!("files = {}", text(directory)));
@@ -206,7 +206,7 @@ impl Plan {
         parts.extend((app.listen.get() != usual).then(|| format!("listen={}", app.listen)));
         parts.extend(app.domains.iter().map(|domain| format!("domain={domain}")));
         parts.extend((app.weight != Weight::default()).then(|| format!("weight={}", app.weight.get())));
-        parts.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.own_rule())).flat_map(Key::parts));
+        parts.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.root)).flat_map(Key::parts));
         if let Some(Health { path, port, status, .. }) = health {
             parts.push(format!("health={path}"));
             parts.extend(port.map(|port| format!("health-port={port}")));

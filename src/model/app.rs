@@ -395,7 +395,7 @@ impl App {
     #[must_use]
     pub fn clients(&self) -> Clients {
         let is_public = self.protocol.transport() == Transport::Http || self.has_domains() && !self.domains.is_empty();
-        self.settings.clients.clone().unwrap_or_else(if is_public { Clients::any } else { Clients::internal })
+        self.settings.root.clients.clone().unwrap_or_else(if is_public { Clients::any } else { Clients::internal })
     }
 
     /// Creates an application for all hosts and paths, with the usual settings.

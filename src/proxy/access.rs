@@ -31,7 +31,7 @@ impl Worker {
     /// Whether a client may use a pool. A refusal is counted and logged. `place` begins its line, such as "TCP port 5432".
     #[inline]
     pub(crate) fn admits(&self, pool: &Pool, client: IpAddr, place: impl fmt::Display) -> bool {
-        pool.settings.clients.as_ref().is_none_or(|clients| self.is_listed(&pool.app, clients, client, place))
+        pool.settings.root.clients.as_ref().is_none_or(|clients| self.is_listed(&pool.app, clients, client, place))
     }
 
     /// Like [`Worker::admits`], for the list of an application or of one of its rules.

@@ -307,7 +307,8 @@ fn room_for_descriptors() -> Arc<Room> {
 
 /// Whether a TCP application admits each process of this machine at its listen port, and believes no address that it sends.
 fn is_open_to_this_machine(Endpoint { protocol, settings, .. }: &Endpoint, pools: &Pools) -> bool {
-    let admits = settings.clients.as_ref().is_none_or(|clients| pools.is_listed(clients, Ipv4Addr::LOCALHOST.into()));
+    let admits =
+        settings.root.clients.as_ref().is_none_or(|clients| pools.is_listed(clients, Ipv4Addr::LOCALHOST.into()));
     protocol.transport() == Transport::Tcp && settings.proxy_protocol.is_none() && admits
 }
 

@@ -97,7 +97,7 @@ fn retry_after(answer: &Message) -> u64 {
 
 #[test]
 fn client_gets_its_rate_over_many_connections_and_workers() {
-    let site = Site::new(|settings| settings.rate = Some("100/s".parse().unwrap()));
+    let site = Site::new(|settings| settings.root.rate = Some("100/s".parse().unwrap()));
     let seconds: usize = short_or_full(2, 10);
     let (wanted, admitted, began) = (100 + 100 * seconds, AtomicUsize::new(0), Instant::now());
     let is_running = || admitted.load(SeqCst) < wanted && began.elapsed() < 2 * PATIENCE;
@@ -129,7 +129,7 @@ fn client_gets_its_rate_over_many_connections_and_workers() {
 #[test]
 fn rate_counts_by_rule_and_original_client() {
     let site = Site::new(|settings| {
-        (settings.rate, settings.burst) = (Some("1/h".parse().unwrap()), 2.try_into().ok());
+        (settings.root.rate, settings.root.burst) = (Some("1/h".parse().unwrap()), 2.try_into().ok());
         settings.rules.push(Rule { rate: Some("off".parse().unwrap()), ..rule("/free") });
         settings.rules.push(Rule { rate: Some("1/h".parse().unwrap()), ..rule("/login") });
     });
@@ -215,7 +215,7 @@ fn application_gets_the_verified_name_and_no_password() {
 #[test]
 fn redirect_and_body_limit_come_after_the_password() {
     let site = Site::new(|settings| {
-        (settings.users, settings.max_body) = (Some(ANN.parse().unwrap()), Some("1".parse().unwrap()));
+        (settings.root.users, settings.root.max_body) = (Some(ANN.parse().unwrap()), Some("1".parse().unwrap()));
         settings.rules.push(Rule { redirect: Some("https://b.example/".parse().unwrap()), ..rule("/old") });
     });
     for (path, headers, status) in [("/old", "", 301), ("/", "content-length: 2\r\n", 413)] {

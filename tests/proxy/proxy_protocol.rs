@@ -43,7 +43,7 @@ fn proxy_that_expects_headers(change: impl FnOnce(&mut Config)) -> (TestProxy, P
 /// Returns a TCP application for all clients, because the headers name public addresses.
 fn tcp_app(port: Port, address: SocketAddr) -> App {
     let mut app = support::tcp_app(port, address);
-    app.settings_mut().clients = Some(Clients::any());
+    app.settings_mut().root.clients = Some(Clients::any());
     app
 }
 

@@ -95,7 +95,7 @@ fn steps_answer_in_their_order_and_are_named() {
         |config| config.request_log = Some(Arc::new(log)),
         |app| {
             let settings = app.settings_mut();
-            (settings.canonical, settings.max_body) = (Some("a.example".parse().unwrap()), bytes(3));
+            (settings.canonical, settings.root.max_body) = (Some("a.example".parse().unwrap()), bytes(3));
             settings.rules =
                 vec![redirect("/old", "https://c.example/new/*"), closed("/old/admin"), redirect("/one", "/two")];
         },
@@ -143,7 +143,7 @@ fn max_body_is_exact_for_buffered_and_streamed_bodies() {
         });
         let site = Site::new(&origin, "/", |app| {
             let settings = app.settings_mut();
-            (settings.max_body, settings.buffer_requests) = (bytes(LIMIT as u64), buffer_requests);
+            (settings.root.max_body, settings.buffer_requests) = (bytes(LIMIT as u64), buffer_requests);
             settings.rules = vec![
                 Rule { max_body: Some(Switch::Off), ..rule("/any") },
                 Rule { max_body: bytes(4), ..rule("/tiny") },
@@ -234,7 +234,7 @@ fn each_attempt_gets_the_path_and_headers_of_its_backend() {
         let port = proxy.free_port();
         let node = |id: u64, origin: &Origin, strip_path| {
             let mut app = http_app("web", port, origin.address, &[], "/a");
-            (app.settings_mut().strip_path, app.settings_mut().headers) =
+            (app.settings_mut().strip_path, app.settings_mut().root.headers) =
                 (strip_path, headers(&[&format!("Node:{id}")]));
             Node::new(id, vec![app])
         };
@@ -266,7 +266,7 @@ fn headers_replace_those_of_backends_and_of_own_pages() {
     let site = Site::new(&origin, "/", |app| {
         let settings = app.settings_mut();
         settings.compress = true;
-        settings.headers =
+        settings.root.headers =
             headers(&["X-Frame-Options:DENY", "X-Powered-By:", "Cache-Control:max-age=9", "Vary:origin"]);
         settings.rules =
             vec![Rule { headers: headers(&["x-frame-options:SAMEORIGIN"]), ..rule("/embed") }, closed("/admin")];
@@ -303,8 +303,9 @@ fn response_timeout_replaces_that_of_the_balancer() {
     let site = Site::with(&origin, "/", short, |app| app.settings_mut().rules = vec![timeout("/report", 600_000)]);
     assert_eq!([site.proxy.get("/report").status(), site.proxy.get("/silent").status()], [200, 504]);
 
-    let site =
-        Site::with(&origin, "/", without_timeouts, |app| app.settings_mut().response_timeout_ms = NonZeroU32::new(200));
+    let site = Site::with(&origin, "/", without_timeouts, |app| {
+        app.settings_mut().root.response_timeout_ms = NonZeroU32::new(200)
+    });
     let began = Instant::now();
     assert_eq!(site.proxy.get("/silent").status(), 504);
     assert!(began.elapsed() >= Duration::from_millis(200));
@@ -320,7 +321,8 @@ fn new_rule_ends_open_connections_and_uploads_of_its_path_only() {
         }
         wire.send("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
     });
-    let mut site = Site::with(&origin, "/", without_timeouts, |app| app.settings_mut().headers = headers(&["A:1"]));
+    let mut site =
+        Site::with(&origin, "/", without_timeouts, |app| app.settings_mut().root.headers = headers(&["A:1"]));
     let [mut admin, mut chat] = ["/admin/live?x", "/chat"].map(|path| {
         let mut wire = site.proxy.wire();
         wire.send(format!("GET {path} HTTP/1.1\r\nhost: a.example\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n"));

@@ -30,7 +30,7 @@ pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
         if let Some(rules) = pool.rules.as_ref().filter(|rules| !rules.differences.is_empty()) {
             keys.entry(&pool.app).or_default().extend(rules.differences.iter().map(String::as_str));
         } else if *transport != Transport::Http {
-            let mut lists = pool.all_backends().map(|backend| &backend.settings.clients);
+            let mut lists = pool.all_backends().map(|backend| &backend.settings.root.clients);
             if lists.next().is_some_and(|first| lists.any(|list| list != first)) {
                 keys.entry(&pool.app).or_default().insert("clients");
             }

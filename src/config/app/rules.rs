@@ -60,7 +60,7 @@ impl<'n> RuleReader<'n> {
                 .and_then(|burst| NonZeroU32::new(burst.try_into().ok()?)),
             clients: clients(section),
             users: section.take("users", |node| self.users(node)),
-            ..Rule::new(PathPrefix::root())
+            ..Rule::default()
         }
     }
 

@@ -20,6 +20,11 @@ use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 
 /// The tag of the field with an application's paths behind the first.
 const MORE_PATHS: u16 = 20;
+/// The tag of `redirect`, which a rule can have but not the application itself.
+pub(super) const REDIRECT: u16 = 19;
+
+/// The protocols that can have the settings of websites.
+pub(super) const HTTP: &[Protocol] = &[Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::H2];
 
 /// One setting as gossip carries it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -226,11 +231,7 @@ impl TryFrom<EncodedApp> for App {
 
 fn all_fields<'a>(settings: &'a mut AppSettings, more_paths: &'a mut Vec<PathPrefix>) -> Vec<Field<'a>> {
     let mut fields = settings.fields();
-    fields.push(Field::optional(
-        MORE_PATHS,
-        more_paths,
-        &[Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::H2],
-    ));
+    fields.push(Field::optional(MORE_PATHS, more_paths, HTTP));
     fields
 }
 
@@ -278,7 +279,7 @@ mod tests {
         check(Protocol::Tcp, |settings| settings.proxy_protocol = Some(ProxyProtocol::V1), &[1, 2, 1, 2, 1, 0]);
         check(Protocol::Tcp, |settings| settings.proxy_protocol = Some(ProxyProtocol::V2), &[1, 2, 1, 2, 1, 1]);
         check(Protocol::Http, |settings| settings.compress = true, &[1, 3, 0, 1, 1]);
-        let any = |settings: &mut AppSettings| settings.clients = Some(Clients::any());
+        let any = |settings: &mut AppSettings| settings.root.clients = Some(Clients::any());
         check(Protocol::Tcp, any, b"\x01\x08\x01\x06\x01\x01\x03any");
         let limit = |settings: &mut AppSettings| {
             settings.limits = AppLimits {

@@ -6,8 +6,8 @@
 //!
 //! ```text
 //! // Configuration:
-//! settings.max_body = Some(Switch::On(bytes));
-//! settings.headers = vec![ResponseHeader::new("X-Frame-Options", "DENY")?].try_into()?;
+//! settings.root.max_body = Some(Switch::On(bytes));
+//! settings.root.headers = vec![ResponseHeader::new("X-Frame-Options", "DENY")?].try_into()?;
 //! settings.rules.push(Rule { rate: Some("5/m".parse()?), ..Rule::new("/login".parse()?) });
 //! app.normalize();
 //! for Mistake { rule, key, message } in app.check() { ... }
@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 pub use table::{PathValues, RateLimit, ResponseValues, RuleRedirect, RuleTable};
 pub use users::{PasswordHash, User, UserName, Users};
 
-use super::encoding::{Field, RawField};
+use super::encoding::{Field, HTTP, REDIRECT, RawField};
 use super::{AppSettings, Clients, Protocol};
 use crate::name::PathPrefix;
 
@@ -87,6 +87,7 @@ impl<T: fmt::Display> fmt::Display for Switch<T> {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Rule {
     /// The client's path, before `strip-path`. It matches whole segments, in any case.
+    #[serde(skip_serializing, default = "PathPrefix::root")]
     pub path: PathPrefix,
     /// The largest body of a request, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -104,8 +105,8 @@ pub struct Rule {
     /// without that. The default is [`Rate::count`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub burst: Option<NonZeroU32>,
-    /// The clients that may use the path.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// The clients that may use the path. Templates read `settings.root.clients` also if it is not set.
+    #[serde(default)]
     pub clients: Option<Clients>,
     /// The users who may log in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -116,6 +117,13 @@ pub struct Rule {
     /// The fields of a received rule that this version does not understand: see [`AppSettings::unknown_tags`].
     #[serde(skip)]
     pub unknown: Vec<RawField>,
+}
+
+/// A rule for `/` that sets nothing.
+impl Default for Rule {
+    fn default() -> Self {
+        Self::new(PathPrefix::root())
+    }
 }
 
 impl Rule {
@@ -142,52 +150,29 @@ impl Rule {
         self.clients.as_ref().is_some_and(|clients| !clients.is_any()) || matches!(self.users, Some(Switch::On(_)))
     }
 
-    /// Lists each key with its tag in gossip, like `AppSettings::fields`. A key has the same tag in both.
+    /// Lists each key with its tag in gossip, like `AppSettings::fields`.
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
-        const ALL: &[Protocol] = &Protocol::ALL;
         let Self { path: _, max_body, response_timeout_ms, headers, rate, burst, clients, users, redirect, unknown: _ } =
             self;
         vec![
-            Field::required(8, clients, ALL),
-            Field::optional(13, max_body, ALL),
-            Field::optional(14, response_timeout_ms, ALL),
-            Field::optional(15, headers, ALL),
-            Field::optional(16, rate, ALL),
-            Field::optional(17, burst, ALL),
-            Field::required(18, users, ALL),
-            Field::optional(19, redirect, ALL),
+            Field::required(8, clients, &Protocol::ALL),
+            Field::optional(13, max_body, HTTP),
+            Field::optional(14, response_timeout_ms, HTTP),
+            Field::optional(15, headers, HTTP),
+            Field::optional(16, rate, HTTP),
+            Field::optional(17, burst, HTTP),
+            Field::required(18, users, HTTP),
+            Field::optional(REDIRECT, redirect, HTTP),
         ]
     }
 }
 
 impl AppSettings {
-    /// Returns the application's own values of the keys that rules can have, as a rule for `/`.
-    #[must_use]
-    pub fn own_rule(&self) -> Rule {
-        Rule {
-            max_body: self.max_body,
-            response_timeout_ms: self.response_timeout_ms,
-            headers: self.headers.clone(),
-            rate: self.rate,
-            burst: self.burst,
-            clients: self.clients.clone(),
-            users: self.users.clone(),
-            ..Rule::new(PathPrefix::root())
-        }
-    }
-
     /// Whether a key is set that a [`RuleTable`] holds.
     #[must_use]
     pub fn needs_rule_table(&self) -> bool {
-        self.max_body.is_some()
-            || self.response_timeout_ms.is_some()
-            || !self.headers.is_empty()
-            || self.rate.is_some()
-            || self.clients.as_ref().is_some_and(|clients| !clients.is_any())
-            || self.users.is_some()
-            || self.canonical.is_some()
-            || self.strip_path
-            || !self.rules.is_empty()
+        let unrestricted = Rule { clients: self.root.clients.clone().filter(Clients::is_any), ..Rule::default() };
+        self.root != unrestricted || self.canonical.is_some() || self.strip_path || !self.rules.is_empty()
     }
 
     /// Whether the application or one of its rules asks for a password.
@@ -197,7 +182,7 @@ impl AppSettings {
     }
 
     pub(crate) fn user_lists(&self) -> impl Iterator<Item = &Users> {
-        self.rules.iter().map(|rule| &rule.users).chain([&self.users]).filter_map(|users| users.as_ref()?.on())
+        self.rules.iter().chain([&self.root]).filter_map(|rule| rule.users.as_ref()?.on())
     }
 
     /// Whether a rule gives the decoded path `other` a list of `clients` or `users` that `path` does not have. A request for
@@ -205,8 +190,8 @@ impl AppSettings {
     #[must_use]
     pub fn bypasses(&self, path: &str, other: &str) -> bool {
         let (own, others) = (self.rules_for(path), self.rules_for(other));
-        let own_clients = own.iter().find_map(|rule| rule.clients.as_ref()).or(self.clients.as_ref());
-        let own_users = own.iter().find_map(|rule| rule.users.as_ref()).or(self.users.as_ref());
+        let own_clients = own.iter().find_map(|rule| rule.clients.as_ref()).or(self.root.clients.as_ref());
+        let own_users = own.iter().find_map(|rule| rule.users.as_ref()).or(self.root.users.as_ref());
         let clients = others.iter().find_map(|rule| rule.clients.as_ref()).filter(|clients| !clients.is_any());
         let users = others.iter().find_map(|rule| rule.users.as_ref()).filter(|users| users.on().is_some());
         clients.is_some() && clients != own_clients || users.is_some() && users != own_users
@@ -216,7 +201,7 @@ impl AppSettings {
     /// instead: merging them could keep a balancer busy for seconds.
     pub(crate) fn protections(&self) -> Self {
         if self.rules.len() > RULES_MAX || self.user_lists().any(|users| users.check().is_err()) {
-            return Self { clients: Some(Clients::none()), ..Self::default() };
+            return Self { root: Rule { clients: Some(Clients::none()), ..Rule::default() }, ..Self::default() };
         }
         let protections = |rule: &Rule| Rule {
             clients: rule.clients.clone(),
@@ -224,7 +209,7 @@ impl AppSettings {
             ..Rule::new(rule.path.clone())
         };
         let rules = self.rules.iter().map(protections).collect();
-        Self { clients: self.clients.clone(), users: self.users.clone(), rules, ..Self::default() }
+        Self { root: protections(&self.root), rules, ..Self::default() }
     }
 
     /// Returns the rules that cover a path, the longest first.

@@ -11,15 +11,14 @@
 //! 3. Act on it in the proxy, and in the templates as `settings.NAME`. The compiler asks for it in `generate/probe.rs`,
 //!    which finds the templates that ignore it.
 
-use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
-use super::encoding::{Field, RawField};
-use super::{AppLimits, Clients, PolicyName, Protocol, ProxyProtocol, Rate, ResponseHeaders, Rule, Switch, Users};
-use crate::name::Hostname;
+use super::encoding::{Field, HTTP, REDIRECT, RawField};
+use super::{AppLimits, Clients, PolicyName, Protocol, ProxyProtocol, Rule};
+use crate::name::{Hostname, PathPrefix};
 
 /// Default of `drain-grace`. A stopping balancer gives its last clients 5 s, and their streams must end before that.
 const DRAIN_GRACE: Duration = Duration::from_secs(3);
@@ -41,30 +40,15 @@ pub struct AppSettings {
     /// Whether balancers receive the whole body of a request before a backend gets it. With `None` they do, unless
     /// their program cannot. Only for HTTP.
     pub buffer_requests: Option<bool>,
-    /// The clients that may use the application. With `None`, the default of [`App::clients`](super::App::clients)
-    /// applies. In the settings of a pool, `None` means all clients.
-    pub clients: Option<Clients>,
+    /// The application's own values of the keys that rules can have, as a rule for `/` without a redirect.
+    ///
+    /// Without `clients`, the default of [`App::clients`](super::App::clients) applies. In the settings of a pool, only
+    /// `clients` can be set, and `None` means all clients.
+    #[serde(flatten)]
+    pub root: Rule,
     /// The setting `drain-grace` in milliseconds: see [`AppSettings::drain_grace`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_grace_ms: Option<u32>,
-    /// See [`Rule::max_body`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_body: Option<Switch<NonZeroU64>>,
-    /// See [`Rule::response_timeout_ms`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub response_timeout_ms: Option<NonZeroU32>,
-    /// See [`Rule::headers`].
-    #[serde(skip_serializing_if = "ResponseHeaders::is_empty")]
-    pub headers: ResponseHeaders,
-    /// See [`Rule::rate`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub rate: Option<Switch<Rate>>,
-    /// See [`Rule::burst`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub burst: Option<NonZeroU32>,
-    /// See [`Rule::users`].
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub users: Option<Switch<Users>>,
     /// The domain to which the other domains redirect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canonical: Option<Hostname>,
@@ -72,7 +56,7 @@ pub struct AppSettings {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub strip_path: bool,
     /// Other values for paths inside the application, in the order of the configuration.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "with_paths")]
     pub rules: Vec<Rule>,
     /// Whether the backend serves a directory (`files`), so that another backend may have a file that it lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -97,7 +81,6 @@ impl AppSettings {
     /// harm: a password, or a header that the backend expects.
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
         use Protocol::{H2, H2c, Http, Https, Tcp, Tls};
-        const HTTP: &[Protocol] = &[Http, Https, H2c, H2];
         const STREAMS: &[Protocol] = &[Http, Https, H2c, H2, Tcp, Tls];
         let Self {
             policy,
@@ -105,14 +88,8 @@ impl AppSettings {
             compress,
             limits,
             buffer_requests,
-            clients,
+            root,
             drain_grace_ms,
-            max_body,
-            response_timeout_ms,
-            headers,
-            rate,
-            burst,
-            users,
             canonical,
             strip_path,
             rules,
@@ -122,7 +99,7 @@ impl AppSettings {
             ignored: _,
         } = self;
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
-        vec![
+        let mut fields = vec![
             Field::optional(1, policy, &Protocol::ALL),
             Field::required(2, proxy_protocol, &[Tcp]),
             Field::optional(3, compress, HTTP),
@@ -130,21 +107,16 @@ impl AppSettings {
             Field::optional(5, connection_bandwidth, STREAMS),
             Field::optional(6, bandwidth, STREAMS),
             Field::optional(7, buffer_requests, HTTP),
-            Field::required(8, clients, &Protocol::ALL),
             Field::required(10, is_local_only, &Protocol::ALL),
             Field::optional(12, drain_grace_ms, &Protocol::ALL),
-            Field::optional(13, max_body, HTTP),
-            Field::optional(14, response_timeout_ms, HTTP),
-            Field::optional(15, headers, HTTP),
-            Field::optional(16, rate, HTTP),
-            Field::optional(17, burst, HTTP),
-            Field::required(18, users, HTTP),
-            // 19 is `redirect` in a rule, and 20 is `MORE_PATHS`.
+            // `Rule::fields` has 8 and 13 to 19, and 20 is `MORE_PATHS`.
             Field::optional(21, canonical, HTTP),
             Field::required(22, strip_path, HTTP),
             Field::rules(23, rules, HTTP),
             Field::optional(24, serves_files, HTTP),
-        ]
+        ];
+        fields.extend(root.fields().into_iter().filter(|field| field.tag != REDIRECT));
+        fields
     }
 
     /// Decides which settings hold for a pool while its backends disagree, as during a deployment. The order of the
@@ -158,6 +130,7 @@ impl AppSettings {
     #[must_use]
     pub fn of_pool(offered: &[Arc<Self>], serving: &[&Self], default_policy: PolicyName) -> Self {
         let policy = offered.iter().filter_map(|settings| settings.policy).min();
+        let clients = Clients::merge(offered.iter().filter_map(|settings| settings.root.clients.as_ref()));
         let limits = || serving.iter().map(|settings| settings.limits);
         Self {
             policy: Some(policy.unwrap_or(default_policy)),
@@ -173,18 +146,12 @@ impl AppSettings {
                 .iter()
                 .max_by_key(|settings| (!settings.streams_requests(), settings.buffer_requests))
                 .and_then(|settings| settings.buffer_requests),
-            clients: Clients::merge(offered.iter().filter_map(|settings| settings.clients.as_ref())),
+            root: Rule { clients, ..Rule::default() },
             // Each backend gets the header that it expects.
             proxy_protocol: None,
             drain_grace_ms: serving.iter().filter_map(|settings| settings.drain_grace_ms).max(),
             serves_files: serving.iter().any(|settings| settings.serves_files),
-            // The pool's `RuleTable` has these.
-            max_body: None,
-            response_timeout_ms: None,
-            headers: ResponseHeaders::default(),
-            rate: None,
-            burst: None,
-            users: None,
+            // The pool's `RuleTable` has these, and the other keys of `root`.
             canonical: None,
             strip_path: false,
             rules: Vec::new(),
@@ -211,6 +178,17 @@ impl AppSettings {
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
+}
+
+/// Serializes rules with their paths. A [`Rule`] alone leaves its path out, because [`AppSettings::root`] shows none.
+fn with_paths<S: Serializer>(rules: &[Rule], serializer: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct WithPath<'a> {
+        path: &'a PathPrefix,
+        #[serde(flatten)]
+        rule: &'a Rule,
+    }
+    serializer.collect_seq(rules.iter().map(|rule| WithPath { path: &rule.path, rule }))
 }
 
 /// Serializes a shared value as the value itself. Use it as `#[serde(with = "shared")]` on a field of type `Arc<T>`.
@@ -243,9 +221,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_are_unique_and_ascending() {
-        let tags: Vec<u16> = AppSettings::default().fields().iter().map(|field| field.tag).collect();
-        assert!(tags.is_sorted_by(|a, b| a < b), "{tags:?}");
+    fn tags_are_unique_and_ascend_in_rules() {
+        let tags = |fields: Vec<Field<'_>>| fields.iter().map(|field| field.tag).collect::<Vec<_>>();
+        let mut all = [tags(AppSettings::default().fields()), vec![REDIRECT]].concat();
+        all.sort_unstable();
+        for tags in [all, tags(Rule::default().fields())] {
+            assert!(tags.is_sorted_by(|a, b| a < b), "{tags:?}");
+        }
     }
 
     #[test]

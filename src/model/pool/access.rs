@@ -15,7 +15,7 @@ impl Pools {
     /// Whether a client may use a pool.
     #[must_use]
     pub fn admits(&self, pool: &Pool, client: IpAddr) -> bool {
-        pool.settings.clients.as_ref().is_none_or(|clients| clients.admits(client, &self.members))
+        pool.settings.root.clients.as_ref().is_none_or(|clients| clients.admits(client, &self.members))
     }
 
     /// Whether a client is in a list, such as that of a rule.
@@ -70,7 +70,7 @@ pub(super) fn lists_differ(last: &[Route], next: &[Route]) -> bool {
     fn lists(route: &Route) -> Option<(super::claims::RouteKey, Lists<'_>)> {
         let lists: Lists<'_> = match &route.pool.rules {
             Some(rules) => rules.entries().map(|values| (&values.path, values.clients.as_ref())).collect(),
-            None => vec![(&route.path, Some(route.pool.settings.clients.as_ref()?))],
+            None => vec![(&route.path, Some(route.pool.settings.root.clients.as_ref()?))],
         };
         lists.iter().any(|(_, clients)| clients.is_some()).then(|| (route.key(), lists))
     }

@@ -97,7 +97,7 @@ impl Prices {
     }
 
     fn offered(self, node: NodeId, app: &App) -> Offered<'_> {
-        let own = app.settings.own_rule();
+        let own = &app.settings.root;
         let rules = || app.settings.rules.iter().take(RULES_MAX);
         let prices: Vec<usize> = rules().map(|rule| self.of_rule(rule)).collect();
         let with_inherited = |inner: &Rule| -> usize {
@@ -108,8 +108,8 @@ impl Prices {
             node,
             app,
             routes: claimed_routes(app),
-            values: self.of_rule(&own) + rules().map(with_inherited).max().unwrap_or(0),
-            rates: rules().chain([&own]).filter(|rule| matches!(rule.rate, Some(Switch::On(_)))).count(),
+            values: self.of_rule(own) + rules().map(with_inherited).max().unwrap_or(0),
+            rates: rules().chain([own]).filter(|rule| matches!(rule.rate, Some(Switch::On(_)))).count(),
         }
     }
 

@@ -217,8 +217,8 @@ fn offered_settings(app: &App, is_usable: bool) -> Arc<AppSettings> {
     let mut settings = if is_usable { Arc::clone(&app.settings) } else { Arc::new(app.settings.protections()) };
     let clients = app.clients();
     // The default protects a route like a list that is written out.
-    if !clients.is_any() && settings.clients.is_none() {
-        Arc::make_mut(&mut settings).clients = Some(clients);
+    if !clients.is_any() && settings.root.clients.is_none() {
+        Arc::make_mut(&mut settings).root.clients = Some(clients);
     }
     settings
 }

@@ -102,7 +102,7 @@ fn label_gives_each_key_to_the_last_rule() {
     let label =
         "web:80,path=/a,path=/b,max-body=1MB,header=A:x:y,rule=/a/in,rate=5/m,client=private,rule=/b,max-body=off";
     let app = container_app(label).unwrap().app;
-    let (own, rules) = (&app.settings, &app.settings.rules);
+    let (own, rules) = (&app.settings.root, &app.settings.rules);
     assert_eq!((app.paths_text().as_str(), own.headers.as_slice()[0].value()), ("/a, /b", "x:y"));
     let max_bodies = [own.max_body, rules[0].max_body, rules[1].max_body];
     assert_eq!(max_bodies, [Some(Switch::On(1_000_000.try_into().unwrap())), None, Some(Switch::Off)]);

@@ -63,7 +63,7 @@ impl App {
                 note(None, key, format!("{value} is too large: use at most {most}"));
             }
         }
-        check_values(&settings.own_rule(), |key, message| note(None, key, message));
+        check_values(&settings.root, |key, message| note(None, key, message));
         if settings.rules.len() > RULES_MAX {
             let count = settings.rules.len();
             note(None, "rule", format!("{count} rules are more than {RULES_MAX}: use common prefixes"));
@@ -88,7 +88,7 @@ impl App {
                 note("path", format!("with strip-path, {twin} leads to the same pages as {path}: {remedy}"));
             }
             let lists =
-                settings.rules_for(path.as_str()).into_iter().map(|rule| &rule.headers).chain([&settings.headers]);
+                settings.rules_for(path.as_str()).into_iter().map(|rule| &rule.headers).chain([&settings.root.headers]);
             if let (false, Err(message)) = (rule.headers.is_empty(), ResponseHeaders::merge(lists)) {
                 note("headers", format!("with the inherited ones, {message}"));
             }

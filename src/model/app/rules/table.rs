@@ -123,7 +123,7 @@ impl RuleTable {
             *votes.entry(settings).or_default() += 1;
         }
         let variants: Vec<Variant<'_>> =
-            votes.into_iter().map(|(settings, votes)| Variant { settings, own: settings.own_rule(), votes }).collect();
+            votes.into_iter().map(|(settings, votes)| Variant { settings, votes }).collect();
         let rules = || variants.iter().flat_map(|variant| &variant.settings.rules);
         let base = prefix.folded();
         let paths: BTreeSet<PathPrefix> =
@@ -211,7 +211,6 @@ impl PathValues {
 /// The settings that some backends of a route have.
 struct Variant<'a> {
     settings: &'a Arc<AppSettings>,
-    own: Rule,
     /// How many of these backends are ready. If none of the route is, all count.
     votes: usize,
 }
@@ -228,7 +227,7 @@ impl Merger<'_> {
         // For each variant, the rules that cover the path, the longest first.
         let chains: Vec<Vec<&Rule>> = variants
             .iter()
-            .map(|variant| [variant.settings.rules_for(path.as_str()), vec![&variant.own]].concat())
+            .map(|variant| [variant.settings.rules_for(path.as_str()), vec![&variant.settings.root]].concat())
             .collect();
         let each = || chains.iter().map(Vec::as_slice);
         let clients = self.column("clients", each().map(clients));

@@ -38,10 +38,8 @@ fn app(words: &str) -> App {
             _ => rules.push(Rule::new(value.parse().unwrap())),
         }
     }
-    let Rule { max_body, response_timeout_ms, headers, rate, burst, clients, users, .. } = rules.remove(0);
-    let rest = AppSettings::clone(&app.settings);
-    *app.settings_mut() =
-        AppSettings { max_body, response_timeout_ms, headers, rate, burst, clients, users, rules, ..rest };
+    app.settings_mut().root = rules.remove(0);
+    app.settings_mut().rules = rules;
     app.normalize();
     app
 }

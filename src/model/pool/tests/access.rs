@@ -4,7 +4,7 @@ use super::*;
 use crate::app::{ClientRange, Clients, RawField};
 
 fn only(mut app: App, range: &str) -> App {
-    app.settings_mut().clients = Some(Clients::try_from(vec![range.parse::<ClientRange>().unwrap()]).unwrap());
+    app.settings_mut().root.clients = Some(Clients::try_from(vec![range.parse::<ClientRange>().unwrap()]).unwrap());
     app
 }
 
