@@ -158,7 +158,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
 fn note_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>) {
     let mut unsupported = protocol.map(unsupported_keys).unwrap_or_default();
     if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) {
-        unsupported.extend(HTTP_KEYS.map(|key| (key, "only HTTP applications can have it")));
+        unsupported.extend(AppSettings::http_keys().into_iter().map(|key| (key, "only HTTP applications can have it")));
     } else if section.was_given("files") {
         unsupported.extend(NOT_WITH_FILES);
         if protocol.is_some_and(|protocol| protocol != Protocol::Http) {
@@ -314,22 +314,6 @@ fn not_http(port: Port) -> Option<(Port, (u16, &'static str, &'static str))> {
     ];
     SERVICES.into_iter().find(|(number, ..)| *number == port.get()).map(|service| (port, service))
 }
-
-/// The keys that only `http`, `https` and `h2c` applications can have.
-const HTTP_KEYS: [&str; 12] = [
-    "compress",
-    "buffer-requests",
-    "max-body",
-    "response-timeout",
-    "headers",
-    "rate",
-    "burst",
-    "users",
-    "canonical",
-    "strip-path",
-    "rule",
-    "files",
-];
 
 /// The keys that an application with `files` cannot have, each with the reason.
 const NOT_WITH_FILES: [(&str, &str); 2] =

@@ -8,7 +8,7 @@
 //! Changes within 0.1 s lead to one reload. Many changes in a row lead to about one reload in 2 s ([`reload_limiter`]).
 //!
 //! - Rendering: `template.rs`, with the variables of `variables.rs`, `pools.rs`, `rules.rs` and `paths.rs`. `omitted.rs`
-//!   warns of what a template cannot serve. `settings.rs` and `probe.rs` find the settings that it ignores. `oversize.rs`
+//!   warns of what a template cannot serve. `declaration.rs` reads the keys that it applies. `oversize.rs`
 //!   keeps the file within its limit, and `rejected.rs` leaves out offers that fail the check.
 //! - Applying: `apply.rs`, which uses `target.rs` (atomic file replacement), `program.rs` (subprocesses) and
 //!   `workers.rs` (confirms the reload).
@@ -20,6 +20,7 @@
 
 pub mod apply;
 pub mod certificate;
+mod declaration;
 mod direct;
 pub mod haproxy;
 pub mod include;
@@ -30,12 +31,12 @@ mod oversize;
 mod passwords;
 pub mod paths;
 pub mod pools;
-mod probe;
 pub mod program;
 pub mod ready_path;
 mod rejected;
 pub mod reload_limiter;
 pub mod rules;
+mod sample;
 pub mod settings;
 pub mod target;
 pub mod template;
@@ -51,7 +52,6 @@ use std::time::{Duration, Instant, SystemTime};
 use apply::{Apply, Outcome};
 use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
-use probe::Probe;
 use rejected::{Check, Groups, Rejected, Search};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::{App, AppState};
@@ -219,14 +219,14 @@ impl Renderer {
         environment.challenged = own.challenged.clone();
         let (forgeable, mut routes): (Vec<&Route>, Vec<&Route>) =
             rejected::routes(pools, left_out).into_iter().partition(|route| omitted::is_forgeable(route, pools));
-        let mut omitted: Vec<String> = forgeable.into_iter().map(omitted::forgeable_warning).collect();
+        let (declaration, mut omitted) = (&self.template.declaration, Vec::new());
         loop {
-            let model = Model::with_routes(pools, routes.clone(), &environment);
+            let model = Model::with_routes(pools, routes.clone(), &environment, |route| declaration.closes(route));
             let fitting = model.as_ref().filter(|model| !oversize::is_too_large(model));
             let text = fitting.map(|model| self.template.render_within_limit(model)).transpose()?.flatten();
             match (model, text) {
                 (Some(model), Some(text)) => {
-                    omitted.extend(omitted::warnings(&self.source, &model, &self.probe().ignored_keys(pools)));
+                    omitted.extend(omitted::warnings(&self.source, declaration, &model, &routes, &forgeable));
                     return Ok(Rendered { omitted, text, user_lists: model.shared.user_lists });
                 }
                 (model, _) => {
@@ -237,10 +237,6 @@ impl Renderer {
                 }
             }
         }
-    }
-
-    fn probe(&self) -> Probe<'_> {
-        Probe { template: &self.template, environment: &self.environment, now: Instant::now() }
     }
 }
 
@@ -307,7 +303,7 @@ impl Generator {
     #[must_use]
     pub fn ready_address(&self) -> Option<ready_path::Address> {
         let Renderer { template, environment, .. } = &*self.renderer;
-        template.has_ready_path().unwrap_or(false).then_some(environment.ready_address)
+        template.has_ready_path().then_some(environment.ready_address)
     }
 
     /// Makes nginx load its configuration again even if the generated file does not change.
@@ -327,16 +323,17 @@ impl Generator {
     /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect with the template.
     #[must_use]
     pub fn uses(&self, key: &str) -> bool {
-        self.renderer.template.uses(key, &self.renderer.environment.lb).unwrap_or(false)
+        self.renderer.template.declaration.applies_lb_key(key, &self.renderer.environment.lb.timeouts)
     }
 
     /// Returns what the template would not do for an application: the warnings that `scrimp status` would show, or that it
     /// does not serve the protocol.
     #[must_use]
     pub fn warnings(&self, app: &App) -> Vec<String> {
-        let pools = probe::sample_pools(&[vec![app.clone()]], Instant::now());
+        let pools = sample::pools(app, Instant::now());
+        let is_served = self.renderer.template.declaration.serves(app.protocol.transport());
         match self.renderer.render(&pools, &Own::default(), &Groups::new()) {
-            Ok(rendered) if rendered.omitted.is_empty() && !self.renderer.probe().serves(app.protocol) => {
+            Ok(rendered) if rendered.omitted.is_empty() && !is_served => {
                 vec![format!("the template does not serve {} applications, such as {}", app.protocol, app.name)]
             }
             Ok(rendered) => rendered.omitted,

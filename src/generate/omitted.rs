@@ -1,14 +1,15 @@
 //! Warnings for applications that a template does not serve as their backends expect.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use scrimp_model::app::Transport;
+use scrimp_model::app::{AppKey, Transport};
 use scrimp_model::name::AppName;
 use scrimp_model::pool::{Pools, Route};
 use scrimp_model::tunnel::is_alias;
 
 use super::TemplateSource;
+use super::declaration::{COOKIE, Declaration};
 use super::pools::PoolModel;
 use crate::rules::RuleModel;
 use crate::variables::{Model, StreamPort};
@@ -26,7 +27,7 @@ pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
 }
 
 /// Returns the warning for a route that is left out because it [`is_forgeable`].
-pub(crate) fn forgeable_warning(route: &Route) -> String {
+fn forgeable_warning(route: &Route) -> String {
     format!(
         "application {} is not served: it needs the tunnel, where each user of this machine can forge nginx's datagrams; \
          add 127.0.0.1 to its `clients` if you accept that, or use lb.mode = \"proxy\"",
@@ -34,13 +35,31 @@ pub(crate) fn forgeable_warning(route: &Route) -> String {
     )
 }
 
-/// Returns the warnings. `ignored` are the keys of applications that the template ignores.
-pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&AppName, &str)>) -> Vec<String> {
-    let mut all: Vec<String> = match source {
+/// Returns the warnings. `routes` are those of the model, and `forgeable` those that it leaves out.
+pub(crate) fn warnings(
+    source: &TemplateSource,
+    declaration: &Declaration,
+    model: &Model,
+    routes: &[&Route],
+    forgeable: &[&Route],
+) -> Vec<String> {
+    let mut missing: BTreeMap<&AppName, BTreeSet<AppKey>> = BTreeMap::new();
+    // Another balancer may serve the other transports.
+    for route in routes.iter().filter(|route| declaration.serves(route.transport)) {
+        missing.entry(&route.pool.app).or_default().extend(declaration.missing_keys(route));
+    }
+    // Applications that are not served come first, because the list is cut.
+    let mut all: Vec<String> = missing.iter().filter_map(|(app, keys)| closed(source, app, keys)).collect();
+    if declaration.serves(Transport::Udp) {
+        all.extend(forgeable.iter().copied().map(forgeable_warning));
+    }
+    all.extend(match source {
         TemplateSource::Haproxy => {
             let bodies =
                 model.all_pools().filter_map(|pool| buffering(pool, "HAProxy buffers at most 16 KiB of a body"));
-            model.udp.iter().map(udp).chain(bodies).chain(of_rules(model, haproxy_rule)).collect()
+            let ports = model.udp.iter().map(|port| udp(port.listen, &port.app));
+            let left_out = forgeable.iter().map(|route| udp(route.listen.get(), route.pool.app.as_str()));
+            ports.chain(left_out).chain(bodies).chain(of_rules(model, haproxy_rule)).collect()
         }
         TemplateSource::NginxStream => {
             let headers = model.tcp.iter().filter_map(|port| proxy_protocol(model, port));
@@ -48,14 +67,13 @@ pub fn warnings(source: &TemplateSource, model: &Model, ignored: &BTreeSet<(&App
         }
         TemplateSource::Nginx => {
             let http2 = model.all_pools().filter(|pool| ["h2c", "h2"].contains(&pool.protocol));
-            let bodies =
-                http2.filter_map(|pool| buffering(pool, &format!("nginx cannot buffer bodies for {}", pool.protocol)));
-            backups(model, true).chain(bodies).chain(of_rules(model, nginx_rule)).collect()
+            backups(model, true).chain(http2.flat_map(nginx_http2)).chain(of_rules(model, nginx_rule)).collect()
         }
         TemplateSource::File(_) => Vec::new(),
-    };
-    all.extend(drain_graces(model));
-    all.extend(ignored.iter().map(|(app, key)| ignored_key(source, app, key)));
+    });
+    for (app, keys) in &missing {
+        all.extend(keys.iter().filter(|key| !key.is_required).map(|key| ignored_key(source, app, key.name)));
+    }
     if let Some(more @ 1..) = all.len().checked_sub(WARNINGS_MAX) {
         all.truncate(WARNINGS_MAX);
         all.push(format!("and {more} more warnings about the template"));
@@ -136,48 +154,54 @@ fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
     rate.chain(headers).chain(strip).collect()
 }
 
-fn ignored_key(source: &TemplateSource, app: &AppName, key: &str) -> String {
-    if key == "clients" {
-        return format!(
-            "application {app} is not served: the template does not check its setting `clients`; use restricted_pools and \
-             access as the built-in templates do, or set clients = \"any\""
-        );
-    }
-    if key == "cookie" {
+/// Returns the warnings for an `h2c` or `h2` pool, for which nginx uses its module for gRPC.
+fn nginx_http2(pool: &PoolModel) -> impl Iterator<Item = String> {
+    let bandwidth = (pool.settings.connection_bandwidth > 0)
+        .then(|| ignored_key(&TemplateSource::Nginx, &pool.app, "connection-bandwidth"));
+    buffering(pool, &format!("nginx cannot buffer bodies for {}", pool.protocol)).into_iter().chain(bandwidth)
+}
+
+/// Returns the warning for an application if one of the keys that the template does not apply is required.
+fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) -> Option<String> {
+    let required: Vec<String> =
+        missing.iter().filter(|key| key.is_required).map(|key| format!("`{}`", key.name)).collect();
+    (!required.is_empty()).then(|| {
+        format!(
+            "application {app} is not served: the template does not apply {}; {}",
+            required.join(", "),
+            remedy(source)
+        )
+    })
+}
+
+fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) -> String {
+    if key == COOKIE.name {
         return format!(
             "application {app} gets no cookie for its sticky sessions: the template uses the policy hash instead; set policy = \
              \"hash\", or use lb.mode = \"proxy\" or the template haproxy"
         );
     }
-    if key == crate::probe::GUARDED {
-        return format!(
-            "application {app} is not served: the template does not apply the rules with its `clients`, `users` or \
-             `strip-path`; use guarded_pools and rules as the built-in templates do"
-        );
-    }
-    let remedy =
-        if matches!(source, TemplateSource::File(_)) { "use it in the template" } else { "use lb.mode = \"proxy\"" };
-    format!("the setting `{key}` of application {app} has no effect: the template ignores it; {remedy}, or remove it")
-}
-
-/// nginx and HAProxy hold the connections, so scrimp cannot end them with any template.
-fn drain_graces(model: &Model) -> BTreeSet<String> {
-    let pools = model.all_pools().filter(|pool| pool.settings.settings.drain_grace_ms.is_some());
-    let warning = |pool: &PoolModel| {
-        format!(
-            "drain-grace of application {} has no effect in generate mode: set worker_shutdown_timeout in nginx or \
-             hard-stop-after in HAProxy",
-            pool.app
-        )
+    let remedy = match key {
+        // nginx and HAProxy hold the connections, so scrimp cannot end them.
+        "drain-grace" => "set worker_shutdown_timeout in nginx or hard-stop-after in HAProxy",
+        _ => remedy(source),
     };
-    pools.map(warning).collect()
+    format!("the setting `{key}` of application {app} has no effect: the template does not apply it; {remedy}")
 }
 
-fn udp(port: &StreamPort) -> String {
+fn remedy(source: &TemplateSource) -> &'static str {
+    match source {
+        TemplateSource::File(_) => {
+            "use lb.mode = \"proxy\", or do as the built-in templates do and add the name to your template's `applies:`"
+        }
+        _ => "use lb.mode = \"proxy\", or remove the setting",
+    }
+}
+
+fn udp(listen: u16, app: &str) -> String {
     format!(
-        "UDP port {} of application {} is not served: HAProxy cannot forward UDP; run a second balancer with lb.mode = \
-         \"proxy\" or with the template nginx-stream",
-        port.listen, port.app
+        "UDP port {listen} of application {app} is not served: HAProxy cannot forward UDP; run a second balancer with lb.mode = \
+         \"proxy\" or with the template nginx-stream"
     )
 }
 

@@ -50,8 +50,6 @@ pub struct PoolModel {
 }
 
 /// The settings of a pool as variables. Pools, locations, TCP and UDP ports and their server names all have them.
-///
-/// A new setting needs no change here: templates find it in `settings`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct SettingsModel {
     /// All settings. Nothing is set if no backend is ready.
@@ -161,13 +159,13 @@ impl<'a> PoolTable<'a> {
         Self { members, server_name, passwords, pools: Vec::new(), shared: Shared::default(), by_content, names }
     }
 
-    /// Returns the names for a route. Adds its pool if no earlier route has the same backends.
-    pub(super) fn target(&mut self, route: &Route) -> Target {
+    /// Returns the names for a route. Adds its pool if no earlier route has the same backends, unless it `is_closed`.
+    pub(super) fn target(&mut self, route: &Route, is_closed: bool) -> Target {
         let app = route.pool.app.to_string();
         let rule_depth = route.pool.rules.as_ref().map_or(0, |table| table.depth);
         let has_rules = route.transport == Transport::Http && rules::table(&route.pool).is_some();
         // Rules also hold while no backend is ready.
-        if route.pool.backends.is_empty() && !has_rules {
+        if is_closed || route.pool.backends.is_empty() && !has_rules {
             return Target { app, rule_depth, ..Target::default() };
         }
         let key = pool_key(route);

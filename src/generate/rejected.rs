@@ -12,7 +12,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use scrimp_model::app::Transport;
+use scrimp_model::app::IpProtocol;
 use scrimp_model::name::{NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Pools, Route};
 
@@ -68,7 +68,7 @@ pub(crate) fn routes<'a>(pools: &'a Pools, left_out: &Groups) -> Vec<&'a Route> 
 }
 
 fn tcp_port(route: &Route) -> Option<Port> {
-    (route.transport != Transport::Udp).then_some(route.listen)
+    (route.transport.ip_protocol() == IpProtocol::Tcp).then_some(route.listen)
 }
 
 fn backends_of(route: &Route) -> impl Iterator<Item = Group> {
@@ -172,9 +172,9 @@ impl Search {
             let own = pools.routes.iter().filter(|route| backends_of(route).any(|backend| backend == *one));
             Reverse(own.map(|route| route.domain.as_ref().map_or(1, |host| host.to_string().len())).sum::<usize>())
         });
-        // The empty batch is the file without any of them.
         let mut search = Self { pending: Vec::new(), checks: 0, found };
         search.split(&all);
+        // The empty batch is the file without any of them.
         search.pending.push(Vec::new());
         (!all.is_empty()).then_some(search)
     }

@@ -1,7 +1,4 @@
-//! The settings of `[lb]` that templates get, and the test of whether a template uses a setting.
-//!
-//! No list says what a template supports. A setting counts as used if a change of it changes the rendered text. That also
-//! holds for a user's template, and a new setting counts as ignored until a template gets it. This module does no I/O.
+//! The settings of `[lb]` that templates get. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -10,9 +7,6 @@ use ipnet::{IpNet, Ipv6Net};
 use scrimp_model::name::Port;
 use scrimp_model::timeouts::Timeouts;
 use serde::Serialize;
-
-use crate::template::{Template, TemplateError};
-use crate::variables::{HttpServer, Model};
 
 /// The settings that generate mode shares with the proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,49 +91,6 @@ pub(crate) fn networks_text(networks: &[IpNet]) -> Vec<String> {
         _ => vec![network],
     };
     IpNet::aggregate(&networks.to_vec()).into_iter().flat_map(portable).map(|network| network.to_string()).collect()
-}
-
-impl Template {
-    /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect with this template and these settings.
-    pub(crate) fn uses(&self, key: &str, settings: &LbSettings) -> Result<bool, TemplateError> {
-        let mut sample = Model { lb: LbModel::new(settings), ..Model::full_sample() };
-        if !settings.proxy_protocol.is_empty() {
-            sample.lb.proxy_protocol_ports = vec![sample.http[0].listen, sample.tcp[0].listen];
-        }
-        let mut changed = sample.clone();
-        match key.split_once('.').unwrap_or((key, "")) {
-            // scrimp itself applies these. A template that ignores `backend-tls` is refused.
-            (
-                "mode" | "generate" | "allow" | "direct" | "alerts" | "backend-tls" | "public-addresses"
-                | "floating-ip" | "dns",
-                _,
-            )
-            | ("https", "mode") => return Ok(true),
-            ("policy", _) => changed.pools.iter_mut().for_each(|pool| pool.policy = "hash"),
-            ("trusted-proxies", _) => changed.lb.trusted_proxies.push("192.0.2.0/24".to_owned()),
-            ("proxy-protocol", _) => {
-                changed.lb.proxy_protocol_ports.extend([sample.http[1].listen, sample.tcp[1].listen]);
-            }
-            ("https-redirect", _) => {
-                servers(&mut changed).for_each(|server| (server.redirects, server.otherwise) = (false, "not-found"));
-            }
-            ("certificate" | "https", _) => {
-                changed.http.iter_mut().for_each(|port| port.certificates.clear());
-                servers(&mut changed).for_each(|server| server.chain.clear());
-            }
-            // A small step finds the timeout that loses against a longer one, where a program has one for both.
-            ("timeouts", name) => match changed.lb.timeouts.get_mut(name.replace('-', "_").as_str()) {
-                Some(milliseconds) => *milliseconds += 1,
-                None => return Ok(false),
-            },
-            _ => return Ok(false),
-        }
-        Ok(self.render(&changed)? != self.render(&sample)?)
-    }
-}
-
-fn servers(model: &mut Model) -> impl Iterator<Item = &mut HttpServer> {
-    model.http.iter_mut().flat_map(|port| &mut port.servers)
 }
 
 #[cfg(test)]

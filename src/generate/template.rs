@@ -12,6 +12,7 @@ use scrimp_model::ready_path;
 use tera::{Context, ErrorKind, Tera};
 
 use super::TemplateSource;
+use super::declaration::{BACKEND_TLS, Declaration, READY_PATH};
 use super::paths::{PathMap, PathRule};
 use super::pools::{Access, BackendModel, PoolModel, SettingsModel};
 use super::ready_path::{Address, ReadyModel};
@@ -35,6 +36,7 @@ const HAPROXY: &str = include_str!("../../templates/haproxy.cfg.tera");
 pub struct Template {
     tera: Tera,
     file: String,
+    pub(crate) declaration: Declaration,
 }
 
 impl fmt::Debug for Template {
@@ -91,9 +93,15 @@ impl Template {
     fn compile(file: String, text: &str) -> Result<Self, TemplateError> {
         let mut tera = Tera::new();
         tera.autoescape_on(Vec::<&str>::new());
-        match tera.add_raw_template(&file, text) {
-            Ok(()) => Ok(Self { tera, file }),
-            Err(error) => Err(explain(&file, &error)),
+        tera.add_raw_template(&file, text).map_err(|error| explain(&file, &error))?;
+        match Declaration::parse(text) {
+            Ok(declaration) => Ok(Self { tera, file, declaration }),
+            Err(name) => Err(TemplateError {
+                file,
+                line: None,
+                what: format!("`applies:` has the unknown name {name:?}"),
+                remedy: "correct or remove it: the comment at the top of templates/nginx.conf.tera lists the names",
+            }),
         }
     }
 
@@ -128,45 +136,35 @@ impl Template {
     /// # Errors
     /// The template ignores one of them.
     pub fn check_backend_tls(&self, tls: &BackendTls) -> Result<(), TemplateError> {
-        let with_other_verify = |model: &mut Model| model.backend_tls.verify = false;
-        let with_other_ca = |model: &mut Model| model.backend_tls.ca = "/other.pem".to_owned();
-        let with_other_name = |model: &mut Model| {
-            let backends = model.pools.iter_mut().flat_map(|pool| &mut pool.backends);
-            backends.for_each(|backend| backend.certificate_name = "other.example".to_owned());
-        };
         let unused = match () {
-            () if !tls.verify && !self.depends_on(with_other_verify)? => "verify",
-            () if tls.ca.is_some() && !self.depends_on(with_other_ca)? => "ca",
-            () if tls.server_name.is_some() && !self.depends_on(with_other_name)? => "server-name",
+            () if self.declaration.has(BACKEND_TLS) => return Ok(()),
+            () if !tls.verify => "verify",
+            () if tls.ca.is_some() => "ca",
+            () if tls.server_name.is_some() => "server-name",
             () => return Ok(()),
         };
         Err(self.error(
             &format!("it ignores lb.backend-tls.{unused}"),
-            "use backend_tls and certificate_name in it as templates/nginx.conf.tera does, or remove the setting",
+            "use backend_tls and certificate_name in it as templates/nginx.conf.tera does, and add lb.backend-tls to its `applies:`, or \
+             remove the setting",
         ))
     }
 
     /// Whether the template passes the ready path on to scrimp.
-    pub(crate) fn has_ready_path(&self) -> Result<bool, TemplateError> {
-        self.depends_on(|model| model.ready.address.clear())
+    pub(crate) fn has_ready_path(&self) -> bool {
+        self.declaration.has(READY_PATH)
     }
 
     /// Checks that the template has the ready path if that `is_needed`.
     pub(crate) fn check_ready_path(&self, is_needed: bool) -> Result<(), TemplateError> {
-        if !is_needed || self.has_ready_path()? {
+        if !is_needed || self.has_ready_path() {
             return Ok(());
         }
         Err(self.error(
             &format!("it does not answer {} on port 80, which [lb.dns] and [lb.floating-ip] need", ready_path::PATH),
-            "use the template nginx or haproxy, or use the variable ready in your own as they do",
+            "use the template nginx or haproxy, or use the variable ready in your own as they do, and add ready-path to \
+             its `applies:`",
         ))
-    }
-
-    /// Whether a change of the model changes the rendered text.
-    fn depends_on(&self, change: impl Fn(&mut Model)) -> Result<bool, TemplateError> {
-        let mut changed = Model::full_sample();
-        change(&mut changed);
-        Ok(self.render(&changed)? != self.render(&Model::full_sample())?)
     }
 
     fn error(&self, what: &str, remedy: &'static str) -> TemplateError {
@@ -259,7 +257,7 @@ impl Model {
     }
 
     /// Returns a model with all kinds of entries, with and without backends.
-    pub(crate) fn full_sample() -> Self {
+    fn full_sample() -> Self {
         let stream = |listen, pool: &str| StreamPort {
             listen,
             app: "db".to_owned(),

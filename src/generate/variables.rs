@@ -218,18 +218,25 @@ pub struct StreamName {
 const STEPS_MAX: usize = 2_000_000;
 
 impl Model {
-    /// Computes the model for `pools`. Returns `None` if their hosts and paths have too many combinations for a file.
+    /// Computes the model for `pools` and a template that applies all keys. Returns `None` if their hosts and paths have
+    /// too many combinations for a file.
     #[must_use]
     pub fn new(pools: &Pools, environment: &Environment) -> Option<Self> {
-        Self::with_routes(pools, pools.routes.iter().collect(), environment)
+        Self::with_routes(pools, pools.routes.iter().collect(), environment, |_| false)
     }
 
-    /// Like [`Model::new`], with only some routes of `pools`.
-    pub(crate) fn with_routes(pools: &Pools, mut routes: Vec<&Route>, environment: &Environment) -> Option<Self> {
+    /// Like [`Model::new`], with only some routes of `pools`. A closed route stays, so that no other route gets its
+    /// requests, but it has no pool.
+    pub(crate) fn with_routes(
+        pools: &Pools,
+        mut routes: Vec<&Route>,
+        environment: &Environment,
+        is_closed: impl Fn(&Route) -> bool,
+    ) -> Option<Self> {
         routes.sort_by_cached_key(|route| route_key(route));
         let mut table =
             PoolTable::new(&pools.members, environment.backend_tls.server_name.as_ref(), &environment.passwords);
-        let targets: Vec<Target> = routes.iter().map(|route| table.target(route)).collect();
+        let targets: Vec<Target> = routes.iter().map(|route| table.target(route, is_closed(route))).collect();
         let mut path_maps = PathMaps::default();
         let http = http_ports(pools, &routes, &targets, environment, &mut path_maps)?;
         let stream = |transport| stream_ports(&routes, &targets, transport);

@@ -2,6 +2,7 @@
 
 mod clients;
 mod encoding;
+mod keys;
 mod limits;
 mod rules;
 mod settings;
@@ -13,6 +14,7 @@ use std::sync::Arc;
 pub use clients::{ClientRange, Clients, PRIVATE_NETWORKS};
 use encoding::EncodedApp;
 pub use encoding::RawField;
+pub use keys::AppKey;
 pub use limits::AppLimits;
 pub use rules::{
     Mistake, PATHS_MAX, PasswordHash, PathValues, Period, RULES_MAX, Rate, RateLimit, Redirect, ResponseHeader,

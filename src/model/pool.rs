@@ -88,7 +88,7 @@ pub use paths::{Addresses, Path};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 
-use crate::app::{App, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable};
+use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable};
 use crate::backend::{AppLoad, Backend, BackendHealth, Condition, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::{Balancer, CookieKey};
 use crate::member::{Member, NodeId, Role, Roster};
@@ -284,6 +284,19 @@ impl Pool {
     /// Returns the backends that [`Pool::pick`] can choose, with the spares.
     pub fn all_backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
         self.backends.iter().chain(&self.spares)
+    }
+
+    /// Returns the keys that its backends set, and the required keys that hold for it for another reason: as a default, or
+    /// because a backend that is not ready sets them.
+    #[must_use]
+    pub fn keys(&self) -> BTreeSet<AppKey> {
+        let variants: BTreeSet<&AppSettings> = self.all_backends().map(|backend| &*backend.settings).collect();
+        let mut keys: BTreeSet<AppKey> = variants.into_iter().flat_map(AppSettings::keys).collect();
+        keys.extend(self.settings.keys().into_iter().filter(|key| key.is_required));
+        if let Some(table) = &self.rules {
+            keys.extend(AppKey::all().into_iter().filter(|key| table.required_keys.contains(key.name)));
+        }
+        keys
     }
 
     /// Returns the application's load if a backend that is not in `tried` has a connection limit. If [`Pool::pick`] has

@@ -1,5 +1,6 @@
 //! Generate mode inside the test process, with a real nginx: generated files, reloads, and requests during changes.
 
+mod keys;
 mod kill;
 mod oracle;
 

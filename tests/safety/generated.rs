@@ -140,7 +140,7 @@ fn check_tells_what_a_template_can_lose_without_any_setting() {
 fn check_names_exactly_the_balancer_settings_without_effect() {
     let cluster = Cluster::new();
     let own = cluster.path("own.tera");
-    fs::write(&own, "{{ timeouts.idle }}").unwrap();
+    fs::write(&own, "{# applies: lb.timeouts.idle #}{{ timeouts.idle }}").unwrap();
     // Each key with a value, and the templates that use it: nginx, stream, HAProxy, own.
     let keys = [
         ("allow", "[{}]", "nsho"),

@@ -50,32 +50,64 @@ impl fmt::Debug for RawField {
 /// One setting that this version knows, with its value in an [`AppSettings`] or a [`Rule`].
 pub(super) struct Field<'a> {
     pub(super) tag: u16,
-    is_required: bool,
+    /// The key as it is written in a file.
+    pub(super) name: &'static str,
+    pub(super) is_required: bool,
+    /// Whether the value asks a balancer to do anything. The default does not, and neither does `"off"`.
+    pub(super) is_on: bool,
+    /// Whether the setting has an effect in generate mode only if the template applies it.
+    pub(super) is_for_templates: bool,
     /// The protocols that can have the setting.
-    protocols: &'static [Protocol],
+    pub(super) protocols: &'static [Protocol],
     value: Box<dyn Value + 'a>,
 }
 
 impl<'a> Field<'a> {
     /// Describes a setting that a balancer may ignore.
-    pub(super) fn optional<T>(tag: u16, value: &'a mut T, protocols: &'static [Protocol]) -> Self
+    pub(super) fn optional<T>(tag: u16, name: &'static str, value: &'a mut T, protocols: &'static [Protocol]) -> Self
     where
         T: Default + PartialEq + Serialize + DeserializeOwned,
     {
-        Self { tag, is_required: false, protocols, value: Box::new(value) }
+        let is_on = *value != T::default();
+        Self { tag, name, is_required: false, is_on, is_for_templates: true, protocols, value: Box::new(value) }
     }
 
     /// Describes a setting without which a balancer must not serve the application.
-    pub(super) fn required<T>(tag: u16, value: &'a mut T, protocols: &'static [Protocol]) -> Self
+    pub(super) fn required<T>(tag: u16, name: &'static str, value: &'a mut T, protocols: &'static [Protocol]) -> Self
     where
         T: Default + PartialEq + Serialize + DeserializeOwned,
     {
-        Self { is_required: true, ..Self::optional(tag, value, protocols) }
+        Self { is_required: true, ..Self::optional(tag, name, value, protocols) }
     }
 
     /// Describes the list of rules. It is required, and each rule has tagged fields of its own.
-    pub(super) fn rules(tag: u16, rules: &'a mut Vec<Rule>, protocols: &'static [Protocol]) -> Self {
-        Self { tag, is_required: true, protocols, value: Box::new(RuleList(rules)) }
+    pub(super) fn rules(
+        tag: u16,
+        name: &'static str,
+        rules: &'a mut Vec<Rule>,
+        protocols: &'static [Protocol],
+    ) -> Self {
+        let is_on = !rules.is_empty();
+        // The keys inside the rules count for templates.
+        Self {
+            tag,
+            name,
+            is_required: true,
+            is_on,
+            is_for_templates: false,
+            protocols,
+            value: Box::new(RuleList(rules)),
+        }
+    }
+
+    /// Marks a value such as `"off"`, which gossip carries but which asks for nothing.
+    pub(super) fn off_if(self, is_off: bool) -> Self {
+        Self { is_on: self.is_on && !is_off, ..self }
+    }
+
+    /// Marks a setting that works with every template.
+    pub(super) fn not_for_templates(self) -> Self {
+        Self { is_for_templates: false, ..self }
     }
 }
 
@@ -231,7 +263,7 @@ impl TryFrom<EncodedApp> for App {
 
 fn all_fields<'a>(settings: &'a mut AppSettings, more_paths: &'a mut Vec<PathPrefix>) -> Vec<Field<'a>> {
     let mut fields = settings.fields();
-    fields.push(Field::optional(MORE_PATHS, more_paths, HTTP));
+    fields.push(Field::optional(MORE_PATHS, "path", more_paths, HTTP));
     fields
 }
 

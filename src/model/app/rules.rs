@@ -154,15 +154,18 @@ impl Rule {
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
         let Self { path: _, max_body, response_timeout_ms, headers, rate, burst, clients, users, redirect, unknown: _ } =
             self;
+        let is_open = clients.as_ref().is_some_and(Clients::is_any);
+        let (has_no_limit, has_no_rate) = (*max_body == Some(Switch::Off), *rate == Some(Switch::Off));
+        let has_no_users = *users == Some(Switch::Off);
         vec![
-            Field::required(8, clients, &Protocol::ALL),
-            Field::optional(13, max_body, HTTP),
-            Field::optional(14, response_timeout_ms, HTTP),
-            Field::optional(15, headers, HTTP),
-            Field::optional(16, rate, HTTP),
-            Field::optional(17, burst, HTTP),
-            Field::required(18, users, HTTP),
-            Field::optional(REDIRECT, redirect, HTTP),
+            Field::required(8, "clients", clients, &Protocol::ALL).off_if(is_open),
+            Field::optional(13, "max-body", max_body, HTTP).off_if(has_no_limit),
+            Field::optional(14, "response-timeout", response_timeout_ms, HTTP),
+            Field::optional(15, "headers", headers, HTTP),
+            Field::optional(16, "rate", rate, HTTP).off_if(has_no_rate),
+            Field::optional(17, "burst", burst, HTTP),
+            Field::required(18, "users", users, HTTP).off_if(has_no_users),
+            Field::optional(REDIRECT, "redirect", redirect, HTTP),
         ]
     }
 }

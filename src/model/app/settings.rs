@@ -3,13 +3,18 @@
 //! The configuration is parsed into one [`AppSettings`]. The offer, the pools, the JSON of the admin API and the variables
 //! of templates all carry that value as a whole.
 //!
-//! To add a setting:
+//! To add a key:
 //!
-//! 1. Add its field here. The compiler then asks for its tag in `AppSettings::fields`, and for its value in
-//!    [`AppSettings::of_pool`]. Its default must mean "not set". If it can differ by path, also add it to [`Rule`].
-//! 2. Parse it in `read_settings` of `config/app.rs`.
-//! 3. Act on it in the proxy, and in the templates as `settings.NAME`. The compiler asks for it in `generate/probe.rs`,
-//!    which finds the templates that ignore it.
+//! 1. Add its field here, or to [`Rule`] if it can differ by path. Its default must mean "not set".
+//! 2. The compiler then asks for its line in `fields`: its tag, its name, and whether it is required. That line is all that
+//!    gossip and generate mode need. The templates are frozen: `scrimp status` names the key there, and a required key
+//!    closes its application.
+//! 3. Merge the values of several backends in [`AppSettings::of_pool`], or for a rule in `rules/table.rs`. Give a value of
+//!    variable size a price in `pool/budget.rs`. Add a key that guards access to `protections` and [`Rule::protects`].
+//! 4. Parse it in `config/app.rs`, or for a rule in `config/app/rules.rs`. List it for `--app` in `config/app/spec.rs`, and
+//!    in the help of `config/args.rs`.
+//! 5. Act on it in the proxy: see `proxy/rules.rs`.
+//! 6. Describe it in `deploy/docs/settings.md`, and give it a sample in `tests/parts/generate/keys.rs`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,10 +80,11 @@ pub struct AppSettings {
 }
 
 impl AppSettings {
-    /// Lists each setting with its tag in gossip, and with the protocols that can have it.
+    /// Lists each setting with its tag in gossip, its key, and the protocols that can have it.
     ///
     /// Never reuse a tag or change the type of its value. Make a field required if serving the application without it does
-    /// harm: a password, or a header that the backend expects.
+    /// harm: a password, or a header that the backend expects. An older balancer then refuses the application, and
+    /// so does a template that does not apply the key.
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
         use Protocol::{H2, H2c, Http, Https, Tcp, Tls};
         const STREAMS: &[Protocol] = &[Http, Https, H2c, H2, Tcp, Tls];
@@ -100,20 +106,21 @@ impl AppSettings {
         } = self;
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
         let mut fields = vec![
-            Field::optional(1, policy, &Protocol::ALL),
-            Field::required(2, proxy_protocol, &[Tcp]),
-            Field::optional(3, compress, HTTP),
-            Field::optional(4, connections, STREAMS),
-            Field::optional(5, connection_bandwidth, STREAMS),
-            Field::optional(6, bandwidth, STREAMS),
-            Field::optional(7, buffer_requests, HTTP),
-            Field::required(10, is_local_only, &Protocol::ALL),
-            Field::optional(12, drain_grace_ms, &Protocol::ALL),
+            Field::optional(1, "policy", policy, &Protocol::ALL),
+            Field::required(2, "proxy-protocol", proxy_protocol, &[Tcp]),
+            Field::optional(3, "compress", compress, HTTP),
+            Field::optional(4, "connections", connections, STREAMS),
+            Field::optional(5, "connection-bandwidth", connection_bandwidth, STREAMS),
+            Field::optional(6, "bandwidth", bandwidth, STREAMS),
+            Field::optional(7, "buffer-requests", buffer_requests, HTTP),
+            Field::required(10, "local-only", is_local_only, &Protocol::ALL).not_for_templates(),
+            Field::optional(12, "drain-grace", drain_grace_ms, &Protocol::ALL),
             // `Rule::fields` has 8 and 13 to 19, and 20 is `MORE_PATHS`.
-            Field::optional(21, canonical, HTTP),
-            Field::required(22, strip_path, HTTP),
-            Field::rules(23, rules, HTTP),
-            Field::optional(24, serves_files, HTTP),
+            Field::optional(21, "canonical", canonical, HTTP),
+            Field::required(22, "strip-path", strip_path, HTTP),
+            Field::rules(23, "rule", rules, HTTP),
+            // Without the retry of a 404, a template still serves the files.
+            Field::optional(24, "files", serves_files, HTTP).not_for_templates(),
         ];
         fields.extend(root.fields().into_iter().filter(|field| field.tag != REDIRECT));
         fields

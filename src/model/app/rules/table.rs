@@ -44,6 +44,9 @@ pub struct RuleTable {
     pub depth: usize,
     /// The keys in which the backends differ, sorted.
     pub differences: Vec<String>,
+    /// The [required](crate::app::AppKey::is_required) keys of all backends, also of those that are not ready.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub required_keys: BTreeSet<String>,
 }
 
 /// The final values for a path and all below it that no longer rule covers. `None` stands for "off".
@@ -130,7 +133,10 @@ impl RuleTable {
             rules().map(|rule| rule.path.folded()).filter(|path| base.covers(path.as_str()) && *path != base).collect();
         let mut merger = Merger { variants: &variants, differences: BTreeSet::new() };
         let (mut base, mut below) = (merger.values(base), Vec::new());
+        let keys = variants.iter().flat_map(|variant| variant.settings.keys());
+        let mut required_keys: BTreeSet<&str> = keys.filter(|key| key.is_required).map(|key| key.name).collect();
         if paths.len() > ENTRIES_MAX {
+            required_keys.insert("clients");
             base.clients = Some(Clients::none());
             merger.differences.insert("rule");
         } else {
@@ -148,6 +154,7 @@ impl RuleTable {
             depth: deepest.unwrap_or_else(|| usize::from(rules().next().is_some())),
             below,
             base,
+            required_keys: required_keys.into_iter().map(str::to_owned).collect(),
             differences: merger.differences.into_iter().map(str::to_owned).collect(),
         })
     }

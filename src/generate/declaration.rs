@@ -1,0 +1,127 @@
+//! Reads what a template says that it applies, in comments such as `{# applies: http compress lb.timeouts.idle #}`.
+//!
+//! The templates are frozen. A new key of applications needs no line here: the model lists it, no template declares it,
+//! and so `scrimp status` names it. This module does no I/O.
+
+use std::collections::BTreeSet;
+
+use scrimp_model::app::{AppKey, Transport};
+use scrimp_model::name::Weight;
+use scrimp_model::pool::Route;
+use scrimp_model::timeouts::Timeouts;
+
+use crate::rules;
+
+/// The weights of backends.
+const WEIGHT: AppKey = AppKey { name: "weight", is_required: false };
+/// The policy `cookie`.
+pub(crate) const COOKIE: AppKey = AppKey { name: "cookie", is_required: false };
+/// The variables `guarded_pools` and `rules`: see [`rules::is_guarded`].
+const RULE: AppKey = AppKey { name: "rule", is_required: true };
+
+/// The name for the variable `ready`.
+pub(crate) const READY_PATH: &str = "ready-path";
+/// The name for the variables `backend_tls` and `certificate_name`.
+pub(crate) const BACKEND_TLS: &str = "lb.backend-tls";
+
+const TRANSPORTS: [Transport; 3] = [Transport::Http, Transport::Tcp, Transport::Udp];
+
+/// The keys of `[lb]` for which templates get variables.
+const LB_KEYS: [&str; 16] = [
+    BACKEND_TLS,
+    "lb.certificate",
+    "lb.https",
+    "lb.https-redirect",
+    "lb.policy",
+    "lb.proxy-protocol",
+    "lb.trusted-proxies",
+    "lb.timeouts.body-progress",
+    "lb.timeouts.connect",
+    "lb.timeouts.first-byte",
+    "lb.timeouts.header",
+    "lb.timeouts.idle",
+    "lb.timeouts.response",
+    "lb.timeouts.response-pause",
+    "lb.timeouts.tcp-idle",
+    "lb.timeouts.udp-idle",
+];
+
+/// The names that a template declares. Without a declaration it applies nothing.
+#[derive(Debug, Clone)]
+pub(crate) struct Declaration(BTreeSet<&'static str>);
+
+impl Declaration {
+    /// Collects the names from all comments that begin with `applies:`. An error is the first unknown name.
+    pub(crate) fn parse(mut text: &str) -> Result<Self, &str> {
+        let keys = AppKey::all().into_iter().chain([WEIGHT, COOKIE, RULE]).map(|key| key.name);
+        let known: BTreeSet<&'static str> =
+            keys.chain(TRANSPORTS.map(Transport::as_str)).chain(LB_KEYS).chain([READY_PATH]).collect();
+        let mut names = BTreeSet::new();
+        while let Some((comment, rest)) = text.split_once("{#").and_then(|(_, rest)| rest.split_once("#}")) {
+            let list = comment.trim_matches('-').trim_start().strip_prefix("applies:").unwrap_or_default();
+            for name in list.split_whitespace() {
+                names.insert(*known.get(name).ok_or(name)?);
+            }
+            text = rest;
+        }
+        Ok(Self(names))
+    }
+
+    /// Whether the template declares this name.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.contains(name)
+    }
+
+    /// Whether the template serves such applications. One that names no transport may serve all.
+    pub(crate) fn serves(&self, transport: Transport) -> bool {
+        self.has(transport.as_str()) || !TRANSPORTS.iter().any(|any| self.has(any.as_str()))
+    }
+
+    /// Returns the keys of a route that the template does not apply.
+    pub(crate) fn missing_keys(&self, route: &Route) -> BTreeSet<AppKey> {
+        let pool = &route.pool;
+        let mut keys = pool.keys();
+        keys.extend(pool.all_backends().any(|backend| backend.weight != Weight::default()).then_some(WEIGHT));
+        keys.extend((pool.balancer.has_cookies() && route.transport == Transport::Http).then_some(COOKIE));
+        keys.extend(rules::is_guarded(pool).then_some(RULE));
+        keys.retain(|key| !self.has(key.name));
+        keys
+    }
+
+    /// Whether a route must get no backends, because the template does not apply one of its required keys.
+    pub(crate) fn closes(&self, route: &Route) -> bool {
+        self.missing_keys(route).iter().any(|key| key.is_required)
+    }
+
+    /// Whether a key of `[lb]`, such as `timeouts.connect`, has an effect.
+    pub(crate) fn applies_lb_key(&self, key: &str, timeouts: &Timeouts) -> bool {
+        // nginx and HAProxy have one timeout for both, and use the longer one.
+        let has_both = self.has("lb.timeouts.response") && self.has("lb.timeouts.response-pause");
+        match key.split_once('.').unwrap_or((key, "")) {
+            // scrimp itself applies these. A template that ignores `backend-tls` is refused.
+            (
+                "mode" | "generate" | "allow" | "direct" | "alerts" | "backend-tls" | "public-addresses"
+                | "floating-ip" | "dns",
+                _,
+            )
+            | ("https", "mode") => true,
+            ("timeouts", "response") if has_both => timeouts.response >= timeouts.response_pause,
+            ("timeouts", "response-pause") if has_both => timeouts.response_pause >= timeouts.response,
+            ("timeouts", _) => self.has(&format!("lb.{key}")),
+            (table, _) => self.has(&format!("lb.{table}")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_comments_that_begin_with_applies_declare_keys() {
+        let names = |text| Declaration::parse(text).map(|found| Vec::from_iter(found.0).join(" "));
+        assert_eq!(names("{# applies: http rate #} a {#-\napplies: users\n rule -#}").unwrap(), "http rate rule users");
+        assert_eq!(names("applies: users {# never applies: users #} {# {# applies: users #}").unwrap(), "");
+        assert_eq!(names("{# applies: rate user #}"), Err("user"));
+    }
+}

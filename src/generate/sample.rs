@@ -1,0 +1,38 @@
+//! Builds the pools for one application, so that `scrimp check` can warn about it. This module does no I/O.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use scrimp_model::app::{App, AppState, Offer};
+use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::pool::{Allow, AllowRule, PoolInputs, PoolSettings, Pools};
+
+/// The address of the sample backend (RFC 5737).
+const BACKEND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
+
+/// Returns the pools for one ready backend that offers `app`.
+pub(crate) fn pools(app: &App, now: Instant) -> Pools {
+    let member = Member {
+        id: NodeId(1),
+        name: "sample".parse().ok(),
+        role: Some(Role::Backend),
+        address: SocketAddr::from((BACKEND, 1)),
+        state: MemberState::Alive,
+        since: SystemTime::UNIX_EPOCH,
+        reach: Reach::Unknown,
+        is_stopping: false,
+        deploys: Default::default(),
+        pass: None,
+        is_behind_nat: false,
+        offer: Some(Arc::new(Offer { apps: vec![(app.clone(), AppState::Ready)] })),
+    };
+    let Ok(cluster) = "sample".parse() else { return Pools::default() };
+    let roster = Roster { cluster, me: NodeId(0), members: [member].into() };
+    let ports = [app.listen].into();
+    let allow = Allow { rules: vec![AllowRule { ports, ..AllowRule::default() }] };
+    let direct = vec![ipnet::Ipv4Net::default().into()];
+    let inputs =
+        PoolInputs { settings: PoolSettings { allow, direct, ..PoolSettings::default() }, ..PoolInputs::default() };
+    Pools::default().next(&roster, &inputs, now)
+}

@@ -1,0 +1,51 @@
+//! The keys of applications by name, for code that does not know their values. All of it comes from the lists in
+//! `AppSettings::fields` and `Rule::fields`, which the compiler keeps complete.
+
+use std::collections::BTreeSet;
+
+use super::encoding::{Field, HTTP};
+use super::{AppSettings, Rule};
+
+/// A key of an application or a rule that the proxy, nginx or HAProxy has to apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AppKey {
+    /// The key as it is written in a file, such as `max-body`.
+    pub name: &'static str,
+    /// Whether the application must not be served without it, such as `users`.
+    pub is_required: bool,
+}
+
+impl AppKey {
+    /// Returns all keys.
+    #[must_use]
+    pub fn all() -> BTreeSet<Self> {
+        let (mut settings, mut rule) = (AppSettings::default(), Rule::default());
+        settings.fields().iter().chain(&rule.fields()).filter_map(Self::of).collect()
+    }
+
+    fn of(field: &Field<'_>) -> Option<Self> {
+        field.is_for_templates.then_some(Self { name: field.name, is_required: field.is_required })
+    }
+}
+
+impl AppSettings {
+    /// Returns the keys that the application or one of its rules sets, except those that are `"off"`.
+    #[must_use]
+    pub fn keys(&self) -> BTreeSet<AppKey> {
+        let keys_of = |fields: Vec<Field<'_>>| -> BTreeSet<AppKey> {
+            fields.iter().filter(|field| field.is_on).filter_map(AppKey::of).collect()
+        };
+        let mut copy = self.clone();
+        let mut keys = keys_of(copy.fields());
+        for rule in &mut copy.rules {
+            keys.extend(keys_of(rule.fields()));
+        }
+        keys
+    }
+
+    /// Returns the names of the keys that only HTTP applications can have.
+    #[must_use]
+    pub fn http_keys() -> Vec<&'static str> {
+        Self::default().fields().iter().filter(|field| field.protocols == HTTP).map(|field| field.name).collect()
+    }
+}
