@@ -17,7 +17,7 @@ use rules::RuleReader;
 use scrimp_discovery::Engine;
 use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
-    App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Rule, Transport,
+    App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
 };
 use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 use scrimp_model::tunnel::SOCKET_PORT;
@@ -158,7 +158,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
 fn note_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>) {
     let mut unsupported = protocol.map(unsupported_keys).unwrap_or_default();
     if protocol.is_some_and(|protocol| protocol.transport() != Transport::Http) {
-        unsupported.extend(HTTP_KEYS.map(|key| (key, "only HTTP applications can have it")));
+        unsupported.extend(AppSettings::http_keys().into_iter().map(|key| (key, "only HTTP applications can have it")));
     } else if section.was_given("files") {
         unsupported.extend(NOT_WITH_FILES);
         if protocol.is_some_and(|protocol| protocol != Protocol::Http) {
@@ -227,7 +227,7 @@ fn read_settings<'n>(
     let drain_grace_ms = grace.and_then(|grace| u32::try_from(grace.as_millis()).ok());
     let canonical = section.take("canonical", value::word);
     let strip_path = section.take_or("strip-path", false, value::boolean);
-    let Rule { max_body, response_timeout_ms, headers, rate, burst, clients, users, .. } = rule_reader.values(section);
+    let root = rule_reader.values(section);
     let rules = rule_reader.rules(section);
     section.take::<()>("redirect", |_| {
         Err("only a rule can have it: move it to an [[app.rule]] with a path, or in --app behind rule=PATH".to_owned())
@@ -241,14 +241,8 @@ fn read_settings<'n>(
         compress: compress?,
         limits,
         buffer_requests: buffer_requests?,
-        clients,
+        root,
         drain_grace_ms,
-        max_body,
-        response_timeout_ms,
-        headers,
-        rate,
-        burst,
-        users,
         canonical,
         strip_path: strip_path?,
         rules,
@@ -320,22 +314,6 @@ fn not_http(port: Port) -> Option<(Port, (u16, &'static str, &'static str))> {
     ];
     SERVICES.into_iter().find(|(number, ..)| *number == port.get()).map(|service| (port, service))
 }
-
-/// The keys that only `http`, `https` and `h2c` applications can have.
-const HTTP_KEYS: [&str; 12] = [
-    "compress",
-    "buffer-requests",
-    "max-body",
-    "response-timeout",
-    "headers",
-    "rate",
-    "burst",
-    "users",
-    "canonical",
-    "strip-path",
-    "rule",
-    "files",
-];
 
 /// The keys that an application with `files` cannot have, each with the reason.
 const NOT_WITH_FILES: [(&str, &str); 2] =

@@ -2,6 +2,7 @@
 
 mod clients;
 mod encoding;
+mod keys;
 mod limits;
 mod rules;
 mod settings;
@@ -13,6 +14,7 @@ use std::sync::Arc;
 pub use clients::{ClientRange, Clients, PRIVATE_NETWORKS};
 use encoding::EncodedApp;
 pub use encoding::RawField;
+pub use keys::AppKey;
 pub use limits::AppLimits;
 pub use rules::{
     Mistake, PATHS_MAX, PasswordHash, PathValues, Period, RULES_MAX, Rate, RateLimit, Redirect, ResponseHeader,
@@ -395,7 +397,7 @@ impl App {
     #[must_use]
     pub fn clients(&self) -> Clients {
         let is_public = self.protocol.transport() == Transport::Http || self.has_domains() && !self.domains.is_empty();
-        self.settings.clients.clone().unwrap_or_else(if is_public { Clients::any } else { Clients::internal })
+        self.settings.root.clients.clone().unwrap_or_else(if is_public { Clients::any } else { Clients::internal })
     }
 
     /// Creates an application for all hosts and paths, with the usual settings.
