@@ -43,7 +43,7 @@ fn alone() -> impl Drop {
 }
 
 /// The form of some applications.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 struct Shape {
     apps: usize,
     domains: usize,
@@ -61,8 +61,9 @@ struct Shape {
     padding: usize,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 enum Hosts {
+    #[default]
     Own,
     Shared,
     /// Each application has a random half of the hosts.
@@ -127,6 +128,11 @@ impl Values {
 }
 
 impl Shape {
+    /// Returns one application with one host of its own, one path, and no rules or values.
+    fn plain() -> Self {
+        Self { apps: 1, domains: 1, paths: 1, ..Self::default() }
+    }
+
     /// Returns the application with this number. `mark` is in its name and in its hosts.
     fn app(&self, mark: &str, number: usize) -> App {
         let pad = vec!["p".repeat(49); self.padding / 50].iter().map(|label| format!("{label}.")).collect::<String>();
@@ -265,21 +271,8 @@ fn random_offers_of_one_key_take_at_most_16_mb() {
 #[test]
 fn changing_routes_take_at_most_16_mb() {
     let _alone = alone();
-    let (hosts, are_paths_alike, are_rules_nested, has_one_name) = (Hosts::Own, false, false, false);
-    let (apps, paths, rules, values) = (1, 32, 0, [Values::default(); 2]);
     for (domains, padding) in [(32, 200), (32, 0), (24, 0)] {
-        let shape = Shape {
-            apps,
-            domains,
-            hosts,
-            paths,
-            are_paths_alike,
-            rules,
-            are_rules_nested,
-            has_one_name,
-            values,
-            padding,
-        };
+        let shape = Shape { domains, paths: 32, padding, ..Shape::plain() };
         let bytes = cost(&[shape], None, RUNS_MAX, 2);
         println!("{bytes} bytes for {domains} domains with a padding of {padding}");
         assert!(bytes <= BYTES_MAX, "{bytes} bytes");
@@ -342,10 +335,7 @@ fn number_that_nginx_cannot_read_is_refused() {
 fn file_is_written_although_many_keys_add_up() {
     let _alone = alone();
     let values = [Values { headers: 20, header_bytes: 190, ..Values::default() }, Values::default()];
-    let (hosts, are_paths_alike, are_rules_nested, has_one_name) = (Hosts::Own, false, false, false);
-    let (apps, domains, paths, rules, padding) = (1, 1, 1, RULES_MAX, 0);
-    let shape =
-        Shape { apps, domains, hosts, paths, are_paths_alike, rules, are_rules_nested, has_one_name, values, padding };
+    let shape = Shape { rules: RULES_MAX, values, ..Shape::plain() };
     let key = |number: u64| {
         let app = App { port: Port::new(8081).unwrap(), ..shape.app(&format!("k{number}"), 0) };
         member(number + 10, &format!("10.0.1.{}", number + 1), vec![app])
