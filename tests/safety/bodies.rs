@@ -4,16 +4,16 @@ mod generated;
 mod storage;
 mod streams;
 
-use std::net::SocketAddr;
+use std::net::Ipv4Addr;
 use std::process::Stdio;
 use std::thread;
 use std::time::Duration;
 
 use support::django::Django;
-use support::frames::{self, END_STREAM};
-use support::node::{Cluster, Node, http_get};
+use support::frames::END_STREAM;
+use support::node::http_get;
 use support::recorder::{ReceivedRequest, Recorder, Step};
-use support::{Origin, PATIENCE, Wire, connect_from, eventually, ok, require};
+use support::{Origin, PATIENCE, Site, eventually, ok, require};
 
 const PUT: &str = "PUT / HTTP/1.1\r\nHost: a\r\n";
 const CHUNKED: &str = "Transfer-Encoding: chunked\r\n";
@@ -21,45 +21,9 @@ const EXPECT: &str = "Expect: 100-continue\r\n";
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: tcp\r\n";
 const GRPC: (&str, &str) = ("content-type", "application/grpc");
 
-/// A balancer and a backend with the application `web`.
-struct Site {
-    address: SocketAddr,
-    balancer: Node,
-    _backend: Node,
-    cluster: Cluster,
-}
-
-impl Site {
-    /// `app` is the application's port, and the text that follows it in `--app`.
-    fn new(app: impl std::fmt::Display) -> Self {
-        Self::in_cluster(Cluster::new(), app, "")
-    }
-
-    /// Like [`Site::new`]. `lb` are settings of the balancer.
-    fn in_cluster(cluster: Cluster, app: impl std::fmt::Display, lb: &str) -> Self {
-        let address = cluster.listen();
-        let balancer = cluster.balancer("lb", lb);
-        let backend = cluster.backend("web", &[&format!("web:{app},listen={}", address.port())]);
-        balancer.wait_ready_backends("web", 1);
-        Self { address, balancer, _backend: backend, cluster }
-    }
-
-    /// Sends `bytes` on a new connection from 127.0.0.`host`.
-    fn send_from(&self, host: u8, bytes: impl AsRef<[u8]>) -> Wire {
-        let stream = connect_from([127, 0, 0, host], self.address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        let mut wire = Wire::new(stream);
-        wire.send(bytes);
-        wire
-    }
-
-    fn send(&self, bytes: impl AsRef<[u8]>) -> Wire {
-        self.send_from(1, bytes)
-    }
-
-    fn http2(&self) -> frames::Client {
-        frames::Client::new(self.send("").stream)
-    }
+/// Starts a site with one backend. `app` is as for [`Site::web`].
+fn serve(app: impl std::fmt::Display) -> Site {
+    Site::new("").with_backend("web", app)
 }
 
 /// Starts an application that answers with the declared and the received length of the body, such as `5 5` or `none 5`.
@@ -83,13 +47,13 @@ fn chunk(length: usize) -> String {
 #[ignore = "needs Django and curl"]
 fn django_reads_a_long_chunked_put() {
     let django = Django::start();
-    let site = Site::new(django.port);
+    let site = serve(django.port);
     let file = site.cluster.path("upload");
     std::fs::write(&file, vec![0; 9 << 20]).unwrap();
     for version in ["--http1.1", "--http2-prior-knowledge"] {
         let output = require::command("curl")
             .args(["--silent", "--noproxy", "*", "--max-time", "60", version, "--upload-file", "-"])
-            .arg(format!("http://{}/file", site.address))
+            .arg(format!("http://{}/file", site.listen))
             .stdin(Stdio::from(std::fs::File::open(&file).unwrap()))
             .output();
         assert_eq!(String::from_utf8(output.unwrap().stdout).unwrap(), "9437184", "{version}");
@@ -100,7 +64,7 @@ fn django_reads_a_long_chunked_put() {
 #[test]
 fn paused_body_and_body_with_trailers_arrive_with_their_length() {
     let origin = measuring_origin();
-    let site = Site::new(origin.port());
+    let site = serve(origin.port());
     let mut paused = site.send(format!("{PUT}{CHUNKED}\r\n{}", chunk(5)));
     // The pause is the input of this test.
     thread::sleep(Duration::from_millis(5500));
@@ -116,7 +80,7 @@ fn paused_body_and_body_with_trailers_arrive_with_their_length() {
 #[ignore = "needs Django"]
 fn no_stalled_upload_blocks_django() {
     let django = Django::start();
-    let site = Site::new(format!("{},connections=2", django.port));
+    let site = serve(format!("{},connections=2", django.port));
     let mut stalled = [
         format!("{PUT}{EXPECT}Content-Length: 5\r\n\r\n"),
         format!("{PUT}{EXPECT}{CHUNKED}\r\n"),
@@ -125,12 +89,12 @@ fn no_stalled_upload_blocks_django() {
         format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Type: application/grpc\r\nTE: trailers\r\n{CHUNKED}\r\n"),
     ]
     .map(|request| site.send(request));
-    let mut http2 = site.http2();
+    let mut http2 = site.http2(Ipv4Addr::LOCALHOST);
     http2.post(1, "/", &[GRPC, ("te", "trailers")]);
     http2.post(3, "/", &[("expect", "100-continue"), ("content-length", "5")]);
     assert!(http2.is_alive());
     assert_eq!(stalled[0].response().status(), 100);
-    assert_eq!(http_get(site.address, "a", "/up").unwrap().0, 200);
+    assert_eq!(http_get(site.listen, "a", "/up").unwrap().0, 200);
     stalled[0].send("hello");
     assert_eq!(stalled[0].response().text(), "5");
     assert_eq!(django.requests(), ["PUT /"], "Django sees only the complete request, and sees it once");
@@ -139,10 +103,10 @@ fn no_stalled_upload_blocks_django() {
 #[test]
 fn balancer_asks_for_the_body() {
     let origin = Recorder::named("done");
-    let site = Site::new(origin.address.port());
+    let site = serve(origin.address.port());
     let mut wire = site.send(format!("{PUT}{EXPECT}Content-Length: 1\r\n\r\n"));
     assert_eq!(wire.response().status(), 100);
-    let mut http2 = site.http2();
+    let mut http2 = site.http2(Ipv4Addr::LOCALHOST);
     http2.post(1, "/", &[("expect", "100-continue"), ("content-length", "1")]);
     http2.until("100 Continue", |client| client.answers.get(&1).is_some_and(|answer| answer.informational == [100]));
     assert!(uploads(&origin).is_empty(), "a client that is slow now holds no backend");
@@ -157,8 +121,8 @@ fn balancer_asks_for_the_body() {
 #[test]
 fn expect_is_a_list_that_may_be_empty() {
     let origin = measuring_origin();
-    let site = Site::new(origin.port());
-    let mut http2 = site.http2();
+    let site = serve(origin.port());
+    let mut http2 = site.http2(Ipv4Addr::LOCALHOST);
     let cases = [("", 200), (",", 200), ("100-continue, 100-Continue,", 200), ("100-continue, x", 417)];
     for (stream, (value, status)) in (1..).step_by(2).zip(cases) {
         let mut wire = site.send(format!("{PUT}Expect: {value}\r\nContent-Length: 1\r\n\r\nx"));
@@ -177,7 +141,7 @@ fn application_gets_the_whole_body_of_a_client_that_has_left() {
         "PUT" => vec![wait, Step::Body],
         _ => Step::answer(ok("up")),
     });
-    let site = Site::new(origin.address.port());
+    let site = serve(origin.address.port());
     let mut wire = site.send(format!("{PUT}Content-Length: {LENGTH}\r\n\r\n"));
     wire.stream.set_write_timeout(Some(PATIENCE)).unwrap();
     wire.send(vec![0; LENGTH]);

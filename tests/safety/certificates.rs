@@ -16,36 +16,12 @@ use rustls::{ServerConfig, SupportedProtocolVersion};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use scrimp_model::certificate::Certificate;
-use support::node::{Cluster, Node, http_get, run};
-use support::tls::{self, Authority};
-use support::{Origin, ok, require};
-
-/// Returns the setting for a certificate in files.
-fn setting(Certificate { chain, key }: &Certificate) -> String {
-    format!("[[lb.certificate]]\nchain = {chain:?}\nkey = {key:?}\n")
-}
+use support::node::{Cluster, http_get, run};
+use support::tls::{self, Authority, setting};
+use support::{Origin, Site, ok, require};
 
 fn text(path: &Path) -> String {
     fs::read_to_string(path).unwrap()
-}
-
-/// A balancer with one application.
-struct Site {
-    address: SocketAddr,
-    lb: Node,
-    _backend: Node,
-    _cluster: Cluster,
-}
-
-impl Site {
-    /// `app` continues the argument `--app web:`.
-    fn start(settings: &str, app: &str) -> Self {
-        let cluster = Cluster::new();
-        let (lb, address) = (cluster.balancer("lb", settings), cluster.listen());
-        let backend = cluster.backend("one", &[&format!("web:{app},listen={}", address.port())]);
-        lb.wait_ready_backends("web", 1);
-        Self { address, lb, _backend: backend, _cluster: cluster }
-    }
 }
 
 /// Gives a balancer the file that `join` makes of a certificate, its CA and its key. Both certificates must be served.
@@ -54,8 +30,8 @@ fn chain_is_served(join: fn(&str, &str, &str) -> String) {
     let (own, ca) = (authority.site("site", &["a.example"]), authority.file());
     let file = authority.write("joined.pem", &join(&text(&own.files.chain), &text(&ca), &text(&own.files.key)));
     let origin = Origin::named("web");
-    let site = Site::start(&setting(&Certificate { chain: file.clone(), key: file }), &origin.port().to_string());
-    let client = tls::connect(site.address, &tls::any_client(), Some("a.example")).unwrap();
+    let site = Site::new(&setting(&Certificate { chain: file.clone(), key: file })).with_backend("one", origin.port());
+    let client = tls::connect(site.listen, &tls::any_client(), Some("a.example")).unwrap();
     assert_eq!(client.conn.peer_certificates().unwrap(), [own.leaf, CertificateDer::from_pem_file(ca).unwrap()]);
 }
 
@@ -126,9 +102,9 @@ fn backend_with_a_version_1_certificate_must_have_its_key() {
     for (trust, version) in [(&unverified, &TLS12), (&unverified, &TLS13), (&pinned, &TLS13)] {
         for (files, status) in [(&own, 200), (&stolen, 502)] {
             let origin = https_origin(files, version);
-            let site =
-                Site::start(&format!("[lb.backend-tls]\n{trust}\n"), &format!("{}/https,health=/", origin.port()));
-            assert_eq!(http_get(site.address, "a", "/").unwrap().0, status, "{trust}, {version:?}");
+            let site = Site::new(&format!("[lb.backend-tls]\n{trust}\n"))
+                .with_backend("one", format!("{}/https,health=/", origin.port()));
+            assert_eq!(http_get(site.listen, "a", "/").unwrap().0, status, "{trust}, {version:?}");
         }
     }
 }
@@ -137,8 +113,8 @@ fn backend_with_a_version_1_certificate_must_have_its_key() {
 #[ignore = "needs openssl"]
 fn version_1_certificate_is_served() {
     let (authority, origin) = (Authority::new(), Origin::named("web"));
-    let site = Site::start(&setting(&version_1(&authority, "own")), &origin.port().to_string());
-    assert_eq!(curl(site.address, &[]), "web");
+    let site = Site::new(&setting(&version_1(&authority, "own"))).with_backend("one", origin.port());
+    assert_eq!(curl(site.listen, &[]), "web");
 }
 
 /// Returns the body that curl gets over HTTPS, without a check of the certificate.
@@ -152,29 +128,27 @@ fn curl(address: SocketAddr, options: &[&str]) -> String {
 #[ignore = "needs curl"]
 fn http_1_0_is_served_over_tls() {
     let (authority, origin) = (Authority::new(), Origin::named("web"));
-    let site = Site::start(&setting(&authority.site("site", &["a.example"]).files), &origin.port().to_string());
-    assert_eq!(curl(site.address, &["--http1.0"]), "web");
+    let site = Site::new(&setting(&authority.site("site", &["a.example"]).files)).with_backend("one", origin.port());
+    assert_eq!(curl(site.listen, &["--http1.0"]), "web");
     // Newer versions of curl offer HTTP/1.1 too.
     let mut config = tls::client(&[&TLS12]);
     config.alpn_protocols = vec![b"http/1.0".to_vec()];
-    let mut client = tls::connect(site.address, &Arc::new(config), Some("a.example")).unwrap();
+    let mut client = tls::connect(site.listen, &Arc::new(config), Some("a.example")).unwrap();
     assert_eq!(tls::ask(&mut client, "GET / HTTP/1.0\r\nhost: a.example\r\n\r\n").unwrap().1, "web");
 }
 
 #[test]
 fn international_domain_is_served_in_its_ascii_form() {
     let origin = Origin::named("web");
-    let site = Site::start("", &format!("{},domain=münchen.example", origin.port()));
-    assert_eq!(http_get(site.address, "xn--mnchen-3ya.example", "/").unwrap(), (200, "web".to_owned()));
+    let site = Site::new("").with_backend("one", format!("{},domain=münchen.example", origin.port()));
+    assert_eq!(http_get(site.listen, "xn--mnchen-3ya.example", "/").unwrap(), (200, "web".to_owned()));
 }
 
 #[test]
 fn international_wildcard_is_allowed_served_and_explained() {
     let origin = Origin::named("web");
     let allow = "[[lb.allow]]\ndomains = [\"*.BÜCHER.example\"]\n";
-    let site = Site::start(allow, &format!("{},domain=*.bücher.example", origin.port()));
-    assert_eq!(http_get(site.address, "www.xn--bcher-kva.example", "/").unwrap().0, 200);
-    let (url, admin) = (format!("www.bücher.example:{}", site.address.port()), site.lb.socket.display());
-    let (status, said) = run(&["explain", &url, "--admin", &format!("unix:{admin}")]);
-    assert!(status.success() && said.contains("goes to one"), "{said}");
+    let site = Site::new(allow).with_backend("one", format!("{},domain=*.bücher.example", origin.port()));
+    assert_eq!(http_get(site.listen, "www.xn--bcher-kva.example", "/").unwrap().0, 200);
+    site.lb.expect(&format!("explain www.bücher.example:{}", site.listen.port()), 0, &["goes to one"]);
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `tests/proxy` | the proxy, in the test's process: [`TestProxy`] in front of an [`Origin`] |
 //! | `tests/parts` | the other parts, in the test's process |
-//! | `tests/e2e` | processes of the program: a [`node::Cluster`] on loopback, or a [`hosts::Lab`] of several hosts |
+//! | `tests/e2e` | processes of the program: a [`Site`] or a [`node::Cluster`] on loopback, or a [`hosts::Lab`] of several hosts |
 //! | `tests/safety` | processes too: faults that lose data, open a service or run a request twice |
 //! | `tests/memory.rs`, `tests/descriptors.rs` | one test each, because it changes its whole process |
 //!
@@ -55,6 +55,7 @@ use std::path::{Path, PathBuf};
 pub use origin::{Origin, echo};
 pub use proxy::{Node, TestProxy, app, http_app, tcp_app, with_policy};
 pub use running::Running;
+pub use site::Site;
 pub use sockets::{
     BlackHole, closed_address, connect_from, fill, free_port, is_ended, is_reset, read_all, read_exactly, reset,
 };

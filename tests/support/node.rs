@@ -3,7 +3,7 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -70,7 +70,20 @@ impl Cluster {
     /// Starts a balancer that listens at this cluster's address. `lb` is TOML that follows `[lb]`: first keys of that
     /// section, then other sections.
     pub fn balancer(&self, name: &str, lb: &str) -> Node {
-        self.start("lb", name, &format!("[lb]\nbind = [\"{}\"]\n{lb}", self.ip), &[])
+        self.balancer_at(self.ip, name, lb, &[])
+    }
+
+    /// Like [`Cluster::balancer`], at another address and with further arguments.
+    pub fn balancer_at(&self, ip: impl Into<IpAddr>, name: &str, lb: &str, arguments: &[&str]) -> Node {
+        self.start("lb", name, &format!("[lb]\nbind = [\"{}\"]\n{lb}", ip.into()), arguments)
+    }
+
+    /// Like [`Cluster::start`], with an admin address for browsers: see [`Node::page_url`]. Waits until the node is ready.
+    pub fn start_with_page(&self, role: &str, name: &str, config: &str, arguments: &[&str]) -> Node {
+        let unix = format!("unix:{}", self.path(&format!("{name}.sock")).display());
+        let node = self.start(role, name, config, &[&["--admin", &unix, "--admin", "127.0.0.1:0"], arguments].concat());
+        node.wait_ready();
+        node
     }
 
     /// Starts a backend with an argument `--app` for each of `apps`.
@@ -266,6 +279,19 @@ impl Node {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
+    /// Returns the admin address of a node from [`Cluster::start_with_page`].
+    pub fn page_address(&self) -> SocketAddr {
+        let log = self.log();
+        let (_, rest) = log.split_once("admin API listens at 127.0.0.1:").expect("the log names the admin port");
+        let port: String = rest.chars().take_while(char::is_ascii_digit).collect();
+        (Ipv4Addr::LOCALHOST, port.parse().unwrap()).into()
+    }
+
+    /// Returns the URL of the status page at [`Node::page_address`].
+    pub fn page_url(&self) -> String {
+        format!("http://{}/", self.page_address())
+    }
+
     /// Sends a GET request to the admin API. Returns status and body, or `None` if the node does not answer.
     pub fn get(&self, path: &str) -> Option<(u16, String)> {
         let mut stream = UnixStream::connect(&self.socket).ok()?;
@@ -458,9 +484,14 @@ pub struct Successor(Pid);
 impl Successor {
     /// Upgrades a balancer, and waits until its old process has ended.
     pub fn of(node: &mut Node) -> Self {
-        let successor = Self(Self::replace(node, Pid::from_child(&node.child)));
+        let successor = Self::beside(node);
         node.wait_end();
         successor
+    }
+
+    /// Upgrades a balancer whose old process goes on, because it has open connections.
+    pub fn beside(node: &Node) -> Self {
+        Self(Self::replace(node, Pid::from_child(&node.child)))
     }
 
     /// Upgrades the balancer again, and waits until the replaced process has ended.

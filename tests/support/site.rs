@@ -1,15 +1,16 @@
-//! A balancer in any of its modes, with one backend and with clients at public addresses.
+//! A balancer in any of its modes, with its backends and its clients.
 
+use std::fmt::Display;
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 
-use scrimp_generate::TemplateSource;
+use scrimp_generate::{Config, TemplateSource};
 
 use crate::haproxy::Haproxy;
 use crate::nginx::Nginx;
-use crate::node::{Cluster, Node};
-use crate::{Message, Wire, connect_from, require, until_ok};
+use crate::node::{Cluster, Node, http_get};
+use crate::{Message, Origin, Wire, connect_from, frames, require, until_ok};
 
 /// Public addresses of the sandbox (RFC 5737, RFC 3849).
 pub const STRANGER: &str = "203.0.113.7";
@@ -29,18 +30,48 @@ pub enum Mode {
     Haproxy,
 }
 
-/// The running nodes and servers.
+/// One balancer and its backends. Most sites have one application, which is named `web`.
 pub struct Site {
     pub lb: Node,
-    backend: Node,
-    pub cluster: Cluster,
-    /// The generated file, if there is one.
+    pub backends: Vec<Node>,
+    /// The address at which the balancer serves `web`.
+    pub listen: SocketAddr,
+    /// Applications that end with the site.
+    pub origins: Vec<Origin>,
+    /// The generated file, if [`Site::start`] has started nginx or HAProxy.
     pub target: Option<PathBuf>,
     _servers: (Option<Nginx>, Option<Haproxy>),
+    /// Dropped last, so that the nodes of a failed test can print their logs.
+    pub cluster: Cluster,
 }
 
 impl Site {
-    /// Starts a balancer with the keys `lb` of `[lb]`, and a backend with the applications `apps` in TOML.
+    /// Starts the balancer `lb`, without backends. `lb` is TOML that follows `[lb]`, and `{port}` in it is the listen port.
+    pub fn new(lb: &str) -> Self {
+        Self::in_cluster(Cluster::new(), lb)
+    }
+
+    /// Like [`Site::new`], in a cluster that the test has prepared.
+    pub fn in_cluster(cluster: Cluster, lb: &str) -> Self {
+        let listen = cluster.listen();
+        let lb = cluster.balancer("lb", &lb.replace("{port}", &listen.port().to_string()));
+        Self::around(lb, listen, cluster)
+    }
+
+    /// Like [`Site::new`], without `{port}`. The balancer serves its status page at [`Node::page_url`].
+    pub fn with_page(lb: &str) -> Self {
+        let cluster = Cluster::new();
+        let lb = cluster.start_with_page("lb", "lb", &format!("[lb]\nbind = [\"{}\"]\n{lb}", cluster.ip), &[]);
+        Self::around(lb, cluster.listen(), cluster)
+    }
+
+    /// Makes a site of a balancer that the test has started.
+    pub fn around(lb: Node, listen: SocketAddr, cluster: Cluster) -> Self {
+        Self { lb, backends: Vec::new(), listen, origins: Vec::new(), target: None, _servers: (None, None), cluster }
+    }
+
+    /// Starts a site for clients at the sandbox's addresses, such as [`STRANGER`]. The balancer has the keys `lb` of `[lb]`,
+    /// and listens at all addresses. One backend has the applications `apps` in TOML.
     pub fn start(mode: Mode, lb: &str, apps: &str) -> Self {
         require::sandbox();
         for address in [STRANGER, STRANGER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, PROXY] {
@@ -58,22 +89,80 @@ impl Site {
         let target = generate.as_ref().map(|(_, config)| config.target.clone());
         let config = match generate {
             None => format!("[lb]\n{lb}\n"),
-            Some((template, scrimp_generate::Config { target, check, reload, .. })) => {
-                let reload = reload.map(|words| format!("reload = {words:?}\n")).unwrap_or_default();
-                let generate = format!("template = {template:?}\ntarget = {target:?}\ncheck = {:?}", check.unwrap());
-                format!("[lb]\nmode = \"generate\"\n{lb}\n[lb.generate]\n{generate}\n{reload}")
-            }
+            Some((template, config)) => format!("[lb]\n{lb}\n{}", generate_mode(template, &config)),
         };
         let cluster = Cluster::new();
         let (lb, backend) = (cluster.start("lb", "lb", &config, &[]), cluster.start("backend", "web", apps, &[]));
-        Self { lb, backend, cluster, target, _servers: (nginx, haproxy) }
+        let site = Self::around(lb, ([127, 0, 0, 1], 80).into(), cluster);
+        Self { backends: vec![backend], target, _servers: (nginx, haproxy), ..site }
     }
 
-    /// Gives the backend other applications.
-    pub fn reload(&self, apps: &str) {
-        fs::write(&self.backend.config, apps).unwrap();
-        self.backend.signal(rustix::process::Signal::HUP);
+    /// Returns the argument of `--app` for `web`. `app` is its port and what follows it, such as `8000/h2c,health=/up`.
+    pub fn web(&self, app: impl Display) -> String {
+        format!("web:{app},listen={}", self.listen.port())
     }
+
+    /// Starts a backend that the test keeps, and does not wait for it. `app` is as for [`Site::web`].
+    pub fn backend(&self, name: &str, app: impl Display) -> Node {
+        self.cluster.backend(name, &[&self.web(app)])
+    }
+
+    /// Starts a backend that the site keeps, and waits until the balancer uses it. `app` is as for [`Site::web`].
+    pub fn with_backend(mut self, name: &str, app: impl Display) -> Self {
+        self.backends.push(self.backend(name, app));
+        self.lb.wait_ready_backends("web", self.backends.len());
+        self
+    }
+
+    /// Gives the first backend other applications.
+    pub fn reload(&self, apps: &str) {
+        fs::write(&self.backends[0].config, apps).unwrap();
+        self.backends[0].signal(rustix::process::Signal::HUP);
+    }
+
+    /// Connects to `web` from the address `source`.
+    pub fn connect(&self, source: impl Into<IpAddr>) -> Wire {
+        Wire::new(connect_from(source, self.listen).unwrap())
+    }
+
+    /// Like [`Site::connect`], for HTTP/2.
+    pub fn http2(&self, source: impl Into<IpAddr>) -> frames::Client {
+        frames::Client::new(connect_from(source, self.listen).unwrap())
+    }
+
+    /// Sends `bytes` on a new connection from the address `source`.
+    pub fn send_from(&self, source: impl Into<IpAddr>, bytes: impl AsRef<[u8]>) -> Wire {
+        let mut wire = self.connect(source);
+        wire.send(bytes);
+        wire
+    }
+
+    /// Like [`Site::send_from`], from 127.0.0.1.
+    pub fn send(&self, bytes: impl AsRef<[u8]>) -> Wire {
+        self.send_from([127, 0, 0, 1], bytes)
+    }
+
+    /// Sends `GET /` for `example.com` on a new connection. `headers` are further lines.
+    pub fn get(&self, source: impl Into<IpAddr>, headers: &str) -> Message {
+        self.send_from(source, format!("GET / HTTP/1.1\r\nHost: example.com\r\n{headers}\r\n")).response()
+    }
+
+    /// Sends `count` requests for `shop.example`. Each must get this status.
+    #[track_caller]
+    pub fn ask(&self, count: usize, path: &str, status: u16) {
+        for _ in 0..count {
+            assert_eq!(http_get(self.listen, "shop.example", path).unwrap().0, status);
+        }
+    }
+}
+
+/// Returns TOML that follows `[lb]` and makes the balancer configure another server.
+pub fn generate_mode(template: &str, Config { target, check, reload, .. }: &Config) -> String {
+    let check = check.as_ref().expect("a check command");
+    let reload = reload.as_ref().map(|words| format!("reload = {words:?}\n")).unwrap_or_default();
+    format!(
+        "mode = \"generate\"\n[lb.generate]\ntemplate = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}"
+    )
 }
 
 /// Returns an `[[app]]` with further keys.

@@ -28,6 +28,11 @@ pub struct Authority {
     pem: String,
 }
 
+/// Returns the section of a balancer's configuration for a certificate in files.
+pub fn setting(Certificate { chain, key }: &Certificate) -> String {
+    format!("[[lb.certificate]]\nchain = {chain:?}\nkey = {key:?}\n")
+}
+
 /// A certificate: the files of its chain and key, and the leaf that clients see.
 #[derive(Debug, Clone)]
 pub struct TestCertificate {

@@ -3,7 +3,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Stdio;
@@ -13,64 +13,35 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use support::browser::Browser;
-use support::node::{Cluster, Node, http_get, run, scrimp};
-use support::{Origin, PATIENCE, Running, eventually_within, promise, require};
+use support::node::{http_get, run, scrimp};
+use support::{Origin, PATIENCE, Running, Site, eventually_within, promise, require};
 
 /// Goal: a change is on the page this soon after the balancer knows it.
 const ON_PAGE_WITHIN: Duration = Duration::from_secs(2);
 
-/// A balancer with an admin address for browsers, and a backend for each of `names`.
-struct Site {
-    lb: Node,
-    backends: Vec<Node>,
-    listen: SocketAddr,
-    url: String,
-    cluster: Cluster,
-    _origins: Vec<Origin>,
+/// Starts a balancer with a status page, and a backend for each of `names`.
+fn start(names: &[&str]) -> Site {
+    let mut site = Site::with_page("");
+    for name in names {
+        let origin = Origin::http_line(name);
+        site = site.with_backend(name, format!("{},domain=shop.example", origin.port()));
+        site.origins.push(origin);
+    }
+    site
 }
 
-impl Site {
-    fn new(names: &[&str]) -> Self {
-        let cluster = Cluster::new();
-        let listen = cluster.listen();
-        let unix = format!("unix:{}", cluster.path("lb.sock").display());
-        let config = format!("[lb]\nbind = [\"{}\"]", cluster.ip);
-        let lb = cluster.start("lb", "lb", &config, &["--admin", &unix, "--admin", "127.0.0.1:0"]);
-        lb.wait_ready();
-        let log = lb.log();
-        let admin = log.lines().find_map(|line| line.split_once("admin API listens at 127.0.0.1:"));
-        let port: String = admin.unwrap().1.chars().take_while(char::is_ascii_digit).collect();
-        let origins: Vec<Origin> = names.iter().map(|name| Origin::http_line(name)).collect();
-        let start = |(name, origin): (&&str, &Origin)| {
-            let app = format!("web:{},listen={},domain=shop.example", origin.port(), listen.port());
-            cluster.backend(name, &[&app])
-        };
-        let backends = names.iter().zip(&origins).map(start).collect();
-        lb.wait_ready_backends("web", names.len());
-        let url = format!("http://127.0.0.1:{port}/");
-        Self { lb, backends, listen, url, cluster, _origins: origins }
-    }
+/// Runs a command that asks the balancer and must succeed. Returns its output.
+fn output(site: &Site, words: &str) -> String {
+    let (status, text) = site.lb.command(words);
+    assert_eq!(status, 0, "{text}");
+    text
+}
 
-    fn ask(&self, count: usize) {
-        for _ in 0..count {
-            assert_eq!(http_get(self.listen, "shop.example", "/").unwrap().0, 200);
-        }
-    }
-
-    /// Runs a command that asks the balancer.
-    fn command(&self, arguments: &[&str]) -> String {
-        let admin = format!("unix:{}", self.lb.socket.display());
-        let (status, text) = run(&[arguments, &["--admin", &admin]].concat());
-        assert!(status.success(), "{text}");
-        text
-    }
-
-    /// Returns the traffic of an application, or of one of its backends.
-    fn traffic(&self, is_backend: bool) -> Value {
-        let overview = self.lb.json("/v1/overview");
-        let all = overview["traffic"].as_array().cloned().unwrap_or_default();
-        all.into_iter().find(|one| one["address"].is_string() == is_backend).unwrap_or_default()
-    }
+/// Returns the traffic of an application, or of one of its backends.
+fn traffic_of(site: &Site, is_backend: bool) -> Value {
+    let overview = site.lb.json("/v1/overview");
+    let all = overview["traffic"].as_array().cloned().unwrap_or_default();
+    all.into_iter().find(|one| one["address"].is_string() == is_backend).unwrap_or_default()
 }
 
 fn sum(history: &Value) -> u64 {
@@ -80,9 +51,9 @@ fn sum(history: &Value) -> u64 {
 #[test]
 #[ignore = "needs Chromium and Node.js"]
 fn killed_backend_is_on_the_page_within_2_s() {
-    let mut site = Site::new(&["web-1", "web-2"]);
+    let mut site = start(&["web-1", "web-2"]);
     // The machine is gone, and so is its application.
-    let page = Browser::open(&site.url);
+    let page = Browser::open(&site.lb.page_url());
     site.backends[0].kill();
     site.lb.wait_json("/v1/members", "a member is down", |members| members.to_string().contains("\"down\""));
     let known = Instant::now();
@@ -95,8 +66,8 @@ fn killed_backend_is_on_the_page_within_2_s() {
 #[ignore = "benchmark: compares two windows of 30 s; needs Chromium and Node.js"]
 fn open_page_costs_little() {
     const WINDOW: Duration = Duration::from_secs(30);
-    let site = Site::new(&["web-1", "web-2"]);
-    site.ask(100);
+    let site = start(&["web-1", "web-2"]);
+    site.ask(100, "/", 200);
     // Let the start of the cluster pass: it costs more than the page.
     thread::sleep(Duration::from_secs(15));
     let measure = || {
@@ -105,7 +76,7 @@ fn open_page_costs_little() {
         (site.lb.cpu_time() - before, site.lb.resident_kib())
     };
     let (idle, idle_kib) = measure();
-    let page = Browser::open(&site.url);
+    let page = Browser::open(&site.lb.page_url());
     let (open, open_kib) = measure();
     assert_eq!(page.text("#connection"), "Live");
     let share = open.saturating_sub(idle).as_secs_f64() / WINDOW.as_secs_f64();
@@ -117,8 +88,8 @@ fn open_page_costs_little() {
 
 #[test]
 fn other_sites_cannot_read_the_node() {
-    let site = Site::new(&[]);
-    let address: SocketAddr = site.url.trim_start_matches("http://").trim_end_matches('/').parse().unwrap();
+    let site = start(&[]);
+    let address = site.lb.page_address();
     for path in ["/", "/v1/overview", "/v1/events", "/v1/explain?url=x"] {
         assert_eq!(http_get(address, "localhost:9377", path).unwrap().0, 200, "{path}");
         assert_eq!(http_get(address, "evil.example", path).unwrap().0, 403, "{path}");
@@ -133,13 +104,13 @@ fn other_sites_cannot_read_the_node() {
 
 #[test]
 fn history_counts_requests_and_response_times() {
-    let site = Site::new(&["web-1"]);
-    site.ask(20);
-    let counted = || Some(site.traffic(true)).filter(|traffic| sum(&traffic["requests"]) == 20);
+    let site = start(&["web-1"]);
+    site.ask(20, "/", 200);
+    let counted = || Some(traffic_of(&site, true)).filter(|traffic| sum(&traffic["requests"]) == 20);
     let traffic = eventually_within(PATIENCE, "20 requests", || site.lb.log(), counted);
     assert!(traffic["p99_ms"].as_f64().is_some_and(|time| time > 0.0), "{traffic}");
-    assert_eq!(sum(&site.traffic(false)["requests"]), 20);
-    let top = site.command(&["top"]);
+    assert_eq!(sum(&traffic_of(&site, false)["requests"]), 20);
+    let top = output(&site, "top");
     assert!(top.contains("web  web-1  ready "), "{top}");
 }
 
@@ -147,22 +118,22 @@ fn history_counts_requests_and_response_times() {
 #[ignore = "needs namespaces, so that its DNS queries stay on this machine"]
 fn explain_names_application_backend_and_nearest_name() {
     require::sandbox();
-    let site = Site::new(&["web-1", "web-2"]);
+    let site = start(&["web-1", "web-2"]);
     let port = site.listen.port();
-    let text = site.command(&["explain", &format!("http://shop.example:{port}/a")]);
+    let text = output(&site, &format!("explain http://shop.example:{port}/a"));
     let expected = format!("shop.example:{port}/a is served by web: host shop.example, path /\n");
     assert!(text.starts_with(&expected), "{text}");
     assert!(text.contains("a request now goes to one of web-1, web-2"), "{text}");
     assert!(text.contains("shop.example cannot be resolved"), "{text}");
-    let text = site.command(&["explain", &format!("www.shop.example:{port}")]);
+    let text = output(&site, &format!("explain www.shop.example:{port}"));
     assert!(text.contains("a request gets 404") && text.contains("the nearest name is shop.example (web)"), "{text}");
     let (status, text) = run(&["explain", "ftp://x", "--admin", &format!("unix:{}", site.lb.socket.display())]);
     assert!(!status.success() && text.contains("only http and https"), "{text}");
 
     // An application of the same name with another domain has its own backends.
     let origin = Origin::http_line("blog-1");
-    let _blog = site.cluster.backend("blog-1", &[&format!("web:{},listen={port},domain=blog.example", origin.port())]);
-    let explain_blog = || site.command(&["explain", &format!("blog.example:{port}")]);
+    let _blog = site.backend("blog-1", format!("{},domain=blog.example", origin.port()));
+    let explain_blog = || output(&site, &format!("explain blog.example:{port}"));
     support::eventually("the blog is served", || explain_blog().contains("now goes to blog-1"));
     let text = explain_blog();
     assert!(text.contains("  blog-1  ") && !text.contains("web-1"), "{text}");
@@ -210,7 +181,7 @@ impl Shell {
 #[test]
 #[ignore = "needs bash and script"]
 fn top_reads_all_keys_of_one_packet() {
-    let site = Site::new(&["web-1", "web-2", "web-3"]);
+    let site = start(&["web-1", "web-2", "web-3"]);
     let mut shell = Shell::with_top(&site);
     shell.send("\x1b[B\x1b[B");
     shell.wait_for(">      web-3");
@@ -221,7 +192,7 @@ fn top_reads_all_keys_of_one_packet() {
 #[test]
 #[ignore = "needs bash and script"]
 fn suspended_top_restores_the_terminal() {
-    let site = Site::new(&["web-1"]);
+    let site = start(&["web-1"]);
     let mut shell = Shell::with_top(&site);
     // Ctrl-Z shows the cursor and leaves the alternate screen.
     shell.send("\x1a");
@@ -236,22 +207,21 @@ fn suspended_top_restores_the_terminal() {
 
 #[test]
 fn events_follow_the_cluster() {
-    let mut site = Site::new(&["web-1", "web-2"]);
+    let mut site = start(&["web-1", "web-2"]);
     let admin = format!("unix:{}", site.lb.socket.display());
     let follower = scrimp().args(["events", "--follow", "--admin", &admin]).stdout(Stdio::piped()).spawn();
     let mut follower = Running(follower.unwrap());
     // A thread reads the lines, so that a missing event fails the test instead of blocking it.
-    let (output, (sender, receiver)) = (BufReader::new(follower.0.stdout.take().unwrap()), mpsc::channel());
-    thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
+    let (stdout, (sender, receiver)) = (BufReader::new(follower.0.stdout.take().unwrap()), mpsc::channel());
+    thread::spawn(move || stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     let mut lines = std::iter::from_fn(|| receiver.recv_timeout(PATIENCE).ok());
     assert!(lines.next().unwrap().starts_with("events since 2"));
     assert!(lines.any(|line| line.contains("backend web-2") && line.ends_with(") joined")));
-    let (status, text) = run(&["drain", "--admin", &format!("unix:{}", site.backends[1].socket.display())]);
-    assert!(status.success(), "{text}");
+    site.backends[1].expect("drain", 0, &[]);
     assert!(lines.any(|line| line.ends_with("web-2 drains web: it gets no new requests")));
     site.backends[0].end();
     assert!(lines.any(|line| line.contains("backend web-1") && line.ends_with(") left")));
-    let all: Value = serde_json::from_str(&site.command(&["events", "--json"])).unwrap();
+    let all: Value = serde_json::from_str(&output(&site, "events --json")).unwrap();
     let left =
         all["events"].as_array().unwrap().iter().find(|event| event["text"].as_str().unwrap().ends_with(" left"));
     assert_eq!(left.unwrap()["node"], "web-1");
@@ -260,7 +230,7 @@ fn events_follow_the_cluster() {
 #[test]
 #[ignore = "needs Chromium and Node.js"]
 fn ui_opens_only_for_its_own_url() {
-    let site = Site::new(&["web-1"]);
+    let site = start(&["web-1"]);
     let admin = format!("unix:{}", site.lb.socket.display());
     let mut command = scrimp();
     command.args(["ui", "--listen", "127.0.0.1:0", "--admin", &admin]).stdout(Stdio::piped());
@@ -298,7 +268,7 @@ fn ui_opens_only_for_its_own_url() {
 #[test]
 #[ignore = "needs Chromium and Node.js"]
 fn browser_gets_a_private_file_without_the_secret_in_its_arguments() {
-    let site = Site::new(&["web-1"]);
+    let site = start(&["web-1"]);
     let home = site.cluster.path("home");
     let arguments = site.cluster.path("arguments");
     let program = site.cluster.path("browser");

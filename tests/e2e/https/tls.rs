@@ -7,35 +7,19 @@ use std::time::SystemTime;
 
 use rustix::process::Signal;
 use scrimp_model::certificate::Certificate;
-use support::node::{Cluster, Node, http_get, run};
-use support::tls::{Authority, DAY, TestCertificate, any_client, connect, get, leaf, replace, valid};
-use support::{Origin, eventually, promise, require};
+use support::node::{Cluster, http_get, run};
+use support::tls::{Authority, DAY, TestCertificate, any_client, connect, get, leaf, replace, setting, valid};
+use support::{Origin, Site, eventually, promise, require};
 
 /// Time limit for sslyze and testssl.sh, in seconds. On an idle machine they take 30 s.
 const CHECKER_SECONDS: &str = "300";
 
-/// The balancer's configuration for a certificate.
-fn certificate(Certificate { chain, key }: &Certificate) -> String {
-    format!("[[lb.certificate]]\nchain = {chain:?}\nkey = {key:?}\n")
-}
-
-/// A balancer with TLS at `listen`, and a backend that answers "origin".
-struct Serving {
-    lb: Node,
-    _backend: Node,
-    origin: Origin,
-    listen: SocketAddr,
-    cluster: Cluster,
-}
-
-fn serving(site: &TestCertificate, lb: &str) -> Serving {
-    let cluster = Cluster::new();
-    let (listen, origin) = (cluster.listen(), Origin::http_line("origin"));
-    let lb = cluster.balancer("lb", &format!("{lb}\n{}", certificate(&site.files)));
-    let spec = format!("web:{},listen={},domain=a.example", origin.port(), listen.port());
-    let backend = cluster.backend("one", &[&spec]);
-    lb.wait_ready_backends("web", 1);
-    Serving { lb, _backend: backend, origin, listen, cluster }
+/// Starts a balancer with TLS, and a backend that answers "origin".
+fn serving(certificate: &TestCertificate, lb: &str) -> Site {
+    let (origin, lb) = (Origin::http_line("origin"), format!("{lb}\n{}", setting(&certificate.files)));
+    let mut site = Site::new(&lb).with_backend("one", format!("{},domain=a.example", origin.port()));
+    site.origins.push(origin);
+    site
 }
 
 /// Returns the certificate that new clients get.
@@ -91,7 +75,7 @@ fn invalid_certificate_fails_check_and_start() {
     let key = cluster.key.display().to_string();
     let check = |files: &Certificate| {
         let file = cluster.path("check.toml");
-        std::fs::write(&file, certificate(files)).unwrap();
+        std::fs::write(&file, setting(files)).unwrap();
         run(&["check", "--role", "lb", "--key", &key, "--config", &file.display().to_string()])
     };
     let (status, output) = check(&site.files);
@@ -100,7 +84,7 @@ fn invalid_certificate_fails_check_and_start() {
     assert!(status.code() == Some(78) && output.contains("expired.pem expired on"), "{status} {output}");
     let (status, output) = check(&mismatched);
     assert!(status.code() == Some(78) && output.contains("other.key is not the key of"), "{status} {output}");
-    let mut lb = cluster.balancer("lb", &certificate(&mismatched));
+    let mut lb = cluster.balancer("lb", &setting(&mismatched));
     assert!(!lb.wait_end().success());
     assert!(lb.log().contains("other.key is not the key of the certificate in"), "{}", lb.log());
 }
@@ -113,7 +97,7 @@ fn status_names_certificate_problems_until_the_files_are_renewed() {
         valid(params, SystemTime::now() - 9 * DAY, SystemTime::now() - 2 * DAY);
     });
     let serving = serving(&expired, "");
-    let spec = format!("shop:{},listen={},domain=b.example", serving.origin.port(), serving.listen.port());
+    let spec = format!("shop:{},listen={},domain=b.example", serving.origins[0].port(), serving.listen.port());
     let _shop = serving.cluster.backend("two", &[&spec]);
     serving.lb.wait_problem(&["expired.pem expired on", "renew it"]);
     serving.lb.wait_problem(&["no certificate covers b.example", "add [[lb.certificate]]"]);
@@ -167,7 +151,7 @@ fn application_of_port_80_is_served_on_port_443_too() {
     let site = authority.site("site", &["a.example"]);
     let cluster = Cluster::new();
     let origin = Origin::http_line("origin");
-    let lb = cluster.balancer("lb", &certificate(&site.files));
+    let lb = cluster.balancer("lb", &setting(&site.files));
     let apps = ["a.example", "b.example"].map(|name| format!("{}:{},domain={name}", &name[..1], origin.port()));
     let _backend = cluster.backend("one", &[&apps[0], &apps[1]]);
     let apps = lb.wait_json("/v1/apps", "a is on both ports", |apps| apps["apps"][0]["https"] == true);
@@ -187,7 +171,7 @@ fn curl_works_and_port_80_redirects_to_443() {
     let site = authority.site("site", &["a.example"]);
     let cluster = Cluster::new();
     let origin = Origin::http_line("origin");
-    let lb = cluster.balancer("lb", &format!("hsts = \"730d\"\n{}", certificate(&site.files)));
+    let lb = cluster.balancer("lb", &format!("hsts = \"730d\"\n{}", setting(&site.files)));
     let _backend = cluster.backend("one", &[&format!("web:{},listen=443,domain=a.example", origin.port())]);
     lb.wait_ready_backends("web", 1);
     lb.wait_json("/v1/status", "port 80 is open", |status| {

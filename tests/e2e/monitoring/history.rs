@@ -3,83 +3,60 @@
 use std::fs;
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use support::node::{Cluster, Node, http_get, run};
-use support::{Origin, PATIENCE, Wire, eventually_within, ok, promise, short_or_full};
+use support::node::{Successor, http_get};
+use support::site::app;
+use support::{Origin, PATIENCE, Site, Wire, eventually_within, ok, promise, short_or_full};
 
-/// A balancer, and a backend with the application `web`.
-struct Site {
-    lb: Node,
-    backend: Node,
-    listen: SocketAddr,
-    cluster: Cluster,
-    _origin: Origin,
+/// Starts a site with one backend. `lb` has keys of `[lb]`, and `settings` further keys of the application.
+fn start(lb: &str, settings: &str) -> Site {
+    let mut site = Site::new(lb);
+    site.origins.push(origin());
+    let app = app("web", "http", site.origins[0].port(), site.listen.port(), settings);
+    site.backends.push(site.cluster.start("backend", "a", &app, &[]));
+    site.lb.wait_ready_backends("web", 1);
+    eventually_within(PATIENCE, "the port is open", || site.lb.log(), || TcpStream::connect(site.listen).ok());
+    site
 }
 
-impl Site {
-    /// Starts the nodes. `balancer` has keys of `[lb]`, and `settings` further keys of the application.
-    fn start(balancer: &str, settings: &str) -> Self {
-        let (cluster, origin) = (Cluster::new(), origin());
-        let listen = cluster.listen();
-        let lb = cluster.balancer("lb", balancer);
-        let app = format!("[[app]]\nname = 'web'\nport = {}\nlisten = {}\n{settings}", origin.port(), listen.port());
-        let backend = cluster.start("backend", "a", &app, &[]);
-        lb.wait_ready_backends("web", 1);
-        eventually_within(PATIENCE, "the port is open", || lb.log(), || TcpStream::connect(listen).ok());
-        Self { lb, backend, listen, cluster, _origin: origin }
-    }
+/// Waits until the application has these sums in all ranges. Returns its traffic of the last day.
+fn wait_sums(site: &Site, requests: u64, errors: u64) -> Value {
+    let has_sums = |view: &Value| {
+        let web = &view["traffic"][0];
+        web.is_object() && (sum(&web["requests"]), sum(&web["errors"])) == (requests, errors)
+    };
+    let what = format!("{requests} requests with {errors} errors");
+    let wait = |range| site.lb.wait_json(&format!("/v1/overview?history={range}"), &what, has_sums);
+    let [.., day] = ["recent", "hour", "day"].map(wait);
+    day["traffic"][0].clone()
+}
 
-    fn ask(&self, count: usize, path: &str, status: u16) {
-        for _ in 0..count {
-            assert_eq!(http_get(self.listen, "shop.example", path).unwrap().0, status);
-        }
-    }
+/// Returns p50 and p99 in milliseconds as the JSON and `scrimp top` show them, after `requests` were counted.
+fn shown_times(site: &Site, requests: u64) -> [[f64; 2]; 2] {
+    let web = wait_sums(site, requests, 0);
+    let (_, top) = site.lb.command("top");
+    let row: Vec<&str> = top.lines().find(|line| line.starts_with("web ")).unwrap().split_whitespace().collect();
+    let millis = |pair: &[&str]| match pair[1] {
+        "ms" => pair[0].parse::<f64>().ok(),
+        "s" => Some(pair[0].parse::<f64>().ok()? * 1000.0),
+        _ => None,
+    };
+    let in_top: Vec<f64> = row.windows(2).filter_map(millis).collect();
+    [["p50_ms", "p99_ms"].map(|name| web[name].as_f64().unwrap()), in_top.try_into().expect(&top)]
+}
 
-    /// Waits until the application has these sums in all ranges. Returns its traffic of the last day.
-    fn wait_sums(&self, requests: u64, errors: u64) -> Value {
-        let has_sums = |view: &Value| {
-            let web = &view["traffic"][0];
-            web.is_object() && (sum(&web["requests"]), sum(&web["errors"])) == (requests, errors)
-        };
-        let what = format!("{requests} requests with {errors} errors");
-        let wait = |range| self.lb.wait_json(&format!("/v1/overview?history={range}"), &what, has_sums);
-        let [.., day] = ["recent", "hour", "day"].map(wait);
-        day["traffic"][0].clone()
-    }
+/// Returns the events, after one of them has `text`.
+fn wait_event(site: &Site, text: &str) -> Vec<Value> {
+    let view = site.lb.wait_json("/v1/events", text, |view| view["events"].to_string().contains(text));
+    view["events"].as_array().unwrap().clone()
+}
 
-    /// Returns p50 and p99 in milliseconds as the JSON and `scrimp top` show them, after `requests` were counted.
-    fn shown_times(&self, requests: u64) -> [[f64; 2]; 2] {
-        let web = self.wait_sums(requests, 0);
-        let (_, top) = run(&["top", "--admin", &format!("unix:{}", self.lb.socket.display())]);
-        let row: Vec<&str> = top.lines().find(|line| line.starts_with("web ")).unwrap().split_whitespace().collect();
-        let millis = |pair: &[&str]| match pair[1] {
-            "ms" => pair[0].parse::<f64>().ok(),
-            "s" => Some(pair[0].parse::<f64>().ok()? * 1000.0),
-            _ => None,
-        };
-        let in_top: Vec<f64> = row.windows(2).filter_map(millis).collect();
-        [["p50_ms", "p99_ms"].map(|name| web[name].as_f64().unwrap()), in_top.try_into().expect(&top)]
-    }
-
-    /// Returns the events, after one of them has `text`.
-    fn wait_event(&self, text: &str) -> Vec<Value> {
-        let view = self.lb.wait_json("/v1/events", text, |view| view["events"].to_string().contains(text));
-        view["events"].as_array().unwrap().clone()
-    }
-
-    fn state_file(&self) -> PathBuf {
-        self.cluster.path("default.balancer.lb.history")
-    }
-
-    fn start_balancer(&mut self) {
-        self.lb = self.cluster.balancer("lb", "");
-        self.lb.wait_ready();
-    }
+fn start_balancer(site: &mut Site) {
+    site.lb = site.cluster.balancer("lb", "");
+    site.lb.wait_ready();
 }
 
 /// Starts an application that answers `/fail` with 500, and `/N` after N microseconds. With `/N?hints`, it sends an interim
@@ -131,7 +108,7 @@ fn client_times(listen: SocketAddr, clients: usize, paths: &[String]) -> [f64; 2
 
 /// Compares p50 and p99 with those of the clients. `least` are the times that the application surely has taken.
 fn compare(site: &Site, requests: u64, measured: [f64; 2], least: [f64; 2]) {
-    for (place, shown) in ["the JSON", "top"].into_iter().zip(site.shown_times(requests)) {
+    for (place, shown) in ["the JSON", "top"].into_iter().zip(shown_times(site, requests)) {
         for (at, name) in ["p50", "p99"].into_iter().enumerate() {
             let (shown, measured, least) = (shown[at], measured[at], least[at]);
             println!("{name} in {place}: {shown} ms; the clients have measured {measured:.3} ms");
@@ -147,7 +124,7 @@ fn compare(site: &Site, requests: u64, measured: [f64; 2], least: [f64; 2]) {
 fn response_times_are_those_of_the_client() {
     let all: &[u64] = short_or_full(&[3, 322], &[1, 3, 20, 113, 322, 1_049, 5_000]);
     for millis in all.iter().copied() {
-        let site = Site::start("", "");
+        let site = start("", "");
         // One of 10 requests takes twice as long. Long requests run at the same time.
         let (clients, each) = if millis < 100 { (1, 200) } else { (10, 2) };
         let factor = |at: usize| if at % 10 == 1 { 2 } else { 1 };
@@ -159,7 +136,7 @@ fn response_times_are_those_of_the_client() {
 
 #[test]
 fn response_time_includes_the_queue_and_interim_responses() {
-    let site = Site::start("", "connections = 1");
+    let site = start("", "connections = 1");
     let measured = client_times(site.listen, 3, &["/500000?hints".to_owned()]);
     // The requests take 0.5, 1 and 1.5 s if they arrive at the same time. One may be late on a busy machine.
     compare(&site, 3, measured, [500.0, 600.0]);
@@ -167,15 +144,15 @@ fn response_time_includes_the_queue_and_interim_responses() {
 
 #[test]
 fn errors_count_also_without_a_backend() {
-    let mut site = Site::start("hold = '0s'", "");
+    let mut site = start("hold = '0s'", "");
     site.ask(5, "/", 200);
     site.ask(2, "/fail", 500);
-    site.wait_sums(7, 2);
-    site.backend.end();
+    wait_sums(&site, 7, 2);
+    site.backends[0].end();
     site.lb.wait_ready_backends("web", 0);
     let refused: Vec<_> = (0..3).map(|_| http_get(site.listen, "shop.example", "/").unwrap().0).collect();
     assert_eq!(refused, [503; 3]);
-    site.wait_sums(10, 5);
+    wait_sums(&site, 10, 5);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     for (range, step, steps) in [("recent", 2, 150), ("hour", 30, 120), ("day", 300, 288)] {
         let view = site.lb.json(&format!("/v1/overview?history={range}"));
@@ -189,71 +166,57 @@ fn errors_count_also_without_a_backend() {
     assert_eq!(site.lb.get("/v1/overview?history=year").unwrap().0, 400);
 }
 
-/// Kills the process that has replaced a balancer. It is not a child of the test.
-struct Successor(Pid);
-
-impl Drop for Successor {
-    fn drop(&mut self) {
-        let _ = kill_process(self.0, Signal::KILL);
-    }
-}
-
 #[test]
 fn history_and_events_survive_an_upgrade() {
-    let mut site = Site::start("", "");
-    let before = site.wait_event("is served");
+    let mut site = start("", "");
+    let before = wait_event(&site, "is served");
     site.ask(1, "/fail", 500);
     // No regular sample has to see these requests.
     site.ask(9, "/50000", 200);
-    site.lb.signal(Signal::USR2);
-    let successor = || {
-        let log = site.lb.log();
-        Pid::from_raw(log.split_once(" has replaced this one")?.0.rsplit(' ').next()?.parse().ok()?)
-    };
-    let _successor = Successor(eventually_within(PATIENCE, "the upgrade", || site.lb.log(), successor));
-    site.lb.wait_end();
-    assert!(site.wait_sums(10, 1)["p50_ms"].as_f64().unwrap() > 45.0);
+    let _successor = Successor::of(&mut site.lb);
+    assert!(wait_sums(&site, 10, 1)["p50_ms"].as_f64().unwrap() > 45.0);
     site.ask(5, "/", 200);
-    site.wait_sums(15, 1);
-    let after = site.wait_event("lb was upgraded to scrimp ");
+    wait_sums(&site, 15, 1);
+    let after = wait_event(&site, "lb was upgraded to scrimp ");
     assert_eq!(after[..before.len()], before);
     assert!(after.iter().map(|event| event["number"].as_u64().unwrap()).eq(1..=after.len() as u64), "{after:#?}");
 }
 
 #[test]
 fn history_and_events_survive_a_restart() {
-    let mut site = Site::start("", "");
-    let (before, since) = (site.wait_event("is served"), site.lb.json("/v1/events")["since"].clone());
+    let mut site = start("", "");
+    let (before, since) = (wait_event(&site, "is served"), site.lb.json("/v1/events")["since"].clone());
     site.ask(4, "/", 200);
     site.ask(1, "/fail", 500);
     site.lb.end();
-    site.start_balancer();
-    site.wait_sums(5, 1);
-    assert_eq!(site.wait_event("lb has started again with scrimp ")[..before.len()], before);
+    start_balancer(&mut site);
+    wait_sums(&site, 5, 1);
+    assert_eq!(wait_event(&site, "lb has started again with scrimp ")[..before.len()], before);
     assert_eq!(site.lb.json("/v1/events")["since"], since);
 }
 
 #[test]
 fn damaged_or_foreign_file_changes_nothing() {
-    let mut site = Site::start("", "");
+    let mut site = start("", "");
     site.ask(4, "/", 200);
     // The history does not count a backend that comes and goes between two samples.
-    site.wait_sums(4, 0);
-    site.backend.end();
-    site.wait_event(") left");
+    wait_sums(&site, 4, 0);
+    site.backends[0].end();
+    wait_event(&site, ") left");
     site.lb.end();
-    let good = fs::read_to_string(site.state_file()).unwrap();
+    let state_file = site.cluster.path("default.balancer.lb.history");
+    let good = fs::read_to_string(&state_file).unwrap();
     let foreign = good.replace("default.balancer.lb", "other.balancer.lb");
     let newer = good.replace("\"format\":1", "\"format\":2");
     for text in [&good[..good.len() - 9], &foreign, &newer, &"[".repeat(100_000)] {
-        fs::write(site.state_file(), text).unwrap();
-        site.start_balancer();
+        fs::write(&state_file, text).unwrap();
+        start_balancer(&mut site);
         let view = site.lb.json("/v1/overview");
         assert_eq!(view["traffic"], serde_json::json!([]));
         assert!(!view["events"].to_string().contains(") left"), "{view}");
         site.lb.end();
     }
-    fs::write(site.state_file(), good).unwrap();
-    site.start_balancer();
-    site.wait_sums(4, 0);
+    fs::write(&state_file, good).unwrap();
+    start_balancer(&mut site);
+    wait_sums(&site, 4, 0);
 }

@@ -1,7 +1,6 @@
 //! Outlier detection: backends and applications that pass their health checks, but answer with errors.
 
 use std::io::{Read as _, Write as _};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -9,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use support::frames::{self, END_HEADERS, END_STREAM, Frame};
-use support::node::{Cluster, Node, run};
-use support::{Origin, PATIENCE, Wire, connect_from, eventually, ok, promise};
+use support::node::Node;
+use support::{Origin, PATIENCE, Site, Wire, eventually, ok, promise};
 
 const ERROR: &[u8] = b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n";
 /// The pause between requests, which bounds the load.
@@ -39,33 +38,17 @@ impl Program {
     }
 }
 
-/// A balancer with the application `web`.
-struct Site {
-    lb: Node,
-    listen: SocketAddr,
-    _cluster: Cluster,
+/// Starts a balancer whose list has a backend at each of `ports`. `settings` are further keys of the application.
+fn start(ports: &[u16], settings: &str) -> Site {
+    let backends: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+    let site =
+        Site::new(&format!("[[app]]\nname = 'web'\nport = 1\nlisten = {{port}}\nbackends = {backends:?}\n{settings}"));
+    site.lb.wait_ready_backends("web", ports.len());
+    site
 }
 
-impl Site {
-    /// Starts a balancer whose list has a backend at each of `ports`. `settings` are further keys of the application.
-    fn start(ports: &[u16], settings: &str) -> Self {
-        let cluster = Cluster::new();
-        let listen = cluster.listen();
-        let backends: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let app = format!("name = \"web\"\nport = 1\nlisten = {}\nbackends = {backends:?}\n{settings}", listen.port());
-        let lb = cluster.balancer("lb", &format!("[[app]]\n{app}"));
-        lb.wait_ready_backends("web", ports.len());
-        Self { lb, listen, _cluster: cluster }
-    }
-
-    fn of(programs: &[Program], settings: &str) -> Self {
-        Self::start(&programs.iter().map(|program| program.origin.port()).collect::<Vec<_>>(), settings)
-    }
-
-    /// Connects as the client with this number.
-    fn client(&self, number: u8) -> Wire {
-        Wire::new(connect_from([127, 0, 0, number], self.listen).unwrap())
-    }
+fn serve(programs: &[Program], settings: &str) -> Site {
+    start(&programs.iter().map(|program| program.origin.port()).collect::<Vec<_>>(), settings)
 }
 
 /// Sends a request. Returns the name of the backend that has served it, or `None` for an error.
@@ -98,25 +81,18 @@ fn backend(lb: &Node, port: u16) -> Value {
     all.find(|backend| backend["address"] == format!("127.0.0.1:{port}")).unwrap().clone()
 }
 
-fn command(lb: &Node, words: &[&str]) -> String {
-    let admin = format!("unix:{}", lb.socket.display());
-    run(&[words, &["--admin", admin.as_str()]].concat()).1
-}
-
 #[test]
 fn broken_backend_is_ejected_and_returns_when_mended() {
-    let cluster = Cluster::new();
-    let listen = cluster.listen();
-    let lb = cluster.balancer("lb", "");
-    let programs = ["a", "b", "c"].map(Program::start);
-    let offer = |at: usize| format!("web:{},listen={},health=/up", programs[at].origin.port(), listen.port());
-    let _nodes = [(0, "a"), (1, "b"), (2, "c")].map(|(at, name)| cluster.backend(name, &[&offer(at)]));
+    let (site, programs) = (Site::new(""), ["a", "b", "c"].map(Program::start));
+    let offer = |at: usize| format!("{},health=/up", programs[at].origin.port());
+    let _nodes = [(0, "a"), (1, "b"), (2, "c")].map(|(at, name)| site.backend(name, offer(at)));
+    let lb = &site.lb;
     lb.wait_ready_backends("web", 3);
-    let (port, mut client) = (programs[1].origin.port(), Wire::new(connect_from([127, 0, 0, 1], listen).unwrap()));
+    let (port, mut client) = (programs[1].origin.port(), site.connect([127, 0, 0, 1]));
 
     programs[1].set_broken(true);
     let start = Instant::now();
-    let problems = load_until(&lb, |problems| problems.contains("is ejected"), || drop(ask(&mut client, "/")));
+    let problems = load_until(lb, |problems| problems.contains("is ejected"), || drop(ask(&mut client, "/")));
     promise::time("a broken backend is named", start.elapsed(), Duration::from_secs(10));
     assert!(problems.starts_with("web of b at") && problems.contains("100 % of requests with 5xx"), "{problems}");
     assert!(!problems.contains("application web"), "{problems}");
@@ -124,32 +100,32 @@ fn broken_backend_is_ejected_and_returns_when_mended() {
     println!("{failed} of 200 requests have failed after the ejection");
     assert!(failed <= 6);
 
-    let view = backend(&lb, port);
+    let view = backend(lb, port);
     assert_eq!(view["state"], "ejected");
     let errors = view["errors"].as_f64().unwrap();
     assert!(errors >= 8.0 && view["recent_errors"].as_u64() >= Some(8), "{view}");
-    assert_eq!(backend(&lb, programs[0].origin.port())["errors"], 0);
+    assert_eq!(backend(lb, programs[0].origin.port())["errors"], 0);
     let labels = format!("{{app=\"web\",node=\"b\",address=\"127.0.0.1:{port}\"}}");
     assert_eq!(lb.metric(&format!("scrimp_backend_errors_total{labels}")), Some(errors));
     assert_eq!(lb.metric(&format!("scrimp_backend_ejected{labels}")), Some(1.0));
-    let text = command(&lb, &["apps"]);
+    let text = lb.command("apps").1;
     assert!(text.contains("5XX/MIN") && text.contains(" ejected ") && text.contains("- b: it answered"), "{text}");
-    let text = command(&lb, &["explain", &format!("http://{listen}/")]);
+    let text = lb.command(&format!("explain http://{}/", site.listen)).1;
     assert!(text.contains(" ejected ") && text.contains("goes to one of a, c"), "{text}");
 
     programs[1].set_broken(false);
     let start = Instant::now();
-    load_until(&lb, |problems| !problems.contains("web of b"), || assert!(ask(&mut client, "/").is_some()));
+    load_until(lb, |problems| !problems.contains("web of b"), || assert!(ask(&mut client, "/").is_some()));
     promise::time("a mended backend is back", start.elapsed(), Duration::from_mins(1));
     eventually("requests for the mended backend", || ask(&mut client, "/").as_deref() == Some("b"));
-    assert_eq!(backend(&lb, port)["state"], "ready");
+    assert_eq!(backend(lb, port)["state"], "ready");
 }
 
 #[test]
 fn page_that_fails_everywhere_leaves_the_shares_equal() {
     let programs = ["a", "b", "c"].map(Program::start);
-    let site = Site::of(&programs, "");
-    let mut client = site.client(1);
+    let site = serve(&programs, "");
+    let mut client = site.connect([127, 0, 0, 1]);
     for number in 0..600 {
         ask(&mut client, if number % 5 == 0 { "/" } else { "/broken" });
     }
@@ -163,8 +139,8 @@ fn page_that_fails_everywhere_leaves_the_shares_equal() {
 #[test]
 fn requests_in_step_with_round_robin_eject_nothing() {
     let programs = ["a", "b", "c"].map(Program::start);
-    let site = Site::of(&programs, "");
-    let mut client = site.client(1);
+    let site = serve(&programs, "");
+    let mut client = site.connect([127, 0, 0, 1]);
     for number in 0..900 {
         ask(&mut client, if number % 3 == 0 { "/broken" } else { "/" });
     }
@@ -176,10 +152,10 @@ fn requests_in_step_with_round_robin_eject_nothing() {
 #[test]
 fn stranger_with_a_sticky_session_changes_nothing() {
     let programs = ["a", "b"].map(Program::start);
-    let site = Site::of(&programs, "policy = \"hash\"");
-    let mut visitors = [2, 3, 4, 5].map(|number| site.client(number));
+    let site = serve(&programs, "policy = \"hash\"");
+    let mut visitors = [2, 3, 4, 5].map(|number| site.connect([127, 0, 0, number]));
     let homes = visitors.each_mut().map(|visitor| ask(visitor, "/"));
-    let mut stranger = site.client(9);
+    let mut stranger = site.connect([127, 0, 0, 9]);
     for _ in 0..20 {
         (0..40).for_each(|_| assert_eq!(ask(&mut stranger, "/broken"), None));
         assert_eq!(visitors.each_mut().map(|visitor| ask(visitor, "/")), homes);
@@ -192,8 +168,8 @@ fn application_is_named_if_all_backends_fail() {
     let all = ["a", "b", "c"].map(Program::start);
     all.iter().for_each(|program| program.set_broken(true));
     for programs in [&all[..1], &all[..]] {
-        let site = Site::of(programs, "health = \"/up\"");
-        let (start, mut client) = (Instant::now(), site.client(1));
+        let site = serve(programs, "health = \"/up\"");
+        let (start, mut client) = (Instant::now(), site.connect([127, 0, 0, 1]));
         let problems = load_until(&site.lb, |problems| problems.contains("5xx"), || drop(ask(&mut client, "/")));
         promise::time("a broken application is named", start.elapsed(), Duration::from_secs(10));
         assert!(problems.contains("application web is failing: 100 %"), "{problems}");
@@ -204,8 +180,12 @@ fn application_is_named_if_all_backends_fail() {
 #[test]
 fn backend_that_causes_502_is_ejected() {
     let (good, bad) = (Origin::named("good"), Origin::http(|_| Some(b"nonsense\r\n\r\n".to_vec())));
-    let site = Site::start(&[good.port(), bad.port()], "");
-    load_until(&site.lb, |problems| problems.contains("is ejected"), || drop(ask(&mut site.client(1), "/")));
+    let site = start(&[good.port(), bad.port()], "");
+    load_until(
+        &site.lb,
+        |problems| problems.contains("is ejected"),
+        || drop(ask(&mut site.connect([127, 0, 0, 1]), "/")),
+    );
     assert_eq!(backend(&site.lb, bad.port())["state"], "ejected");
 }
 
@@ -246,8 +226,8 @@ fn grpc_errors_of_the_server_eject_a_backend() {
     // OK, NOT_FOUND, INTERNAL and UNAVAILABLE.
     let servers = [("0", true), ("5", false), ("13", true), ("14", false)];
     let servers = servers.map(|(status, has_trailers)| grpc_server(status, has_trailers));
-    let site = Site::start(&servers.each_ref().map(Origin::port), "protocol = \"h2c\"");
-    let mut client = frames::Client::new(connect_from([127, 0, 0, 1], site.listen).unwrap());
+    let site = start(&servers.each_ref().map(Origin::port), "protocol = \"h2c\"");
+    let mut client = site.http2([127, 0, 0, 1]);
     let mut streams = (1..).step_by(2);
     let call = || {
         thread::sleep(PAUSE);

@@ -1,7 +1,7 @@
 //! The status page in Chromium.
 
 use std::fs;
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -11,67 +11,40 @@ use rustix::process::Signal;
 use support::application::Application;
 use support::browser::Browser;
 use support::knot::{Key, Knot};
-use support::node::{Cluster, Node, http_get, receive, run};
+use support::node::{Cluster, http_get, receive, run};
 use support::tls::{self, Authority};
-use support::{Origin, Wire, eventually, ok, promise, until_ok};
+use support::{Origin, Site, Wire, eventually, ok, promise, until_ok};
 
 const GREEN: &str = ".verdict.good";
 const RED: &str = ".verdict.bad";
 const MACHINES: &str = "[aria-label=Machines]";
 const FAILURE: &[u8] = b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n";
 
-/// Starts a node with an admin address for browsers. Returns the node and the URL of its page.
-fn start(cluster: &Cluster, role: &str, name: &str, config: &str, arguments: &[&str]) -> (Node, String) {
-    let (unix, address) = (format!("unix:{}", cluster.path(&format!("{name}.sock")).display()), cluster.listen());
-    let tcp = address.to_string();
-    let node = cluster.start(role, name, config, &[&["--admin", &unix, "--admin", &tcp], arguments].concat());
-    node.wait_ready();
-    (node, format!("http://{address}/"))
+/// Returns the application at `port` for [`Site::web`].
+fn shop(port: impl std::fmt::Display) -> String {
+    format!("{port},domain=shop.example")
 }
 
-/// A balancer, and the listen port of the application `web`.
-struct Site {
-    lb: Node,
-    url: String,
-    listen: SocketAddr,
-    cluster: Cluster,
-}
-
-impl Site {
-    /// `lb` is TOML that follows `[lb]`.
-    fn new(lb: &str) -> Self {
-        let cluster = Cluster::new();
-        let (lb, url) = start(&cluster, "lb", "lb", &format!("[lb]\nbind = [\"{}\"]\n{lb}", cluster.ip), &[]);
-        Self { lb, url, listen: cluster.listen(), cluster }
-    }
-
-    /// Returns the argument of `--app` for `web` at `port`.
-    fn web(&self, port: impl std::fmt::Display) -> String {
-        format!("web:{port},listen={},domain=shop.example", self.listen.port())
-    }
-
-    /// Runs `work` while a client sends up to 50 requests a second.
-    fn with_traffic(&self, work: impl FnOnce()) {
-        let listen = self.listen;
-        let running = Arc::new(());
-        let is_wanted = Arc::downgrade(&running);
-        let client = thread::spawn(move || {
-            while is_wanted.strong_count() > 0 {
-                let _ = http_get(listen, "shop.example", "/");
-                thread::sleep(Duration::from_millis(20));
-            }
-        });
-        work();
-        drop(running);
-        client.join().unwrap();
-    }
+/// Runs `work` while a client sends up to 50 requests a second.
+fn with_traffic(site: &Site, work: impl FnOnce()) {
+    let listen = site.listen;
+    let running = Arc::new(());
+    let is_wanted = Arc::downgrade(&running);
+    let client = thread::spawn(move || {
+        while is_wanted.strong_count() > 0 {
+            let _ = http_get(listen, "shop.example", "/");
+            thread::sleep(Duration::from_millis(20));
+        }
+    });
+    work();
+    drop(running);
+    client.join().unwrap();
 }
 
 #[test]
 fn page_allows_only_its_own_files() {
-    let site = Site::new("");
-    let address: SocketAddr = site.url.trim_start_matches("http://").trim_end_matches('/').parse().unwrap();
-    let mut wire = Wire::new(TcpStream::connect(address).unwrap());
+    let site = Site::with_page("");
+    let mut wire = Wire::new(TcpStream::connect(site.lb.page_address()).unwrap());
     let mut get = |path: &str| {
         wire.send(format!("GET /{path} HTTP/1.1\r\nhost: localhost\r\n\r\n"));
         wire.response()
@@ -95,20 +68,20 @@ fn full_page_has_no_findings_in_any_size() {
     const MARKUP: &str = "<img src=x onerror=alert(1)>";
     let authority = Authority::new();
     let files = authority.site(MARKUP, &["shop.example"]).files;
-    let site = Site::new(&format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}\n", files.chain, files.key));
+    let site = Site::with_page(&tls::setting(&files));
     let origins = [Origin::named("web"), Origin::named("other"), Origin::named("wiki"), Origin::line("db")];
     let (idle, tcp) = (site.cluster.listen(), site.cluster.listen());
     let wiki = format!("wiki:{},listen={}", origins[2].port(), idle.port());
     let db = format!("db:{}/tcp,listen={}", origins[3].port(), tcp.port());
-    let _backend = site.cluster.backend("web-1", &[&site.web(origins[0].port()), &wiki, &db]);
-    let mut gone = site.cluster.backend(LONG_NAME, &[&site.web(origins[1].port())]);
+    let _backend = site.cluster.backend("web-1", &[&site.web(shop(origins[0].port())), &wiki, &db]);
+    let mut gone = site.backend(LONG_NAME, shop(origins[1].port()));
     site.lb.wait_ready_backends("web", 2);
     site.lb.wait_ready_backends("db", 1);
     let mut client = until_ok("a handshake", || tls::connect(site.listen, &tls::any_client(), Some("shop.example")));
     tls::get(&mut client, "shop.example", "/").unwrap();
     until_ok("a connection", || receive(tcp));
     gone.kill();
-    let page = Browser::open(&site.url);
+    let page = Browser::open(&site.lb.page_url());
 
     page.wait_text(MACHINES, &format!("{LONG_NAME} Down"));
     page.wait_text(RED, LONG_NAME);
@@ -127,7 +100,7 @@ fn full_page_has_no_findings_in_any_size() {
 #[test]
 #[ignore = "needs Chromium and Node.js"]
 fn broken_deploy_turns_the_page_red() {
-    let site = Site::new("");
+    let site = Site::with_page("");
     let is_broken = Arc::new(AtomicBool::new(false));
     let version = Arc::clone(&is_broken);
     let third = Origin::http(move |request| {
@@ -135,13 +108,11 @@ fn broken_deploy_turns_the_page_red() {
         Some(if fails { FAILURE.to_vec() } else { ok("three") })
     });
     let origins = [Origin::named("one"), Origin::named("two"), third];
-    let backend = |at: usize| {
-        site.cluster.backend(&format!("web-{}", at + 1), &[&format!("{},health=/up", site.web(origins[at].port()))])
-    };
+    let backend = |at: usize| site.backend(&format!("web-{}", at + 1), shop(origins[at].port()) + ",health=/up");
     let _backends = [0, 1, 2].map(backend);
     site.lb.wait_ready_backends("web", 3);
-    let page = Browser::open(&site.url);
-    site.with_traffic(|| {
+    let page = Browser::open(&site.lb.page_url());
+    with_traffic(&site, || {
         page.wait_text(GREEN, "All applications are served");
         let (title, green_icon) = page.tab();
         assert!(title.starts_with("✓ All applications are served"), "{title}");
@@ -162,14 +133,14 @@ fn broken_deploy_turns_the_page_red() {
 #[test]
 #[ignore = "needs Chromium and Node.js"]
 fn page_is_not_green_while_some_requests_fail() {
-    let site = Site::new("");
+    let site = Site::with_page("");
     let requests = AtomicUsize::new(0);
     let origin = Origin::http(move |_| {
         Some(if requests.fetch_add(1, Ordering::Relaxed) % 25 == 24 { FAILURE.to_vec() } else { ok("web") })
     });
-    let _backend = site.cluster.backend("web-1", &[&site.web(origin.port())]);
+    let _backend = site.backend("web-1", shop(origin.port()));
     site.lb.wait_ready_backends("web", 1);
-    let page = Browser::open(&site.url);
+    let page = Browser::open(&site.lb.page_url());
     for _ in 0..200 {
         until_ok("a response", || http_get(site.listen, "shop.example", "/"));
     }
@@ -183,16 +154,16 @@ fn page_is_not_green_while_some_requests_fail() {
 #[test]
 #[ignore = "needs Chromium and Node.js"]
 fn page_is_not_green_while_all_requests_hang() {
-    let site = Site::new("");
+    let site = Site::with_page("");
     let gate = Arc::new(Mutex::new(()));
     let waiting = Arc::clone(&gate);
     let origin = Origin::http(move |request| {
         drop(request.line.contains("/hang").then(|| waiting.lock()));
         Some(ok("web"))
     });
-    let _backend = site.cluster.backend("web-1", &[&format!("{},health=/up", site.web(origin.port()))]);
+    let _backend = site.backend("web-1", shop(origin.port()) + ",health=/up");
     site.lb.wait_ready_backends("web", 1);
-    let page = Browser::open(&site.url);
+    let page = Browser::open(&site.lb.page_url());
     page.wait_text(GREEN, "All applications are served");
     until_ok("the port is open", || TcpStream::connect(site.listen));
     let (closed, mut clients) = (gate.lock(), Vec::new());
@@ -210,17 +181,17 @@ fn page_is_not_green_while_all_requests_hang() {
 #[test]
 #[ignore = "needs Chromium and Node.js"]
 fn chart_shows_values_and_deploys_by_mouse_and_keyboard() {
-    let site = Site::new("");
+    let site = Site::with_page("");
     let application = Application::new(site.cluster.directory.path());
     let broken = site.cluster.path("broken");
-    let (app, script) = (site.web("auto"), format!("test ! -e {} && exec \"$@\"", broken.display()));
+    let (app, script) = (site.web(shop("auto")), format!("test ! -e {} && exec \"$@\"", broken.display()));
     let command = application.command_without_port();
     let words = ["--app", &app, "--", "sh", "-c", &script, "sh"].into_iter().chain(command.iter().map(String::as_str));
     let backend = site.cluster.start("backend", "web-1", "", &words.collect::<Vec<_>>());
     let restart = || run(&["restart", "--admin", &format!("unix:{}", backend.socket.display())]).0.success();
     site.lb.wait_ready_backends("web", 1);
-    let page = Browser::open(&site.url);
-    site.with_traffic(|| {
+    let page = Browser::open(&site.lb.page_url());
+    with_traffic(&site, || {
         page.wait_text(".chart", "Response time");
         assert!(!page.has_mark("#app-web", "deploy"));
         assert!(restart());
@@ -250,9 +221,9 @@ fn chart_shows_values_and_deploys_by_mouse_and_keyboard() {
 #[test]
 #[ignore = "needs Chromium and Node.js"]
 fn page_says_when_its_node_does_not_answer() {
-    let (site, origin) = (Site::new(""), Origin::named("web"));
-    let _backend = site.cluster.backend("web-1", &[&site.web(origin.port())]);
-    let page = Browser::open(&site.url);
+    let (site, origin) = (Site::with_page(""), Origin::named("web"));
+    let _backend = site.backend("web-1", shop(origin.port()));
+    let page = Browser::open(&site.lb.page_url());
     page.wait_text(GREEN, "All applications are served");
     site.lb.signal(Signal::STOP);
     page.wait_text(".verdict.unknown", "Connection lost lb does not answer. The data below is from ");
@@ -268,13 +239,12 @@ fn page_says_when_its_node_does_not_answer() {
 fn nodes_without_counters_do_not_claim_to_serve() {
     let (cluster, origin) = (Cluster::new(), Origin::named("web"));
     let generate = format!("target = {:?}\ncheck = [\"true\"]\nreload = [\"true\"]\n", cluster.path("nginx.conf"));
-    let (_lb, lb_url) =
-        start(&cluster, "lb", "lb", &format!("[lb]\nmode = \"generate\"\n[lb.generate]\n{generate}"), &[]);
+    let lb = cluster.start_with_page("lb", "lb", &format!("[lb]\nmode = \"generate\"\n[lb.generate]\n{generate}"), &[]);
     let app = format!("web:{},listen={}", origin.port(), cluster.listen().port());
-    let (_backend, backend_url) = start(&cluster, "backend", "web-1", "", &["--app", &app]);
-    let page = Browser::open(&lb_url);
-    for (name, url, note) in [("generate", lb_url, "nginx or HAProxy"), ("backend", backend_url, "is a backend")] {
-        page.go_to(&url);
+    let backend = cluster.start_with_page("backend", "web-1", "", &["--app", &app]);
+    let page = Browser::open(&lb.page_url());
+    for (name, node, note) in [("generate", &lb, "nginx or HAProxy"), ("backend", &backend, "is a backend")] {
+        page.go_to(&node.page_url());
         page.wait_text(GREEN, "This node sees no problems 1 of 1 backend is ready.");
         page.wait_text(".note", note);
         assert_eq!(page.text(".chart, .figures, #range:visible"), "");
@@ -288,9 +258,9 @@ fn page_shows_the_records_and_a_failing_provider() {
     const FAILOVER: &str = "[aria-label=Failover]";
     let (knot, origin) = (Knot::start(), Origin::named("web"));
     let dns = format!("[lb.dns]\nnames = ['shop.example.com']\n{}", knot.settings(Key::Writer));
-    let site = Site::new(&format!("public-addresses = ['203.0.113.5']\n{dns}"));
-    let _backend = site.cluster.backend("web-1", &[&site.web(origin.port())]);
-    let page = Browser::open(&site.url);
+    let site = Site::with_page(&format!("public-addresses = ['203.0.113.5']\n{dns}"));
+    let _backend = site.backend("web-1", shop(origin.port()));
+    let page = Browser::open(&site.lb.page_url());
     page.wait_text(FAILOVER, "shop.example.com In use 203.0.113.5 (lb) DNS · rfc2136");
     page.audit("failover", &[820]);
     fs::write(knot.token(Key::Writer), Key::Wrong.token()).unwrap();

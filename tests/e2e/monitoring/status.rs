@@ -7,12 +7,12 @@ use std::net::TcpStream;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 use support::hosts::Lab;
-use support::node::{Cluster, Node, http_get, run};
+use support::node::{Cluster, Node, Successor, http_get, run};
 use support::pebble::{Pebble, write_hosts};
-use support::{Origin, PATIENCE, eventually, eventually_within, poll_slowly, promise, require};
+use support::{Origin, PATIENCE, Site, eventually, eventually_within, poll_slowly, promise, require};
 
 /// Runs a command that asks a running node. Returns its exit status and its output.
 fn ask(node: &Node, command: &str) -> (i32, String) {
@@ -41,32 +41,27 @@ fn rows(lb: &Node) -> Vec<String> {
     backends.map(|one| format!("{} {}", one["node"], one["state"]).replace('"', "")).collect()
 }
 
-/// A balancer, and the applications of up to three backends.
-struct Site {
-    lb: Node,
-    listen: u16,
-    origins: [(&'static str, Origin); 3],
-    cluster: Cluster,
+const BACKENDS: [&str; 3] = ["a", "b", "c"];
+
+/// Starts a balancer, and an application for each of [`BACKENDS`].
+fn start_site() -> Site {
+    let mut site = Site::new("");
+    site.origins.extend(BACKENDS.map(Origin::http_line));
+    site
 }
 
-impl Site {
-    fn new() -> Self {
-        let (cluster, origins) = (Cluster::new(), ["a", "b", "c"].map(|name| (name, Origin::http_line(name))));
-        Self { lb: cluster.balancer("lb", ""), listen: cluster.listen().port(), origins, cluster }
-    }
-
-    fn backend(&self, name: &str) -> Node {
-        let (_, origin) = self.origins.iter().find(|(known, _)| *known == name).unwrap();
-        let backend = self.cluster.backend(name, &[&format!("web:{},listen={}", origin.port(), self.listen)]);
-        eventually(&format!("{name} is ready"), || rows(&self.lb).contains(&format!("{name} ready")));
-        backend
-    }
+/// Starts one of [`BACKENDS`], and waits until it is ready.
+fn start_backend(site: &Site, name: &str) -> Node {
+    let origin = &site.origins[BACKENDS.iter().position(|known| *known == name).unwrap()];
+    let backend = site.backend(name, origin.port());
+    eventually(&format!("{name} is ready"), || rows(&site.lb).contains(&format!("{name} ready")));
+    backend
 }
 
 #[test]
 fn vanished_backend_is_named_until_it_returns() {
-    let site = Site::new();
-    let [stays, mut leaves, mut dies] = ["a", "b", "c"].map(|name| site.backend(name));
+    let site = start_site();
+    let [stays, mut leaves, mut dies] = ["a", "b", "c"].map(|name| start_backend(&site, name));
     stays.wait_alive(&["a", "b", "c", "lb"]);
     assert!(leaves.end().success());
     site.lb.wait_no_problem();
@@ -84,7 +79,7 @@ fn vanished_backend_is_named_until_it_returns() {
     assert_eq!([ask(&site.lb, "apps").0, ask(&site.lb, "healthcheck").0], [0, 0]);
 
     // It returns with another id, at another address.
-    let mut returned = site.backend("c");
+    let mut returned = start_backend(&site, "c");
     site.lb.wait_no_problem();
     stays.wait_no_problem();
     assert_eq!(rows(&site.lb), ["a ready", "c ready"]);
@@ -93,28 +88,13 @@ fn vanished_backend_is_named_until_it_returns() {
     assert_eq!(ask(&site.lb, "status --json").0, 0);
 }
 
-/// Kills the process that has replaced a balancer, which is not a child of the test.
-struct Successor(Pid);
-
-impl Drop for Successor {
-    fn drop(&mut self) {
-        let _ = kill_process(self.0, Signal::KILL);
-    }
-}
-
 #[test]
 fn vanished_backend_is_still_named_after_an_upgrade() {
-    let mut site = Site::new();
-    let [_stays, paused] = ["a", "b"].map(|name| site.backend(name));
+    let mut site = start_site();
+    let [_stays, paused] = ["a", "b"].map(|name| start_backend(&site, name));
     paused.signal(Signal::STOP);
     let before = site.lb.wait_problem(&["backend b", "has vanished"]);
-    site.lb.signal(Signal::USR2);
-    let process = || {
-        let log = site.lb.log();
-        Pid::from_raw(log.split_once(" has replaced this one")?.0.rsplit(' ').next()?.parse().ok()?)
-    };
-    let _successor = Successor(eventually_within(PATIENCE, "a new process", || site.lb.log(), process));
-    site.lb.wait_end();
+    let _successor = Successor::of(&mut site.lb);
     assert_eq!(site.lb.wait_problem(&["has vanished"]), before);
     // The same run returns.
     paused.signal(Signal::CONT);
@@ -215,8 +195,8 @@ fn balancers_name_the_settings_in_which_they_differ() {
 fn only_a_terminal_gets_colour() {
     const GREEN: &str = "\x1b[32m";
     const RED: &str = "\x1b[31m";
-    let site = Site::new();
-    let backend = site.backend("a");
+    let site = start_site();
+    let backend = start_backend(&site, "a");
     let on_terminal = |variables: &str, command: &str| {
         let line = format!("{variables} {} {command} --admin unix:{}", support::program(), site.lb.socket.display());
         let mut script = require::command("script");

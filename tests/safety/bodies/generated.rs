@@ -1,6 +1,5 @@
 //! Request bodies behind nginx and HAProxy, and in `scrimp migrate`.
 
-use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
@@ -9,27 +8,25 @@ use support::haproxy::Haproxy;
 use support::nginx::Nginx;
 use support::node::{Cluster, run};
 use support::recorder::Recorder;
+use support::site::generate_mode;
 use support::{eventually, free_port};
 
 use super::streams::{check_upgrade, switching_origin};
 use super::{CHUNKED, EXPECT, PUT, Site, UPGRADE, chunk, uploads};
 
-/// Starts a site whose balancer writes the configuration of another program. `app` is as for [`Site::new`].
+/// Starts a site whose balancer writes the configuration of another program. `app` is as for [`Site::web`].
 fn generated_site(template: &str, config: &Config, app: &str) -> Site {
     let (cluster, address) = (Cluster::new(), SocketAddr::from(([127, 0, 0, 1], free_port())));
-    let mut lb = format!("[lb]\nmode = \"generate\"\n[lb.generate]\ntemplate = \"{template}\"\n");
-    writeln!(lb, "target = \"{}\"", config.target.display()).unwrap();
-    for (key, command) in [("check", &config.check), ("reload", &config.reload)] {
-        command.iter().for_each(|command| writeln!(lb, "{key} = {command:?}").unwrap());
-    }
     // The first configuration has the backend, so that no reload closes a connection of the test.
     let backend = cluster.backend("web", &[&format!("web:{app},listen={}", address.port())]);
     backend.wait_ready();
-    let balancer = cluster.start("lb", "lb", &lb, &[]);
+    let balancer = cluster.start("lb", "lb", &format!("[lb]\n{}", generate_mode(template, config)), &[]);
     // An open port is not enough, because `nginx -t` listens for a moment too. No backend sees this malformed request.
     let answers = |mut stream: TcpStream| stream.write_all(b"?\r\n\r\n").is_ok() && stream.read_exact(&mut [0]).is_ok();
     eventually("the port answers", || TcpStream::connect(address).is_ok_and(answers));
-    Site { address, balancer, _backend: backend, cluster }
+    let mut site = Site::around(balancer, address, cluster);
+    site.backends.push(backend);
+    site
 }
 
 #[test]
@@ -56,7 +53,7 @@ fn nginx_buffers_bodies_unless_told_otherwise() {
 fn haproxy_buffers_short_bodies_and_names_its_limit() {
     let (haproxy, origin) = (Haproxy::start(), Recorder::named("done"));
     let site = generated_site("haproxy", &haproxy.config(), &format!("{},buffer-requests=true", origin.address.port()));
-    site.balancer.wait_problem(&["buffer-requests of application web", "HAProxy"]);
+    site.lb.wait_problem(&["buffer-requests of application web", "HAProxy"]);
     let mut wire = site.send(format!("{PUT}{EXPECT}Content-Length: 5\r\n\r\n"));
     assert_eq!(wire.response().status(), 100);
     assert!(uploads(&origin).is_empty());

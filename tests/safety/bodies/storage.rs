@@ -13,13 +13,13 @@ fn site_with_files(cluster: Cluster, port: u16, lb: &str, size_max: &str) -> Sit
     let directory = cluster.path("files");
     fs::create_dir(&directory).unwrap();
     let lb = format!("{lb}\n[lb.temporary-files]\nfolder = \"{}\"\nmax-size = \"{size_max}\"\n", directory.display());
-    Site::in_cluster(cluster, port, &lb)
+    Site::in_cluster(cluster, &lb).with_backend("web", port)
 }
 
 /// Returns the sizes of the balancer's temporary files.
 fn file_sizes(site: &Site) -> Vec<u64> {
     let directory = site.cluster.path("files").canonicalize().unwrap();
-    let descriptors = fs::read_dir(format!("/proc/{}/fd", site.balancer.child.id())).unwrap().flatten();
+    let descriptors = fs::read_dir(format!("/proc/{}/fd", site.lb.child.id())).unwrap().flatten();
     let files = descriptors
         .map(|entry| entry.path())
         .filter(|path| fs::read_link(path).is_ok_and(|to| to.starts_with(&directory)));
@@ -28,7 +28,7 @@ fn file_sizes(site: &Site) -> Vec<u64> {
 
 /// Sends a chunked body of `length` bytes from 127.0.0.`host`, without its last chunk. `fields` are further headers.
 fn begin_upload(site: &Site, host: u8, fields: &str, length: usize) -> Wire {
-    site.send_from(host, format!("{PUT}{fields}{CHUNKED}\r\n{}", chunk(length)))
+    site.send_from([127, 0, 0, host], format!("{PUT}{fields}{CHUNKED}\r\n{}", chunk(length)))
 }
 
 /// Ends an upload, and returns the status and the text of its response.
@@ -42,7 +42,8 @@ fn end_upload(mut wire: Wire) -> (u16, String) {
 fn declared_lengths_reserve_no_space() {
     let origin = Recorder::named("done");
     let site = site_with_files(Cluster::new(), origin.address.port(), "", "1GiB");
-    let head = |mebibytes: u64| site.send_from(2, format!("{PUT}Content-Length: {}\r\n\r\n", mebibytes << 20));
+    let head =
+        |mebibytes: u64| site.send_from([127, 0, 0, 2], format!("{PUT}Content-Length: {}\r\n\r\n", mebibytes << 20));
     let _heads = [512, 256, 128, 64, 32, 16].map(head);
     let mut slow = site.send(format!("{PUT}Content-Length: {}\r\n\r\n", 17 << 20));
     slow.send(vec![0; 1 << 20]);
@@ -58,7 +59,7 @@ fn paused_uploads_change_no_other_body() {
     let site = site_with_files(Cluster::new(), origin.port(), "", "1GiB");
     let head = format!("{PUT}Content-Length: 8000000\r\n\r\n");
     let _paused: Vec<Wire> =
-        (0..7).map(|_| site.send_from(2, [head.as_bytes(), &vec![0; 7_150_000]].concat())).collect();
+        (0..7).map(|_| site.send_from([127, 0, 0, 2], [head.as_bytes(), &vec![0; 7_150_000]].concat())).collect();
     // The pause is the input of this test.
     std::thread::sleep(std::time::Duration::from_millis(500));
     assert_eq!(end_upload(begin_upload(&site, 3, "", 500_000)), (200, "500000 500000".to_owned()));
@@ -78,7 +79,7 @@ fn address_with_most_bytes_makes_way() {
         assert_eq!(end_upload(begin_upload(&site, modest.0, modest.1, 200_000)), (200, "200000 200000".to_owned()));
         assert_eq!(large.response().status(), 503);
     }
-    site.balancer.wait_problem(&["could not be buffered", "max-size"]);
+    site.lb.wait_problem(&["could not be buffered", "max-size"]);
 }
 
 #[test]
@@ -96,7 +97,7 @@ fn address_with_most_files_makes_way() {
         });
     }
     assert_eq!(begun.last_mut().unwrap().response().status(), 503);
-    site.balancer.wait_problem(&["no file descriptor", "LimitNOFILE"]);
+    site.lb.wait_problem(&["no file descriptor", "LimitNOFILE"]);
     assert_eq!(end_upload(begin_upload(&site, 3, "", 70_000)), (200, "70000 70000".to_owned()));
 }
 
@@ -106,7 +107,7 @@ fn body_above_the_limit_gets_413() {
     let site = site_with_files(Cluster::new(), origin.address.port(), "", "1MiB");
     assert_eq!(site.send(format!("{PUT}{EXPECT}Content-Length: 1048577\r\n\r\n")).response().status(), 413);
     assert_eq!(end_upload(begin_upload(&site, 1, "", (1 << 20) + 1)).0, 413);
-    site.balancer.wait_problem(&["larger than lb.temporary-files.max-size", "buffer-requests = false"]);
+    site.lb.wait_problem(&["larger than lb.temporary-files.max-size", "buffer-requests = false"]);
     assert!(uploads(&origin).is_empty());
     assert_eq!(end_upload(begin_upload(&site, 1, "", 1 << 20)).0, 200);
 }
@@ -117,8 +118,8 @@ fn unwritable_directory_gives_503_and_a_problem() {
     let site = site_with_files(Cluster::new(), origin.address.port(), "", "1GiB");
     fs::remove_dir(site.cluster.path("files")).unwrap();
     assert_eq!(end_upload(begin_upload(&site, 1, "", 100_000)).0, 503);
-    site.balancer.wait_problem(&["cannot write a temporary file", "lb.temporary-files.folder"]);
-    eventually("the log names the request", || site.balancer.log().contains("503: the body is not buffered"));
+    site.lb.wait_problem(&["cannot write a temporary file", "lb.temporary-files.folder"]);
+    eventually("the log names the request", || site.lb.log().contains("503: the body is not buffered"));
     assert!(uploads(&origin).is_empty());
     assert_eq!(end_upload(begin_upload(&site, 1, "", 60_000)).0, 200, "a short body needs no file");
     fs::create_dir(site.cluster.path("files")).unwrap();

@@ -1,13 +1,13 @@
 //! The bodies that are streams, and upgrades.
 
-use std::net::{Shutdown, SocketAddr, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::{io, thread};
 
 use support::frames::{self, END_STREAM};
 use support::recorder::{Recorder, Step};
 use support::{Origin, Wire, eventually, ok};
 
-use super::{CHUNKED, EXPECT, GRPC, PUT, Site, UPGRADE, chunk, measuring_origin, uploads};
+use super::{CHUNKED, EXPECT, GRPC, PUT, Site, UPGRADE, chunk, measuring_origin, serve, uploads};
 
 /// Returns the response that switches to `protocol`. Its key is that of the example in RFC 6455, 1.3.
 fn switch(protocol: &str) -> String {
@@ -51,7 +51,7 @@ fn upgrade_passes_with_its_body() {
     const LONG: usize = 9 << 20;
     for switches_early in [false, true] {
         let origin = switching_origin(switches_early);
-        let site = Site::new(origin.port());
+        let site = serve(origin.port());
         let head = format!("POST / HTTP/1.1\r\nHost: a\r\n{UPGRADE}");
         check_upgrade(&site, &format!("{head}Content-Length: 12\r\n\r\n{{\"Tty\":true}}"), 12);
         check_upgrade(&site, &format!("{head}{CHUNKED}\r\n{}0\r\n\r\n", chunk(LONG)), LONG);
@@ -61,7 +61,7 @@ fn upgrade_passes_with_its_body() {
 #[test]
 fn upgrade_reaches_an_h2c_application_over_http1() {
     let origin = switching_origin(false);
-    let site = Site::new(format!("{}/h2c", origin.port()));
+    let site = serve(format!("{}/h2c", origin.port()));
     check_upgrade(&site, &format!("GET / HTTP/1.1\r\nHost: a\r\n{UPGRADE}\r\n"), 0);
     // With this content type, the body must still be buffered.
     let head = format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Type: application/grpc\r\n{UPGRADE}{CHUNKED}");
@@ -87,10 +87,10 @@ fn relay_to(address: SocketAddr) -> Origin {
 fn h2c_application_gets_only_grpc_as_a_stream() {
     let origin = Recorder::named("done");
     // A balancer that buffers nothing serves as the application.
-    let inner = Site::new(format!("{},buffer-requests=false", origin.address.port()));
-    let relay = relay_to(inner.address);
-    let site = Site::new(format!("{}/h2c", relay.port()));
-    let mut client = site.http2();
+    let inner = serve(format!("{},buffer-requests=false", origin.address.port()));
+    let relay = relay_to(inner.listen);
+    let site = serve(format!("{}/h2c", relay.port()));
+    let mut client = site.http2(Ipv4Addr::LOCALHOST);
     client.post(1, "/call", &[GRPC]);
     client.data(1, 0, "first");
     eventually("the call has begun", || uploads(&origin).len() == 1);
@@ -108,7 +108,7 @@ fn unbuffered_application_may_refuse_before_the_body() {
         "/refused" => vec![Step::send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n"), Step::UntilEnd],
         _ => Step::answer(ok("done")),
     });
-    let site = Site::new(format!("{},buffer-requests=false", origin.address.port()));
+    let site = serve(format!("{},buffer-requests=false", origin.address.port()));
     let mut refused = site.send(format!("PUT /refused HTTP/1.1\r\nHost: a\r\n{EXPECT}Content-Length: 5\r\n\r\n"));
     // On a busy machine, the balancer's 100 may come first.
     assert_eq!(std::iter::repeat_with(|| refused.response().status()).find(|status| *status != 100), Some(413));
@@ -122,12 +122,11 @@ fn unbuffered_application_may_refuse_before_the_body() {
 #[test]
 fn bodies_are_buffered_while_backends_disagree() {
     let origins = [measuring_origin(), measuring_origin()];
-    let site = Site::new(format!("{},buffer-requests=false", origins[0].port()));
+    let site = serve(format!("{},buffer-requests=false", origins[0].port()));
     let ask = || site.send(format!("{PUT}{CHUNKED}\r\n{}0\r\n\r\n", chunk(5))).response().text().to_owned();
     assert_eq!(ask(), "none 5", "a stream stays chunked, even if it arrives at once");
-    let mut other =
-        site.cluster.backend("other", &[&format!("web:{},listen={}", origins[1].port(), site.address.port())]);
-    site.balancer.wait_ready_backends("web", 2);
+    let mut other = site.backend("other", origins[1].port());
+    site.lb.wait_ready_backends("web", 2);
     eventually("bodies are buffered", || ask() == "5 5");
     assert_eq!([ask(), ask(), ask(), ask()], ["5 5"; 4]);
     other.end();

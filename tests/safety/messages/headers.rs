@@ -1,19 +1,16 @@
 //! The request's id, and the headers that tell an application about its client.
 
-use std::net::SocketAddr;
-
-use support::node::Cluster;
-use support::tls::Authority;
+use support::tls::{Authority, setting};
 use support::{Origin, eventually, require, until_ok};
 
-use super::{PROXY, Site, TRUSTING, VISITOR, get, get_http2, mirrored};
+use super::{PROXY, Site, TRUSTING, VISITOR, get, get_http2, mirrored, serve};
 
 const LOGGING: &str = "[lb.request-log]\nfile = \"journal\"\n";
 
 #[test]
 fn application_gets_the_request_id_of_the_client() {
     let origin = Origin::mirror();
-    let site = Site::start(LOGGING, &[origin.port()], "");
+    let site = serve(LOGGING, &[origin.port()], "");
     let id = "0b7e5a4c-6aae-46ac-982e-9dcd3581d08e";
     let response = site.get(VISITOR, &format!("X-Request-Id: {id}\r\n"));
     assert_eq!((mirrored(response.text(), "x-request-id"), response.field("x-request-id")), (vec![id], Some(id)));
@@ -25,7 +22,7 @@ fn application_gets_the_request_id_of_the_client() {
 #[test]
 fn unusual_request_id_reaches_the_application_but_not_the_log() {
     let origin = Origin::mirror();
-    let site = Site::start(LOGGING, &[origin.port()], "");
+    let site = serve(LOGGING, &[origin.port()], "");
     let id = format!("\"><script> {}", "x".repeat(200));
     let response = get_http2(&mut site.http2(VISITOR), 1, "/odd", &[("x-request-id", &id), ("x-request-id", "2")]);
     assert_eq!(mirrored(response.text(), "x-request-id"), [&id, "2"]);
@@ -36,7 +33,7 @@ fn unusual_request_id_reaches_the_application_but_not_the_log() {
 #[test]
 fn client_gets_the_request_id_of_the_application() {
     let origin = Origin::http(|_| Some(b"HTTP/1.1 204 No Content\r\nX-Request-Id: own\r\n\r\n".to_vec()));
-    let site = Site::start("", &[origin.port()], "");
+    let site = serve("", &[origin.port()], "");
     assert_eq!(site.get(VISITOR, "").field("x-request-id"), Some("own"));
     assert_eq!(get_http2(&mut site.http2(VISITOR), 1, "/", &[]).field("x-request-id"), Some("own"));
 }
@@ -44,7 +41,7 @@ fn client_gets_the_request_id_of_the_application() {
 #[test]
 fn real_ip_is_the_last_untrusted_address() {
     let origin = Origin::mirror();
-    let site = Site::start(&format!("{TRUSTING}{LOGGING}"), &[origin.port()], "");
+    let site = serve(&format!("{TRUSTING}{LOGGING}"), &[origin.port()], "");
     let padded = format!("{}203.0.113.8", "10.1.1.1, ".repeat(200));
     for (list, client) in [
         ("198.51.100.1, 203.0.113.7, 10.0.0.5", "203.0.113.7"),
@@ -63,7 +60,7 @@ fn real_ip_is_the_last_untrusted_address() {
 #[test]
 fn real_ip_is_found_behind_the_proxy_protocol() {
     let origin = Origin::mirror();
-    let site = Site::start(&format!("{TRUSTING}proxy-protocol = [{{port}}]"), &[origin.port()], "");
+    let site = serve(&format!("{TRUSTING}proxy-protocol = [{{port}}]"), &[origin.port()], "");
     for (source, client) in [("10.0.0.4", "203.0.113.7"), ("192.0.2.9", "192.0.2.9")] {
         let mut wire = site.connect(PROXY);
         wire.send(format!("PROXY TCP4 {source} 10.0.0.1 4711 80\r\n"));
@@ -75,7 +72,7 @@ fn real_ip_is_found_behind_the_proxy_protocol() {
 #[test]
 fn trusted_proxy_can_report_https_in_several_ways() {
     let origin = Origin::mirror();
-    let site = Site::start(TRUSTING, &[origin.port()], "");
+    let site = serve(TRUSTING, &[origin.port()], "");
     for header in [
         "X-Forwarded-Proto: wss",
         "X-Forwarded-Proto: HTTPS",
@@ -93,13 +90,11 @@ fn trusted_proxy_can_report_https_in_several_ways() {
 #[ignore = "needs namespaces"]
 fn websocket_over_tls_is_not_redirected_back_to_its_proxy() {
     require::sandbox();
-    let (cluster, authority, origin) = (Cluster::new(), Authority::new(), Origin::named("served"));
-    let files = authority.site("site", &["example.com"]).files;
-    let certificate = format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}", files.chain, files.key);
-    let lb = cluster.balancer("lb", &format!("{TRUSTING}{certificate}"));
-    let backends = vec![cluster.backend("web", &[&format!("web:{},listen=443,domain=example.com", origin.port())])];
-    lb.wait_ready_backends("web", 1);
-    let site = Site { listen: SocketAddr::from((cluster.ip, 80)), lb, backends, cluster };
+    let (authority, origin) = (Authority::new(), Origin::named("served"));
+    let mut site = Site::new(&format!("{TRUSTING}{}", setting(&authority.site("site", &["example.com"]).files)));
+    let _backend = site.cluster.backend("web", &[&format!("web:{},listen=443,domain=example.com", origin.port())]);
+    site.lb.wait_ready_backends("web", 1);
+    site.listen.set_port(80);
     until_ok("port 80 is open", || std::net::TcpStream::connect(site.listen));
     assert_eq!(site.get(PROXY, "X-Forwarded-Proto: wss\r\n").text(), "served");
     assert_eq!(site.get(PROXY, "X-Forwarded-Proto: ws\r\n").status(), 301);
@@ -125,7 +120,7 @@ pub(super) const RESPELLED: [&str; 8] = [
 #[test]
 fn other_spellings_of_protected_headers_are_dropped() {
     let origin = Origin::mirror();
-    let site = Site::start(TRUSTING, &[origin.port()], "");
+    let site = serve(TRUSTING, &[origin.port()], "");
     let lines = RESPELLED.map(|name| format!("{}: forged\r\n", name.to_uppercase())).concat();
     for from in [VISITOR, PROXY] {
         let response = site.get(from, &format!("{lines}api_key: kept\r\n"));

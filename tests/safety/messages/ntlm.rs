@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use support::{Origin, Wire, eventually, ok, require};
 
-use super::{Express, PROXY, Site, TRUSTING, VISITOR, get, get_http2};
+use super::{Express, PROXY, TRUSTING, VISITOR, get, get_http2, serve};
 
 #[test]
 #[ignore = "needs curl and express-ntlm"]
@@ -13,7 +13,7 @@ fn next_client_is_not_the_ntlm_user() {
     // With two backends, the handshake also needs the same one for each of its steps.
     let servers = [Express::start("ntlm"), Express::start("ntlm")];
     for ports in [&[servers[0].port][..], &[servers[0].port, servers[1].port]] {
-        let site = Site::start("", ports, "");
+        let site = serve("", ports, "");
         let url = format!("http://{}/", site.listen);
         let output = require::command("curl").args(["-s", "--ntlm", "-u", "alice:x", &url, &url]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&output.stdout), "alicealice");
@@ -46,7 +46,7 @@ pub(super) fn remembering(open: &Arc<AtomicUsize>) -> Origin {
 fn connection_with_credentials_ends_with_its_client() {
     let open = Arc::default();
     let origin = remembering(&open);
-    let site = Site::start("", &[origin.port()], "");
+    let site = serve("", &[origin.port()], "");
 
     let mut alice = site.connect(VISITOR);
     get(&mut alice, "/", "Authorization: Negotiate alice\r\n");
@@ -65,7 +65,7 @@ fn connection_with_credentials_ends_with_its_client() {
 #[test]
 fn clients_of_one_trusted_proxy_share_no_credentials() {
     let origin = remembering(&Arc::default());
-    let site = Site::start(TRUSTING, &[origin.port()], "");
+    let site = serve(TRUSTING, &[origin.port()], "");
     let mut proxy = site.connect(PROXY);
     get(&mut proxy, "/", "X-Forwarded-For: 203.0.113.1\r\nAuthorization: NTLM alice\r\n");
     assert_eq!(get(&mut proxy, "/", "X-Forwarded-For: 203.0.113.2\r\n").text(), "anonymous");

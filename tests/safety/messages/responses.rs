@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use support::{Message, Origin, Running, SAFE_TIMEOUT, Wire, ok, repository, require};
 
-use super::{Site, VISITOR, get, get_http2};
+use super::{VISITOR, get, get_http2, over_both_versions, serve};
 
 const LINK: &str = "Link: </a.js>; rel=preload\r\n";
 
@@ -26,7 +26,7 @@ fn response_may_have_many_headers_and_trailers() {
     let (links, trailers) = (LINK.repeat(300), "A: b\r\n".repeat(300));
     let origin = answering(format!("HTTP/1.1 200 OK\r\n{links}Transfer-Encoding: chunked\r\n\r\n0\r\n{trailers}\r\n"));
     let count = |fields: &[(String, String)]| fields.iter().filter(|(name, _)| name == "link").count();
-    for site in &Site::over_both_versions("", &origin) {
+    for site in &over_both_versions("", &origin) {
         let response = site.get(VISITOR, "");
         assert_eq!((response.status(), count(&response.fields), response.trailers.len()), (200, 300, 300));
         let response = get_http2(&mut site.http2(VISITOR), 1, "/", &[]);
@@ -41,7 +41,7 @@ fn early_hints_are_no_fault() {
         let count = request.field("x-hints").map_or(40, |count| count.parse().unwrap());
         Some([hints(count).into_bytes(), ok("done")].concat())
     });
-    for site in &Site::over_both_versions("", &origin) {
+    for site in &over_both_versions("", &origin) {
         // Enough requests to use up the flood protection of an h2c connection, if hints counted as a flood.
         let mut wire = site.connect(VISITOR);
         for _ in 0..120 {
@@ -66,7 +66,7 @@ fn interim_response_is_a_sign_of_life() {
         }
     });
     // The request passes both balancers, and so both kinds of backends.
-    let [_, site] = &Site::over_both_versions(&format!("[lb.timeouts]\nresponse = \"{SAFE_TIMEOUT:?}\""), &origin);
+    let [_, site] = &over_both_versions(&format!("[lb.timeouts]\nresponse = \"{SAFE_TIMEOUT:?}\""), &origin);
     assert_eq!(ask(&mut site.connect(VISITOR), "").1.text(), "done");
 }
 
@@ -83,7 +83,7 @@ fn grpc_stream_may_be_silent_at_first() {
     };
     let mut server = Running(python("server.py").spawn().unwrap());
     let port = BufReader::new(server.0.stdout.take().unwrap()).lines().next().unwrap().unwrap();
-    let site = Site::start(IMPATIENT, &[port.parse().unwrap()], "/h2c");
+    let site = serve(IMPATIENT, &[port.parse().unwrap()], "/h2c");
     let output = python("late.py").args([&site.listen.to_string(), "2"]).output().unwrap();
     assert_eq!(output.stdout, b"late\n", "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -94,7 +94,7 @@ fn only_streams_wait_longer_than_pages() {
         sleep(if request.line.contains("/page") { support::PATIENCE } else { Duration::from_secs(2) });
         Some(ok("late"))
     });
-    let site = Site::start(IMPATIENT, &[origin.port()], "");
+    let site = serve(IMPATIENT, &[origin.port()], "");
     let streams = ["Content-Type: application/grpc-web+proto", "Accept: text/event-stream"].map(|header| {
         let mut wire = site.connect(VISITOR);
         wire.send(format!("POST / HTTP/1.1\r\nHost: a\r\n{header}\r\nContent-Length: 1\r\n\r\nx"));
@@ -109,7 +109,7 @@ fn only_streams_wait_longer_than_pages() {
 #[test]
 fn space_behind_a_chunk_size_is_removed() {
     let origin = answering("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2 \r\nok\r\n0\r\n\r\n".to_owned());
-    let site = Site::start("", &[origin.port()], "");
+    let site = serve("", &[origin.port()], "");
     let mut wire = site.connect(VISITOR);
     wire.send("GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
     assert_eq!(wire.head().unwrap().status(), 200);
@@ -125,7 +125,7 @@ fn space_behind_a_chunk_size_is_removed() {
 fn spare_white_space_in_a_response_head_is_removed() {
     let head = "HTTP/1.1  200 OK\r\nA : b\r\nC: d\r\n\te\r\nTransfer-Encoding : chunked\r\n\r\n";
     let origin = answering(format!("{head}2;x=y\t\r\nok\r\n0 \r\nF : g\r\n\r\n"));
-    let response = Site::start("", &[origin.port()], "").get(VISITOR, "");
+    let response = serve("", &[origin.port()], "").get(VISITOR, "");
     assert_eq!((&*response.line, response.text()), ("HTTP/1.1 200 OK", "ok"));
     assert_eq!((response.field("a"), response.field("c")), (Some("b"), Some("d e")));
     assert_eq!(response.trailers, [("f".to_owned(), "g".to_owned())]);

@@ -7,12 +7,12 @@ use std::{fs, thread};
 use support::node::{self, Cluster};
 use support::{Origin, Wire, connect_from, eventually, program, read_all};
 
-use super::{Express, PROXY, Site, TRUSTING, get};
+use super::{Express, PROXY, TRUSTING, get, serve};
 
 #[test]
 fn hash_uses_the_client_behind_a_proxy() {
     let origins = ["a", "b", "c"].map(Origin::named);
-    let site = Site::start(TRUSTING, &origins.each_ref().map(Origin::port), ",policy=hash");
+    let site = serve(TRUSTING, &origins.each_ref().map(Origin::port), ",policy=hash");
     let backend = |proxy, client| site.get(proxy, &format!("X-Forwarded-For: 203.0.113.{client}\r\n")).body;
     let of_one_client: BTreeSet<_> = (1..=40).map(|proxy| backend(Ipv4Addr::new(127, 0, 9, proxy), 7)).collect();
     let of_one_proxy: BTreeSet<_> = (1..=40).map(|client| backend(PROXY, client)).collect();
@@ -23,7 +23,7 @@ fn hash_uses_the_client_behind_a_proxy() {
 #[ignore = "needs socket.io"]
 fn socket_io_clients_connect_with_hash() {
     let servers = [Express::start("socket.io"), Express::start("socket.io")];
-    let site = Site::start("trusted-proxies = [\"127.0.0.0/8\"]", &[servers[0].port, servers[1].port], ",policy=hash");
+    let site = serve("trusted-proxies = [\"127.0.0.0/8\"]", &[servers[0].port, servers[1].port], ",policy=hash");
     let addresses = (1..=10).map(|client| format!("203.0.113.{client}"));
     let output =
         Express::command().args(["client", &format!("http://{}", site.listen)]).args(addresses).output().unwrap();
@@ -93,7 +93,7 @@ fn new_port_in_a_list_moves_no_client() {
 #[test]
 fn tcp_clients_return_to_their_machine() {
     let origins = ["a", "b", "c"].map(Origin::line);
-    let mut site = Site::start("", &origins.each_ref().map(Origin::port), "/tcp,policy=hash");
+    let mut site = serve("", &origins.each_ref().map(Origin::port), "/tcp,policy=hash");
     let listen = site.listen;
     let machine = |client| read_all(&connect_from([127, 0, 8, client], listen).unwrap()).unwrap();
     let before: Vec<_> = (1..=60).map(machine).collect();

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 
 use support::{Origin, eventually, ok};
 
-use super::{Site, VISITOR};
+use super::{Site, VISITOR, over_both_versions, serve};
 
 /// An application that answers with the first line of each request, in which `\xe4` stands for a raw byte.
 fn first_lines() -> Origin {
@@ -26,7 +26,7 @@ fn ask(site: &Site, target: &[u8]) -> String {
 #[test]
 fn query_in_latin_1_passes_unchanged() {
     let origin = first_lines();
-    let site = Site::start("", &[origin.port()], "");
+    let site = serve("", &[origin.port()], "");
     assert_eq!(ask(&site, b"/?q=\xe4"), r"GET /?q=\xe4 HTTP/1.1");
     assert_eq!(ask(&site, b"http://a?q=\xe4%E4"), r"GET /?q=\xe4%E4 HTTP/1.1");
 }
@@ -34,7 +34,7 @@ fn query_in_latin_1_passes_unchanged() {
 #[test]
 fn raw_bytes_are_encoded_in_logs_and_for_h2c_and_refused_in_paths() {
     let origin = first_lines();
-    let [http1, h2c] = &Site::over_both_versions("[lb.request-log]\nfile = \"journal\"\nquery = true", &origin);
+    let [http1, h2c] = &over_both_versions("[lb.request-log]\nfile = \"journal\"\nquery = true", &origin);
     assert_eq!(ask(http1, b"/?q=\xf6"), r"GET /?q=\xf6 HTTP/1.1");
     eventually("the log has the request", || http1.lb.log().contains("\"path\":\"/?q=%F6\""));
     assert_eq!(ask(h2c, b"/?q=\xf6"), "GET /?q=%F6 HTTP/1.1");

@@ -11,7 +11,7 @@ use scrimp_model::tunnel::is_alias;
 use scrimp_sys::users::{User, run_as};
 use support::nginx::Nginx;
 use support::node::{Cluster, Node, Via, http_get};
-use support::{Origin, eventually, read_all, require, until_ok};
+use support::{Origin, Site, eventually, read_all, require, until_ok};
 
 /// The user `daemon`, which each Debian machine has.
 const INTRUDER: User = User { id: 1, group: 1 };
@@ -147,23 +147,30 @@ fn client_of_nginx_that_only_sends_loses_nothing() {
     eventually("the line arrives", || received.try_iter().any(|text| text == b"line"));
 }
 
+/// Starts a site with a UDP application behind the tunnel. Returns the application's socket too, whose reads wait 100 ms.
+fn udp_site() -> (Site, UdpSocket) {
+    let (mut site, app) = (Site::new("direct = []"), UdpSocket::bind("127.0.0.1:0").unwrap());
+    app.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    let spec = format!("dns:{}/udp,listen={}", app.local_addr().unwrap().port(), site.listen.port());
+    site.backends.push(site.cluster.invited_backend("dns", &[], &[&spec]));
+    site.lb.wait_ready_via("dns", 1, Via::Tunnel);
+    (site, app)
+}
+
 #[test]
 #[ignore = "needs root for other users"]
 fn other_user_cannot_use_a_udp_alias() {
-    let (cluster, app) = (Cluster::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
-    let (at, lb) = (cluster.listen(), cluster.balancer("lb", "direct = []"));
-    let port = app.local_addr().unwrap().port();
-    let _dns = cluster.invited_backend("dns", &[], &[&format!("dns:{port}/udp,listen={}", at.port())]);
-    lb.wait_ready_via("dns", 1, Via::Tunnel);
+    let (site, app) = udp_site();
     let (alias, client) = (open_alias('u'), UdpSocket::bind("127.0.0.1:0").unwrap());
     let intruder = as_intruder(|| UdpSocket::bind("127.0.0.1:0")).unwrap();
     intruder.connect(alias).unwrap();
     intruder.send(b"intruder").unwrap();
-    app.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let mut first = [0; 8];
-    eventually("a datagram arrives", || client.send_to(b"a client", at).is_ok() && app.recv(&mut first).is_ok());
+    eventually("a datagram arrives", || {
+        client.send_to(b"a client", site.listen).is_ok() && app.recv(&mut first).is_ok()
+    });
     assert_eq!(&first, b"a client");
-    lb.wait_problem(&["a process of the user daemon was refused"]);
+    site.lb.wait_problem(&["a process of the user daemon was refused"]);
 }
 
 /// Sends from the address and port of a flow. Any loopback address will do for the bind, and `IP_PKTINFO` sets the source.
@@ -180,16 +187,11 @@ forger.sendmsg([b'intruder'], [(socket.IPPROTO_IP, 8, source)], 0, (alias, int(a
 #[test]
 #[ignore = "needs root for other users"]
 fn other_user_cannot_forge_a_flow_of_the_proxy() {
-    let (cluster, app) = (Cluster::new(), UdpSocket::bind("127.0.0.1:0").unwrap());
-    let (at, lb) = (cluster.listen(), cluster.balancer("lb", "direct = []"));
-    let port = app.local_addr().unwrap().port();
-    let _dns = cluster.invited_backend("dns", &[], &[&format!("dns:{port}/udp,listen={}", at.port())]);
-    lb.wait_ready_via("dns", 1, Via::Tunnel);
+    let (site, app) = udp_site();
     let (alias, client) = (open_alias('u').to_string(), UdpSocket::bind("127.0.0.1:0").unwrap());
-    app.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let arrives = |text: &[u8; 8]| {
         let mut got = [0; 8];
-        client.send_to(text, at).unwrap();
+        client.send_to(text, site.listen).unwrap();
         let _ = app.recv(&mut got);
         assert_ne!(&got, b"intruder");
         got == *text
