@@ -51,6 +51,7 @@ mod https {
 }
 
 mod monitoring;
+mod program_site;
 mod sites;
 
 /// Each protocol through a balancer, and the balancer's limits.

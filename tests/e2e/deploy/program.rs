@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
@@ -10,74 +10,28 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use support::application::Application;
 use support::node::{self, Cluster, Node, Via, http_get};
 use support::traffic::{Load, Traffic};
 use support::{SOON, eventually, free_port, promise};
+
+use crate::program_site::ProgramSite;
 
 /// The default of `lb.hold`: how long a balancer holds a request for which it has no backend.
 const HOLD: Duration = Duration::from_secs(5);
 /// A setting of `[lb]` for tests in which no program runs for a while. On a busy machine, that can outlast [`HOLD`].
 const LONG_HOLD: &str = "hold = \"15s\"";
 
-/// A balancer, and its only backend, which runs an application.
-struct Site {
-    lb: Node,
-    listen: SocketAddr,
-    application: Application,
-    backend: Node,
-    /// Dropped last, so that the nodes of a failed test can print their logs.
-    cluster: Cluster,
+/// Starts a site with one balancer, which has the settings `lb`. The other arguments are as for [`ProgramSite::start`].
+fn start(via: Via, lb: &str, port: &str, arguments: &[&str]) -> ProgramSite {
+    let site = ProgramSite::start(Cluster::new(), &[&format!("{}{lb}", via.setting())], port, "", arguments);
+    site.balancers[0].wait_ready_via("web", 1, via);
+    site
 }
 
-impl Site {
-    /// Starts a site whose backend gives the application a free port.
-    fn new(via: Via, arguments: &[&str]) -> Self {
-        Self::start(via, "auto", Application::command_without_port, "", arguments)
-    }
-
-    /// Starts a site whose application has a fixed port.
-    fn with_fixed_port(via: Via) -> Self {
-        Self::start(via, "", Application::command, LONG_HOLD, &[])
-    }
-
-    /// Starts a site. `port` is that of the application; empty: its own. `lb` has settings of the balancer.
-    fn start(via: Via, port: &str, command: fn(&Application) -> Vec<String>, lb: &str, arguments: &[&str]) -> Self {
-        let cluster = Cluster::new();
-        let (lb, listen) = (cluster.balancer("lb", &format!("{}{lb}", via.setting())), cluster.listen());
-        let application = Application::new(cluster.directory.path());
-        let port = if port.is_empty() { application.port.to_string() } else { port.to_owned() };
-        let app = format!("web:{port},listen={}", listen.port());
-        // The file `start` replaces the application at its next start.
-        let start = cluster.path("start").display().to_string();
-        let script = format!("if [ -e {start} ]; then . {start}; fi; exec \"$@\"");
-        let command = command(&application);
-        let words =
-            ["--app", &app, "--", "sh", "-c", &script, "sh"].into_iter().chain(command.iter().map(String::as_str));
-        let arguments: Vec<&str> = arguments.iter().copied().chain(words).collect();
-        let backend = cluster.start("backend", "a", "", &arguments);
-        lb.wait_ready_via("web", 1, via);
-        Self { lb, listen, application, backend, cluster }
-    }
-
-    /// Lets the next start of the program run a shell script instead of the application.
-    fn replace_program(&self, script: &str) {
-        fs::write(self.cluster.path("start"), script).unwrap();
-    }
-
-    /// Waits until the application has begun to execute the request with this id.
-    fn wait_open(&self, id: &str) {
-        let log = || fs::read_to_string(&self.application.log).unwrap_or_default();
-        eventually("the request is open", || log().lines().any(|line| line == id));
-    }
-
-    /// Runs `scrimp restart`. Returns its exit status and its output.
-    fn restart(&self, arguments: &[&str]) -> (Option<i32>, String) {
-        let admin = format!("unix:{}", self.backend.socket.display());
-        let (status, text) = node::run(&[&["restart", "--admin", &admin], arguments].concat());
-        println!("{text}");
-        (status.code(), text)
-    }
+/// Waits until the application has begun to execute the request with this id.
+fn wait_open(site: &ProgramSite, id: &str) {
+    let log = || fs::read_to_string(&site.application.log).unwrap_or_default();
+    eventually("the request is open", || log().lines().any(|line| line == id));
 }
 
 /// Returns the process id of the node's program, or `None` while it does not run.
@@ -103,8 +57,8 @@ fn killed_program_is_started_again_without_a_failed_get_in_the_tunnel() {
 }
 
 fn kill_program(via: Via) {
-    let site = Site::start(via, "auto", Application::command_without_port, LONG_HOLD, &["--restart", "on-failure"]);
-    let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::light() });
+    let site = start(via, LONG_HOLD, "auto", &["--restart", "on-failure"]);
+    let traffic = Traffic::start(&site.listen, Load { has_posts: false, slow_every: 0, ..Load::light() });
     traffic.wait_for(50);
     kill(&site.backend);
     let problem = site.backend.wait_problem(&["sh exited with status 137 (signal 9)"]);
@@ -113,7 +67,7 @@ fn kill_program(via: Via) {
     assert!(ends.iter().any(|end| problem.ends_with(end)), "{problem}");
     eventually("the log names the pause", || site.backend.log().contains("(signal 9), next start in 1 s"));
     eventually("the program runs again", || pid(&site.backend).is_some());
-    site.lb.wait_ready_backends("web", 1);
+    site.balancers[0].wait_ready_backends("web", 1);
     traffic.wait_for(50);
     let account = traffic.stop([&site.application]);
     account.check_all_answered();
@@ -191,19 +145,19 @@ fn restarts_of_the_only_program_fail_no_request_in_the_tunnel() {
 }
 
 fn restart_under_load(via: Via) {
-    let site = Site::new(via, &[]);
-    let traffic = Traffic::start(&[site.listen], Load { slow_every: 100, ..Load::light() });
+    let site = start(via, "", "auto", &[]);
+    let traffic = Traffic::start(&site.listen, Load { slow_every: 100, ..Load::light() });
     // This request takes longer than the trial of the new program.
     let long = std::thread::spawn({
-        let listen = site.listen;
+        let listen = site.listen[0];
         move || http_get(listen, "x", "/1000000000/8000").unwrap()
     });
-    site.wait_open("1000000000");
+    wait_open(&site, "1000000000");
     for _ in 0..2 {
         traffic.wait_for(200);
         let (old, began) = (pid(&site.backend), Instant::now());
-        let (status, text) = site.restart(&[]);
-        assert!(status == Some(0) && text.contains(" serves now"), "{status:?} {text}{}", site.backend.log());
+        let (status, text) = site.run(&["restart"]);
+        assert!(status == 0 && text.contains(" serves now"), "{status} {text}{}", site.backend.log());
         assert!(pid(&site.backend).is_some_and(|new| Some(new) != old), "{old:?}");
         println!("restarted after {} ms", began.elapsed().as_millis());
     }
@@ -212,22 +166,22 @@ fn restart_under_load(via: Via) {
     let account = traffic.stop([&site.application]);
     println!("{account}");
     account.check_all_answered();
-    assert_eq!(node::ready(&site.lb.json("/v1/apps"), "web"), 1);
+    assert_eq!(node::ready(&site.balancers[0].json("/v1/apps"), "web"), 1);
 }
 
 #[test]
 fn failed_restart_changes_nothing() {
-    let site = Site::new(Via::Direct, &[]);
-    let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::light() });
+    let site = start(Via::Direct, "", "auto", &[]);
+    let traffic = Traffic::start(&site.listen, Load { slow_every: 0, ..Load::light() });
     let old = pid(&site.backend);
-    site.replace_program("exit 3");
-    let (status, text) = site.restart(&[]);
+    site.install("exit 3");
+    let (status, text) = site.run(&["restart"]);
     let reason = "nothing has changed: the new sh exited with status 3";
-    assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
-    site.replace_program("exec sleep 60");
-    let (status, text) = site.restart(&["--deadline", "3s"]);
+    assert!(status == 1 && text.contains(reason), "{status} {text}");
+    site.install("exec sleep 60");
+    let (status, text) = site.run(&["restart", "--deadline", "3s"]);
     let reason = "nothing has changed: web does not answer within 3s: cannot connect to 127.0.0.1:";
-    assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
+    assert!(status == 1 && text.contains(reason), "{status} {text}");
     assert!(text.contains("must listen at the port in the variable PORT"), "{text}");
     assert_eq!(pid(&site.backend), old);
     traffic.wait_for(50);
@@ -245,16 +199,16 @@ fn old_program_takes_over_again_if_the_new_one_crashes_in_the_tunnel() {
 }
 
 fn crash_new_program(via: Via) {
-    let site = Site::new(via, &[]);
-    let traffic = Traffic::start(&[site.listen], Load { has_posts: false, slow_every: 0, ..Load::light() });
+    let site = start(via, "", "auto", &[]);
+    let traffic = Traffic::start(&site.listen, Load { has_posts: false, slow_every: 0, ..Load::light() });
     let old = pid(&site.backend);
     // The new program crashes 0.5 s after it has taken over.
     let log = site.cluster.path("a.log");
     let wait = format!("until grep -q 'takes over from process' {}; do sleep 0.05; done", log.display());
-    site.replace_program(&format!("\"$@\" & {wait}; sleep 0.5; exit 3"));
-    let (status, text) = site.restart(&[]);
+    site.install(&format!("\"$@\" & {wait}; sleep 0.5; exit 3"));
+    let (status, text) = site.run(&["restart"]);
     let reason = "serves again: the new sh exited with status 3";
-    assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
+    assert!(status == 1 && text.contains(reason), "{status} {text}");
     assert_eq!(pid(&site.backend), old);
     traffic.wait_for(50);
     traffic.stop([&site.application]).check_all_answered();
@@ -271,35 +225,35 @@ fn restart_at_a_fixed_port_holds_requests_in_the_tunnel() {
 }
 
 fn restart_at_fixed_port(via: Via) {
-    let mut site = Site::with_fixed_port(via);
-    let traffic = Traffic::start(&[site.listen], Load { slow_every: 0, ..Load::light() });
+    let mut site = start(via, LONG_HOLD, "", &[]);
+    let traffic = Traffic::start(&site.listen, Load { slow_every: 0, ..Load::light() });
     traffic.wait_for(50);
     let old = pid(&site.backend);
-    let (status, text) = site.restart(&[]);
-    assert!(status == Some(0) && pid(&site.backend) != old, "{status:?} {text}{}", site.backend.log());
+    let (status, text) = site.run(&["restart"]);
+    assert!(status == 0 && pid(&site.backend) != old, "{status} {text}{}", site.backend.log());
     traffic.wait_for(50);
     let account = traffic.stop([&site.application]);
     account.check_all_answered();
     promise::time("the longest request", account.longest(), HOLD);
 
-    site.replace_program("exit 3");
-    let (status, text) = site.restart(&[]);
+    site.install("exit 3");
+    let (status, text) = site.run(&["restart"]);
     let reason = "the new sh exited with status 3. The old one had ended before, because its port is fixed";
-    assert!(status == Some(1) && text.contains(reason), "{status:?} {text}");
+    assert!(status == 1 && text.contains(reason), "{status} {text}");
     assert_eq!(site.backend.wait_end().code(), Some(3));
 }
 
 #[test]
 fn program_with_a_fixed_port_beside_auto_is_restarted_in_place() {
     let (fixed, listen) = (free_port(), free_port());
-    let site = Site::new(Via::Direct, &["--app", &format!("admin:{fixed}/tcp,listen={listen}")]);
+    let site = start(Via::Direct, "", "auto", &["--app", &format!("admin:{fixed}/tcp,listen={listen}")]);
     let takeovers = || site.backend.log().matches("takes over from process").count();
     // From its next start on, the program also serves the fixed port.
-    site.replace_program(&format!("PORT={fixed} \"$@\" &"));
-    assert_eq!((site.restart(&[]).0, takeovers()), (Some(0), 1), "the port did not belong to the program");
+    site.install(&format!("PORT={fixed} \"$@\" &"));
+    assert_eq!((site.run(&["restart"]).0, takeovers()), (0, 1), "the port did not belong to the program");
     eventually("the program has the fixed port", || TcpStream::connect(("127.0.0.1", fixed)).is_ok());
     let old = pid(&site.backend);
-    assert_eq!((site.restart(&[]).0, takeovers()), (Some(0), 1));
+    assert_eq!((site.run(&["restart"]).0, takeovers()), (0, 1));
     assert_ne!(pid(&site.backend), old);
 }
 
@@ -314,15 +268,15 @@ fn stop_signal_waits_for_requests_at_the_old_program_in_the_tunnel() {
 }
 
 fn stop_during_restart(via: Via) {
-    let mut site = Site::new(via, &[]);
+    let mut site = start(via, "", "auto", &[]);
     let slow = std::thread::spawn({
-        let listen = site.listen;
+        let listen = site.listen[0];
         move || http_get(listen, "x", "/1/3000").unwrap()
     });
-    site.wait_open("1");
+    wait_open(&site, "1");
     let old = pid(&site.backend);
     std::thread::scope(|scope| {
-        let restart = scope.spawn(|| site.restart(&[]));
+        let restart = scope.spawn(|| site.run(&["restart"]));
         eventually("the new program serves", || pid(&site.backend) != old);
         site.backend.signal(Signal::TERM);
         restart.join().unwrap();

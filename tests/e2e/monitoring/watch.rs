@@ -1,7 +1,6 @@
 //! `scrimp restart --watch`, which takes a bad version back, and the progress, output and events of each deploy.
 
 use std::fs::{self, File};
-use std::net::SocketAddr;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -12,55 +11,17 @@ use support::node::{self, Cluster, Node, Successor, http_get};
 use support::traffic::{Load, Traffic};
 use support::{PATIENCE, Running, eventually, eventually_within, promise};
 
+use crate::program_site::ProgramSite;
+
 /// A watch that only a failure ends, in the time of a test.
 const LONG: &[&str] = &["--watch", "50s"];
 /// A page that fails with each [`FAIL_EVERY`].
 const BROKEN_PAGE: &str = "/0/0";
 
-/// Balancers, and one backend that runs the application `web`.
-struct Site {
-    balancers: Vec<Node>,
-    /// The address of `web` at each balancer.
-    listen: Vec<SocketAddr>,
-    backend: Node,
-    application: Application,
-    /// Dropped last, so that the nodes of a failed test can print their logs.
-    cluster: Cluster,
-}
-
-impl Site {
+/// The steps of the tests in this file.
+impl ProgramSite {
     fn new(balancers: usize) -> Self {
-        Self::start(Cluster::new(), &vec![""; balancers], "auto", "")
-    }
-
-    /// Starts a balancer with each of the settings in `balancers`, at most two. `port` is the part of `--app` after the
-    /// name; empty: a fixed port. `script` is the first version: see [`Site::install`].
-    fn start(cluster: Cluster, balancers: &[&str], port: &str, script: &str) -> Self {
-        let (first, [a, b, c, _]) = (cluster.listen(), cluster.ip.octets());
-        let listen = [first, ([a, b, c, 255], first.port()).into()][..balancers.len()].to_vec();
-        let start = |at: usize| {
-            let config = format!("[lb]\nbind = [\"{}\"]\n{}", listen[at].ip(), balancers[at]);
-            cluster.start("lb", &format!("lb{at}"), &config, &[])
-        };
-        let balancers: Vec<Node> = (0..balancers.len()).map(start).collect();
-        let application = Application::new(cluster.directory.path());
-        let (port, command) = match port {
-            "" => (application.port.to_string(), application.command()),
-            port => (port.to_owned(), application.command_without_port()),
-        };
-        fs::write(cluster.path("version"), script).unwrap();
-        let app = format!("web:{port},listen={}", first.port());
-        let script = format!(". {}; exec \"$@\"", cluster.path("version").display());
-        let words = ["--app", &app, "--", "sh", "-c", &script, "sh"];
-        let words: Vec<&str> = words.into_iter().chain(command.iter().map(String::as_str)).collect();
-        let backend = cluster.start("backend", "a", "", &words);
-        balancers.iter().for_each(|lb| lb.wait_ready_backends("web", 1));
-        Self { balancers, listen, backend, application, cluster }
-    }
-
-    /// Makes the program run this shell script before the application, from its next start on.
-    fn install(&self, script: &str) {
-        fs::write(self.cluster.path("version"), script).unwrap();
+        Self::start(Cluster::new(), &vec![""; balancers], "auto", "", &[])
     }
 
     fn traffic(&self) -> Traffic {
@@ -69,18 +30,11 @@ impl Site {
         traffic
     }
 
-    fn run(&self, words: &[&str]) -> (Option<i32>, String) {
-        let admin = format!("unix:{}", self.backend.socket.display());
-        let (status, text) = node::run(&[words, &["--admin", &admin]].concat());
-        println!("{text}");
-        (status.code(), text)
-    }
-
     /// Runs `scrimp restart`, which must end with `status` and print all `fragments`. Returns its output.
     #[track_caller]
     fn restart(&self, arguments: &[&str], status: i32, fragments: &[&str]) -> String {
         let (ended, text) = self.run(&[&["restart"], arguments].concat());
-        assert!(ended == Some(status) && fragments.iter().all(|part| text.contains(part)), "{ended:?} {text}");
+        assert!(ended == status && fragments.iter().all(|part| text.contains(part)), "{ended} {text}");
         text
     }
 
@@ -137,7 +91,7 @@ fn failing(every: u64) -> String {
 
 #[test]
 fn version_that_answers_500_is_taken_back_within_4_s() {
-    let site = Site::new(2);
+    let site = ProgramSite::new(2);
     let (traffic, old) = (site.traffic(), site.pid());
     site.install(&format!("echo the database is gone; {}", failing(1)));
     let fragments =
@@ -160,7 +114,7 @@ fn version_that_answers_500_is_taken_back_within_4_s() {
 /// Outlier detection takes the requests away from the new port, so the watch must not wait for more of them.
 #[test]
 fn bad_version_beside_good_backends_is_taken_back() {
-    let site = Site::new(1);
+    let site = ProgramSite::new(1);
     let mut others = ["b", "c"].map(|name| {
         let application = Application::new(site.cluster.directory.path());
         (
@@ -178,7 +132,7 @@ fn bad_version_beside_good_backends_is_taken_back() {
 
 #[test]
 fn good_version_stays_although_a_page_fails_in_both() {
-    let site = Site::start(Cluster::new(), &["", ""], "auto", &failing(5));
+    let site = ProgramSite::start(Cluster::new(), &["", ""], "auto", &failing(5), &[]);
     let (traffic, old, began) = (site.traffic(), site.pid(), Instant::now());
     site.restart(&["--watch", "5s"], 0, &["serves now", "with the old program it was ", "is on trial for 5s"]);
     assert!(began.elapsed() >= Duration::from_secs(5) && site.pid() != old);
@@ -190,7 +144,7 @@ fn good_version_stays_although_a_page_fails_in_both() {
 #[test]
 #[ignore = "slow: waits until errors are 10 s old"]
 fn old_program_is_measured_by_its_recent_requests() {
-    let site = Site::start(Cluster::new(), &[""], "auto", &failing(u64::MAX));
+    let site = ProgramSite::start(Cluster::new(), &[""], "auto", &failing(u64::MAX), &[]);
     site.ask(0, 200, 500);
     let _traffic = site.traffic();
     site.install(&failing(1));
@@ -204,7 +158,7 @@ fn old_program_is_measured_by_its_recent_requests() {
 
 #[test]
 fn closed_connections_and_a_crash_cause_a_rollback() {
-    let site = Site::new(1);
+    let site = ProgramSite::new(1);
     let (traffic, old) = (site.traffic(), site.pid());
     site.install(&format!("export {CLOSE_EVERY}=2"));
     site.restart(LONG, 1, &["serves again: ", "requests to web failed"]);
@@ -221,14 +175,14 @@ fn closed_connections_and_a_crash_cause_a_rollback() {
 
 #[test]
 fn watch_outlasts_its_client_a_reload_and_the_balancers() {
-    let mut site = Site::new(2);
+    let mut site = ProgramSite::new(2);
     let old = site.pid();
     site.install(&failing(1));
     let client = site.begin_watch();
     site.ask(0, 2, 500);
     site.ask(1, 2, 500);
     site.restart(&[], 1, &["another restart is watching"]);
-    assert_eq!(site.run(&["reload"]).0, Some(0));
+    assert_eq!(site.run(&["reload"]).0, 0);
     site.wait_printed("4 of 4 requests failed");
     drop(client);
     site.balancers[1].kill();
@@ -243,7 +197,7 @@ fn watch_outlasts_its_client_a_reload_and_the_balancers() {
 
 #[test]
 fn stop_signal_ends_the_watch_and_both_programs() {
-    let mut site = Site::new(1);
+    let mut site = ProgramSite::new(1);
     let old = site.pid();
     let mut client = site.begin_watch();
     let new = site.pid();
@@ -256,7 +210,7 @@ fn stop_signal_ends_the_watch_and_both_programs() {
 
 #[test]
 fn bad_version_stays_if_the_old_program_has_died() {
-    let site = Site::new(1);
+    let site = ProgramSite::new(1);
     let old = site.pid();
     site.ask(0, 50, 200);
     site.install(&failing(1));
@@ -270,7 +224,7 @@ fn bad_version_stays_if_the_old_program_has_died() {
 
 #[test]
 fn program_that_fails_its_health_check_is_taken_back() {
-    let site = Site::start(Cluster::new(), &[""], "auto,health=/up", "");
+    let site = ProgramSite::start(Cluster::new(), &[""], "auto,health=/up", "", &[]);
     let old = site.pid();
     let second = Application::new(site.cluster.directory.path());
     site.install(&format!("exec {}", second.command_without_port().join(" ")));
@@ -286,20 +240,20 @@ fn watch_says_what_it_could_not_check() {
     let target = cluster.path("nginx.conf");
     let generate =
         format!("mode = \"generate\"\n[lb.generate]\ntarget = {target:?}\ncheck = [\"true\"]\nreload = [\"true\"]");
-    let site = Site::start(cluster, &["", &generate], "auto", "");
+    let site = ProgramSite::start(cluster, &["", &generate], "auto", "", &[]);
     site.restart(&["--watch", "3s"], 0, &["web got no requests", "balancer lb1 is in generate mode"]);
     site.wait_deploys(&["succeeded"]);
 }
 
 #[test]
 fn watch_of_tcp_says_that_it_sees_no_responses() {
-    let site = Site::start(Cluster::new(), &[""], "auto/tcp", "");
+    let site = ProgramSite::start(Cluster::new(), &[""], "auto/tcp", "", &[]);
     site.restart(&["--watch", "3s"], 0, &["see no responses of a tcp application"]);
 }
 
 #[test]
 fn fixed_port_refuses_a_watch_but_has_output_and_events() {
-    let site = Site::start(Cluster::new(), &[""], "", "");
+    let site = ProgramSite::start(Cluster::new(), &[""], "", "", &[]);
     let old = site.pid();
     site.restart(LONG, 1, &["nothing has changed: --watch needs port auto"]);
     site.restart(&["--watch", "0s"], 1, &["watch is not a duration above 0"]);
@@ -313,7 +267,7 @@ fn fixed_port_refuses_a_watch_but_has_output_and_events() {
 
 #[test]
 fn failed_restart_shows_the_last_output_safely() {
-    let site = Site::new(1);
+    let site = ProgramSite::new(1);
     site.install(r"seq 100000; printf 'a secret \033[2J\n' >&2; exit 3");
     let text = site.restart(&[], 1, &["nothing has changed", "| 100000\n", r"| a secret \u{1b}[2J"]);
     assert!(text.lines().count() < 30 && !text.contains('\x1b'), "{text}");
