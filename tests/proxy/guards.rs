@@ -20,12 +20,12 @@ const BOB: &str = "bob:$2b$10$KsUSuk0DpcXZM2arwY55He7Vkw4ObBCyl1fw1lAutk3o89PTnF
 const TRUSTED: u8 = 250;
 
 /// A proxy with two workers, and an application that answers with the request.
-struct Site {
+struct GuardedProxy {
     proxy: HttpProxy,
     origin: Origin,
 }
 
-impl Site {
+impl GuardedProxy {
     fn new(change: impl FnOnce(&mut AppSettings)) -> Self {
         let origin = Origin::mirror();
         let proxy = HttpProxy::with(&[origin.address], |config| {
@@ -97,7 +97,7 @@ fn retry_after(answer: &Message) -> u64 {
 
 #[test]
 fn client_gets_its_rate_over_many_connections_and_workers() {
-    let site = Site::new(|settings| settings.rate = Some("100/s".parse().unwrap()));
+    let site = GuardedProxy::new(|settings| settings.rate = Some("100/s".parse().unwrap()));
     let seconds: usize = short_or_full(2, 10);
     let (wanted, admitted, began) = (100 + 100 * seconds, AtomicUsize::new(0), Instant::now());
     let is_running = || admitted.load(SeqCst) < wanted && began.elapsed() < 2 * PATIENCE;
@@ -128,7 +128,7 @@ fn client_gets_its_rate_over_many_connections_and_workers() {
 
 #[test]
 fn rate_counts_by_rule_and_original_client() {
-    let site = Site::new(|settings| {
+    let site = GuardedProxy::new(|settings| {
         (settings.rate, settings.burst) = (Some("1/h".parse().unwrap()), 2.try_into().ok());
         settings.rules.push(Rule { rate: Some("off".parse().unwrap()), ..rule("/free") });
         settings.rules.push(Rule { rate: Some("1/h".parse().unwrap()), ..rule("/login") });
@@ -159,7 +159,7 @@ fn rate_counts_by_rule_and_original_client() {
 }
 
 /// Sends the head of an upload, and waits until the proxy asks for the body.
-fn begin_upload(site: &Site, client: u8, path: &str, headers: &str) -> Wire {
+fn begin_upload(site: &GuardedProxy, client: u8, path: &str, headers: &str) -> Wire {
     let mut wire = site.connect(client);
     wire.send(format!(
         "PUT {path} HTTP/1.1\r\nhost: a.example\r\nexpect: 100-continue\r\ncontent-length: 2\r\n{headers}\r\n"
@@ -175,7 +175,7 @@ fn finish_upload(wire: &mut Wire) -> Message {
 
 #[test]
 fn application_gets_the_verified_name_and_no_password() {
-    let site = Site::new(admin(ANN));
+    let site = GuardedProxy::new(admin(ANN));
     let forged = "X-Forwarded-User: root\r\nX_Forwarded_User: root\r\nx-forwarded-user: root\r\n";
     for client in [2, TRUSTED] {
         let answer = site.get(client, "/admin", &(login("ann:first:ä") + forged));
@@ -214,7 +214,7 @@ fn application_gets_the_verified_name_and_no_password() {
 
 #[test]
 fn redirect_and_body_limit_come_after_the_password() {
-    let site = Site::new(|settings| {
+    let site = GuardedProxy::new(|settings| {
         (settings.users, settings.max_body) = (Some(ANN.parse().unwrap()), Some("1".parse().unwrap()));
         settings.rules.push(Rule { redirect: Some("https://b.example/".parse().unwrap()), ..rule("/old") });
     });
@@ -226,7 +226,7 @@ fn redirect_and_body_limit_come_after_the_password() {
 
 #[test]
 fn ten_wrong_passwords_block_that_client_alone() {
-    let site = Site::new(admin(ANN));
+    let site = GuardedProxy::new(admin(ANN));
     for number in 0..10 {
         assert_eq!(site.get(2, "/admin", "").status(), 401, "this is no wrong password");
         assert_eq!(site.get(2, "/admin", &login("ann:first:ä")).status(), 200);
@@ -241,7 +241,7 @@ fn ten_wrong_passwords_block_that_client_alone() {
 
 #[test]
 fn upload_meets_the_protections_that_began_meanwhile() {
-    let site = Site::new(admin(ANN));
+    let site = GuardedProxy::new(admin(ANN));
     let mut anonymous = begin_upload(&site, 2, "/new", "");
     let mut stale = begin_upload(&site, 2, "/admin/changed", &login("ann:first:ä"));
     let mut valid = begin_upload(&site, 2, "/admin", &login("ann:first:ä"));
@@ -259,7 +259,7 @@ fn upload_meets_the_protections_that_began_meanwhile() {
 
 #[test]
 fn flood_of_wrong_passwords_leaves_visitors_their_response_time() {
-    let site = Site::new(admin(BOB));
+    let site = GuardedProxy::new(admin(BOB));
     assert_eq!(site.get(2, "/admin", &login("bob:slow")).status(), 200);
     let (guesses, addresses, is_over) = (AtomicUsize::new(0), AtomicUsize::new(0), AtomicBool::new(false));
     let (wanted, began): (usize, _) = (short_or_full(8, 100), Instant::now());

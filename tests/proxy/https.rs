@@ -30,15 +30,15 @@ fn host(name: &str, site: &TestCertificate) -> Arc<ManagedCertificate> {
 }
 
 /// A proxy that gets certificates by itself, with ports for HTTP and HTTPS.
-struct Site {
-    proxy: TestProxy,
-    clear: Port,
-    sealed: Port,
+pub(crate) struct HttpsProxy {
+    pub(crate) proxy: TestProxy,
+    pub(crate) clear: Port,
+    pub(crate) sealed: Port,
     managed: Managed,
 }
 
-impl Site {
-    fn new(change: impl FnOnce(&mut Config)) -> Self {
+impl HttpsProxy {
+    pub(crate) fn new(change: impl FnOnce(&mut Config)) -> Self {
         let other = TestProxy::new();
         let (clear, sealed) = (other.free_port(), other.free_port());
         let proxy = TestProxy::with(|config| {
@@ -89,7 +89,7 @@ impl Site {
 
 #[test]
 fn challenges_are_answered_on_both_ports() {
-    let mut site = Site::new(|_| {});
+    let mut site = HttpsProxy::new(|_| {});
     let origin = Origin::named("backend");
     // No application is there, and the name is not known yet.
     site.update(|managed| managed.pending = vec!["a.com".parse().unwrap()], &[]);
@@ -127,7 +127,7 @@ fn challenges_are_answered_on_both_ports() {
 
 #[test]
 fn application_gets_challenges_if_another_program_has_port_443() {
-    let mut site = Site::new(|_| {});
+    let mut site = HttpsProxy::new(|_| {});
     let _other = TcpListener::bind(site.proxy.address(site.sealed)).unwrap();
     let origin = Origin::named("backend");
     let node = Node::new(1, vec![http_app("web", site.clear, origin.address, &["a.com"], "/")]);
@@ -142,7 +142,7 @@ fn application_gets_challenges_if_another_program_has_port_443() {
 fn port_80_stays_closed_without_redirects_and_managed_names() {
     let authority = Authority::new();
     let file = authority.site("file", &["a.com", "b.com"]);
-    let mut site = Site::new(|config| {
+    let mut site = HttpsProxy::new(|config| {
         config.certificates = vec![file.files.clone()];
         config.https.redirect = false;
     });
@@ -168,7 +168,7 @@ fn certificates_of_files_win_over_managed_ones() {
     let expired = authority.site_with("expired", &["old.com"], |wanted| {
         valid(wanted, SystemTime::now() - 9 * DAY, SystemTime::now() - 8 * DAY);
     });
-    let mut site = Site::new(|config| config.certificates = vec![file.files.clone()]);
+    let mut site = HttpsProxy::new(|config| config.certificates = vec![file.files.clone()]);
     let origin = Origin::named("backend");
     let node = Node::new(1, vec![http_app("web", site.sealed, origin.address, &[], "/")]);
     let first = vec![host("a.com", &a), host("x.wild.com", &x), host("b.com", &old), host("old.com", &expired)];
@@ -199,7 +199,7 @@ fn certificates_of_files_win_over_managed_ones() {
 fn client_without_a_host_name_gets_the_certificate_of_the_address() {
     let authority = Authority::new();
     let [v4, v6, named] = ["203.0.113.7", "2001:db8::7", "a.com"].map(|name| authority.site(name, &[name]));
-    let mut site = Site::new(|_| {});
+    let mut site = HttpsProxy::new(|_| {});
     let origin = Origin::named("backend");
     let node = Node::new(1, vec![http_app("web", site.clear, origin.address, &[], "/")]);
     let address =
@@ -231,7 +231,7 @@ fn validate(address: SocketAddr, name: &str) -> Option<CertificateDer<'static>> 
 #[test]
 #[ignore = "needs openssl"]
 fn tls_alpn_challenge_is_answered() {
-    let mut site = Site::new(|_| {});
+    let mut site = HttpsProxy::new(|_| {});
     let origin = Origin::named("backend");
     let node = Node::new(1, vec![http_app("web", site.clear, origin.address, &["a.com", "b.com"], "/")]);
     let digest = [0x5a; 32];
@@ -257,11 +257,11 @@ fn tls_alpn_challenge_is_answered() {
 fn port_80_redirects_once_every_balancer_has_the_certificate() {
     let authority = Authority::new();
     let [a, own] = ["a.com", "own.com"].map(|name| authority.site(name, &[name]));
-    let mut site = Site::new(|config| {
+    let mut site = HttpsProxy::new(|config| {
         config.trusted_proxies = vec!["127.0.0.2/32".parse().unwrap()];
         config.https.hsts = Some("max-age=100".to_owned());
     });
-    let has_hsts = |site: &Site| {
+    let has_hsts = |site: &HttpsProxy| {
         let (head, _) = get(&mut site.connect(Some("a.com")).unwrap(), "a.com", "/").unwrap();
         head.contains("\r\nstrict-transport-security: max-age=100\r\n")
     };
@@ -298,7 +298,7 @@ fn port_80_redirects_once_every_balancer_has_the_certificate() {
 fn change_among_many_certificates_loads_only_new_keys() {
     let authority = Authority::new();
     let site_files = authority.site("one", &["a.com"]);
-    let mut site = Site::new(|_| {});
+    let mut site = HttpsProxy::new(|_| {});
     let origin = Origin::named("backend");
     let node = Node::new(1, vec![http_app("web", site.clear, origin.address, &["n0.com"], "/")]);
     let all: Vec<_> = (0..200).map(|number| host(&format!("n{number}.com"), &site_files)).collect();

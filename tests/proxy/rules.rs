@@ -1,41 +1,28 @@
 //! Request and response rules hold alike for clients of HTTP/1.1 and HTTP/2.
 
-use scrimp_model::name::Port;
 use support::tls::Authority;
-use support::{Node, Origin, TestProxy, Wire, frames, http_app, require};
+use support::{Node, Origin, Wire, frames, http_app, require};
 
-/// A proxy with HSTS and one application at `a.example/app` on its HTTPS port.
-struct Site {
-    proxy: TestProxy,
-    clear: Port,
-    sealed: Port,
-    _origin: Origin,
-    _authority: Authority,
-}
+use crate::https::HttpsProxy;
 
-impl Site {
-    fn new() -> Self {
-        let authority = Authority::new();
-        let certificate = authority.site("a", &["a.example"]);
-        let other = TestProxy::new();
-        let (clear, sealed) = (other.free_port(), other.free_port());
-        let proxy = TestProxy::with(|config| {
-            config.certificates = vec![certificate.files.clone()];
-            (config.https.clear_port, config.https.tls_port) = (clear, sealed);
-            config.https.hsts = Some("max-age=100".to_owned());
-        });
-        let response = "HTTP/1.1 200 OK\r\nStrict-Transport-Security: max-age=1\r\ncontent-length: 0\r\n\r\n";
-        let origin = Origin::http(move |_| Some(response.into()));
-        let app = http_app("web", sealed, origin.address, &["a.example"], "/app");
-        proxy.publish_and_open(&[Node::new(1, vec![app])], sealed);
-        proxy.until_open(clear);
-        Self { proxy, clear, sealed, _origin: origin, _authority: authority }
-    }
+/// Starts a proxy with HSTS, and one application at `a.example/app` on its HTTPS port.
+fn start() -> (HttpsProxy, Origin, Authority) {
+    let authority = Authority::new();
+    let site = HttpsProxy::new(|config| {
+        config.certificates = vec![authority.site("a", &["a.example"]).files];
+        config.https.hsts = Some("max-age=100".to_owned());
+    });
+    let response = "HTTP/1.1 200 OK\r\nStrict-Transport-Security: max-age=1\r\ncontent-length: 0\r\n\r\n";
+    let origin = Origin::http(move |_| Some(response.into()));
+    let app = http_app("web", site.sealed, origin.address, &["a.example"], "/app");
+    site.proxy.publish_and_open(&[Node::new(1, vec![app])], site.sealed);
+    site.proxy.until_open(site.clear);
+    (site, origin, authority)
 }
 
 #[test]
 fn redirect_answers_both_versions() {
-    let site = Site::new();
+    let (site, _origin, _authority) = start();
     let location = format!("https://a.example:{}/app?x", site.sealed);
     let mut wire = Wire::new(site.proxy.connect(site.clear));
     // The body is read, so the connection stays open for the next request.
@@ -54,7 +41,7 @@ fn redirect_answers_both_versions() {
 #[test]
 #[ignore = "needs curl"]
 fn hsts_is_set_once_in_every_response() {
-    let site = Site::new();
+    let (site, _origin, _authority) = start();
     let address = site.proxy.address(site.sealed);
     for (option, version) in [("--http1.1", "http/1.1"), ("--http2", "http/2")] {
         // The backend's response, a page, and the page for a request that is refused while it is parsed.

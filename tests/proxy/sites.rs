@@ -14,12 +14,12 @@ use support::http_proxy::{HttpProxy, without_timeouts};
 use support::{Message, Node, Origin, TestProxy, Wire, http_app, short_or_full, until};
 
 /// A proxy with one application for `a.example` and `b.example`.
-struct Site {
+struct AppProxy {
     proxy: HttpProxy,
     app: App,
 }
 
-impl Site {
+impl AppProxy {
     fn new(origin: &Origin, path: &str, change: impl FnOnce(&mut App)) -> Self {
         Self::with(origin, path, |_| {}, change)
     }
@@ -89,7 +89,7 @@ fn steps_answer_in_their_order_and_are_named() {
         query: false,
         size_max: 1 << 20,
     };
-    let site = Site::with(
+    let site = AppProxy::with(
         &origin,
         "/",
         |config| config.request_log = Some(Arc::new(log)),
@@ -141,7 +141,7 @@ fn max_body_is_exact_for_buffered_and_streamed_bodies() {
             }
             wire.send("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
         });
-        let site = Site::new(&origin, "/", |app| {
+        let site = AppProxy::new(&origin, "/", |app| {
             let settings = app.settings_mut();
             (settings.max_body, settings.buffer_requests) = (bytes(LIMIT as u64), buffer_requests);
             settings.rules = vec![
@@ -180,7 +180,7 @@ fn strip_path_removes_the_prefix_for_both_versions() {
     // A second proxy is the backend that speaks HTTP/2.
     let inner = HttpProxy::new(&[origin.address]);
     for protocol in [Protocol::Http, Protocol::H2c] {
-        let mut site = Site::new(&origin, "/static/", |app| app.settings_mut().strip_path = true);
+        let mut site = AppProxy::new(&origin, "/static/", |app| app.settings_mut().strip_path = true);
         if protocol == Protocol::H2c {
             let app = App { protocol, port: inner.port, listen: site.proxy.free_port(), ..site.app.clone() };
             site.proxy.port = app.listen;
@@ -209,7 +209,7 @@ fn strip_path_names_the_prefix_and_restores_it_in_redirects() {
         Some(format!("HTTP/1.1 302 Found\r\nLocation: {to}\r\nprefix: {prefixes}\r\ncontent-length: 0\r\n\r\n").into())
     });
     let trust = |config: &mut Config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
-    let site = Site::with(&origin, "/app", trust, |app| app.settings_mut().strip_path = true);
+    let site = AppProxy::with(&origin, "/app", trust, |app| app.settings_mut().strip_path = true);
     for (to, location) in [
         ("/login?next=/", "/app/login?next=/"),
         ("/apple", "/app/apple"),
@@ -263,7 +263,7 @@ fn headers_replace_those_of_backends_and_of_own_pages() {
             .into(),
         )
     });
-    let site = Site::new(&origin, "/", |app| {
+    let site = AppProxy::new(&origin, "/", |app| {
         let settings = app.settings_mut();
         settings.compress = true;
         settings.headers =
@@ -300,11 +300,12 @@ fn response_timeout_replaces_that_of_the_balancer() {
     });
     let timeout = |path, ms| Rule { response_timeout_ms: NonZeroU32::new(ms), ..rule(path) };
     let short = |config: &mut Config| config.timeouts.response = Duration::from_millis(100);
-    let site = Site::with(&origin, "/", short, |app| app.settings_mut().rules = vec![timeout("/report", 600_000)]);
+    let site = AppProxy::with(&origin, "/", short, |app| app.settings_mut().rules = vec![timeout("/report", 600_000)]);
     assert_eq!([site.proxy.get("/report").status(), site.proxy.get("/silent").status()], [200, 504]);
 
-    let site =
-        Site::with(&origin, "/", without_timeouts, |app| app.settings_mut().response_timeout_ms = NonZeroU32::new(200));
+    let site = AppProxy::with(&origin, "/", without_timeouts, |app| {
+        app.settings_mut().response_timeout_ms = NonZeroU32::new(200);
+    });
     let began = Instant::now();
     assert_eq!(site.proxy.get("/silent").status(), 504);
     assert!(began.elapsed() >= Duration::from_millis(200));
@@ -320,7 +321,7 @@ fn new_rule_ends_open_connections_and_uploads_of_its_path_only() {
         }
         wire.send("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
     });
-    let mut site = Site::with(&origin, "/", without_timeouts, |app| app.settings_mut().headers = headers(&["A:1"]));
+    let mut site = AppProxy::with(&origin, "/", without_timeouts, |app| app.settings_mut().headers = headers(&["A:1"]));
     let [mut admin, mut chat] = ["/admin/live?x", "/chat"].map(|path| {
         let mut wire = site.proxy.wire();
         wire.send(format!("GET {path} HTTP/1.1\r\nhost: a.example\r\nconnection: upgrade\r\nupgrade: echo\r\n\r\n"));

@@ -66,15 +66,15 @@ fn wait_draining(lb: &Node) {
     lb.wait_json("/v1/apps", "a backend drains", |apps| apps.to_string().contains(r#""state":"draining""#));
 }
 
-/// An application that accepts each upgrade. `/events` is an event stream, `/slow` waits for [`Site::release`], and so does
+/// An application that accepts each upgrade. `/events` is an event stream, `/slow` waits for [`StreamingApp::release`], and so does
 /// the second half of `/download`. Other paths answer with the application's name.
-struct Site {
+struct StreamingApp {
     origin: Origin,
     is_released: Arc<AtomicBool>,
     slow: Arc<AtomicUsize>,
 }
 
-impl Site {
+impl StreamingApp {
     fn new(name: &'static str) -> Self {
         let (is_released, slow) = (Arc::<AtomicBool>::default(), Arc::<AtomicUsize>::default());
         let shared = (Arc::clone(&is_released), Arc::clone(&slow));

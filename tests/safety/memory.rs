@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use std::{fs, thread};
 
-use site::{ATTACKER, Site, VISITOR, http2_start};
+use site::{ATTACKER, AttackedSite, VISITOR, http2_start};
 use support::frames::{Client, END_HEADERS, END_STREAM, HEADERS, request};
 use support::node::Cluster;
 use support::{Origin, Wire, connect_from, eventually, is_ended, ok, tls};
@@ -19,7 +19,7 @@ use support::{Origin, Wire, connect_from, eventually, is_ended, ok, tls};
 const MIB: u64 = 1 << 20;
 
 /// Opens a connection from the attacker that holds about 50 KB: its head is long and never ends.
-fn unfinished_head(site: &Site) -> TcpStream {
+fn unfinished_head(site: &AttackedSite) -> TcpStream {
     let mut stream = connect_from(ATTACKER, site.web).unwrap();
     let _ = write!(stream, "GET / HTTP/1.1\r\nhost: a.example\r\ncookie: {}", "x".repeat(31_000));
     stream
@@ -27,7 +27,7 @@ fn unfinished_head(site: &Site) -> TcpStream {
 
 #[test]
 fn status_names_a_shortage_of_memory_until_it_ends() {
-    let site = Site::start(false, "", "");
+    let site = AttackedSite::start(false, "", "");
     site.set_budget(16 * MIB);
     let mut visitor = connect_from(VISITOR, site.web).unwrap();
     assert_eq!(tls::get(&mut visitor, "a.example", "/").unwrap().1, "welcome");
@@ -43,7 +43,7 @@ fn status_names_a_shortage_of_memory_until_it_ends() {
 
 #[test]
 fn lower_budget_applies_to_open_connections() {
-    let site = Site::start(false, "", "");
+    let site = AttackedSite::start(false, "", "");
     site.set_budget(64 * MIB);
     let attack: Vec<TcpStream> = (0..500).map(|_| unfinished_head(&site)).collect();
     let used = || site.lb.json("/v1/status")["memory"]["used_bytes"].as_u64().unwrap();
@@ -56,7 +56,7 @@ fn lower_budget_applies_to_open_connections() {
 
 #[test]
 fn crowd_of_visitors_replaces_idle_connections_only() {
-    let site = Site::start(false, "workers = 1", "");
+    let site = AttackedSite::start(false, "workers = 1", "");
     site.set_budget(16 * MIB);
     // Each of them takes less than the busy client. Together they take three quarters of the budget.
     let visit = |number: u32| Client::new(connect_from(Ipv4Addr::from(0x7f01_0001 + number), site.web).unwrap());
@@ -91,7 +91,7 @@ fn default_budget_is_a_quarter_of_the_machine() {
 /// handshake began first if `is_early`.
 fn stall_handshakes(count: u32, source: impl Fn(u32) -> [u8; 4], bytes: &[u8], is_early: bool) {
     // With several workers, handshakes do not begin in the order of their connections.
-    let site = Site::start(true, "workers = 1", "connections = 100");
+    let site = AttackedSite::start(true, "workers = 1", "connections = 100");
     let early = is_early.then(|| connect_from(VISITOR, site.web).unwrap());
     let stall = |number| {
         let mut stream = connect_from(source(number), site.web).unwrap();
@@ -125,7 +125,7 @@ fn slow_handshake_outlasts_newer_ones_of_a_busy_address() {
 /// Opens `connections` HTTP/2 connections with a window of 0, and asks for 100 compressed pages on each. Checks that
 /// `visitor` gets a compressed page.
 fn hold_encoders(coding: &str, connections: usize, budget: u64, visitor: Ipv4Addr) {
-    let site = Site::start(false, "workers = 1", "");
+    let site = AttackedSite::start(false, "workers = 1", "");
     site.set_budget(budget);
     let answered = || site.lb.metric("scrimp_http_responses_total{class=\"2xx\"}").unwrap() as usize;
     let mut bytes = http2_start(0);

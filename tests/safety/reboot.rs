@@ -15,14 +15,14 @@ const BACK_WITHIN: Duration = Duration::from_secs(5);
 const SURVIVORS: [&str; 3] = ["a", "b", "lb-2"];
 
 /// Two backends and a balancer, whose gossip ports stay the same. All have one state directory.
-struct Site {
+struct Survivors {
     cluster: Cluster,
     listen: SocketAddr,
     origin: Origin,
     ports: [u16; 3],
 }
 
-impl Site {
+impl Survivors {
     fn new() -> Self {
         let cluster = Cluster::new();
         Self { listen: cluster.listen(), cluster, origin: Origin::named("shop"), ports: SURVIVORS.map(|_| free_port()) }
@@ -46,12 +46,7 @@ impl Site {
         let port = self.ports[SURVIVORS.iter().position(|known| *known == name).unwrap()];
         let bind = format!("127.0.0.1:{port}");
         if name.starts_with("lb") {
-            return self.cluster.start(
-                "lb",
-                name,
-                &format!("[lb]\nbind = [\"{}\"]", self.cluster.ip),
-                &["--bind", &bind],
-            );
+            return self.cluster.balancer_at(self.cluster.ip, name, "", &["--bind", &bind]);
         }
         let app = format!("web:{},listen={}", self.origin.port(), self.listen.port());
         self.cluster.start("backend", name, "", &["--bind", &bind, "--app", &app])
@@ -94,7 +89,7 @@ fn saved_members(directory: &Path) -> Vec<String> {
 }
 
 /// Waits until the address of each survivor is saved, and cuts the power.
-fn cut_power(site: &Site, nodes: [Node; 3]) {
+fn cut_power(site: &Survivors, nodes: [Node; 3]) {
     eventually("the members are saved", || {
         let files = saved_members(site.cluster.directory.path());
         let count = |port: &u16| files.iter().filter(|text| text.contains(&format!(":{port}\n"))).count();
@@ -105,7 +100,7 @@ fn cut_power(site: &Site, nodes: [Node; 3]) {
 
 #[test]
 fn site_is_back_without_its_first_balancer() {
-    let mut site = Site::new();
+    let mut site = Survivors::new();
     let nodes = site.form();
     cut_power(&site, nodes);
     drop(site.boot_all(["a", "b", "lb-2"]));
@@ -114,7 +109,7 @@ fn site_is_back_without_its_first_balancer() {
 
 #[test]
 fn site_is_back_while_the_seed_store_is_down() {
-    let (mut site, silent) = (Site::new(), BlackHole::new());
+    let (mut site, silent) = (Survivors::new(), BlackHole::new());
     let nodes = site.form();
     cut_power(&site, nodes);
     let keys = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
@@ -127,7 +122,7 @@ fn site_is_back_while_the_seed_store_is_down() {
 
 #[test]
 fn orderly_shutdown_and_lonely_reboots_lose_no_address() {
-    let mut site = Site::new();
+    let mut site = Survivors::new();
     let [mut a, mut b, mut lb] = site.form();
     // The backends see the last balancer leave before they stop.
     lb.end();

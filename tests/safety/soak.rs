@@ -20,8 +20,8 @@ use std::{env, fs, thread};
 use cgroup::Cgroup;
 use clients::{Clients, Ports};
 use origin::UdpEcho;
-use support::node::{Cluster, Node, Successor, Via, run};
-use support::tls::Authority;
+use support::node::{Cluster, Node, Successor, Via};
+use support::tls::{self, Authority};
 use support::{Origin, free_port, short_or_full};
 use usage::{Usage, Windows};
 
@@ -39,13 +39,13 @@ struct Backend {
 }
 
 /// The ports, the certificate authority and the cluster of all nodes.
-struct Site {
+struct SoakCluster {
     ports: Ports,
     authority: Authority,
     cluster: Cluster,
 }
 
-impl Site {
+impl SoakCluster {
     fn new(cgroup: Option<&Cgroup>) -> Self {
         let mut cluster = Cluster::new();
         cluster.under = cgroup.map(Cgroup::under).unwrap_or_default();
@@ -55,13 +55,9 @@ impl Site {
 
     /// Returns the configuration of a balancer that listens at `ip`, with a new certificate.
     fn config(&self, ip: Ipv4Addr, round: u32) -> String {
-        let files = self.authority.site(&format!("{ip}-{round}"), &[DOMAIN]).files;
+        let certificate = tls::setting(&self.authority.site(&format!("{ip}-{round}"), &[DOMAIN]).files);
         // Each idle flow holds a descriptor. Many of them would hide a leak.
-        format!(
-            "[lb]\nbind = [\"{ip}\"]\nworkers = 2\n[lb.timeouts]\nudp-idle = \"10s\"\n\
-             [[lb.certificate]]\nchain = {:?}\nkey = {:?}\n",
-            files.chain, files.key
-        )
+        format!("[lb]\nbind = [\"{ip}\"]\nworkers = 2\n[lb.timeouts]\nudp-idle = \"10s\"\n{certificate}")
     }
 
     fn balancer(&self, name: &str, ip: Ipv4Addr) -> Node {
@@ -72,8 +68,7 @@ impl Site {
 
     fn reload(&self, lb: &Node, ip: Ipv4Addr, round: u32) {
         fs::write(&lb.config, self.config(ip, round)).unwrap();
-        let (status, text) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
-        assert!(status.success(), "the reload of {} has failed: {text}", lb.name);
+        lb.expect("reload", 0, &[]);
     }
 
     /// Starts a backend. Only one that `stays` offers `chat`, whose WebSocket a drain would end.
@@ -118,7 +113,7 @@ fn mixed_traffic_and_changes_fail_no_request_and_leak_nothing() {
     let (is_full, length) = (minutes > 0, Duration::from_secs(60 * minutes));
     println!("seed {seed}");
     let cgroup = is_full.then(|| Cgroup::new(MEMORY_LIMIT));
-    let site = Site::new(cgroup.as_ref());
+    let site = SoakCluster::new(cgroup.as_ref());
     let steady_ip = site.cluster.ip;
     let upgraded_ip = Ipv4Addr::from(steady_ip.to_bits() ^ 0x100);
     let (steady, mut upgraded) = (site.balancer("steady", steady_ip), site.balancer("upgraded", upgraded_ip));

@@ -15,13 +15,13 @@ const LARGE_BYTES: usize = 32 << 20;
 const ROUNDS: usize = 5;
 
 /// A balancer, and a backend that offers one server as an HTTP application and as a TCP application.
-struct Site {
+struct MeasuredPath {
     link: Option<DistantLink>,
     _origin: Origin,
     lab: Lab,
 }
 
-impl Site {
+impl MeasuredPath {
     /// Starts a site with the direct path, and one with the tunnel.
     fn both(is_distant: bool) -> [Self; 2] {
         [("[\"0.0.0.0/0\"]", Via::Direct), ("[]", Via::Tunnel)].map(|(direct, via)| Self::new(direct, via, is_distant))
@@ -105,7 +105,7 @@ fn at_once(count: usize, work: fn()) -> f64 {
 #[test]
 #[ignore = "benchmark: measures processor time; needs namespaces"]
 fn tunnel_costs_little_processor_time() {
-    let [direct, tunnel] = Site::both(false);
+    let [direct, tunnel] = MeasuredPath::both(false);
     let keep_alive = || {
         let mut wire = connect(HTTP);
         (0..short_or_full(200, 5000)).for_each(|_| ask(&mut wire));
@@ -129,8 +129,8 @@ fn tunnel_costs_little_processor_time() {
 #[test]
 #[ignore = "benchmark: measures times at a round trip of 50 ms; needs root and Python"]
 fn tunnel_costs_little_time_over_a_distance() {
-    let mut sites = Site::both(true);
-    let compare = |sites: &[Site; 2], what: &str, rounds: usize, measure: fn() -> f64, limit: f64| {
+    let mut sites = MeasuredPath::both(true);
+    let compare = |sites: &[MeasuredPath; 2], what: &str, rounds: usize, measure: fn() -> f64, limit: f64| {
         let ratios = (0..rounds).map(|_| {
             let [direct, tunnel] = sites.each_ref().map(|site| site.lab.inside("lb", measure));
             tunnel / direct

@@ -5,12 +5,11 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-use rustix::process::Signal;
 use rustls::pki_types::CertificateDer;
 use scrimp_model::certificate::issuer_key_and_serial;
 use scrimp_model::pass::{Credentials, IssuedName, Origin as PassOrigin, Pass};
 use support::application::Application;
-use support::node::{Cluster, Node, http_get, ready, write_key};
+use support::node::{Cluster, Node, Successor, http_get, ready, write_key};
 use support::pebble::{Pebble, write_hosts};
 use support::tls::{any_client, connect, leaf, read_head};
 use support::traffic::{Load, Traffic};
@@ -26,8 +25,8 @@ fn ip(cluster: &Cluster, number: u8) -> Ipv4Addr {
 
 /// Starts the balancer `lb-NUMBER`. `lb` is TOML that follows `[lb]`.
 fn balancer(cluster: &Cluster, number: u8, lb: &str, arguments: &[&str]) -> Node {
-    let config = format!("[lb]\nbind = [\"{}\"]\nworkers = 1\n{lb}", ip(cluster, number));
-    let node = cluster.start("lb", &format!("lb-{number}"), &config, arguments);
+    let node =
+        cluster.balancer_at(ip(cluster, number), &format!("lb-{number}"), &format!("workers = 1\n{lb}"), arguments);
     node.wait_ready();
     node
 }
@@ -37,12 +36,12 @@ fn web(port: u16, listen: SocketAddr) -> String {
 }
 
 /// A backend `good` and a backend `bad`, whose applications answer with these names.
-struct Site {
+struct GoodAndBad {
     listen: SocketAddr,
     _parts: [(Node, Origin); 2],
 }
 
-impl Site {
+impl GoodAndBad {
     fn start(cluster: &Cluster) -> Self {
         let listen = cluster.listen();
         let start = |name| {
@@ -179,18 +178,9 @@ fn removal_cuts_connections_of_a_backend_that_is_down() {
 
 #[test]
 fn removal_cuts_connections_of_a_replaced_process() {
-    /// Stops the new process, which is no child of the test.
-    struct Successor(i32);
-    impl Drop for Successor {
-        fn drop(&mut self) {
-            let _ = rustix::process::kill_process(rustix::process::Pid::from_raw(self.0).unwrap(), Signal::KILL);
-        }
-    }
     let mut successor = None;
     check_connections_are_cut("", |lb, _| {
-        lb.signal(Signal::USR2);
-        let process = || lb.log().split_once(" has replaced this one")?.0.rsplit(' ').next()?.parse().ok();
-        successor = Some(Successor(eventually_within(PATIENCE, "the upgrade", || lb.log(), process)));
+        successor = Some(Successor::beside(lb));
         lb.wait_alive(&["bad", "lb"]);
     });
 }
@@ -201,7 +191,7 @@ fn balancer_that_was_down_learns_the_removal_from_another_before_it_serves() {
     let gossip = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
     cluster.seed.clone_from(&gossip[0]);
     let start = |number: u8| balancer(&cluster, number, "", &["--bind", &gossip[usize::from(number) - 1]]);
-    let (mut first, mut second, site) = (start(1), start(2), Site::start(&cluster));
+    let (mut first, mut second, site) = (start(1), start(2), GoodAndBad::start(&cluster));
     [&first, &second].into_iter().for_each(|lb| lb.wait_ready_backends("web", 2));
     second.kill();
     first.expect("remove bad", 1, &["These balancers are down: lb-2"]);
@@ -231,7 +221,7 @@ fn balancer_that_may_have_missed_a_removal_says_so_until_it_reads_another() {
     let gossip = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
     cluster.seed.clone_from(&gossip[0]);
     let start = |number: u8| balancer(&cluster, number, "", &["--bind", &gossip[usize::from(number) - 1]]);
-    let (mut first, mut second, site) = (start(1), start(2), Site::start(&cluster));
+    let (mut first, mut second, site) = (start(1), start(2), GoodAndBad::start(&cluster));
     [&first, &second].into_iter().for_each(|lb| lb.wait_ready_backends("web", 2));
     let members = || fs::read_to_string(cluster.path("default.balancer.lb-2.members")).unwrap_or_default();
     let has_saved = || members().contains(&gossip[0]) && members().contains("backend");
@@ -293,7 +283,7 @@ fn store_keeps_removals_for_a_new_balancer_and_takes_no_forged_one() {
     fs::write(object.with_file_name("forged.json"), fs::read_to_string(&object).unwrap().replace("bad", "good"))
         .unwrap();
 
-    let site = Site::start(&cluster);
+    let site = GoodAndBad::start(&cluster);
     fs::rename(cluster.path("seeds"), cluster.path("unmounted")).unwrap();
     let second = balancer(&cluster, 2, "", &[]);
     second.wait_problem(&["does not exist on this machine"]);
@@ -310,7 +300,7 @@ fn state_directory_keeps_removals_while_the_key_file_is_wrong() {
     let mut lb = balancer(&cluster, 1, "", &["--bind", &gossip]);
     lb.expect("remove bad --force", 0, &[]);
     lb.kill();
-    let (site, key) = (Site::start(&cluster), fs::read_to_string(&cluster.key).unwrap());
+    let (site, key) = (GoodAndBad::start(&cluster), fs::read_to_string(&cluster.key).unwrap());
     write_key(cluster.directory.path(), "cluster.key");
     let lb = balancer(&cluster, 1, "", &["--bind", &gossip]);
     lb.expect("remove other --force", 0, &[]);

@@ -20,14 +20,14 @@ fn requests_min() -> u64 {
 const HOLD: Duration = Duration::from_secs(5);
 
 /// Two balancers, and backends with an application each.
-struct Site {
-    balancers: Vec<Node>,
+struct BalancerPair {
+    balancers: [Node; 2],
     listen: [SocketAddr; 2],
     via: Via,
     cluster: Cluster,
 }
 
-impl Site {
+impl BalancerPair {
     fn new(via: Via) -> Self {
         Self::with_settings(via, "")
     }
@@ -45,12 +45,9 @@ impl Site {
         let first = cluster.listen();
         let [_, b, c, d] = cluster.ip.octets();
         let second = SocketAddr::from((Ipv4Addr::new(127, b, c, if d == 255 { 1 } else { d + 1 }), first.port()));
-        let listen = [first, second];
-        let balancers = listen.iter().zip(["lb1", "lb2"]).map(|(listen, name)| {
-            cluster.start("lb", name, &format!("[lb]\nbind = [\"{}\"]\n{settings}", listen.ip()), &[])
-        });
-        let balancers = balancers.collect();
-        Self { balancers, listen, via, cluster }
+        let start = |(at, name): (SocketAddr, _)| cluster.balancer_at(at.ip(), name, &settings, &[]);
+        let balancers = [(first, "lb1"), (second, "lb2")].map(start);
+        Self { balancers, listen: [first, second], via, cluster }
     }
 
     /// Starts a backend with an application that runs beside it.
@@ -89,7 +86,7 @@ impl Site {
 
 /// A backend and its application, which test threads stop and start again.
 struct Backend<'a> {
-    site: &'a Site,
+    site: &'a BalancerPair,
     name: &'static str,
     /// Whether the node starts the application.
     has_command: bool,
@@ -117,16 +114,9 @@ impl Backend<'_> {
         self.node = self.site.node(self.name, &self.application, self.has_command);
     }
 
-    /// Runs a command of the program for this node, and fails unless it succeeds.
-    fn run(&self, words: &[&str]) {
-        let admin = format!("unix:{}", self.node.socket.display());
-        let (status, text) = node::run(&[&words[..1], &["--admin", &admin], &words[1..]].concat());
-        assert!(status.success(), "{words:?}: {text}");
-    }
-
     /// Drains the backend, kills it like a power cut, and starts it again.
     fn drain_and_kill(&mut self) {
-        self.run(&["drain"]);
+        self.node.expect("drain", 0, &[]);
         self.application.end(Signal::KILL);
         self.node.kill();
         self.start();
@@ -195,16 +185,16 @@ fn refused_requests_that_were_executed_are_found() {
 #[test]
 #[ignore = "slow: six backends leave under load, and requests take up to 3 s"]
 fn fabio_991_departures_of_backends_fail_no_request() {
-    check_departures(&Site::new(Via::Direct));
+    check_departures(&BalancerPair::new(Via::Direct));
 }
 
 #[test]
 #[ignore = "slow: six backends leave under load, and requests take up to 3 s"]
 fn departures_through_the_tunnel_fail_no_request() {
-    check_departures(&Site::new(Via::Tunnel));
+    check_departures(&BalancerPair::new(Via::Tunnel));
 }
 
-fn check_departures(site: &Site) {
+fn check_departures(site: &BalancerPair) {
     let mut backends = Vec::from(["b1", "b2", "b3", "b4"].map(|name| site.backend(name)));
     backends.extend(["b5", "b6"].map(|name| site.backend_with_command(name)));
     let traffic = Traffic::start(&site.listen, Load::default());
@@ -226,7 +216,7 @@ fn depart(backends: &mut [Backend<'_>], rounds: usize, is_over: impl Fn() -> boo
     while round < rounds || !is_over() {
         for (at, backend) in backends.iter_mut().enumerate() {
             match (round + at) % 3 {
-                0 | 2 if backend.has_command => backend.run(&["restart"]),
+                0 | 2 if backend.has_command => backend.node.expect("restart", 0, &[]),
                 _ if backend.has_command => backend.stop(),
                 0 => backend.drain_and_kill(),
                 1 => backend.restart_within_drain(),
@@ -244,17 +234,17 @@ struct Kill(Instant, Instant);
 #[test]
 #[ignore = "slow: six kills under load"]
 fn kills_of_backends_fail_only_open_posts() {
-    check_kills(&Site::new(Via::Direct));
+    check_kills(&BalancerPair::new(Via::Direct));
 }
 
 #[test]
 #[ignore = "slow: six kills under load"]
 fn kills_through_the_tunnel_fail_only_open_posts() {
-    check_kills(&Site::new(Via::Tunnel));
+    check_kills(&BalancerPair::new(Via::Tunnel));
 }
 
 /// Kills applications and nodes under load. In the tunnel, the requests also pass through the node.
-fn check_kills(site: &Site) {
+fn check_kills(site: &BalancerPair) {
     let mut backends = ["b1", "b2", "b3", "b4"].map(|name| site.backend(name));
     let goal = requests_min();
     // Half of the time between two kills.
@@ -338,7 +328,7 @@ fn restart_only_application(via: Via) {
     // The application is killed, so that an open POST would fail.
     let load = Load { has_posts: false, slow_every: 0, ..Load::light() };
     let end = |backend: &mut Backend<'_>| backend.application.end(Signal::KILL);
-    leave_alone(Site::with_long_hold(via).backend("b1"), load, end, |backend| backend.application.start());
+    leave_alone(BalancerPair::with_long_hold(via).backend("b1"), load, end, |backend| backend.application.start());
 }
 
 #[test]
@@ -353,7 +343,7 @@ fn restart_of_the_only_node_fails_no_request_in_the_tunnel() {
 
 fn restart_only_node(via: Via) {
     let load = Load { slow_every: 0, ..Load::light() };
-    leave_alone(Site::with_long_hold(via).backend("b1"), load, Backend::end_node, Backend::start);
+    leave_alone(BalancerPair::with_long_hold(via).backend("b1"), load, Backend::end_node, Backend::start);
 }
 
 #[test]
@@ -368,7 +358,7 @@ fn restart_of_the_only_command_fails_no_request_in_the_tunnel() {
 
 fn restart_only_command(via: Via) {
     let load = Load { slow_every: 0, ..Load::light() };
-    leave_alone(Site::with_long_hold(via).backend_with_command("b1"), load, Backend::end_node, Backend::start);
+    leave_alone(BalancerPair::with_long_hold(via).backend_with_command("b1"), load, Backend::end_node, Backend::start);
 }
 
 #[test]
@@ -376,7 +366,7 @@ fn restart_only_command(via: Via) {
 fn clients_of_a_missing_backend_get_503_after_5_s() {
     let count = short_or_full(2000, 10_000);
     require::descriptors(count as u64 + 100);
-    let site = Site::new(Via::Direct);
+    let site = BalancerPair::new(Via::Direct);
     let memory_kib = || site.balancers.iter().map(Node::resident_kib).sum::<u64>();
     let mut backend = site.backend("b1");
     backend.application.end(Signal::KILL);

@@ -47,8 +47,8 @@ impl Sockets {
     }
 }
 
-/// A site with two backends.
-struct Site {
+/// Two backends with an application each. The tests start the balancer.
+struct TwoBackends {
     listen: SocketAddr,
     applications: [Application; 2],
     backends: Vec<Node>,
@@ -56,7 +56,7 @@ struct Site {
     cluster: Cluster,
 }
 
-impl Site {
+impl TwoBackends {
     /// Starts the applications, but no node.
     fn without_nodes() -> Self {
         let cluster = Cluster::new();
@@ -114,7 +114,7 @@ struct Service {
 }
 
 impl Service {
-    fn start(site: &mut Site, lb: &str) -> Self {
+    fn start(site: &mut TwoBackends, lb: &str) -> Self {
         let cluster = &mut site.cluster;
         let (program, socket) = (cluster.path("scrimp"), cluster.path("notify"));
         symlink(support::program(), &program).unwrap();
@@ -124,8 +124,7 @@ impl Service {
         notices.set_read_timeout(Some(PATIENCE)).unwrap();
         cluster.env.push(("NOTIFY_SOCKET".to_owned(), socket.display().to_string()));
         cluster.program.clone_from(&program);
-        let (gossip, config) = (cluster.listen().to_string(), format!("[lb]\nbind = [\"{}\"]\n{lb}", cluster.ip));
-        let node = cluster.start("lb", "lb", &config, &["--bind", &gossip]);
+        let node = cluster.balancer_at(cluster.ip, "lb", lb, &["--bind", &cluster.listen().to_string()]);
         cluster.env.pop();
         let process = Pid::from_child(&node.child);
         let service = Self { node, notices, process, program };
@@ -205,7 +204,7 @@ struct LongConnections {
 }
 
 impl LongConnections {
-    fn open(site: &Site, lb: &Node) -> Self {
+    fn open(site: &TwoBackends, lb: &Node) -> Self {
         let may_end = Arc::new(AtomicBool::new(false));
         let is_last = Arc::clone(&may_end);
         let origin = Origin::start(move |stream| answer_at_length(stream, &is_last));
@@ -310,7 +309,7 @@ fn reloads_and_upgrades_fail_no_request_in_the_tunnel() {
 }
 
 fn reload_and_upgrade(via: Via) {
-    let mut site = Site::start();
+    let mut site = TwoBackends::start();
     let mut lb = Service::start(&mut site, via.setting());
     let mut long = LongConnections::open(&site, &lb.node);
     [("web", 2), ("long", 1), ("echo", 1)].into_iter().for_each(|(app, count)| lb.node.wait_ready_via(app, count, via));
@@ -353,7 +352,7 @@ fn reload_and_upgrade(via: Via) {
 
 #[test]
 fn upgrades_fail_no_request_through_the_tunnel() {
-    let mut site = Site::start();
+    let mut site = TwoBackends::start();
     let mut lb = Service::start(&mut site, Via::Tunnel.setting());
     let mut long = LongConnections::open(&site, &lb.node);
     let origin = Origin::named("uploaded");
@@ -383,7 +382,7 @@ fn upgrades_fail_no_request_through_the_tunnel() {
 fn upgrade_keeps_applications_of_the_machine_in_use() {
     // The application listens there, and the gossip of `Service` elsewhere.
     const NODE: &str = "[node]\nadvertise = \"127.0.0.1\"\n";
-    let mut site = Site::without_nodes();
+    let mut site = TwoBackends::without_nodes();
     let (port, listen) = (site.applications[0].port, site.listen.port());
     let mut lb =
         Service::start(&mut site, &format!("[[app]]\nname = \"web\"\nport = {port}\nlisten = {listen}\n{NODE}"));
@@ -402,7 +401,7 @@ fn upgrade_keeps_applications_of_the_machine_in_use() {
 #[test]
 #[ignore = "slow: waits 10 s for a program that hangs"]
 fn program_that_does_not_get_ready_changes_nothing() {
-    let mut site = Site::start();
+    let mut site = TwoBackends::start();
     let mut lb = Service::start(&mut site, "");
     let members = lb.node.json("/v1/members")["members"].clone();
     assert!(members[0]["id"].is_string(), "{members}");
@@ -444,7 +443,7 @@ fn program_that_does_not_get_ready_changes_nothing() {
 
 #[test]
 fn watchdog_of_the_service_manager_hears_from_the_newest_process() {
-    let mut site = Site::start();
+    let mut site = TwoBackends::start();
     // A message every 6 s. The socket holds 10 unread ones, and then blocks the balancer.
     site.cluster.env.push(("WATCHDOG_USEC".to_owned(), "24000000".to_owned()));
     let mut lb = Service::start(&mut site, "");
@@ -464,7 +463,7 @@ fn watchdog_of_the_service_manager_hears_from_the_newest_process() {
 fn stopped_balancer_answers_a_client_that_was_idle() {
     /// How long a draining balancer waits for the next request on a connection.
     const WAIT: Duration = Duration::from_secs(1);
-    let site = Site::start();
+    let site = TwoBackends::start();
     let mut lb = site.cluster.balancer("lb", "");
     lb.wait_ready_backends("web", 2);
     let [mut client, mut silent] = [(); 2].map(|()| TcpStream::connect(site.listen).unwrap());
@@ -503,7 +502,7 @@ fn restarts_with_sockets_from_systemd_fail_no_request_in_the_tunnel() {
 }
 
 fn restart_with_sockets(via: Via) {
-    let mut site = Site::start();
+    let mut site = TwoBackends::start();
     let sockets = Sockets::keep(&[&TcpListener::bind(site.listen).unwrap()]);
     site.cluster.under = sockets.under();
     let start = || {

@@ -8,14 +8,14 @@ use serde_json::{Value, json};
 use support::tls::Authority;
 use support::{Running, promise, repository, require};
 
-use super::site::{FLOATING, NAME, PAIR, Site, Way};
+use super::site::{FLOATING, FailoverSite, NAME, PAIR, Way};
 
 const SECURE_NAME: &str = "secure.example.com";
 
 #[test]
 #[ignore = "needs namespaces, Chromium, Node.js, Knot and unbound"]
 fn open_connections_go_on_within_5_s() {
-    let (mut site, authority) = (Site::new(Way::Hetzner), Authority::new());
+    let (mut site, authority) = (FailoverSite::new(Way::Hetzner), Authority::new());
     let files = authority.site("secure", &[SECURE_NAME]).files;
     site.start_backend("web1", "secure", &format!(",domain={SECURE_NAME}"));
     for host in PAIR {

@@ -9,7 +9,7 @@ use std::{fs, io};
 use support::hosts::Lab;
 use support::{Running, eventually_within, promise, require};
 
-use super::site::{BACKENDS, DEADLINE, NAME, PAIR, Site, Way, other_than};
+use super::site::{BACKENDS, DEADLINE, FailoverSite, NAME, PAIR, Way, other_than};
 
 /// The address that keepalived moves.
 const VIRTUAL: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 200);
@@ -43,7 +43,7 @@ fn watch_virtual(lab: &Lab, host: &str, is_wanted: bool) -> JoinHandle<Instant> 
 }
 
 /// Lets the holder vanish, and returns the time until the provider was asked.
-fn lose_holder(site: &mut Site, what: &str, holder: &str) -> Duration {
+fn lose_holder(site: &mut FailoverSite, what: &str, holder: &str) -> Duration {
     let cut = site.vanish(holder);
     let took = site.wait_leads_to(&[other_than(holder)]) - cut;
     promise::time(&format!("from the death of {what} to the request for a move"), took, Duration::from_millis(2500));
@@ -54,7 +54,7 @@ fn lose_holder(site: &mut Site, what: &str, holder: &str) -> Duration {
 #[test]
 #[ignore = "needs namespaces, Knot, unbound and keepalived"]
 fn address_leaves_a_dead_holder_and_never_moves_back() {
-    let mut site = Site::new(Way::Hetzner);
+    let mut site = FailoverSite::new(Way::Hetzner);
     let [master, backup] = KEEPALIVED_HOSTS;
     let _keepalived =
         [(master, 150), (backup, 100)].map(|(host, priority)| start_keepalived(&site.lab, host, priority));
@@ -85,9 +85,9 @@ fn address_leaves_a_dead_holder_and_never_moves_back() {
 #[test]
 #[ignore = "needs namespaces, nft, Knot and unbound"]
 fn record_of_a_useless_balancer_is_removed() {
-    let mut site = Site::start(Way::Rfc2136, &["lb1", "lb2", "lb3", "lb4"]);
+    let mut site = FailoverSite::start(Way::Rfc2136, &["lb1", "lb2", "lb3", "lb4"]);
     let began = Instant::now();
-    let check = |site: &Site, what: &str, since: Instant, rest: &[&str], seconds: u64| {
+    let check = |site: &FailoverSite, what: &str, since: Instant, rest: &[&str], seconds: u64| {
         let took = site.wait_leads_to(rest) - since;
         promise::time(&format!("from {what} to the removal of the record"), took, Duration::from_secs(seconds));
     };
@@ -110,7 +110,7 @@ fn record_of_a_useless_balancer_is_removed() {
 }
 
 /// Waits until the only mark is that of `host`.
-fn wait_only_mark(site: &Site, host: &str) {
+fn wait_only_mark(site: &FailoverSite, host: &str) {
     let (marks, end) =
         (|| site.knot.records(&format!("_scrimp.{NAME}"), "TXT"), format!(" {}", site.lab.address(host)));
     let is_alone = || Some(marks()).filter(|all| all.len() == 1 && all.iter().all(|mark| mark.ends_with(&end)));
@@ -119,8 +119,8 @@ fn wait_only_mark(site: &Site, host: &str) {
 
 /// Lets both balancers vanish at once, and starts a new one that has never known them. It must wait 10 s for their addresses
 /// to answer.
-fn replace_all(way: Way, limit: Duration) -> Site {
-    let mut site = Site::start(way, &PAIR);
+fn replace_all(way: Way, limit: Duration) -> FailoverSite {
+    let mut site = FailoverSite::start(way, &PAIR);
     for host in PAIR {
         site.vanish(host);
     }

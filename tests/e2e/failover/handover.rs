@@ -9,7 +9,7 @@ use support::metadata::Metadata;
 use support::traffic::{Load, Request};
 use support::{PATIENCE, poll_slowly, promise};
 
-use super::site::{PAIR, Site, TTL, Way};
+use super::site::{FailoverSite, PAIR, TTL, Way};
 
 /// A balancer serves for this long after its record is gone.
 const LINGER: Duration = TTL.saturating_add(Duration::from_secs(5));
@@ -27,7 +27,7 @@ enum Cause {
 }
 
 /// Lets a balancer leave. Returns the time at which it was withdrawn.
-fn leave(site: &mut Site, host: &str, cause: Cause) -> Instant {
+fn leave(site: &mut FailoverSite, host: &str, cause: Cause) -> Instant {
     let began = Instant::now();
     match cause {
         Cause::Drain => {
@@ -49,7 +49,7 @@ fn leave(site: &mut Site, host: &str, cause: Cause) -> Instant {
 }
 
 /// Lets a machine vanish as soon as its record has been gone for [`LINGER`], and it has no client any more.
-fn switch_off(site: &mut Site, host: &str, withdrawn: Instant) {
+fn switch_off(site: &mut FailoverSite, host: &str, withdrawn: Instant) {
     sleep(LINGER.saturating_sub(withdrawn.elapsed()));
     let is_idle = || (site.client_connections(host) == 0).then_some(());
     poll_slowly(PATIENCE, &format!("{host} has closed the connections of clients"), String::new, is_idle);
@@ -59,7 +59,7 @@ fn switch_off(site: &mut Site, host: &str, withdrawn: Instant) {
 #[test]
 #[ignore = "needs namespaces, Knot and unbound"]
 fn withdrawal_of_a_record_fails_no_request() {
-    let mut site = Site::start(Way::Rfc2136, &["lb1", "lb2", "lb3", "lb4"]);
+    let mut site = FailoverSite::start(Way::Rfc2136, &["lb1", "lb2", "lb3", "lb4"]);
     let traffic = site.start_traffic(load());
     traffic.wait_for(100);
     let withdrawn = leave(&mut site, "lb1", Cause::Notice);
@@ -79,7 +79,7 @@ fn move_of_the_address_fails_only_requests_in_progress() {
     const MOVE: Duration = Duration::from_secs(1);
     /// The time that the fake may need for the route.
     const ROUTING: Duration = Duration::from_millis(250);
-    let mut site = Site::start(Way::Hetzner, &PAIR);
+    let mut site = FailoverSite::start(Way::Hetzner, &PAIR);
     site.cloud.set_action_time(MOVE);
     // No request is slow. Unlike a cloud, the lab would deliver its response from the former holder, and the next
     // request on that connection would fail in its place.
@@ -114,7 +114,7 @@ fn move_of_the_address_fails_only_requests_in_progress() {
 #[test]
 #[ignore = "needs namespaces, Knot and unbound"]
 fn replacing_both_spot_balancers_fails_no_request() {
-    let mut site = Site::new(Way::Rfc2136);
+    let mut site = FailoverSite::new(Way::Rfc2136);
     let services = PAIR.map(|host| {
         let metadata = site.lab.inside(host, || Metadata::start("127.0.0.1:0", true));
         let node = format!("[node]\nnotices = \"aws\"\nnotices-endpoint = \"http://{}\"", metadata.address);

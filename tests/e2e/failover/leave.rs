@@ -9,21 +9,21 @@ use rustix::process::Signal;
 use support::node::{self, Successor, http_get};
 use support::{PATIENCE, Wire, eventually, frames};
 
-use super::site::{NAME, Site, TTL, Way};
+use super::site::{FailoverSite, NAME, TTL, Way};
 
 const BOTH: [&str; 2] = ["lb1", "lb2"];
 /// Time after the TTL for which a balancer serves on.
 const MARGIN: Duration = Duration::from_secs(5);
 
 /// Runs a command with arguments for the balancer on `host`. Returns its exit status and its output.
-fn run(site: &Site, host: &str, command: &str, arguments: &[&str]) -> (Option<i32>, String) {
+fn run(site: &FailoverSite, host: &str, command: &str, arguments: &[&str]) -> (Option<i32>, String) {
     let admin = format!("unix:{}", site.lab.node(host).socket.display());
     let (status, text) = node::run(&[&[command, "--admin", &admin][..], arguments].concat());
     (status.code(), text)
 }
 
 /// Gives both balancers a TTL that outlasts the test, so that a wait for it does not end by itself.
-fn raise_ttl(site: &Site) {
+fn raise_ttl(site: &FailoverSite) {
     for host in BOTH {
         let path = &site.lab.node(host).config;
         let config = fs::read_to_string(path).unwrap();
@@ -33,7 +33,7 @@ fn raise_ttl(site: &Site) {
     site.wait_settled(&BOTH);
 }
 
-fn connect(site: &Site, host: &str) -> TcpStream {
+fn connect(site: &FailoverSite, host: &str) -> TcpStream {
     let address = site.lab.at(host, 80);
     site.lab.inside("client", || TcpStream::connect(address)).unwrap()
 }
@@ -46,14 +46,14 @@ fn is_closing(wire: &mut Wire) -> bool {
     response.field("connection") == Some("close")
 }
 
-fn is_ready(site: &Site, host: &str) -> bool {
+fn is_ready(site: &FailoverSite, host: &str) -> bool {
     site.lab.node(host).json("/v1/status")["balancers"][0]["ready"] == true
 }
 
 #[test]
 #[ignore = "needs namespaces, knot and unbound"]
 fn drain_returns_after_the_ttl_and_fails_on_the_last_balancer() {
-    let site = Site::start(Way::Rfc2136, &BOTH);
+    let site = FailoverSite::start(Way::Rfc2136, &BOTH);
     let began = Instant::now();
     let (status, text) = run(&site, "lb1", "drain", &["--deadline", "1s"]);
     assert!(status == Some(0) && text.contains("no new clients come"), "{status:?} {text}");
@@ -73,7 +73,7 @@ fn drain_returns_after_the_ttl_and_fails_on_the_last_balancer() {
 #[test]
 #[ignore = "needs namespaces, knot and unbound"]
 fn connections_end_between_requests_until_undrain() {
-    let site = Site::start(Way::Rfc2136, &BOTH);
+    let site = FailoverSite::start(Way::Rfc2136, &BOTH);
     raise_ttl(&site);
     let [mut busy, mut idle] = [(); 2].map(|()| Wire::new(connect(&site, "lb1")));
     assert!(!is_closing(&mut busy) && !is_closing(&mut idle));
@@ -105,7 +105,7 @@ fn connections_end_between_requests_until_undrain() {
 #[test]
 #[ignore = "needs namespaces, knot and unbound"]
 fn stop_asks_systemd_for_time_and_a_second_signal_ends_the_wait() {
-    let mut site = Site::new(Way::Rfc2136);
+    let mut site = FailoverSite::new(Way::Rfc2136);
     let path = site.lab.cluster.path("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -141,7 +141,7 @@ fn stop_asks_systemd_for_time_and_a_second_signal_ends_the_wait() {
 #[test]
 #[ignore = "needs namespaces, knot and unbound"]
 fn of_two_balancers_that_are_drained_at_once_one_stays() {
-    let site = Site::start(Way::Rfc2136, &BOTH);
+    let site = FailoverSite::start(Way::Rfc2136, &BOTH);
     let site = &site;
     let results = thread::scope(|scope| {
         BOTH.map(|host| scope.spawn(move || (host, run(site, host, "drain", &[])))).map(|drain| drain.join().unwrap())
@@ -157,7 +157,7 @@ fn of_two_balancers_that_are_drained_at_once_one_stays() {
 #[test]
 #[ignore = "needs namespaces, knot and unbound"]
 fn drain_of_applications_moves_nothing_and_a_drain_survives_an_upgrade() {
-    let mut site = Site::new(Way::Hetzner);
+    let mut site = FailoverSite::new(Way::Hetzner);
     let origin = site.lab.inside("lb1", || support::Origin::named("own"));
     let port = origin.port();
     site.start_balancer_with("lb1", &format!("[[app]]\nname = \"own\"\nport = {port}\nlisten = 8080\n"));
@@ -183,7 +183,7 @@ fn drain_of_applications_moves_nothing_and_a_drain_survives_an_upgrade() {
 #[test]
 #[ignore = "needs namespaces, knot and unbound"]
 fn last_balancer_follows_a_notice_when_another_is_ready() {
-    let mut site = Site::start(Way::Hetzner, &["lb1"]);
+    let mut site = FailoverSite::start(Way::Hetzner, &["lb1"]);
     fs::write(site.notice_file("lb1"), "").unwrap();
     eventually("lb1 keeps its place", || site.lab.node("lb1").log().contains("keeps its place"));
     assert!(is_ready(&site, "lb1"));

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use support::hosts::GOSSIP_PORT;
 use support::{eventually, short_or_full};
 
-use super::site::{PAIR, Site, Way, other_than};
+use super::site::{FailoverSite, PAIR, Way, other_than};
 
 /// Longer than a balancer waits before it replaces one that is silent or not ready.
 const REACTION: Duration = Duration::from_secs(4);
 
 /// Drops the packets between the balancers that match `which`, for `time`. Clients must be served all the same.
-fn partition(site: &Site, which: &str, time: Duration) {
+fn partition(site: &FailoverSite, which: &str, time: Duration) {
     for host in PAIR {
         site.lab.filter(host, &[format!("ip saddr {} {which} counter drop", site.lab.address(other_than(host)))]);
     }
@@ -28,7 +28,7 @@ fn partition(site: &Site, which: &str, time: Duration) {
 }
 
 fn suffer_common_faults(way: Way) {
-    let site = Site::start(way, &PAIR);
+    let site = FailoverSite::start(way, &PAIR);
 
     let began = Instant::now();
     let gossip = format!("meta l4proto {{ tcp, udp }} th dport {GOSSIP_PORT}");

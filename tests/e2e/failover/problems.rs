@@ -18,7 +18,7 @@ use support::node::{Cluster, Node, run};
 use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, eventually, eventually_within, ok, promise};
 
-use super::site::{DEADLINE, FLOATING, NAME, PAIR, Site, Way};
+use super::site::{DEADLINE, FLOATING, FailoverSite, NAME, PAIR, Way};
 
 /// The time within which the status names a bad token or provider.
 const NAMED_WITHIN: Duration = Duration::from_secs(10);
@@ -66,14 +66,14 @@ fn wait_output(lb: &Node, words: &str, fragment: &str) {
 }
 
 /// Starts clients of `lb1` that do not depend on the provider.
-fn start_traffic(site: &Site) -> Traffic {
+fn start_traffic(site: &FailoverSite) -> Traffic {
     site.lab.node("lb1").wait_ready_backends("web", 2);
     let load = Load { http1: 3, http2: 1, slow_every: 0, ..Load::light() };
     site.lab.inside("client", || Traffic::start(&[site.lab.at("lb1", 80)], load))
 }
 
 /// Fails if `lb1` shows a secret to its user, to a machine with an invitation, or to another balancer.
-fn assert_hidden(site: &Site, secrets: &[&str]) {
+fn assert_hidden(site: &FailoverSite, secrets: &[&str]) {
     let lb = site.lab.node("lb1");
     let line = command(lb, "invite --lb");
     let invitation: Invitation = line.split_whitespace().find_map(|word| word.parse().ok()).unwrap();
@@ -111,7 +111,7 @@ fn assert_hidden(site: &Site, secrets: &[&str]) {
 #[test]
 #[ignore = "needs namespaces, Knot and unbound"]
 fn bad_dns_provider_is_named_and_changes_nothing() {
-    let mut site = Site::new(Way::None);
+    let mut site = FailoverSite::new(Way::None);
     let began = Instant::now();
     site.start_balancer_with("lb1", &dns(&[NAME], &site.knot.settings(Key::Reader)));
     let (lb, knot) = (site.lab.node("lb1"), &site.knot);
@@ -155,7 +155,7 @@ fn bad_dns_provider_is_named_and_changes_nothing() {
 #[test]
 #[ignore = "needs namespaces, Knot and unbound"]
 fn bad_cloud_provider_is_named_and_moves_nothing() {
-    let mut site = Site::new(Way::Hetzner);
+    let mut site = FailoverSite::new(Way::Hetzner);
     site.cloud.write_token(WRONG_TOKEN);
     let began = Instant::now();
     site.start_balancer("lb1");
@@ -212,7 +212,7 @@ fn token_without_names_is_checked() {
 #[test]
 #[ignore = "needs namespaces, Knot and unbound"]
 fn domain_of_a_backend_gets_no_record() {
-    let (mut site, name) = (Site::new(Way::Rfc2136), "mail.example.com");
+    let (mut site, name) = (FailoverSite::new(Way::Rfc2136), "mail.example.com");
     site.start_backend("web1", "mail", &format!(",domain={name}"));
     site.start_balancer("lb1");
     site.wait_settled(&["lb1"]);
@@ -226,7 +226,7 @@ fn domain_of_a_backend_gets_no_record() {
 #[test]
 #[ignore = "needs namespaces, Knot and unbound"]
 fn foreign_record_and_stranger_are_named_and_stay() {
-    let mut site = Site::new(Way::Hetzner);
+    let mut site = FailoverSite::new(Way::Hetzner);
     let [own, stranger, dead] = ["lb1", "lb3", "lb4"].map(|host| site.lab.address(host));
     let _server = site.lab.inside("lb3", || Origin::http_at("0.0.0.0:80", |_| Some(ok("another site"))));
     site.lab.inside("provider", || site.cloud.assign("lb3"));
@@ -257,7 +257,7 @@ fn foreign_record_and_stranger_are_named_and_stay() {
 #[ignore = "needs namespaces, Knot and unbound"]
 fn hanging_name_blocks_no_other_and_one_process_calls() {
     const SLOW: &str = "slow.example.com";
-    let mut site = Site::new(Way::None);
+    let mut site = FailoverSite::new(Way::None);
     let (program, parents) = (site.lab.cluster.path("program"), site.lab.cluster.path("parents"));
     let real = site.knot.program();
     let script = format!(
@@ -288,7 +288,7 @@ fn hanging_name_blocks_no_other_and_one_process_calls() {
 }
 
 fn reload_and_upgrade_move_nothing(way: Way) {
-    let site = Site::start(way, &PAIR);
+    let site = FailoverSite::start(way, &PAIR);
     let nodes = PAIR.map(|host| site.lab.node(host));
     let (began, logged) = (Instant::now(), nodes.map(|lb| lb.log().len()));
     for lb in nodes {

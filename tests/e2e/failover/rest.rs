@@ -7,7 +7,7 @@ use std::time::Duration;
 use support::node::Node;
 use support::promise;
 
-use super::site::{PAIR, Site, Way};
+use super::site::{FailoverSite, PAIR, Way};
 
 /// Balancers read more often for a minute after a change.
 const CALMING: Duration = Duration::from_secs(65);
@@ -17,7 +17,7 @@ const WINDOW: Duration = Duration::from_secs(89);
 #[test]
 #[ignore = "benchmark: takes 3 minutes, and measures the memory of a release build"]
 fn balancer_at_rest_reads_little_and_needs_little_memory() {
-    let mut sites = [Way::None, Way::Hetzner, Way::Rfc2136, Way::DnsProgram].map(Site::new);
+    let mut sites = [Way::None, Way::Hetzner, Way::Rfc2136, Way::DnsProgram].map(FailoverSite::new);
     for site in &mut sites {
         PAIR.iter().for_each(|host| site.start_balancer(host));
     }
@@ -38,8 +38,9 @@ fn balancer_at_rest_reads_little_and_needs_little_memory() {
         promise::at_most(&format!("{what} by a balancer in {WINDOW:?}"), count as f64 / PAIR.len() as f64, 3.0, "");
     }
 
-    let mean =
-        |site: &Site, kib: fn(&Node) -> u64| PAIR.map(|host| kib(site.lab.node(host)) as f64).iter().sum::<f64>() / 2.0;
+    let mean = |site: &FailoverSite, kib: fn(&Node) -> u64| {
+        PAIR.map(|host| kib(site.lab.node(host)) as f64).iter().sum::<f64>() / 2.0
+    };
     for site in [hetzner, rfc2136, program] {
         let more = |kib| mean(site, kib) - mean(plain, kib);
         let way = &site.way;

@@ -76,7 +76,7 @@ pub(super) struct Backend {
     pub(super) application: Application,
 }
 
-pub(super) struct Site {
+pub(super) struct FailoverSite {
     pub(super) way: Way,
     pub(super) knot: Knot,
     pub(super) cloud: Cloud,
@@ -91,7 +91,7 @@ pub(super) struct Site {
     pub(super) lab: Lab,
 }
 
-impl Site {
+impl FailoverSite {
     /// Starts everything but the balancers.
     pub(super) fn new(way: Way) -> Self {
         let lab = Lab::public(&[&["provider", "client"][..], &BALANCERS, &BACKENDS].concat());
@@ -146,12 +146,12 @@ impl Site {
         self.backends.push(backend);
     }
 
-    /// Plugs the host in and starts its balancer. It gets a termination notice while [`Site::notice_file`] exists.
+    /// Plugs the host in and starts its balancer. It gets a termination notice while [`FailoverSite::notice_file`] exists.
     pub(super) fn start_balancer(&mut self, host: &str) {
         self.start_balancer_with(host, "");
     }
 
-    /// Like [`Site::start_balancer`]. `more` is TOML that follows `[lb]`. If it has `[node]`, it chooses the notices.
+    /// Like [`FailoverSite::start_balancer`]. `more` is TOML that follows `[lb]`. If it has `[node]`, it chooses the notices.
     pub(super) fn start_balancer_with(&mut self, host: &str, more: &str) {
         self.lab.plug(host, "up");
         let file = format!("file:{}", self.notice_file(host).display());
@@ -234,7 +234,7 @@ impl Site {
         if self.way.is_floating() { 1 } else { 2 }
     }
 
-    /// Like [`Site::promise_changes`], but only the benchmark fails because of `slack` further changes.
+    /// Like [`FailoverSite::promise_changes`], but only the benchmark fails because of `slack` further changes.
     pub(super) fn promise_changes_with_slack(&self, what: &str, since: Instant, limit: usize, slack: usize) {
         self.assert_never_empty();
         let count = self.changes_since(since);

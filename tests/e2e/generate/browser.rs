@@ -2,33 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use support::tls::Authority;
-use support::{repository, require, short_or_full};
+use support::{Running, repository, require, short_or_full};
 
 use super::both_modes::BothModes;
 
-/// The site in `tests/tools/browser.mjs`. Its process ends with this.
-struct Site {
-    port: u16,
-    process: Child,
-}
-
-impl Site {
-    fn start() -> Self {
-        let mut process = browser(&["serve"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let mut port = String::new();
-        BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut port).unwrap();
-        Self { port: port.trim().parse().expect("the site prints its port"), process }
-    }
-}
-
-impl Drop for Site {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
+/// Starts the site in `tests/tools/browser.mjs`. Returns its process and its port.
+fn start_site() -> (Running, u16) {
+    let mut process = Running(browser(&["serve"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut port = String::new();
+    BufReader::new(process.0.stdout.as_mut().unwrap()).read_line(&mut port).unwrap();
+    (process, port.trim().parse().expect("the site prints its port"))
 }
 
 fn browser(arguments: &[&str]) -> Command {
@@ -59,9 +45,9 @@ const PARTS: [(&str, &str); 9] = [
 #[test]
 #[ignore = "needs Chromium, Node.js and nginx"]
 fn browser_sees_the_same_site_through_proxy_and_nginx() {
-    let (site, authority) = (Site::start(), Authority::new());
+    let ((_site, port), authority) = (start_site(), Authority::new());
     let certificate = authority.site("site", &["site.example"]);
-    let both = BothModes::new(site.port, Some(&certificate.files), "");
+    let both = BothModes::new(port, Some(&certificate.files), "");
     let urls = [both.proxy, both.nginx].map(|address| format!("https://{address}/"));
     let output = browser(&["visit", &urls[0], &urls[1]]).output().unwrap();
     let (text, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));

@@ -7,9 +7,8 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
-use support::node::{Cluster, Node, http_get, run};
+use support::node::{Cluster, Node, Successor, http_get, run};
 use support::recorder::{Gate, Recorder, Step};
 use support::tls::{self, Authority};
 use support::{Message, Origin, PATIENCE, Running, eventually, eventually_within, free_port, require};
@@ -77,8 +76,8 @@ impl Hook {
     }
 }
 
-/// A cluster with the application `web`.
-struct Site {
+/// A cluster with the application `web`, and a webhook for its balancers.
+struct AlertingCluster {
     cluster: Cluster,
     origin: Origin,
     listen: SocketAddr,
@@ -87,7 +86,7 @@ struct Site {
 
 const WEB: &str = "application web";
 
-impl Site {
+impl AlertingCluster {
     fn new() -> Self {
         let cluster = Cluster::new();
         Self { listen: cluster.listen(), cluster, origin: Origin::named("web"), hook: Hook::start() }
@@ -100,7 +99,7 @@ impl Site {
     /// Starts a balancer at an address of its own. That of `lb1` is `listen`.
     fn balancer_with(&self, name: &str, settings: &str) -> Node {
         let ip = if name == "lb1" { self.cluster.ip } else { Cluster::new().ip };
-        let node = self.cluster.start("lb", name, &format!("[lb]\nbind = [\"{ip}\"]\n{settings}"), &[]);
+        let node = self.cluster.balancer_at(ip, name, settings, &[]);
         node.wait_ready();
         node
     }
@@ -125,12 +124,6 @@ impl Site {
     }
 }
 
-#[track_caller]
-fn command(node: &Node, words: &[&str]) {
-    let (status, text) = run(&[words, &["--admin", &format!("unix:{}", node.socket.display())]].concat());
-    assert!(status.success(), "{text}");
-}
-
 /// Runs `scrimp alert --test` with these settings of `[lb.alerts]`, and returns its exit status and its output.
 fn test_with(cluster: &Cluster, settings: &str) -> (i32, String) {
     let file = cluster.path("test.toml");
@@ -142,7 +135,7 @@ fn test_with(cluster: &Cluster, settings: &str) -> (i32, String) {
 
 #[test]
 fn two_balancers_send_one_message_and_one_recovery() {
-    let site = Site::new();
+    let site = AlertingCluster::new();
     let (lb1, lb2) = (site.balancer("lb1"), site.balancer("lb2"));
     site.serve(&[&lb1, &lb2]).kill();
     site.hook.expect(WEB, &["lb1 problem"]);
@@ -153,7 +146,7 @@ fn two_balancers_send_one_message_and_one_recovery() {
 
 #[test]
 fn successor_of_a_killed_sender_sends_only_the_recovery() {
-    let site = Site::new();
+    let site = AlertingCluster::new();
     let (mut lb1, lb2) = (site.balancer("lb1"), site.balancer("lb2"));
     site.serve(&[&lb1, &lb2]).end();
     site.hook.expect(WEB, &["lb1 problem"]);
@@ -168,7 +161,7 @@ fn successor_of_a_killed_sender_sends_only_the_recovery() {
 
 #[test]
 fn kill_during_delivery_repeats_the_message() {
-    let site = Site::new();
+    let site = AlertingCluster::new();
     let (mut lb1, lb2) = (site.balancer("lb1"), site.balancer("lb2"));
     site.hook.answer_with(0);
     site.serve(&[&lb1, &lb2]).end();
@@ -178,43 +171,31 @@ fn kill_during_delivery_repeats_the_message() {
     site.hook.expect(WEB, &["lb1 problem", "lb2 problem"]);
 }
 
-/// Kills the process that has replaced a node's first one.
-struct Upgraded(Pid);
-
-impl Drop for Upgraded {
-    fn drop(&mut self) {
-        let _ = kill_process(self.0, Signal::KILL);
-    }
-}
-
 #[test]
 #[ignore = "slow: a new process holds old alerts back for 11 s"]
 fn only_balancer_repeats_nothing_after_restart_and_upgrade() {
-    let site = Site::new();
+    let site = AlertingCluster::new();
     let mut lb = site.balancer("lb1");
     site.serve(&[&lb]).end();
     site.hook.expect(WEB, &["lb1 problem"]);
     site.wait_noted(&lb);
     lb.kill();
     let mut lb = site.balancer("lb1");
-    lb.signal(Signal::USR2);
+    let _successor = Successor::of(&mut lb);
     assert!(lb.wait_end().success());
-    let log = lb.log();
-    let process = log.split(" has replaced this one").next().unwrap().rsplit(' ').next().unwrap();
-    let _new = Upgraded(Pid::from_raw(process.parse().unwrap()).unwrap());
     let _backend = site.serve(&[&lb]);
     site.hook.expect(WEB, &["lb1 problem", "lb1 resolved"]);
 }
 
 #[test]
 fn drain_leave_and_dead_backend_with_a_substitute_send_nothing() {
-    let site = Site::new();
+    let site = AlertingCluster::new();
     let (mut lb1, lb2) = (site.balancer("lb1"), site.balancer("lb2"));
     let origins = [Origin::named("2"), Origin::named("3")];
     let mut last = site.serve(&[&lb1, &lb2]);
     let (drained, mut dead) = (site.backend("web2", &origins[0]), site.backend("web3", &origins[1]));
     lb2.wait_ready_backends("web", 3);
-    command(&drained, &["drain"]);
+    drained.expect("drain", 0, &[]);
     dead.kill();
     lb1.end();
     lb2.wait_alive(&["lb2", "web1", "web2"]);
@@ -227,7 +208,7 @@ fn drain_leave_and_dead_backend_with_a_substitute_send_nothing() {
 
 #[test]
 fn failing_webhook_is_a_problem_and_its_url_stays_secret() {
-    let (site, right) = (Site::new(), Hook::start());
+    let (site, right) = (AlertingCluster::new(), Hook::start());
     let (lb1, lb2) = (site.balancer("lb1"), site.balancer_with("lb2", ""));
     let _backend = site.serve(&[&lb1, &lb2]);
     site.hook.answer_with(404);
@@ -249,7 +230,7 @@ fn failing_webhook_is_a_problem_and_its_url_stays_secret() {
     site.hook.gate.open();
     site.wait_noted(&lb1);
     fs::write(&lb1.config, fs::read_to_string(&lb1.config).unwrap().replace(&site.hook.url(), &right.url())).unwrap();
-    command(&lb1, &["reload"]);
+    lb1.expect("reload", 0, &[]);
     let _shop =
         site.cluster.backend("shop", &[&format!("shop:{},listen={}", other.port(), site.cluster.listen().port())]);
     right.expect("application shop", &["lb1 resolved"]);
@@ -258,7 +239,7 @@ fn failing_webhook_is_a_problem_and_its_url_stays_secret() {
 
 #[test]
 fn unreachable_webhook_is_a_problem_before_a_message_is_due() {
-    let site = Site::new();
+    let site = AlertingCluster::new();
     let address = site.cluster.listen();
     let url = format!("http://{address}/{SECRET}");
     let lb = site.balancer_with("lb1", &format!("[lb.alerts]\nwebhook = \"{url}\"\n"));
@@ -271,7 +252,7 @@ fn unreachable_webhook_is_a_problem_before_a_message_is_due() {
         let config = fs::read_to_string(&lb.config).unwrap();
         let (start, _) = config.split_once("webhook = ").unwrap();
         fs::write(&lb.config, format!("{start}webhook = \"{new}\"\n")).unwrap();
-        command(&lb, &["reload"]);
+        lb.expect("reload", 0, &[]);
     };
     reload_with(&site.hook.url());
     let log = site.hook.recorder.until("a probe", |log| log.connections.iter().any(|one| one.is_done));
@@ -291,7 +272,7 @@ fn unreachable_webhook_is_a_problem_before_a_message_is_due() {
 
 #[test]
 fn heartbeat_needs_a_ready_balancer() {
-    let site = Site::new();
+    let site = AlertingCluster::new();
     let settings = format!("[lb.alerts]\nheartbeat = \"{}\"\nheartbeat-every = \"200ms\"\n", site.hook.url());
     let lb = site.balancer_with("lb1", &settings);
     lb.wait_problem(&["alone"]);
@@ -352,7 +333,7 @@ fn test_command_names_each_failure_without_the_secret() {
 #[test]
 #[ignore = "needs ntfy"]
 fn real_ntfy_server_shows_the_alert() {
-    let site = Site::new();
+    let site = AlertingCluster::new();
     let address = site.cluster.listen();
     let mut ntfy = Command::new(require::tool("ntfy/bin/ntfy"));
     ntfy.args(["serve", "--listen-http", &address.to_string()]).stderr(Stdio::null());

@@ -8,17 +8,17 @@ use serde_json::Value;
 use support::hosts::{GOSSIP_PORT, Lab};
 use support::nginx::Script;
 use support::node::{self, Cluster, Node, Successor};
-use support::tls::Authority;
+use support::tls::{self, Authority};
 use support::{Origin, eventually};
 
 /// A cluster whose balancers all have the same listed backend, and listen at addresses of their own.
-struct Site {
+struct ListCluster {
     origin: Origin,
     listen: u16,
     cluster: Cluster,
 }
 
-impl Site {
+impl ListCluster {
     fn new() -> Self {
         let cluster = Cluster::new();
         Self { origin: Origin::named("web"), listen: cluster.listen().port(), cluster }
@@ -28,7 +28,7 @@ impl Site {
     fn balancer(&self, name: &str, lb: &str) -> Node {
         let (port, listen, ip) = (self.origin.port(), self.listen, Cluster::new().ip);
         let app = format!("[[app]]\nname = \"web\"\nport = {port}\nlisten = {listen}\nbackends = [\"127.0.0.1\"]\n");
-        self.cluster.start("lb", name, &format!("[lb]\nbind = [\"{ip}\"]\n{lb}\n{app}"), &[])
+        self.cluster.balancer_at(ip, name, &format!("{lb}\n{app}"), &[])
     }
 
     /// Starts a balancer in generate mode.
@@ -59,7 +59,7 @@ fn wait_log(node: &Node, text: &str) {
 
 #[test]
 fn readiness_of_each_balancer_follows_the_backends() {
-    let site = Site::new();
+    let site = ListCluster::new();
     let (a, b) = (site.cluster.balancer("a", "[lb.https]\nmode = \"off\""), site.balancer("b", ""));
     let reason = "it reaches no ready backend";
     for node in [&a, &b] {
@@ -83,7 +83,7 @@ fn readiness_of_each_balancer_follows_the_backends() {
 
 #[test]
 fn balancer_is_not_ready_without_an_open_port() {
-    let site = Site::new();
+    let site = ListCluster::new();
     let taken = TcpListener::bind((site.cluster.ip, site.listen)).unwrap();
     let app = format!("web:{},listen={}", site.origin.port(), site.listen);
     let (lb, _backend) =
@@ -97,7 +97,7 @@ fn balancer_is_not_ready_without_an_open_port() {
 
 #[test]
 fn balancer_is_not_ready_while_nginx_is_not_running() {
-    let site = Site::new();
+    let site = ListCluster::new();
     let (target, reload) = (site.cluster.path("a.conf"), Script::new(site.cluster.directory.path(), "reload"));
     reload.answer(1, "nginx: [error] invalid PID number \"\" in \"/run/nginx.pid\"");
     let commands = format!("check = [\"true\"]\nreload = {:?}", reload.command().unwrap());
@@ -110,9 +110,8 @@ fn balancer_is_not_ready_while_nginx_is_not_running() {
 
 #[test]
 fn balancer_is_not_ready_without_the_certificates_of_the_others() {
-    let (site, authority) = (Site::new(), Authority::new());
-    let files = authority.site("shop", &["shop.example.com"]).files;
-    let certificate = format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}\n", files.chain, files.key);
+    let (site, authority) = (ListCluster::new(), Authority::new());
+    let certificate = tls::setting(&authority.site("shop", &["shop.example.com"]).files);
     let (a, b) = (site.balancer("a", &certificate), site.balancer("b", ""));
     wait_readiness(&a, "a", None);
     wait_readiness(&a, "b", Some("it has no certificate for shop.example.com, but a has one"));
@@ -123,7 +122,7 @@ fn balancer_is_not_ready_without_the_certificates_of_the_others() {
 
 #[test]
 fn killed_balancer_is_a_problem_until_it_is_ready_again() {
-    let site = Site::new();
+    let site = ListCluster::new();
     let (mut a, mut b) = (site.balancer("a", ""), site.balancer("b", ""));
     wait_readiness(&a, "b", None);
     b.kill();
@@ -142,7 +141,7 @@ fn killed_balancer_is_a_problem_until_it_is_ready_again() {
 /// The gossip needs 20 s to declare two of four members down.
 #[test]
 fn silence_is_found_before_the_gossip_and_ends_with_a_new_balancer() {
-    let site = Site::new();
+    let site = ListCluster::new();
     let (a, mut b) = (site.generator("a"), site.generator("b"));
     let app = format!("api:{},listen={}", site.origin.port(), site.cluster.listen().port());
     let [mut beside, _other] = ["web-1", "web-2"].map(|name| site.cluster.backend(name, &[&app]));
@@ -160,7 +159,7 @@ fn silence_is_found_before_the_gossip_and_ends_with_a_new_balancer() {
 
 #[test]
 fn stop_restart_and_upgrade_raise_no_silence() {
-    let site = Site::new();
+    let site = ListCluster::new();
     let [a, mut stopped, mut restarted, mut upgraded, mut killed] =
         ["a", "stopped", "restarted", "upgraded", "killed"].map(|name| site.balancer(name, ""));
     ["stopped", "restarted", "upgraded", "killed"].iter().for_each(|name| wait_readiness(&a, name, None));

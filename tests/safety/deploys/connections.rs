@@ -39,14 +39,14 @@ fn websockets_move_to_the_other_machine_and_the_command_runs() {
 
 #[test]
 fn streams_end_while_a_download_and_a_slow_request_go_on() {
-    let (cluster, site, other) = (Cluster::new(), Site::new("a"), Site::new("b"));
-    let (lb, a, listen) = serve(&cluster, &format!("web:{},listen=LISTEN", site.origin.port()));
+    let (cluster, app, other) = (Cluster::new(), StreamingApp::new("a"), StreamingApp::new("b"));
+    let (lb, a, listen) = serve(&cluster, &format!("web:{},listen=LISTEN", app.origin.port()));
     let [mut websocket, mut tunnel] = ["websocket", "tcp"].map(|protocol| upgrade(listen, protocol));
     let (mut events, mut http2) = (get(listen, "/events"), frames::Client::new(connect(listen)));
     let mut stream = events.head().unwrap();
     http2.get(1, "/events");
     http2.until("events arrive", |client| client.answers.get(&1).is_some_and(|answer| !answer.body.is_empty()));
-    let [mut slow, mut download] = ["/slow", "/download"].map(|path| site.begin(listen, path));
+    let [mut slow, mut download] = ["/slow", "/download"].map(|path| app.begin(listen, path));
     let _b = cluster.backend("b", &[&other.spec(listen)]);
     lb.wait_ready_backends("web", 2);
     let ran = cluster.path("ran");
@@ -59,7 +59,7 @@ fn streams_end_while_a_download_and_a_slow_request_go_on() {
         let stream = http2.answer(1);
         assert!(stream.is_complete && stream.text().ends_with("data: tick\n\n"), "{stream:?}");
         assert!(!ran.exists(), "two requests are still open");
-        site.release();
+        app.release();
     });
     assert!(ran.exists());
     assert_eq!([slow.response().text(), download.response().text()], ["a", "firstlast"]);
@@ -133,12 +133,12 @@ fn streams_of_grpc_web_and_connect_end_with_status_unavailable() {
 #[test]
 #[ignore = "needs redis-server"]
 fn drain_of_one_application_leaves_the_database_alone() {
-    let (cluster, site, port) = (Cluster::new(), Site::new("a"), free_port());
+    let (cluster, app, port) = (Cluster::new(), StreamingApp::new("a"), free_port());
     let mut redis = require::command("redis-server");
     let _redis =
         Script::start(&cluster, redis.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]));
     let (lb, listen, db) = (cluster.balancer("lb", ""), cluster.listen(), cluster.listen());
-    let a = cluster.backend("a", &[&site.spec(listen), &format!("db:{port}/tcp,listen={}", db.port())]);
+    let a = cluster.backend("a", &[&app.spec(listen), &format!("db:{port}/tcp,listen={}", db.port())]);
     ["web", "db"].into_iter().for_each(|app| lb.wait_ready_backends(app, 1));
     let ping = |mut client: &TcpStream| {
         client.write_all(b"PING\r\n").unwrap();
@@ -157,9 +157,9 @@ fn drain_of_one_application_leaves_the_database_alone() {
 
 #[test]
 fn applications_are_drained_and_offered_again_by_name() {
-    let (cluster, site) = (Cluster::new(), Site::new("a"));
+    let (cluster, app) = (Cluster::new(), StreamingApp::new("a"));
     let (lb, names) = (cluster.balancer("lb", ""), ["api", "blog", "web"]);
-    let specs = names.map(|name| spec(name, site.origin.port(), cluster.listen()));
+    let specs = names.map(|name| spec(name, app.origin.port(), cluster.listen()));
     let a = cluster.backend("a", &specs.each_ref().map(String::as_str));
     names.into_iter().for_each(|name| lb.wait_ready_backends(name, 1));
     let steps: [(&[&str], _); 6] = [
@@ -205,16 +205,16 @@ fn slow_tcp_query_is_answered_before_the_connection_ends() {
 
 #[test]
 fn deadline_ends_tcp_connections_and_runs_the_command() {
-    let (cluster, site, origin) = (Cluster::new(), Site::new("a"), Origin::greeting("a"));
+    let (cluster, app, origin) = (Cluster::new(), StreamingApp::new("a"), Origin::greeting("a"));
     let (lb, listen, db) = (cluster.balancer("lb", ""), cluster.listen(), cluster.listen());
     let tcp = format!("db:{}/tcp,listen={},drain-grace=1h", origin.port(), db.port());
-    let a = cluster.backend("a", &[&site.spec(listen), &tcp]);
+    let a = cluster.backend("a", &[&app.spec(listen), &tcp]);
     ["web", "db"].into_iter().for_each(|app| lb.wait_ready_backends(app, 1));
-    let (client, mut slow, ran) = (connect(db), site.begin(listen, "/slow"), cluster.path("ran"));
+    let (client, mut slow, ran) = (connect(db), app.begin(listen, "/slow"), cluster.path("ran"));
     read_exactly(&client, 1);
     let (status, text) = command(&a, &["drain", "--deadline", "1s", "web", "--", "touch", ran.to_str().unwrap()]);
     assert!(status == Some(0) && ran.exists() && text.contains("not drained within 1s: balancer lb"), "{text}");
-    site.release();
+    app.release();
     assert_eq!(slow.response().status(), 200);
     // On a busy machine, the balancer may confirm only after the deadline.
     command(&a, &["drain", "--deadline", "2s", "db"]);

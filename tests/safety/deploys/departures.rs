@@ -1,6 +1,7 @@
 //! Other ways in which a backend or a balancer leaves. Each ends a WebSocket as `scrimp drain` does.
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
+use support::node::Successor;
 
 use super::*;
 
@@ -9,25 +10,25 @@ struct Open {
     lb: Node,
     a: Node,
     websocket: Wire,
-    _rest: (Node, [Site; 2]),
+    _rest: (Node, [StreamingApp; 2]),
     cluster: Cluster,
 }
 
 impl Open {
     /// The first backend has its application in its file, and gets a stop notice from the file `notice`.
     fn new() -> Self {
-        let (mut cluster, sites) = (Cluster::new(), [Site::new("a"), Site::new("b")]);
+        let (mut cluster, apps) = (Cluster::new(), [StreamingApp::new("a"), StreamingApp::new("b")]);
         cluster.env = vec![("SCRIMP_NOTICES".to_owned(), "off".to_owned())];
         let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());
         cluster.env[0].1 = format!("file:{}", cluster.path("notice").display());
-        let app = format!("[[app]]\nname = \"web\"\nport = {}\nlisten = {}\n", sites[0].origin.port(), listen.port());
-        let a = cluster.start("backend", "a", &app, &[]);
+        let config = format!("[[app]]\nname = \"web\"\nport = {}\nlisten = {}\n", apps[0].origin.port(), listen.port());
+        let a = cluster.start("backend", "a", &config, &[]);
         lb.wait_ready_backends("web", 1);
         let websocket = upgrade(listen, "websocket");
         cluster.env.clear();
-        let b = cluster.backend("b", &[&sites[1].spec(listen)]);
+        let b = cluster.backend("b", &[&apps[1].spec(listen)]);
         lb.wait_ready_backends("web", 2);
-        Self { lb, a, websocket, _rest: (b, sites), cluster }
+        Self { lb, a, websocket, _rest: (b, apps), cluster }
     }
 
     #[track_caller]
@@ -71,26 +72,8 @@ fn stopping_balancer_closes_websockets() {
 
 #[test]
 fn replaced_balancer_closes_websockets_when_their_backend_drains() {
-    /// Kills the new process, which is not a child of the test.
-    struct Successor(Pid);
-
-    impl Drop for Successor {
-        fn drop(&mut self) {
-            let _ = kill_process(self.0, Signal::KILL);
-        }
-    }
-
     let mut open = Open::new();
-    open.lb.signal(Signal::USR2);
-    let _successor = Successor(eventually_within(
-        PATIENCE,
-        "the upgrade",
-        || open.lb.log(),
-        || {
-            let log = open.lb.log();
-            Pid::from_raw(log.split_once(" has replaced this one")?.0.rsplit(' ').next()?.parse().ok()?)
-        },
-    ));
+    let _successor = Successor::beside(&open.lb);
     open.lb.wait_ready_backends("web", 2);
     assert!(!open.websocket.is_readable(), "the upgrade itself ends no connection");
     succeed(&open.a, &["drain"]);

@@ -23,19 +23,19 @@ fn no_request_fails_while_a_websocket_reconnects() {
 
 #[test]
 fn both_balancers_serve_while_one_has_a_slow_request() {
-    let (cluster, site) = (Cluster::new(), Site::new("a"));
+    let (cluster, app) = (Cluster::new(), StreamingApp::new("a"));
     let (lb, listen) = (cluster.balancer("lb", "hold = \"20s\"\n"), cluster.listen());
     let other = cluster.start("lb", "lb-2", "[lb]\nbind = [\"127.0.0.89\"]\nhold = \"20s\"\n", &[]);
-    let a = cluster.backend("a", &[&site.spec(listen)]);
+    let a = cluster.backend("a", &[&app.spec(listen)]);
     [&lb, &other].into_iter().for_each(|lb| lb.wait_ready_backends("web", 1));
-    let mut slow = site.begin(listen, "/slow");
+    let mut slow = app.begin(listen, "/slow");
     let visitors = [listen, SocketAddr::from(([127, 0, 0, 89], listen.port()))].map(Visitor::start);
     thread::scope(|scope| {
         let drain = scope.spawn(|| succeed(&a, &["drain", "--", "true"]));
         [&lb, &other].into_iter().for_each(wait_draining);
         visitors.iter().for_each(|visitor| assert_eq!(visitor.next(30), ["a"; 30]));
         assert!(!drain.is_finished());
-        site.release();
+        app.release();
     });
     assert_eq!(slow.response().status(), 200);
     visitors.into_iter().for_each(Visitor::assert_none_failed);
@@ -58,13 +58,13 @@ fn tcp_client_that_reconnects_waits_for_the_command() {
 
 /// Drains the only backend behind nginx or HAProxy, which hold an open WebSocket beyond the deadline.
 fn deploy_behind(config: &scrimp_generate::Config, template: &str) {
-    let (cluster, site) = (Cluster::new(), Site::new("a"));
+    let (cluster, app) = (Cluster::new(), StreamingApp::new("a"));
     let (target, check) = (&config.target, config.check.as_ref().unwrap());
     let reload = config.reload.as_ref().map(|reload| format!("reload = {reload:?}\n")).unwrap_or_default();
     let generate = format!("template = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}");
     let _lb = cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n[lb.generate]\n{generate}"), &[]);
     let listen = SocketAddr::from(([127, 0, 0, 1], cluster.listen().port()));
-    let a = cluster.backend("a", &[&site.spec(listen)]);
+    let a = cluster.backend("a", &[&app.spec(listen)]);
     eventually("the site answers", || (0..20).all(|_| http_get(listen, "x", "/").is_ok_and(|answer| answer.0 == 200)));
     let (_websocket, visitor, ran) = (upgrade(listen, "websocket"), Visitor::start(listen), cluster.path("ran"));
     let (status, text) = command(&a, &["drain", "--deadline", "4s", "--", "touch", ran.to_str().unwrap()]);

@@ -9,8 +9,8 @@ use super::*;
 fn rolling_deploy_overloads_no_machine() {
     let cluster = Cluster::new();
     let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());
-    let sites = ["a", "b", "c"].map(|name| (name, Site::new(name)));
-    let [a, mut b, _c] = sites.each_ref().map(|(name, site)| cluster.backend(name, &[&site.spec(listen)]));
+    let apps = ["a", "b", "c"].map(|name| (name, StreamingApp::new(name)));
+    let [a, mut b, _c] = apps.each_ref().map(|(name, app)| cluster.backend(name, &[&app.spec(listen)]));
     lb.wait_ready_backends("web", 3);
     // Slow start applies to backends that are this much younger than the oldest one.
     thread::sleep(Duration::from_secs(10));
@@ -55,15 +55,15 @@ fn one_of_two_balancers_with_a_notice_stays_ready() {
 
 #[test]
 fn balancer_with_a_notice_stays_ready_while_the_other_one_shuts_down() {
-    let (cluster, site) = (cluster_with_notices(), Site::new("a"));
+    let (cluster, app) = (cluster_with_notices(), StreamingApp::new("a"));
     let ([stopping, last], listen) = (two_balancers(&cluster), cluster.listen());
-    let _a = cluster.backend("a", &[&site.spec(listen)]);
+    let _a = cluster.backend("a", &[&app.spec(listen)]);
     stopping.wait_ready_backends("web", 1);
-    let mut slow = site.begin(listen, "/slow");
+    let mut slow = app.begin(listen, "/slow");
     stopping.signal(Signal::TERM);
     fs::write(cluster.path("lb2"), "").unwrap();
     last.wait_problem(&[SERVES_ON]);
     last.wait_ready();
-    site.release();
+    app.release();
     assert_eq!(slow.response().status(), 200);
 }

@@ -7,7 +7,7 @@ use support::node::Cluster;
 use support::{Origin, Wire, connect_from, eventually, ok};
 
 use super::MIB;
-use super::site::{ATTACKER, STATUS_200, Site, VISITOR, serve_h2c};
+use super::site::{ATTACKER, AttackedSite, STATUS_200, VISITOR, serve_h2c};
 
 /// Serves an h2c connection with at most two streams. Each response begins at once and never ends.
 fn serve_endless_responses(stream: TcpStream) {
@@ -31,7 +31,7 @@ fn open_streams_of_an_h2c_application_block_no_further_request() {
 
 #[test]
 fn idle_h2c_connections_count_and_are_closed_when_memory_is_short() {
-    let (site, origin) = (Site::start(false, "workers = 1", ""), Origin::start(serve_endless_responses));
+    let (site, origin) = (AttackedSite::start(false, "workers = 1", ""), Origin::start(serve_endless_responses));
     let (listen, _node) = site.add("h2c", origin.port(), "h2c");
     site.set_budget(128 * MIB);
     let open = |_| {

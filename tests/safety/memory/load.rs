@@ -14,7 +14,7 @@ use support::node::Via;
 use support::{Origin, PATIENCE, connect_from, poll_slowly, promise, require, short_or_full, tls, until_within};
 
 use super::MIB;
-use super::site::{ATTACKER, PROXY, Site, VISITOR, h2c_origin, http2_start, on_each_stream, udp_origin};
+use super::site::{ATTACKER, AttackedSite, PROXY, VISITOR, h2c_origin, http2_start, on_each_stream, udp_origin};
 
 /// Where the connections of an attack come from.
 #[derive(Clone, Copy)]
@@ -56,7 +56,7 @@ struct Attack {
     bytes: Vec<u8>,
     source: Source,
     tls: Tls,
-    port: fn(&Site) -> SocketAddr,
+    port: fn(&AttackedSite) -> SocketAddr,
     /// Whether each connection waits for the first byte of its response before the next one sends.
     is_paced: bool,
 }
@@ -67,7 +67,7 @@ fn budget() -> u64 {
 }
 
 /// Runs `attack` and keeps what it returns. Checks the peak of the resident memory, and that `visit` succeeds.
-fn withstand<T>(site: &Site, attack: impl FnOnce() -> T, visit: impl Fn() -> std::io::Result<()>) {
+fn withstand<T>(site: &AttackedSite, attack: impl FnOnce() -> T, visit: impl Fn() -> std::io::Result<()>) {
     let visit = || {
         let began = Instant::now();
         visit().map(|()| began.elapsed())
@@ -87,8 +87,8 @@ fn withstand<T>(site: &Site, attack: impl FnOnce() -> T, visit: impl Fn() -> std
     promise::time("a visitor is served", after.expect("a visitor is served"), Duration::from_secs(1));
 }
 
-fn tunnelled_site(is_tls: bool) -> Site {
-    let site = Site::start(is_tls, &format!("workers = 2\n{}", Via::Tunnel.setting()), "");
+fn tunnelled_site(is_tls: bool) -> AttackedSite {
+    let site = AttackedSite::start(is_tls, &format!("workers = 2\n{}", Via::Tunnel.setting()), "");
     site.lb.wait_ready_via("web", 1, Via::Tunnel);
     site
 }
@@ -111,7 +111,7 @@ impl Attack {
 
     /// Runs the attack against a new site.
     fn run(&self) {
-        let site = Site::start(self.tls != Tls::Off, "workers = 2", "");
+        let site = AttackedSite::start(self.tls != Tls::Off, "workers = 2", "");
         withstand(&site, || self.send((self.port)(&site)), || self.visit(site.web));
     }
 
@@ -123,7 +123,7 @@ impl Attack {
 
     /// Runs the attack against an h2c application, which the visitor asks too.
     fn run_against_h2c(&self, origin: &Origin) {
-        let site = Site::start(false, "workers = 2", "");
+        let site = AttackedSite::start(false, "workers = 2", "");
         let (listen, _node) = site.add("h2c", origin.port(), "h2c");
         withstand(&site, || self.send(listen), || self.visit(listen));
     }
@@ -297,7 +297,8 @@ fn unread_http2_responses_are_bounded() {
 fn leave_pages_unread(host: &str, path: &str, status: u16) {
     let error_page = tempfile::NamedTempFile::new().unwrap();
     fs::write(&error_page, "x".repeat(60_000) + "{status} {message} {request-id}.").unwrap();
-    let site = Site::start(false, &format!("workers = 2\nhold = '0s'\nerror-page = [{:?}]", error_page.path()), "");
+    let site =
+        AttackedSite::start(false, &format!("workers = 2\nhold = '0s'\nerror-page = [{:?}]", error_page.path()), "");
     let (listen, _node) = site.add_pages();
     let header = if status == 417 { ("expect", "nothing") } else { ("accept", "text/html") };
     let (mut first, mut later) = (vec![GET, HTTP], vec![GET, HTTP]);
@@ -481,7 +482,7 @@ fn h2c_connections_of_many_addresses_are_bounded() {
 }
 
 /// Sends large datagrams, each from a new socket, until the balancer has seen more clients than it has room for.
-fn flood(site: &Site, target: SocketAddr, source: Source) {
+fn flood(site: &AttackedSite, target: SocketAddr, source: Source) {
     let metric = |name| site.lb.metric(name).unwrap_or_default();
     let (datagram, mut numbers) = (vec![0; 30_000], 0..);
     until_within("the flows are at their limit", 6 * PATIENCE, || {
@@ -510,7 +511,7 @@ fn visit_over_udp(target: SocketAddr) -> std::io::Result<()> {
 
 /// Floods a UDP application that never answers. The visitor asks another one, which shares the limit of flows.
 fn run_udp_flood(source: Source) {
-    let (site, silent) = (Site::start(false, "workers = 2", ""), UdpSocket::bind("127.0.0.1:0").unwrap());
+    let (site, silent) = (AttackedSite::start(false, "workers = 2", ""), UdpSocket::bind("127.0.0.1:0").unwrap());
     let (attacked, _node) = site.add("silent", silent.local_addr().unwrap().port(), "udp");
     let (visited, _other_node) = site.add("greeter", udp_origin(), "udp");
     withstand(&site, || flood(&site, attacked, source), || visit_over_udp(visited));

@@ -9,9 +9,9 @@ use socket2::SockRef;
 use support::frames::{
     self, ACK, Client, DATA, END_HEADERS, END_STREAM, Frame, HEADERS, PREFACE, SETTINGS, WINDOW_UPDATE, setting,
 };
-use support::node::{Cluster, Node, run};
+use support::node::{Cluster, Node};
 use support::site::app;
-use support::tls::Authority;
+use support::tls::{self, Authority};
 use support::{Origin, PATIENCE, Wire, free_port, ok, poll_slowly};
 
 pub(super) const ATTACKER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 66);
@@ -22,7 +22,8 @@ pub(super) const PROXY: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 9);
 /// The field `:status: 200` of HPACK's static table.
 pub(super) const STATUS_200: u8 = 0x88;
 
-pub(super) struct Site {
+/// A balancer, and a backend that offers one server as four applications.
+pub(super) struct AttackedSite {
     pub(super) lb: Node,
     /// An HTTP application that compresses. See [`serve`] for its paths. Trusted proxies send a PROXY header.
     pub(super) web: SocketAddr,
@@ -39,13 +40,12 @@ pub(super) struct Site {
     cluster: Cluster,
 }
 
-impl Site {
+impl AttackedSite {
     /// Starts the nodes. No timeout ends a stalled client. `lb` and `limits` are keys of `[lb]` and `[lb.limits]`.
     pub(super) fn start(is_tls: bool, lb: &str, limits: &str) -> Self {
         let (cluster, authority, origin) = (Cluster::new(), Authority::new(), Origin::start(serve));
         let [web, narrow, tcp, by_name] = [(); 4].map(|()| cluster.listen());
-        let files = authority.site("site", &["a.example"]).files;
-        let certificate = format!("[[lb.certificate]]\nchain = {:?}\nkey = {:?}", files.chain, files.key);
+        let certificate = tls::setting(&authority.site("site", &["a.example"]).files);
         let hold = if lb.contains("hold =") { "" } else { "hold = \"1m\"" };
         let config = format!(
             "{lb}\n{hold}\ntrusted-proxies = [\"{PROXY}/32\"]\nproxy-protocol = [{}]\n{}\n\
@@ -75,7 +75,7 @@ impl Site {
         (listen, node)
     }
 
-    /// Like [`Site::add`], for an application that gets its uploads as they arrive.
+    /// Like [`AttackedSite::add`], for an application that gets its uploads as they arrive.
     pub(super) fn add_streamed(&self) -> (SocketAddr, Node) {
         self.add("streamed", self.origin.port(), "http,buffer-requests=false")
     }
@@ -99,8 +99,7 @@ impl Site {
     /// Reloads the balancer with a memory budget of `bytes`.
     pub(super) fn set_budget(&self, bytes: u64) {
         fs::write(&self.lb.config, format!("{}memory = {bytes}\n", self.config)).unwrap();
-        let (_, output) = run(&["reload", "--admin", &format!("unix:{}", self.lb.socket.display())]);
-        println!("{output}");
+        println!("{}", self.lb.command("reload").1);
     }
 
     /// Returns the most memory that the balancer has had resident (`VmHWM`), in bytes.

@@ -12,7 +12,7 @@ use support::tls::read_head;
 use support::{Origin, PATIENCE, eventually, eventually_within, short_or_full};
 
 /// A balancer with nginx, one in proxy mode at another address, and a backend `bad` on the direct path.
-struct Site {
+struct MixedBalancers {
     at: SocketAddr,
     generator: Node,
     proxy: Node,
@@ -20,7 +20,7 @@ struct Site {
     _parts: (Node, Origin, Cluster),
 }
 
-impl Site {
+impl MixedBalancers {
     fn start() -> Self {
         let (cluster, nginx) = (Cluster::new(), Nginx::start());
         let origin = Origin::http(|request| match request.line.contains("/endless") {
@@ -47,7 +47,7 @@ impl Site {
 #[test]
 #[ignore = "needs nginx"]
 fn remove_fails_while_nginx_keeps_the_old_file() {
-    let site = Site::start();
+    let site = MixedBalancers::start();
     let typo = site.nginx.directory.path().join("conf.d/typo.conf");
     fs::write(&typo, "sevrer {}").unwrap();
     std::thread::scope(|scope| {
@@ -64,7 +64,7 @@ fn remove_fails_while_nginx_keeps_the_old_file() {
 #[test]
 #[ignore = "needs nginx"]
 fn remove_waits_for_the_old_workers_of_nginx() {
-    let site = Site::start();
+    let site = MixedBalancers::start();
     let mut download = TcpStream::connect(site.at).unwrap();
     download.write_all(b"GET /endless HTTP/1.1\r\nHost: example.com\r\n\r\n").unwrap();
     read_head(&mut download).unwrap();
@@ -82,7 +82,7 @@ fn remove_waits_for_the_old_workers_of_nginx() {
 #[test]
 #[ignore = "needs nginx"]
 fn remove_fails_while_nginx_runs_without_scrimp() {
-    let mut site = Site::start();
+    let mut site = MixedBalancers::start();
     site.proxy.expect("remove other --force", 0, &["confirmed it: lb-1"]);
     site.generator.end();
     site.proxy.wait_alive(&["bad", "lb-2"]);
