@@ -102,7 +102,7 @@ pub enum Scope {
     /// `apps=web` or `for=restart`: only its applications.
     Apps,
     /// `for=failover`: only its floating address or DNS records.
-    Place,
+    Failover,
 }
 
 /// A balancer serves on while its clients move to others. `scrimp drain` shows the text as its progress.

@@ -366,7 +366,7 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
         Some("failover") if shared.sources.node.role == Role::Backend => {
             return failure(StatusCode::UNPROCESSABLE_ENTITY, "for=failover is for balancers, and this is a backend");
         }
-        Some("failover") => Scope::Place,
+        Some("failover") => Scope::Failover,
         _ => Scope::All,
     };
     let is_pause = action == BackendAction::Drain && purpose == Some("restart");

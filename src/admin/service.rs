@@ -18,7 +18,7 @@ pub(super) struct Service {
     /// The backend is new, and does not get its full share yet.
     pub(super) is_new: bool,
     /// The backend gets only requests that no backend with a smaller priority number takes.
-    pub(super) is_spare: bool,
+    pub(super) is_backup: bool,
     /// The backend is an outlier, and gets only the requests of its trials.
     pub(super) is_ejected: bool,
 }
@@ -34,9 +34,9 @@ pub(super) fn ready(
     let explanation = reason.explanation();
     if reason.health() == BackendHealth::Healthy {
         let new = service.is_new.then_some("it is new, and gets its full share of requests within 10 s");
-        let spare =
-            service.is_spare.then_some("a spare: it gets requests while no backend of a higher priority answers");
-        return ("ready", explanation.or(spare).or(new).map(Into::into));
+        let backup =
+            service.is_backup.then_some("a spare: it gets requests while no backend of a higher priority answers");
+        return ("ready", explanation.or(backup).or(new).map(Into::into));
     }
     let mut text = explanation.unwrap_or_default().to_owned();
     if let Some(unreachable) = unreachable {
@@ -57,7 +57,7 @@ pub(super) fn served(routes: &[Route]) -> HashMap<(NodeId, &AppName, SocketAddr)
         for (at, backend) in pool.all_backends().enumerate() {
             let service: &mut Service = served.entry((backend.node, &pool.app, backend.address)).or_default();
             service.is_last_resort |= pool.is_last_resort;
-            service.is_spare |= at >= pool.backends.len();
+            service.is_backup |= at >= pool.backends.len();
             service.is_new |= backend.tenths < FULL_SHARE;
         }
         for backend in &pool.ejection.ejected {

@@ -51,7 +51,7 @@ pub(super) fn read(
     let override_list = list_from_flag_or_env(&flags.admin, "--admin", "SCRIMP_ADMIN", env);
     let listen = section.take_list_or_override("listen", override_list, admin_address);
     if listen.as_ref().is_some_and(|listen| listen.len() > LIST_MAX) {
-        section.note(section.place("listen"), format!("more than {LIST_MAX} addresses"));
+        section.note(section.position("listen"), format!("more than {LIST_MAX} addresses"));
     }
     let token = section.take("token", |node| {
         if !is_checked {
@@ -66,7 +66,7 @@ pub(super) fn read(
     });
     let hosts = section.take_list("hosts", value::word).unwrap_or_default();
     if hosts.len() > LIST_MAX {
-        section.note(section.place("hosts"), format!("more than {LIST_MAX} host names"));
+        section.note(section.position("hosts"), format!("more than {LIST_MAX} host names"));
     }
     section.finish();
     let is_default = listen.is_none();
@@ -95,7 +95,7 @@ fn admin_address(node: &Node) -> Result<AdminAddr, String> {
         return given.parse().map_err(|_| format!("expected {EXPECTED}, found {}", quote(given)));
     };
     let path = path.strip_prefix("//").unwrap_or(path);
-    let path = node.place.directory().join(path);
+    let path = node.position.directory().join(path);
     let bytes = path.as_os_str().len();
     match path.file_name() {
         None => Err(format!("expected {EXPECTED}, found {}", quote(given))),

@@ -35,7 +35,8 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Settings {
     let every = section.take("heartbeat-every", |node| value::duration(node, Duration::from_millis(100)..=day));
     for (key, needed) in [("format", "webhook"), ("heartbeat-every", "heartbeat")] {
         if section.was_given(key) && !section.was_given(needed) {
-            section.note(section.place(key), format!("this has no effect without {needed}: add that, or remove this"));
+            section
+                .note(section.position(key), format!("this has no effect without {needed}: add that, or remove this"));
         }
     }
     section.finish();

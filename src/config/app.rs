@@ -76,10 +76,10 @@ impl AppConfig {
 }
 
 /// An application and the source position in the configuration that defines it.
-pub(super) type Placed = (SourcePosition, AppConfig);
+pub(super) type Positioned = (SourcePosition, AppConfig);
 
 /// Reads the table of one application. Returns `None` if it has errors, which are recorded.
-pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
+pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
     let name = section.require("name", "for example name = \"web\"", value::word::<AppName>);
     let has_socket = section.has("socket");
     let socket = section.take_or("socket", None, |node| socket_path(node).map(Some));
@@ -96,7 +96,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
             "port {port} is usually {service}, and an application without a protocol gets HTTP: write {port}/{word} with \
              --app, or protocol = \"{word}\" in a file (\"http\" if it does speak HTTP)"
         );
-        section.note(section.place("port"), message);
+        section.note(section.position("port"), message);
     }
     let address = section.take_or("address", None, |node| health_address(node).map(Some));
     let listen = section.take_or("listen", None, |node| value::port(node).map(Some));
@@ -112,14 +112,14 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
         let cause = if has_socket { "a socket" } else { "port auto" };
         let message =
             format!("listen is missing: with {cause}, name the port at which balancers serve the application");
-        section.note(section.own_place().clone(), message);
+        section.note(section.own_position().clone(), message);
     }
     let health = health::read(&mut section, protocol);
     let has_auto_port = port == Some(None) && !has_socket;
     if has_auto_port && health.as_ref().is_some_and(|(_, options, _)| options.port.is_some()) {
         let message = "with port auto, a new program runs beside the old one, and both cannot have the port of the health \
                        check: remove that port, or write the application's port";
-        section.note(section.place("health"), message);
+        section.note(section.position("health"), message);
     }
     note_unsupported_keys(&section, protocol);
     section.finish_keys();
@@ -151,7 +151,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Placed> {
         files,
         users_files,
     };
-    Some((section.own_place().clone(), config))
+    Some((section.own_position().clone(), config))
 }
 
 /// Records the keys that do not go with the protocol, with `socket` or with `files`. Call it after all keys were taken.
@@ -169,13 +169,13 @@ fn note_unsupported_keys(section: &Section<'_>, protocol: Option<Protocol>) {
         unsupported.extend(NOT_WITH_SOCKET);
     }
     for (key, message) in unsupported.into_iter().filter(|(key, _)| section.was_given(key)) {
-        section.note(section.place(key), format!("{message}: remove {key}"));
+        section.note(section.position(key), format!("{message}: remove {key}"));
     }
 }
 
 /// An application, or a container engine whose containers declare their applications in labels.
 pub(super) enum Given {
-    App(Box<Placed>),
+    App(Box<Positioned>),
     Engine(SourcePosition, Engine),
 }
 
@@ -185,9 +185,9 @@ pub(super) fn read_given(mut section: Section<'_>) -> Option<Given> {
         return read(section).map(|app| Given::App(Box::new(app)));
     }
     let engine = section.take("backends", value::word::<Engine>);
-    let place = section.own_place().clone();
+    let position = section.own_position().clone();
     section.finish();
-    Some(Given::Engine(place, engine?))
+    Some(Given::Engine(position, engine?))
 }
 
 /// Reads an application from the label of a container. Its port is the one in the container.
@@ -196,14 +196,14 @@ pub(super) fn read_given(mut section: Section<'_>) -> Option<Given> {
 /// If the label has errors. The text names the first one.
 pub fn container_app(spec: &str) -> Result<AppConfig, String> {
     let config_errors = ErrorCollector::default();
-    let place = SourcePosition::flag(format!("scrimp.app={}", quote(spec)));
-    let app = spec_table(&place, spec, &config_errors).and_then(|table| read(Section::new(table, &config_errors)));
+    let position = SourcePosition::flag(format!("scrimp.app={}", quote(spec)));
+    let app = spec_table(&position, spec, &config_errors).and_then(|table| read(Section::new(table, &config_errors)));
     match config_errors.into_result(app) {
         Ok(Some((_, app))) if app.files.is_some() => {
-            Err(format!("{place}: files: a label cannot publish a directory of this machine: move it to an [[app]]"))
+            Err(format!("{position}: files: a label cannot publish a directory of this machine: move it to an [[app]]"))
         }
         Ok(Some((_, app))) if !app.has_auto_port && app.backends.is_empty() && app.socket.is_none() => Ok(app),
-        Ok(_) => Err(format!("{place}: write the port of the container, and no backend or socket")),
+        Ok(_) => Err(format!("{position}: write the port of the container, and no backend or socket")),
         Err(config_errors) => Err(config_errors.0.first().map_or_else(String::new, ToString::to_string)),
     }
 }
@@ -233,7 +233,7 @@ fn read_settings<'n>(
         Err("only a rule can have it: move it to an [[app.rule]] with a path, or in --app behind rule=PATH".to_owned())
     });
     if protocol.is_some_and(|protocol| protocol != Protocol::Tcp) && section.was_given("proxy-protocol") {
-        section.note(section.place("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
+        section.note(section.position("proxy-protocol"), "only tcp applications can have it: remove proxy-protocol");
     }
     Some(AppSettings {
         policy: policy?,
@@ -290,13 +290,13 @@ fn socket_path(node: &Node) -> Result<PathBuf, String> {
 
 /// Records an error for applications whose port can only be chosen for a program that scrimp starts. `may_start` says
 /// whether this node may start one. It never starts the backends in lists.
-pub(super) fn check_auto_ports(apps: &[Placed], may_start: bool, config_errors: &ErrorCollector) {
+pub(super) fn check_auto_ports(apps: &[Positioned], may_start: bool, config_errors: &ErrorCollector) {
     let is_wrong =
         |app: &AppConfig| app.has_auto_port && app.files.is_none() && (!may_start || !app.backends.is_empty());
-    for (place, _) in apps.iter().filter(|(_, app)| is_wrong(app)) {
+    for (position, _) in apps.iter().filter(|(_, app)| is_wrong(app)) {
         let message = "scrimp starts no program here, so it cannot choose the port: write the port, or name the program \
                        under [program] or after --, as in `-- ./server`";
-        config_errors.add(place.key("port"), message);
+        config_errors.add(position.key("port"), message);
     }
 }
 
@@ -400,28 +400,28 @@ fn health_address(node: &Node) -> Result<IpAddr, String> {
 
 /// Records conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes
 /// that two of them use.
-pub(super) fn check_conflicts(apps: &[Placed], config_errors: &ErrorCollector) {
+pub(super) fn check_conflicts(apps: &[Positioned], config_errors: &ErrorCollector) {
     let offer = Offer { apps: apps.iter().map(|(_, app)| (app.app.clone(), AppState::Ready)).collect() };
     match (offer.check(), apps.first()) {
         // Duplicate names are recorded below, together with their source positions.
         (Ok(()) | Err(OfferError::SameName(..)), _) | (_, None) => {}
-        (Err(limit), Some((place, _))) => config_errors.add(place.without_key(), limit.to_string()),
+        (Err(limit), Some((position, _))) => config_errors.add(position.without_key(), limit.to_string()),
     }
     let mut names: HashMap<&AppName, &SourcePosition> = HashMap::new();
     let mut ports: HashMap<Port, (&App, &SourcePosition)> = HashMap::new();
     let mut routes: HashMap<RouteKey<'_>, (&App, &SourcePosition)> = HashMap::new();
-    for (place, AppConfig { app, .. }) in apps {
-        if let Some(other) = names.insert(&app.name, place) {
+    for (position, AppConfig { app, .. }) in apps {
+        if let Some(other) = names.insert(&app.name, position) {
             config_errors
-                .add(place.clone(), format!("the name {} is taken by another application ({other})", app.name));
+                .add(position.clone(), format!("the name {} is taken by another application ({other})", app.name));
         }
-        if let Some(message) = port_clash(&mut ports, app, place) {
-            config_errors.add(place.clone(), message);
+        if let Some(message) = port_clash(&mut ports, app, position) {
+            config_errors.add(position.clone(), message);
             continue;
         }
         for key in route_keys(app) {
-            if let Some((other, other_place)) = routes.insert(key, (app, place)) {
-                config_errors.add(place.clone(), route_clash(key, app, other, other_place));
+            if let Some((other, other_position)) = routes.insert(key, (app, position)) {
+                config_errors.add(position.clone(), route_clash(key, app, other, other_position));
                 break;
             }
         }
@@ -442,15 +442,15 @@ fn route_keys(app: &App) -> Vec<RouteKey<'_>> {
 fn port_clash<'a>(
     ports: &mut HashMap<Port, (&'a App, &'a SourcePosition)>,
     app: &'a App,
-    place: &'a SourcePosition,
+    position: &'a SourcePosition,
 ) -> Option<String> {
     if app.protocol.transport() == Transport::Udp {
         return None;
     }
-    let (other, other_place) = *ports.entry(app.listen).or_insert((app, place));
+    let (other, other_position) = *ports.entry(app.listen).or_insert((app, position));
     (other.protocol.transport() != app.protocol.transport()).then(|| {
         format!(
-            "{} wants listen port {} for {}, but {} ({other_place}) has it for {}: give one of them another listen port",
+            "{} wants listen port {} for {}, but {} ({other_position}) has it for {}: give one of them another listen port",
             app.name, app.listen, app.protocol, other.name, other.protocol
         )
     })
@@ -460,7 +460,7 @@ fn route_clash(
     (listen, transport, domain, path): RouteKey<'_>,
     app: &App,
     other: &App,
-    place: &SourcePosition,
+    position: &SourcePosition,
 ) -> String {
     let host = domain.map_or_else(|| "any host".to_owned(), ToString::to_string);
     let (route, remedy) = match transport {
@@ -475,5 +475,5 @@ fn route_clash(
         format!(" with different protocols ({} and {})", app.protocol, other.protocol)
     };
     let (name, other) = (&app.name, &other.name);
-    format!("{name} is on one route{protocols} with {other} ({place}): {route}: change {remedy} of one of them")
+    format!("{name} is on one route{protocols} with {other} ({position}): {route}: change {remedy} of one of them")
 }

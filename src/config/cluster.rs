@@ -40,7 +40,7 @@ pub struct Seed {
     /// `s3://…`, `file:///…` or `HOST:PORT`, in the canonical form that [`Sources::read_seed`] returns.
     pub url: String,
     /// The source position, for error messages.
-    pub place: SourcePosition,
+    pub position: SourcePosition,
 }
 
 impl ClusterConfig {
@@ -83,7 +83,7 @@ pub(super) fn read(
     let mut known = HashSet::new();
     seeds.retain(|(_, url)| known.insert(url.clone()));
     if seeds.len() > LIST_MAX {
-        section.note(section.place("seeds"), format!("{} seeds, but at most {LIST_MAX} are used", seeds.len()));
+        section.note(section.position("seeds"), format!("{} seeds, but at most {LIST_MAX} are used", seeds.len()));
     }
     let key = from_flag_or_env(flags.key.as_deref(), "--key", "SCRIMP_KEY", env);
     let key_path = section.take_or_override("key", key.as_ref(), |node| key::path_of_secret("key", node));
@@ -99,10 +99,10 @@ pub(super) fn read(
                      balancer, and join with that line",
                     path.display()
                 );
-                section.note(section.place("key"), message);
+                section.note(section.position("key"), message);
             }
             Ok(KeyFile::Backend(read)) => invited = Some(read),
-            Err(errors) => errors.into_iter().for_each(|error| section.note(section.place("key"), error)),
+            Err(errors) => errors.into_iter().for_each(|error| section.note(section.position("key"), error)),
         },
         None if section.was_given("key") => {}
         None => {
@@ -114,7 +114,7 @@ pub(super) fn read(
     section.finish();
     ClusterConfig {
         name: name.unwrap_or_else(|| "default".parse().expect("\"default\" is a cluster name")),
-        seeds: seeds.into_iter().map(|(place, url)| Seed { url, place }).collect(),
+        seeds: seeds.into_iter().map(|(position, url)| Seed { url, position }).collect(),
         keys,
         invited,
         key_path,
@@ -153,7 +153,7 @@ fn check_without_key(section: &Section<'_>, node: &NodeConfig, file: &Path) {
     if let Some(address) = open_to {
         let file = file.display();
         section.note(
-            section.place("key"),
+            section.position("key"),
             format!(
                 "the key is missing, and a node without one must not be reachable from other machines (at {address}): \
                  `scrimp init` creates {file} on the first balancer, and `scrimp join` on other machines; or bind to 127.0.0.1"

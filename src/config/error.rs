@@ -105,14 +105,14 @@ impl fmt::Display for SourcePosition {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConfigError {
     /// The source position of the wrong or missing setting.
-    pub place: SourcePosition,
+    pub position: SourcePosition,
     /// The problem and how to correct it.
     pub message: String,
 }
 
 impl fmt::Display for ConfigError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.message)
+        write!(f, "{}: {}", self.position, self.message)
     }
 }
 
@@ -139,8 +139,8 @@ impl std::error::Error for ConfigErrors {}
 pub(super) struct ErrorCollector(RefCell<Vec<ConfigError>>);
 
 impl ErrorCollector {
-    pub(super) fn add(&self, place: SourcePosition, message: impl Into<String>) {
-        self.0.borrow_mut().push(ConfigError { place, message: message.into() });
+    pub(super) fn add(&self, position: SourcePosition, message: impl Into<String>) {
+        self.0.borrow_mut().push(ConfigError { position, message: message.into() });
     }
 
     /// Returns `value` if there were no errors, and the errors otherwise.

@@ -23,7 +23,7 @@ pub(super) fn read(lb: &mut Section<'_>, needs_files: bool) -> Settings {
         && own.contains(&floating.address)
     {
         let message = format!("{} is the floating address: list only this machine's own addresses", floating.address);
-        lb.note(lb.place("public-addresses"), message);
+        lb.note(lb.position("public-addresses"), message);
     }
     Settings { public_addresses, floating, dns }
 }
@@ -40,10 +40,13 @@ fn public_addresses(lb: &mut Section<'_>) -> Option<Vec<IpAddr>> {
     let addresses = distinct(given.into_iter().map(|(_, address)| address));
     if addresses.is_empty() && !lb.is_wrong("public-addresses") {
         let message = "the list is empty: add the address at which clients reach this machine, or remove the setting";
-        lb.note(lb.place("public-addresses"), message);
+        lb.note(lb.position("public-addresses"), message);
     }
     if addresses.len() > ADDRESSES_MAX {
-        lb.note(lb.place("public-addresses"), format!("the list has more than {ADDRESSES_MAX} addresses: remove some"));
+        lb.note(
+            lb.position("public-addresses"),
+            format!("the list has more than {ADDRESSES_MAX} addresses: remove some"),
+        );
     }
     Some(addresses)
 }
@@ -62,12 +65,12 @@ fn records(mut section: Section<'_>, needs_files: bool) -> Option<Records> {
     if given.is_none() {
         let message = "names is missing: list the names whose records follow the balancers, or write names = [] to \
                        use the provider only for wildcard certificates";
-        section.note(section.own_place().clone(), message);
+        section.note(section.own_position().clone(), message);
     }
     let names = distinct(given.into_iter().flatten().map(|(_, name)| name));
     if names.len() > NAMES_MAX {
         let message = format!("the list has more than {NAMES_MAX} names: make the others CNAME records of one of them");
-        section.note(section.place("names"), message);
+        section.note(section.position("names"), message);
     }
     section.finish();
     Some(Records { provider: provider?, names })

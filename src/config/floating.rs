@@ -91,7 +91,7 @@ pub(super) fn program(node: &Node, path: &str, needs_files: bool) -> Result<Prog
     if path.is_empty() {
         return Err("the program is missing: write exec:/PATH/OF/PROGRAM".to_owned());
     }
-    let path = node.place.directory().join(path);
+    let path = node.position.directory().join(path);
     let can_run = path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
     if needs_files && !can_run {
         return Err(format!("{} is not an executable file: check the path, and run chmod +x on it", path.display()));

@@ -17,7 +17,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settin
     let binding = binding_file.as_ref().and_then(|file| match read_binding(file) {
         Ok(binding) => Some(binding),
         Err(error) => {
-            section.note(section.place("eab"), error);
+            section.note(section.position("eab"), error);
             None
         }
     });
@@ -27,7 +27,7 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settin
             "{authority} serves only its customers: write the key ID and the HMAC key that it gives you to a file of \
              two lines, and set lb.https.eab to its path"
         );
-        section.note(section.place("authority"), text);
+        section.note(section.position("authority"), text);
     }
     section.finish();
     mode.map(|mode| Settings { mode, authority, binding, binding_file })

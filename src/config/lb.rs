@@ -110,8 +110,8 @@ impl LbConfig {
     /// Returns a sentence for each key that is set and has no effect in this mode. `generator` is `None` in proxy mode.
     #[must_use]
     pub fn ignored_keys(&self, generator: Option<&Generator>) -> Vec<String> {
-        let sentence = |place: &SourcePosition| {
-            let key = place.key_path().strip_prefix("lb.")?;
+        let sentence = |position: &SourcePosition| {
+            let key = position.key_path().strip_prefix("lb.")?;
             let why = match generator {
                 None if key.starts_with("generate.") => "in proxy mode: set lb.mode = \"generate\"",
                 Some(generator) if generator.uses(key) => return None,
@@ -122,7 +122,7 @@ impl LbConfig {
                 Some(_) => "with this template: use lb.mode = \"proxy\"",
                 None => return None,
             };
-            Some(format!("{place}: this setting has no effect {why}, or remove it"))
+            Some(format!("{position}: this setting has no effect {why}, or remove it"))
         };
         self.given.iter().filter_map(sentence).collect()
     }
@@ -147,14 +147,14 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> scrimp_proxy::Con
         }
     }
     if has_no_address {
-        section.note(section.place("bind"), "the list is empty, so no port would open: use [\"0.0.0.0\", \"::\"]");
+        section.note(section.position("bind"), "the list is empty, so no port would open: use [\"0.0.0.0\", \"::\"]");
     }
     let trusted = section.take_list("trusted-proxies", networks).unwrap_or_default();
     let proxy_protocol = section.take_list("proxy-protocol", value::port).unwrap_or_default();
     if trusted.is_empty() && !proxy_protocol.is_empty() && !section.is_wrong("trusted-proxies") {
         let message =
             "trusted-proxies is empty, so no such header would be accepted: add the addresses of your proxies";
-        section.note(section.place("proxy-protocol"), message);
+        section.note(section.position("proxy-protocol"), message);
     }
     scrimp_proxy::Config {
         trusted_proxies: trusted.into_iter().flat_map(|(_, nets)| nets).collect(),
@@ -188,7 +188,7 @@ fn error_page(node: &Node) -> Result<(Option<AppName>, Arc<str>), String> {
     let given = value::text(node, "a path in quotes")?;
     let app = given.split_once('=').and_then(|(app, file)| Some((app.parse().ok()?, file)));
     let Some((app, file)) = app else { return Ok((None, html_file(node)?)) };
-    let file = Node { place: node.place.clone(), value: Value::Text(file.to_owned()) };
+    let file = Node { position: node.position.clone(), value: Value::Text(file.to_owned()) };
     Ok((Some(app), html_file(&file)?))
 }
 
@@ -233,7 +233,7 @@ fn read_backend_tls(mut section: Section<'_>, needs_files: bool) -> BackendTls {
         for key in ["ca", "server-name"] {
             if section.was_given(key) {
                 let message = format!("{key} has no effect while verify is \"off\": remove one of them");
-                section.note(section.place(key), message);
+                section.note(section.position(key), message);
             }
         }
     }
@@ -261,7 +261,7 @@ fn read_request_log(lb: &mut Section<'_>) -> Option<Arc<RequestLog>> {
         size_max: section.take("max-size", |node| value::size(node, SIZE)).unwrap_or(50 << 20),
     };
     if log.file.is_none() && section.was_given("max-size") && !section.is_wrong("file") {
-        section.note(section.place("max-size"), "this has no effect on the journal: limit that in journald.conf");
+        section.note(section.position("max-size"), "this has no effect on the journal: limit that in journald.conf");
     }
     section.finish();
     Some(Arc::new(log))
@@ -329,7 +329,7 @@ fn read_limits(mut section: Section<'_>) -> Limits {
     if limits.target_bytes > limits.header_bytes {
         if section.was_given("target-bytes") {
             let message = format!("more than header-bytes ({}), which include the target", limits.header_bytes);
-            section.note(section.place("target-bytes"), message);
+            section.note(section.position("target-bytes"), message);
         }
         limits.target_bytes = limits.header_bytes;
     }
@@ -349,7 +349,7 @@ fn allow(section: &mut Section<'_>) -> Vec<AllowRule> {
         let networks = table.take_list("networks", |node| value::text(node, NETWORK).and_then(network));
         if has_no_network {
             let message = "the list is empty, so no backend could offer anything: add a network, or remove networks";
-            table.note(table.place("networks"), message);
+            table.note(table.position("networks"), message);
         }
         table.finish();
         AllowRule {

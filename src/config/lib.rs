@@ -153,7 +153,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let env = sources.env;
     let named = sources.named();
     let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
-    let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &config_errors);
+    let parsed = source::read_main(files.main.as_deref(), named.map(|(position, _)| position), &config_errors);
     let app_files = source::read_apps(&files.apps, &config_errors);
     let mut read: Vec<PathBuf> = files.main.iter().chain(app_files.iter().map(|(file, _)| file)).cloned().collect();
 
@@ -172,14 +172,15 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     };
     let has_section = root.has("program");
     let program = root.section("program");
-    let (user_place, has_user, has_command) = (program.place("user"), program.has("user"), program.has("command"));
+    let (user_position, has_user, has_command) =
+        (program.position("user"), program.has("user"), program.has("command"));
     let program = program::read(program, sources.command, has_section && !sources.has_program);
     // A wrong command is reported once, and not again by each setting that needs a program.
     let has_program = sources.has_program || has_section || program.is_some() || !is_whole;
     let sources = &Sources { has_program, ..*sources };
     let mut node = root.section("node");
     let obsolete = node.take_obsolete("state-dir").into_iter().collect();
-    let advertise_place = node.place("advertise");
+    let advertise_position = node.position("advertise");
     let restart = if has_command && sources.command.is_empty() { RestartPolicy::Always } else { RestartPolicy::Never };
     let (mut node, has_addresses) = node::read(node, sources, role, restart);
     let keys_for = match purpose {
@@ -190,18 +191,18 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let mut cluster = cluster::read(root.section("cluster"), sources, keys_for, role);
     // A backend that shares its file with a balancer needs no seed to find it.
     if purpose == Purpose::Run(Role::Backend) && has_lb && node.is_default_bind && cluster.seeds.is_empty() {
-        cluster.seeds.push(Seed { url: format!("127.0.0.1:{GOSSIP_PORT}"), place: SourcePosition::nowhere() });
+        cluster.seeds.push(Seed { url: format!("127.0.0.1:{GOSSIP_PORT}"), position: SourcePosition::nowhere() });
     }
     cluster.invited.iter().for_each(|invited| node.take_name(&invited.pass.node.name));
     let starts_program = program.is_some() && purpose != Purpose::Run(Role::Balancer);
     if starts_program && has_lb && !has_user && !cluster.keys.is_empty() {
-        config_errors.add(user_place, program::NEEDS_USER);
+        config_errors.add(user_position, program::NEEDS_USER);
     }
     let admin = admin::read(root.section("admin"), sources.flags, env, role, purpose != Purpose::Inspect);
     let lb = LbConfig::read(root.section("lb"), role != Some(Role::Backend) && purpose != Purpose::Inspect);
     if let Some(floating) = lb.failover.floating_address().filter(|floating| node.fixed_address() == Some(*floating)) {
         let message = format!("{floating} is the floating address, which moves: advertise this machine's own address");
-        config_errors.add(advertise_place, message);
+        config_errors.add(advertise_position, message);
     }
     let log = log::read(root.section("log"), sources.flags, env);
     let has_only_lists = engine.is_none() && !apps.is_empty() && apps.iter().all(|(_, app)| !app.backends.is_empty());
@@ -249,7 +250,7 @@ pub fn admin(sources: &Sources<'_>) -> Result<AdminConfig, ConfigErrors> {
     let named = sources.named();
     let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &elsewhere);
     let is_closed = named.is_none() && files.main.as_deref().is_some_and(|file| scrimp_sys::paths::open(file).is_err());
-    let parsed = source::read_main(files.main.as_deref(), named.map(|(place, _)| place), &elsewhere);
+    let parsed = source::read_main(files.main.as_deref(), named.map(|(position, _)| position), &elsewhere);
     let is_empty = parsed.is_empty() && !is_closed;
     let mut root = Section::new(parsed.root, &elsewhere);
     let section = root.section("admin").with_collector(&config_errors);
@@ -300,23 +301,23 @@ fn read_apps(
     root: &mut Section<'_>,
     files: Vec<(PathBuf, Parsed)>,
     config_errors: &ErrorCollector,
-) -> (Vec<app::Placed>, Option<Engine>) {
+) -> (Vec<app::Positioned>, Option<Engine>) {
     let mut written: Vec<Given> = root.sections("app").into_iter().filter_map(app::read_given).collect();
     for (_, parsed) in files.into_iter().filter(|(_, parsed)| parsed.is_whole) {
         let section = Section::new(parsed.root, config_errors);
         if section.has("app") {
             let message =
                 "write one application's settings at the top of its file, without [[app]], and each rule as [[rule]]";
-            config_errors.add(section.own_place().clone(), message);
+            config_errors.add(section.own_position().clone(), message);
             continue;
         }
         written.extend(app::read_given(section));
     }
     let specs = specs_from_flag_or_env(sources.apps, sources.env);
     if !specs.is_empty() {
-        let read = |(place, spec): &(SourcePosition, String)| match spec.parse::<Engine>() {
-            Ok(engine) => Some(Given::Engine(place.clone(), engine)),
-            Err(_) => app::read(Section::new(app::spec_table(place, spec, config_errors)?, config_errors))
+        let read = |(position, spec): &(SourcePosition, String)| match spec.parse::<Engine>() {
+            Ok(engine) => Some(Given::Engine(position.clone(), engine)),
+            Err(_) => app::read(Section::new(app::spec_table(position, spec, config_errors)?, config_errors))
                 .map(|app| Given::App(Box::new(app))),
         };
         written = specs.iter().filter_map(read).collect();
@@ -325,11 +326,11 @@ fn read_apps(
     for given in written {
         match given {
             Given::App(app) => apps.push(*app),
-            Given::Engine(place, engine) => engines.push((place, engine)),
+            Given::Engine(position, engine) => engines.push((position, engine)),
         }
     }
-    if let [_, (place, second), ..] = engines.as_slice() {
-        config_errors.add(place.clone(), format!("{second} is the second source of containers: remove one"));
+    if let [_, (position, second), ..] = engines.as_slice() {
+        config_errors.add(position.clone(), format!("{second} is the second source of containers: remove one"));
     }
     (apps, engines.into_iter().next().map(|(_, engine)| engine))
 }

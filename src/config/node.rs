@@ -105,7 +105,7 @@ pub(super) fn read(
     let restarts = restart.is_some_and(|policy| policy != RestartPolicy::Never);
     if restarts && role == Some(Role::Backend) && !sources.has_program {
         let message = "scrimp starts no program here: name it under [program] or after --, or remove this setting";
-        section.note(section.place("restart"), message);
+        section.note(section.position("restart"), message);
     }
     let has_addresses = !section.is_wrong("bind") && !section.is_wrong("advertise");
     let config = NodeConfig {
@@ -141,7 +141,7 @@ fn read_notices(section: &mut Section<'_>, env: Environment<'_>) -> Setting {
     let may_ask_aws = !env(AWS_DISABLED).is_some_and(|text| text.eq_ignore_ascii_case("true"));
     let variable = |name: &'static str| {
         let node = from_flag_or_env(None, "", name, env)?;
-        value::word::<Endpoint>(&node).map_err(|message| section.note(node.place.clone(), message)).ok()
+        value::word::<Endpoint>(&node).map_err(|message| section.note(node.position.clone(), message)).ok()
     };
     let notices = notices.unwrap_or(Notices::Auto);
     if let (Notices::Auto, Some(endpoint)) = (&notices, &configured) {
@@ -159,7 +159,7 @@ fn read_notices(section: &mut Section<'_>, env: Environment<'_>) -> Setting {
         }
         Notices::Cloud(Cloud::Aws) if !may_ask_aws => {
             let message = format!("{AWS_DISABLED}=true forbids to ask AWS: unset it, or set node.notices to off");
-            section.note(section.place("notices"), message);
+            section.note(section.position("notices"), message);
             return Setting::Off;
         }
         Notices::Cloud(cloud) => {

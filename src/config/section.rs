@@ -8,7 +8,7 @@ use super::tree::{Entry, Node, Value, quote};
 
 /// A table that is being read.
 pub(super) struct Section<'n> {
-    place: SourcePosition,
+    position: SourcePosition,
     /// The entries that were not taken yet.
     entries: BTreeMap<String, Entry>,
     /// Every key that the caller has asked for, with the source position of its value if it has one. These are all
@@ -26,12 +26,12 @@ impl<'n> Section<'n> {
             Value::Table(entries) => entries,
             other => {
                 let hint = if matches!(other, Value::List(_)) { ": write one table, not a list of them" } else { "" };
-                config_errors.add(node.place.clone(), format!("expected a table, found {}{hint}", other.describe()));
+                config_errors.add(node.position.clone(), format!("expected a table, found {}{hint}", other.describe()));
                 Vec::new()
             }
         };
         let entries = entries.into_iter().map(|entry| (entry.key.clone(), entry)).collect();
-        Self { place: node.place, entries, asked: BTreeMap::new(), wrong: Vec::new(), config_errors }
+        Self { position: node.position, entries, asked: BTreeMap::new(), wrong: Vec::new(), config_errors }
     }
 
     /// Returns whether the table has this key and it was not taken yet.
@@ -44,7 +44,7 @@ impl<'n> Section<'n> {
         fn leaves(entry: &Entry) -> Vec<SourcePosition> {
             match &entry.node.value {
                 Value::Table(entries) => entries.iter().flat_map(leaves).collect(),
-                _ => vec![entry.place.clone()],
+                _ => vec![entry.position.clone()],
             }
         }
         self.entries.values().flat_map(leaves).collect()
@@ -78,16 +78,16 @@ impl<'n> Section<'n> {
     }
 
     /// Returns the source position of the value of `key`, or where it would be.
-    pub(super) fn place(&self, key: &'static str) -> SourcePosition {
+    pub(super) fn position(&self, key: &'static str) -> SourcePosition {
         match self.asked.get(key) {
-            Some(Some(place)) => place.clone(),
-            _ => self.place.key(key),
+            Some(Some(position)) => position.clone(),
+            _ => self.position.key(key),
         }
     }
 
     /// Returns the source position of the table itself.
-    pub(super) fn own_place(&self) -> &SourcePosition {
-        &self.place
+    pub(super) fn own_position(&self) -> &SourcePosition {
+        &self.position
     }
 
     /// Takes the value of a key. Returns `None` if it is missing, or wrong, which is recorded.
@@ -120,7 +120,7 @@ impl<'n> Section<'n> {
     ) -> Option<T> {
         let from_file = self.take(key, &convert);
         let Some(over) = over else { return from_file };
-        self.asked.insert(key, Some(over.place.clone()));
+        self.asked.insert(key, Some(over.position.clone()));
         self.noted(key, over, convert)
     }
 
@@ -133,7 +133,7 @@ impl<'n> Section<'n> {
     ) -> Option<T> {
         if !self.has(key) {
             self.asked.insert(key, None);
-            self.config_errors.add(self.place.clone(), format!("{key} is missing: {remedy}"));
+            self.config_errors.add(self.position.clone(), format!("{key} is missing: {remedy}"));
         }
         self.take(key, convert)
     }
@@ -157,7 +157,7 @@ impl<'n> Section<'n> {
         let is_empty = self.has_empty_list(key);
         let list = self.take_list(key, convert)?;
         if is_empty {
-            self.note(self.place(key), format!("the list is empty: add a value, or remove {key}"));
+            self.note(self.position(key), format!("the list is empty: add a value, or remove {key}"));
             self.wrong.push(key);
         }
         Some(list.into_iter().map(|(_, value)| value).collect())
@@ -176,7 +176,7 @@ impl<'n> Section<'n> {
             _ => vec![node],
         });
         let mut read = |nodes: Vec<Node>| -> Vec<(SourcePosition, T)> {
-            let one = |node: Node| Some((node.place.clone(), self.noted(key, &node, &mut convert)?));
+            let one = |node: Node| Some((node.position.clone(), self.noted(key, &node, &mut convert)?));
             nodes.into_iter().filter_map(one).collect()
         };
         let from_file = from_file.map(&mut read);
@@ -186,12 +186,12 @@ impl<'n> Section<'n> {
     /// Removes a key that earlier versions had, whatever its value is. Returns its source position if it is given.
     /// Messages do not list it among the known keys.
     pub(super) fn take_obsolete(&mut self, key: &str) -> Option<SourcePosition> {
-        self.entries.remove(key).map(|entry| entry.place)
+        self.entries.remove(key).map(|entry| entry.position)
     }
 
     /// Takes the table under `key`, or an empty one if it is missing.
     pub(super) fn section(&mut self, key: &'static str) -> Self {
-        let node = self.take_node(key).unwrap_or_else(|| Node::empty(self.place.key(key)));
+        let node = self.take_node(key).unwrap_or_else(|| Node::empty(self.position.key(key)));
         Section::new(node, self.config_errors)
     }
 
@@ -201,11 +201,11 @@ impl<'n> Section<'n> {
         match node.value {
             Value::List(list) => list.into_iter().map(|node| Section::new(node, self.config_errors)).collect(),
             other => {
-                let (found, path) = (other.describe(), self.place.key(key).key_path().to_owned());
+                let (found, path) = (other.describe(), self.position.key(key).key_path().to_owned());
                 // The header of `app[1].rule` is `app.rule`.
                 let path: String = path.split(['[', ']']).step_by(2).collect();
                 self.config_errors
-                    .add(node.place, format!("expected a list of tables, found {found}: write [[{path}]]"));
+                    .add(node.position, format!("expected a list of tables, found {found}: write [[{path}]]"));
                 Vec::new()
             }
         }
@@ -220,14 +220,14 @@ impl<'n> Section<'n> {
     pub(super) fn finish_keys(&mut self) {
         let known: Vec<&str> = self.asked.keys().copied().collect();
         for entry in std::mem::take(&mut self.entries).into_values() {
-            self.config_errors.add(entry.place, unknown(&entry.key, &known));
+            self.config_errors.add(entry.position, unknown(&entry.key, &known));
         }
     }
 
     /// Takes all entries of a table whose keys the user chooses. Wrong ones are recorded and left out.
     pub(super) fn take_all<T>(self, convert: impl Fn(&str, &Node) -> Result<T, String>) -> Vec<T> {
         let one = |entry: &Entry| {
-            convert(&entry.key, &entry.node).map_err(|message| self.note(entry.place.clone(), message)).ok()
+            convert(&entry.key, &entry.node).map_err(|message| self.note(entry.position.clone(), message)).ok()
         };
         self.entries.values().filter_map(one).collect()
     }
@@ -237,13 +237,13 @@ impl<'n> Section<'n> {
         Self { config_errors, ..self }
     }
 
-    pub(super) fn note(&self, place: SourcePosition, message: impl Into<String>) {
-        self.config_errors.add(place, message);
+    pub(super) fn note(&self, position: SourcePosition, message: impl Into<String>) {
+        self.config_errors.add(position, message);
     }
 
     fn take_node(&mut self, key: &'static str) -> Option<Node> {
         let node = self.entries.remove(key).map(|entry| entry.node);
-        self.asked.insert(key, node.as_ref().map(|node| node.place.clone()));
+        self.asked.insert(key, node.as_ref().map(|node| node.position.clone()));
         node
     }
 
@@ -256,7 +256,7 @@ impl<'n> Section<'n> {
         match convert(node) {
             Ok(value) => Some(value),
             Err(message) => {
-                self.config_errors.add(node.place.clone(), message);
+                self.config_errors.add(node.position.clone(), message);
                 self.wrong.push(key);
                 None
             }

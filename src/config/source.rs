@@ -50,13 +50,13 @@ pub(super) fn list_from_flag_or_env(
 /// Returns the application SPECs from `--app`, or else from `SCRIMP_APP`, where white space separates them. Each has a
 /// source position that shows the SPEC.
 pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> Vec<(SourcePosition, String)> {
-    let placed =
+    let positioned =
         |origin: &str, spec: &str| (SourcePosition::flag(format!("{origin} {}", quote(spec))), spec.to_owned());
     if !flags.is_empty() {
-        return flags.iter().map(|spec| placed("--app", spec)).collect();
+        return flags.iter().map(|spec| positioned("--app", spec)).collect();
     }
     let text = env("SCRIMP_APP").unwrap_or_default();
-    text.split_whitespace().map(|spec| placed("SCRIMP_APP", spec)).collect()
+    text.split_whitespace().map(|spec| positioned("SCRIMP_APP", spec)).collect()
 }
 
 /// The configuration files to read.
@@ -95,30 +95,32 @@ pub(super) fn read_main(main: Option<&Path>, named: Option<SourcePosition>, conf
     match read_text(path) {
         Ok(text) => tree::parse(&file, &text, config_errors),
         Err(error) => {
-            let place = SourcePosition::file(&file);
+            let position = SourcePosition::file(&file);
             let message = format!("cannot read {}: {error}{}", path.display(), remedy(path));
-            config_errors.add(named.unwrap_or_else(|| place.clone()), message);
-            Parsed { root: Node::empty(place), is_whole: false }
+            config_errors.add(named.unwrap_or_else(|| position.clone()), message);
+            Parsed { root: Node::empty(position), is_whole: false }
         }
     }
 }
 
 /// Reads the application files (`*.toml`, `*.json`) of a directory, sorted by name. Hidden files are ignored.
 pub(super) fn read_apps(directory: &Path, config_errors: &ErrorCollector) -> Vec<(PathBuf, Parsed)> {
-    let place = || SourcePosition::file(&Arc::from(directory));
+    let position = || SourcePosition::file(&Arc::from(directory));
     let mut files: Vec<PathBuf> = match std::fs::read_dir(directory) {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).filter(|path| is_app_file(path)).collect(),
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
         Err(error) => {
-            config_errors.add(place(), format!("cannot read this directory: {error}: check its permissions"));
+            config_errors.add(position(), format!("cannot read this directory: {error}: check its permissions"));
             return Vec::new();
         }
     };
     files.sort();
     if files.len() > FILES_MAX {
         let count = files.len();
-        config_errors
-            .add(place(), format!("this directory has {count} application files, more than {FILES_MAX}: remove some"));
+        config_errors.add(
+            position(),
+            format!("this directory has {count} application files, more than {FILES_MAX}: remove some"),
+        );
         files.truncate(FILES_MAX);
     }
     let read = |file: PathBuf| {

@@ -13,7 +13,7 @@ use super::error::{ErrorCollector, SourcePosition};
 /// A value and its source position.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
-    pub(super) place: SourcePosition,
+    pub(super) position: SourcePosition,
     pub(super) value: Value,
 }
 
@@ -35,17 +35,17 @@ pub(super) enum Value {
 pub(super) struct Entry {
     pub(super) key: String,
     /// The source position of the key. The value has its own source position, in `node`.
-    pub(super) place: SourcePosition,
+    pub(super) position: SourcePosition,
     pub(super) node: Node,
 }
 
 impl Node {
-    pub(super) fn word(place: SourcePosition, word: impl Into<String>) -> Self {
-        Self { place, value: Value::Word(word.into()) }
+    pub(super) fn word(position: SourcePosition, word: impl Into<String>) -> Self {
+        Self { position, value: Value::Word(word.into()) }
     }
 
-    pub(super) fn empty(place: SourcePosition) -> Self {
-        Self { place, value: Value::Table(Vec::new()) }
+    pub(super) fn empty(position: SourcePosition) -> Self {
+        Self { position, value: Value::Table(Vec::new()) }
     }
 }
 
@@ -86,7 +86,7 @@ impl Parsed {
     /// Returns the tree, or an empty one if there were syntax errors. Checking an incomplete tree would report errors
     /// that the file does not have.
     pub(super) fn whole(self) -> Node {
-        if self.is_whole { self.root } else { Node::empty(self.root.place) }
+        if self.is_whole { self.root } else { Node::empty(self.root.position) }
     }
 
     /// Returns whether nothing could be parsed at all.
@@ -97,11 +97,11 @@ impl Parsed {
 
 /// Parses the text of `file`, as JSON if its name ends in `.json` and as TOML otherwise. Syntax errors are recorded.
 pub(super) fn parse(file: &Arc<Path>, text: &str, config_errors: &ErrorCollector) -> Parsed {
-    let place = SourcePosition::file(file);
+    let position = SourcePosition::file(file);
     if file.extension().is_some_and(|extension| extension == "json") {
-        parse_json(&place, text, config_errors)
+        parse_json(&position, text, config_errors)
     } else {
-        parse_toml(&place, text, config_errors)
+        parse_toml(&position, text, config_errors)
     }
 }
 
@@ -118,7 +118,7 @@ fn parse_toml(file: &SourcePosition, text: &str, config_errors: &ErrorCollector)
         }
         last_line = line;
     }
-    let root = Node { place: file.clone(), value: lines.table(root.get_ref(), file) };
+    let root = Node { position: file.clone(), value: lines.table(root.get_ref(), file) };
     Parsed { root, is_whole: errors.is_empty() }
 }
 
@@ -135,22 +135,22 @@ impl<'t> Lines<'t> {
         Self { text, starts }
     }
 
-    fn position(&self, offset: usize) -> (usize, usize) {
+    fn line_and_column(&self, offset: usize) -> (usize, usize) {
         let line = self.starts.partition_point(|start| *start <= offset);
         let start = line.checked_sub(1).and_then(|at| self.starts.get(at)).copied().unwrap_or(0);
         let column = self.text.get(start..offset).map_or(0, |before| before.chars().count());
         (line, column + 1)
     }
 
-    /// Returns `key_place` with the line and column of `offset`.
-    fn place(&self, key_place: &SourcePosition, offset: usize) -> SourcePosition {
-        let (line, column) = self.position(offset);
-        key_place.at(line, column)
+    /// Returns `key_position` with the line and column of `offset`.
+    fn position(&self, key_position: &SourcePosition, offset: usize) -> SourcePosition {
+        let (line, column) = self.line_and_column(offset);
+        key_position.at(line, column)
     }
 
     // The recursion is bounded, because the toml crate refuses more than 80 levels.
-    fn node(&self, value: &toml::Spanned<DeValue<'_>>, key_place: &SourcePosition) -> Node {
-        let place = self.place(key_place, value.span().start);
+    fn node(&self, value: &toml::Spanned<DeValue<'_>>, key_position: &SourcePosition) -> Node {
+        let position = self.position(key_position, value.span().start);
         let value = match value.get_ref() {
             DeValue::String(text) => Value::Text(text.to_string()),
             DeValue::Integer(digits) => i64::from_str_radix(digits.as_str(), digits.radix())
@@ -159,18 +159,26 @@ impl<'t> Lines<'t> {
             DeValue::Boolean(is) => Value::Boolean(*is),
             DeValue::Datetime(_) => Value::Other("a date"),
             DeValue::Array(array) => Value::List(
-                array.iter().enumerate().map(|(at, element)| self.node(element, &key_place.element(at + 1))).collect(),
+                array
+                    .iter()
+                    .enumerate()
+                    .map(|(at, element)| self.node(element, &key_position.element(at + 1)))
+                    .collect(),
             ),
-            DeValue::Table(table) => self.table(table, key_place),
+            DeValue::Table(table) => self.table(table, key_position),
         };
-        Node { place, value }
+        Node { position, value }
     }
 
-    fn table(&self, table: &DeTable<'_>, key_place: &SourcePosition) -> Value {
+    fn table(&self, table: &DeTable<'_>, key_position: &SourcePosition) -> Value {
         let entry = |(key, value): (&toml::Spanned<_>, _)| {
             let name: &std::borrow::Cow<'_, str> = key.get_ref();
-            let below = key_place.key(name);
-            Entry { key: name.to_string(), place: self.place(&below, key.span().start), node: self.node(value, &below) }
+            let below = key_position.key(name);
+            Entry {
+                key: name.to_string(),
+                position: self.position(&below, key.span().start),
+                node: self.node(value, &below),
+            }
         };
         Value::Table(table.iter().map(entry).collect())
     }
@@ -197,23 +205,23 @@ enum Json {
 
 impl Json {
     // The recursion is bounded, because serde_json refuses more than 128 levels.
-    fn node(self, place: SourcePosition) -> Node {
+    fn node(self, position: SourcePosition) -> Node {
         let value = match self {
             Self::Leaf(value) => value,
             Self::List(list) => Value::List(
-                list.into_iter().enumerate().map(|(at, element)| element.node(place.element(at + 1))).collect(),
+                list.into_iter().enumerate().map(|(at, element)| element.node(position.element(at + 1))).collect(),
             ),
             Self::Table(table) => Value::Table(
                 table
                     .into_iter()
                     .map(|(key, value)| {
-                        let place = place.key(&key);
-                        Entry { key, place: place.clone(), node: value.node(place) }
+                        let position = position.key(&key);
+                        Entry { key, position: position.clone(), node: value.node(position) }
                     })
                     .collect(),
             ),
         };
-        Node { place, value }
+        Node { position, value }
     }
 }
 
@@ -281,9 +289,9 @@ impl<'de> Visitor<'de> for JsonVisitor {
 mod tests {
     use super::*;
 
-    fn places(file: &str, text: &str) -> Vec<String> {
+    fn positions(file: &str, text: &str) -> Vec<String> {
         fn walk(node: &Node, found: &mut Vec<String>) {
-            found.push(format!("{} = {}", node.place, node.value.describe()));
+            found.push(format!("{} = {}", node.position, node.value.describe()));
             match &node.value {
                 Value::List(list) => list.iter().for_each(|node| walk(node, found)),
                 Value::Table(table) => table.iter().for_each(|entry| walk(&entry.node, found)),
@@ -302,10 +310,10 @@ mod tests {
     }
 
     #[test]
-    fn places_count_lines_and_characters_from_one() {
+    fn positions_count_lines_and_characters_from_one() {
         let text = "# ü\n[lb.timeouts]\n\"ü\" = 1\nheader = \"10s\" \n[[app]]\nport=0x1F\ndomains = [ \"a\",\n \"b\" ]";
         assert_eq!(
-            places("s.toml", text),
+            positions("s.toml", text),
             [
                 "s.toml:5:1: app = a list",
                 "s.toml:7:11: app[1].domains = a list",
@@ -319,9 +327,9 @@ mod tests {
     }
 
     #[test]
-    fn json_places_have_keys_but_no_lines() {
+    fn json_positions_have_keys_but_no_lines() {
         assert_eq!(
-            places("s.json", r#"{"lb": {"workers": 2, "bind": ["::"]}, "x": null, "y": 1.5}"#),
+            positions("s.json", r#"{"lb": {"workers": 2, "bind": ["::"]}, "x": null, "y": 1.5}"#),
             [
                 "s.json: lb.bind = a list",
                 "s.json: lb.bind[1] = \"::\"",
@@ -333,23 +341,23 @@ mod tests {
     }
 
     #[test]
-    fn syntax_errors_name_their_place() {
-        let one = |file: &str, text: &str| places(file, text).pop().unwrap_or_default();
+    fn syntax_errors_name_their_position() {
+        let one = |file: &str, text: &str| positions(file, text).pop().unwrap_or_default();
         assert!(one("s.toml", "[lb]\nbind = [\"::\"\nworkers = 2").starts_with("s.toml:"));
         assert!(one("s.toml", "a = 1\na = 2").starts_with("s.toml:2:1: this is not TOML"));
         assert!(one("s.json", "{\n \"a\": 1,\n}").starts_with("s.json:3:1: this is not JSON: trailing comma"));
         assert!(one("s.json", "{\"a\": 1, \"a\": 2}").contains("\"a\" is given twice"));
-        assert!(!places("s.toml", &"[".repeat(100_000)).is_empty());
-        assert!(!places("s.json", &"[".repeat(100_000)).is_empty());
+        assert!(!positions("s.toml", &"[".repeat(100_000)).is_empty());
+        assert!(!positions("s.json", &"[".repeat(100_000)).is_empty());
     }
 
     proptest::proptest! {
         #[test]
         fn parser_never_panics(text in "(?s).{0,80}", toml in r#"([\[\]{}="'.,#a-c0-9 \n\\:ü]|\[a\]\n|a = ){0,40}"#) {
-            places("s.toml", &text);
-            places("s.toml", &toml);
-            places("s.json", &text);
-            places("s.json", &toml);
+            positions("s.toml", &text);
+            positions("s.toml", &toml);
+            positions("s.json", &text);
+            positions("s.json", &toml);
         }
     }
 }

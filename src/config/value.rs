@@ -129,7 +129,7 @@ pub(super) fn path(node: &Node) -> Result<PathBuf, String> {
     if given.is_empty() || given.contains('\0') {
         return Err(format!("expected a path, found {}", quote(given)));
     }
-    Ok(node.place.directory().join(given))
+    Ok(node.position.directory().join(given))
 }
 
 #[cfg(test)]
@@ -138,7 +138,7 @@ mod tests {
     use crate::error::SourcePosition;
 
     fn node(value: Value) -> Node {
-        Node { place: SourcePosition::nowhere(), value }
+        Node { position: SourcePosition::nowhere(), value }
     }
 
     fn quoted(text: &str) -> Node {

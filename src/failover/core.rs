@@ -4,7 +4,7 @@
 //!
 //! | module | decides |
 //! |---|---|
-//! | `judge` | when a balancer loses its place, and when a partition protects it |
+//! | `detector` | when a balancer loses its place, and when a partition protects it |
 //! | `records` | the changes to the records of one name |
 //! | `floating` | the move of the floating address |
 //! | `schedule` | when to read, write and retry |
@@ -14,8 +14,8 @@
 //! [`Core::due`]. This module does no I/O.
 
 mod budget;
+mod detector;
 mod floating;
-mod judge;
 mod records;
 mod schedule;
 #[cfg(test)]
@@ -29,20 +29,20 @@ use std::time::Instant;
 use scrimp_provider::floating::MachineId;
 use scrimp_provider::{ErrorKind, ProviderError};
 
+use self::detector::{Detector, RecordOwner};
 use self::floating::Floating;
-use self::judge::{Judge, Occupant};
 use self::records::Name;
 use self::schedule::Schedule;
 pub use self::types::{
-    Call, CallId, DnsSetup, Entry, Event, Facts, Finding, FloatingSetup, Reason, Reply, Request, Setup, Sighting,
-    Target,
+    Call, CallId, DnsSetup, Entry, Event, Facts, FloatingSetup, Observation, Reason, Reply, Request, Setup, Target,
+    Warning,
 };
-use crate::Place;
+use crate::Assignment;
 
 /// Maximum number of addresses in [`Core::suspects`].
 const SUSPECTS_MAX: usize = 64;
 /// Maximum number of findings for one target.
-const FINDINGS_MAX: usize = 16;
+const WARNINGS_MAX: usize = 16;
 /// Maximum number of events that wait for [`Core::take_events`]. Older ones are dropped.
 const EVENTS_MAX: usize = 256;
 
@@ -53,27 +53,27 @@ trait Rules: std::fmt::Debug + Send + Sync {
     /// Returns the reads with which each round begins.
     fn reads(&self) -> Vec<Request>;
     /// Takes the reply to a read. Returns whether this balancer has lost its place without planning to.
-    fn note_read(&mut self, read: &Request, reply: Reply, judge: &mut Judge, now: Instant) -> bool;
+    fn note_read(&mut self, read: &Request, reply: Reply, detector: &mut Detector, now: Instant) -> bool;
     /// Notes that a write is sent. It may happen, whatever its result says.
     fn note_write(&mut self, write: &Request);
     /// Returns whether the last read shows the effect of a write.
     fn shows(&self, write: &Request) -> bool;
     /// Returns the writes that are due now or later, the most urgent first. Each is safe without the others.
-    fn changes(&self, judge: &Judge, now: Instant) -> Vec<Change>;
+    fn changes(&self, detector: &Detector, now: Instant) -> Vec<Change>;
     /// Returns a write that moves nothing, or `None` if there is none yet.
-    fn harmless_write(&self, judge: &Judge) -> Option<Request>;
+    fn harmless_write(&self, detector: &Detector) -> Option<Request>;
     /// Returns what the judge must follow, each with the address at which a probe reaches it.
-    fn occupants(&self) -> Vec<(Occupant, IpAddr)>;
+    fn owners(&self) -> Vec<(RecordOwner, IpAddr)>;
     /// Returns whether clients are led to this balancer, by the floating address or by each record set.
-    fn places(&self, judge: &Judge) -> Vec<Place>;
+    fn assignments(&self, detector: &Detector) -> Vec<Assignment>;
     /// Returns whether another balancer can take clients that come, or have come, to this one.
-    fn can_hand_over(&self, judge: &Judge) -> bool;
+    fn can_hand_over(&self, detector: &Detector) -> bool;
     /// Returns the findings that stand now or later, each with the time from which it does.
-    fn findings(&self, judge: &Judge, now: Instant) -> Vec<(Instant, Finding)>;
+    fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)>;
     /// Returns what the last reads found, or `None` before the first.
-    fn sighting(&self, judge: &Judge) -> Option<Sighting>;
+    fn observation(&self, detector: &Detector) -> Option<Observation>;
     /// Returns whether this balancer waits for another one to take its place.
-    fn expects_successor(&self, _judge: &Judge) -> bool {
+    fn expects_successor(&self, _judge: &Detector) -> bool {
         false
     }
     /// Returns the id of this machine at the provider.
@@ -97,7 +97,7 @@ struct Change {
 /// The failover of one balancer.
 #[derive(Debug)]
 pub struct Core {
-    judge: Judge,
+    detector: Detector,
     targets: BTreeMap<Target, Schedule>,
     /// The ends of the `Retry-After` of the floating address's provider and of the DNS provider.
     limited_until: [Option<Instant>; 2],
@@ -112,7 +112,7 @@ impl Core {
     #[must_use]
     pub fn new(setup: Setup, now: Instant) -> Self {
         let mut core = Self {
-            judge: Judge::new(setup.node.clone(), now),
+            detector: Detector::new(setup.node.clone(), now),
             targets: BTreeMap::new(),
             limited_until: [None; 2],
             last_call: CallId(0),
@@ -148,14 +148,14 @@ impl Core {
     /// Returns the calls to start. They may run at the same time, and each must get a result.
     pub fn update(&mut self, facts: &Facts<'_>, now: Instant) -> Vec<Call> {
         self.now = now;
-        let occupants = self.targets.values().flat_map(|schedule| schedule.rules.occupants());
-        let news = self.judge.update(facts, occupants, now);
+        let owners = self.targets.values().flat_map(|schedule| schedule.rules.owners());
+        let peer_change = self.detector.update(facts, owners, now);
         let mut calls = Vec::new();
         for (target, schedule) in &mut self.targets {
-            schedule.note_news(news, now);
+            schedule.note_peer_change(peer_change, now);
             let id = CallId(self.last_call.0 + 1);
             let limited_until = self.limited_until[provider(target)].filter(|end| now < *end);
-            if let Some(request) = schedule.update(id, &self.judge, limited_until, now) {
+            if let Some(request) = schedule.update(id, &self.detector, limited_until, now) {
                 self.last_call = id;
                 calls.push(Call { id, request });
             }
@@ -172,7 +172,7 @@ impl Core {
             let end = &mut self.limited_until[provider(target)];
             *end = (*end).max(Some(now + *wait));
         }
-        self.events.extend(schedule.finish(target, result, &mut self.judge, now));
+        self.events.extend(schedule.finish(target, result, &mut self.detector, now));
         self.events.drain(..self.events.len().saturating_sub(EVENTS_MAX));
     }
 
@@ -180,28 +180,28 @@ impl Core {
     #[must_use]
     pub fn due(&self) -> Option<Instant> {
         let of_target = |schedule: &Schedule| {
-            let findings = schedule.rules.findings(&self.judge, self.now).into_iter().map(|(from, _)| from);
-            findings.chain(schedule.due())
+            let warnings = schedule.rules.warnings(&self.detector, self.now).into_iter().map(|(from, _)| from);
+            warnings.chain(schedule.due())
         };
-        self.targets.values().flat_map(of_target).chain(self.judge.due()).filter(|due| *due > self.now).min()
+        self.targets.values().flat_map(of_target).chain(self.detector.due()).filter(|due| *due > self.now).min()
     }
 
     /// Returns whether clients are led to this balancer. A record without a successor, such as the last AAAA record, does
     /// not count while the balancer can hand over other clients. It stays, and a finding names it.
     #[must_use]
-    pub fn place(&self) -> Place {
+    pub fn assignment(&self) -> Assignment {
         let rules = || self.targets.values().map(|schedule| &schedule.rules);
-        let can_hand_over = rules().any(|rules| rules.can_hand_over(&self.judge));
-        let places = rules().flat_map(|rules| rules.places(&self.judge));
-        places.filter(|place| *place != Place::Last || !can_hand_over).max().unwrap_or_default()
+        let can_hand_over = rules().any(|rules| rules.can_hand_over(&self.detector));
+        let assignments = rules().flat_map(|rules| rules.assignments(&self.detector));
+        assignments.filter(|assignment| *assignment != Assignment::Last || !can_hand_over).max().unwrap_or_default()
     }
 
     /// Returns the addresses of the records and of the holder, without this balancer's own. They must be probed.
     #[must_use]
     pub fn suspects(&self) -> BTreeSet<IpAddr> {
-        let occupants = self.targets.values().flat_map(|schedule| schedule.rules.occupants());
+        let owners = self.targets.values().flat_map(|schedule| schedule.rules.owners());
         let mut suspects = BTreeSet::new();
-        for (_, address) in occupants.filter(|(_, address)| !self.judge.own_addresses().contains(address)) {
+        for (_, address) in owners.filter(|(_, address)| !self.detector.own_addresses().contains(address)) {
             if suspects.len() < SUSPECTS_MAX {
                 suspects.insert(address);
             }
@@ -211,21 +211,21 @@ impl Core {
 
     /// Returns what a person should know.
     #[must_use]
-    pub fn findings(&self) -> Vec<Finding> {
-        let mut findings = Vec::new();
+    pub fn warnings(&self) -> Vec<Warning> {
+        let mut warnings = Vec::new();
         for (target, schedule) in &self.targets {
-            findings.extend(schedule.finding(target, self.now));
-            let standing = schedule.rules.findings(&self.judge, self.now).into_iter();
-            let standing = standing.filter(|(from, _)| *from <= self.now).map(|(_, finding)| finding);
-            findings.extend(standing.take(FINDINGS_MAX));
+            warnings.extend(schedule.warning(target, self.now));
+            let current = schedule.rules.warnings(&self.detector, self.now).into_iter();
+            let current = current.filter(|(from, _)| *from <= self.now).map(|(_, warning)| warning);
+            warnings.extend(current.take(WARNINGS_MAX));
         }
-        findings
+        warnings
     }
 
     /// Returns what the last reads found. A target is missing until it has been read.
     #[must_use]
-    pub fn sightings(&self) -> Vec<Sighting> {
-        self.targets.values().filter_map(|schedule| schedule.rules.sighting(&self.judge)).collect()
+    pub fn observations(&self) -> Vec<Observation> {
+        self.targets.values().filter_map(|schedule| schedule.rules.observation(&self.detector)).collect()
     }
 
     /// Returns the id of this machine at the provider of the floating address, once it is known.

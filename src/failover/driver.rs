@@ -22,7 +22,7 @@ use self::calls::Calls;
 use self::report::Reads;
 use crate::core::{Core, DnsSetup, Event, Facts, FloatingSetup, Setup};
 use crate::probes::Probes;
-use crate::{Place, Settings};
+use crate::{Assignment, Settings};
 
 /// The channels between the failover and the other parts of a balancer. Each has one writer.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ pub struct Handle {
     /// Further addresses to probe: those of records and holders that belong to no known balancer.
     pub suspects: watch::Sender<BTreeSet<IpAddr>>,
     /// Whether new clients are led to this balancer.
-    pub place: watch::Sender<Place>,
+    pub assignment: watch::Sender<Assignment>,
     /// Counts how often this balancer has lost its place without planning to.
     pub losses: watch::Sender<u64>,
     /// Counts the address records that this balancer has added.
@@ -53,7 +53,7 @@ impl Handle {
             settings: watch::Sender::new(settings.clone()),
             probes: watch::Sender::default(),
             suspects: watch::Sender::default(),
-            place: watch::Sender::new(if settings.is_on() { Place::Last } else { Place::Unmanaged }),
+            assignment: watch::Sender::new(if settings.is_on() { Assignment::Last } else { Assignment::Unmanaged }),
             losses: watch::Sender::default(),
             records_added: watch::Sender::default(),
             reports: watch::Sender::default(),
@@ -168,11 +168,11 @@ impl Driver {
     }
 
     fn publish(&self, core: &Core, settings: &Settings, reads: &Reads) {
-        let findings = core.findings();
-        problems::set(&findings, settings);
-        self.handle.place.send_if_new(core.place());
+        let warnings = core.warnings();
+        problems::set(&warnings, settings);
+        self.handle.assignment.send_if_new(core.assignment());
         self.handle.suspects.send_if_new(core.suspects());
-        self.handle.reports.send_if_new(Arc::new(report::targets(settings, &core.sightings(), &findings, reads)));
+        self.handle.reports.send_if_new(Arc::new(report::targets(settings, &core.observations(), &warnings, reads)));
         self.balancers.publish(|state| {
             state.failover.misses_provider = core.misses_provider();
             // After an upgrade, the others must recognize the holder before this process has asked for its machine.
@@ -184,7 +184,7 @@ impl Driver {
 
     /// Takes back all that was published. The address and the records stay as they are.
     fn withdraw(&self) {
-        self.handle.place.send_if_new(Place::Unmanaged);
+        self.handle.assignment.send_if_new(Assignment::Unmanaged);
         self.handle.suspects.send_if_new(BTreeSet::new());
         self.handle.reports.send_if_new(Arc::default());
         self.balancers.publish(|state| (state.failover.machine, state.failover.misses_provider) = (None, false));

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::name::NodeName;
 use scrimp_report::balancers::OtherBalancer;
 
-use crate::place::{CACHE_MARGIN, Place};
+use crate::assignment::{Assignment, CACHE_MARGIN};
 
 /// Timeout for the release of the place. With DNS records the TTL is added, because some providers confirm a change only
 /// after a minute.
@@ -29,7 +29,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Debug, Clone, Copy)]
 pub struct Facts {
     /// Whether new clients are led to this balancer.
-    pub place: Place,
+    pub assignment: Assignment,
     /// The TTL of its records. `None` if it manages none.
     pub ttl: Option<Duration>,
     /// Whether a termination notice says that the machine stops.
@@ -44,7 +44,7 @@ impl Facts {
     /// Collects the facts of the balancer `name`.
     #[must_use]
     pub fn new(
-        place: Place,
+        assignment: Assignment,
         ttl: Option<Duration>,
         has_notice: bool,
         name: &NodeName,
@@ -52,7 +52,7 @@ impl Facts {
     ) -> Self {
         let has_substitute = others.iter().any(|other| other.is_ready() && !other.is_stopping);
         let has_lower_name = others.iter().any(|other| other.is_present() && other.name < *name);
-        Self { place, ttl, has_notice, has_substitute, has_lower_name }
+        Self { assignment, ttl, has_notice, has_substitute, has_lower_name }
     }
 }
 
@@ -170,11 +170,11 @@ impl Leave {
         if self.drain.is_none() && !self.is_stopping && !facts.has_notice {
             return Stage::Staying;
         }
-        let is_last = match facts.place {
-            Place::Unmanaged => return Stage::Unmanaged,
-            Place::Last => true,
-            Place::Held => false,
-            Place::Released { cached_until } => {
+        let is_last = match facts.assignment {
+            Assignment::Unmanaged => return Stage::Unmanaged,
+            Assignment::Last => true,
+            Assignment::Held => false,
+            Assignment::Released { cached_until } => {
                 self.cached_until = self.cached_until.max(cached_until);
                 // A balancer that stops would only exit sooner, while its last clients still come.
                 !facts.has_substitute && !self.is_stopping
@@ -186,7 +186,7 @@ impl Leave {
         }
         self.last_since = None;
         let since = *self.since.get_or_insert(now);
-        if !matches!(facts.place, Place::Released { .. }) {
+        if !matches!(facts.assignment, Assignment::Released { .. }) {
             let end = since + MOVE_TIMEOUT + facts.ttl.unwrap_or_default();
             return if now < end { Stage::Moving(end) } else { Stage::Stuck };
         }
@@ -213,10 +213,15 @@ mod tests {
     use super::*;
 
     const TTL: Option<Duration> = Some(Duration::from_secs(60));
-    const HELD: Facts =
-        Facts { place: Place::Held, ttl: None, has_notice: false, has_substitute: true, has_lower_name: false };
-    const LAST: Facts = Facts { place: Place::Last, has_substitute: false, ..HELD };
-    const RELEASED: Facts = Facts { place: Place::Released { cached_until: None }, ..HELD };
+    const HELD: Facts = Facts {
+        assignment: Assignment::Held,
+        ttl: None,
+        has_notice: false,
+        has_substitute: true,
+        has_lower_name: false,
+    };
+    const LAST: Facts = Facts { assignment: Assignment::Last, has_substitute: false, ..HELD };
+    const RELEASED: Facts = Facts { assignment: Assignment::Released { cached_until: None }, ..HELD };
 
     fn at(seconds: u64) -> Instant {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -224,7 +229,7 @@ mod tests {
     }
 
     fn cached(until: u64) -> Facts {
-        Facts { place: Place::Released { cached_until: Some(at(until)) }, ttl: TTL, ..HELD }
+        Facts { assignment: Assignment::Released { cached_until: Some(at(until)) }, ttl: TTL, ..HELD }
     }
 
     /// Returns a leave that `begin` has started at time 0, with another balancer ready.
@@ -304,6 +309,6 @@ mod tests {
 
     #[test]
     fn nothing_waits_without_a_failover() {
-        assert_eq!(leaving(Leave::stop).update(&Facts { place: Place::Unmanaged, ..HELD }, at(1)), Unmanaged);
+        assert_eq!(leaving(Leave::stop).update(&Facts { assignment: Assignment::Unmanaged, ..HELD }, at(1)), Unmanaged);
     }
 }

@@ -231,7 +231,7 @@ fn pool_key(route: &Route) -> PoolKey {
         settings,
         rules: _,
         backends: _,
-        spares: _,
+        backups: _,
         balancer: _,
         is_last_resort: _,
         ejection: _,
@@ -262,8 +262,8 @@ pub(super) fn scope_text(pool: &Pool) -> String {
 
 /// Returns the backends of a pool, and the spares with the smallest priority number. nginx would use all spares alike.
 fn next_backends(pool: &Pool) -> impl Iterator<Item = &Arc<Backend>> {
-    let next = pool.spares.first().map(|spare| spare.priority);
-    pool.backends.iter().chain(pool.spares.iter().take_while(move |spare| Some(spare.priority) == next))
+    let next = pool.backups.first().map(|backup| backup.priority);
+    pool.backends.iter().chain(pool.backups.iter().take_while(move |backup| Some(backup.priority) == next))
 }
 
 fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> PoolModel {

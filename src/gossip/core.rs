@@ -15,7 +15,7 @@
 //! - `forward`: balancers forward the gossip between backends that cannot reach each other.
 //! - `trust`: what the key of a message proves, which key a message gets, and the passes of invited backends.
 //! - `mesh`: balancers hand out the key with which backends talk to each other.
-//! - `hearsay`: what one member says about another is only a hint.
+//! - `updates`: what one member says about another is only a hint.
 //! - `hints`: limits the seats in foca's list that are taken on the word of backends.
 //! - `keys`: key rotation and removals. A node without an accepted key leaves the roster at once.
 //! - `echo`: fast failure detection: balancers ping the backends and each other twice a second.
@@ -41,7 +41,6 @@ mod feedback;
 mod firewall;
 mod forward;
 mod guard;
-mod hearsay;
 mod hints;
 mod index;
 mod join;
@@ -59,6 +58,7 @@ mod tests;
 #[cfg(test)]
 mod thief_tests;
 mod trust;
+mod updates;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
@@ -127,7 +127,7 @@ pub(crate) struct Settings {
 #[derive(Debug)]
 pub(crate) enum Input<'a> {
     /// A datagram under a cluster key arrived from this address. This node, an invited backend, cannot open it.
-    Knock(SocketAddr),
+    Undecryptable(SocketAddr),
     /// An authentic message arrived from this address.
     Message { from: SocketAddr, sender: Sender, bytes: &'a [u8] },
     /// The seed store named these addresses.
@@ -300,8 +300,8 @@ pub(crate) struct Core {
     published_keys: Arc<KeyReport>,
     /// The sender of the message that is being handled, and what its key proves. `None` for a forwarded message.
     present: Option<(NodeId, Sender)>,
-    /// When this node last answered an [`Input::Knock`].
-    last_knock: Option<Instant>,
+    /// When this node last answered an [`Input::Undecryptable`].
+    last_undecryptable: Option<Instant>,
     /// The address and the id of the balancer that has last asked for this node's pass.
     pass_asker: Option<(SocketAddr, NodeId)>,
     /// All other nodes that this node knows.
@@ -396,7 +396,7 @@ impl Core {
             key_problems: KeyProblems::default(),
             published_keys: Arc::default(),
             present: None,
-            last_knock: None,
+            last_undecryptable: None,
             pass_asker: None,
             record,
             peers: HashMap::new(),
@@ -472,7 +472,7 @@ impl Core {
             // After the leave message, any received message could make this node join again.
             Input::Message { .. } if self.leaving == Some(true) => {}
             Input::Message { from, sender, bytes } => return self.receive(now, from, sender, bytes),
-            Input::Knock(from) => self.answer_knock(now, from),
+            Input::Undecryptable(from) => self.answer_undecryptable(now, from),
             Input::Seeds(found) => self.set_seeds(now, &found),
             Input::RequestJoin(addresses) => self.request_join(&addresses),
             Input::Remember(vanished) => self.remember(now, vanished),

@@ -418,7 +418,7 @@ impl Loop {
             Err(OpenError::NotForThisNode) => counters.dropped_unknown_key.inc(),
             Err(OpenError::NoClusterKey) => {
                 counters.dropped_unknown_key.inc();
-                self.decide(Input::Knock(from));
+                self.decide(Input::Undecryptable(from));
             }
             Err(OpenError::Malformed) => counters.dropped_malformed.inc(),
             Err(OpenError::Replayed) => counters.dropped_replayed.inc(),

@@ -27,7 +27,7 @@ pub(crate) struct Identity {
 
 /// A place in foca's list of members. It holds one identity, so a new run of a node replaces the last one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub(crate) enum Seat {
+pub(crate) enum MemberKey {
     /// A balancer is known by its address.
     Address(SocketAddr),
     /// A backend is known by its pass, because backends in two homes may have the same address.
@@ -57,8 +57,8 @@ impl Identity {
         Self { addr: plain(addr), epoch, node, pass: None }
     }
 
-    pub(crate) fn seat(&self) -> Seat {
-        self.pass.map_or(Seat::Address(self.addr), Seat::Pass)
+    pub(crate) fn member_key(&self) -> MemberKey {
+        self.pass.map_or(MemberKey::Address(self.addr), MemberKey::Pass)
     }
 
     /// Creates an identity for an address whose node is unknown. Only announcements can be sent to it.
@@ -73,14 +73,14 @@ pub(crate) fn plain(addr: SocketAddr) -> SocketAddr {
 }
 
 impl foca::Identity for Identity {
-    type Addr = Seat;
+    type Addr = MemberKey;
 
     fn renew(&self) -> Option<Self> {
         Some(Self { epoch: self.epoch.saturating_add(1), ..*self })
     }
 
-    fn addr(&self) -> Seat {
-        self.seat()
+    fn addr(&self) -> MemberKey {
+        self.member_key()
     }
 
     /// Orders all identities in one seat strictly. On a tie two nodes would replace each other forever.

@@ -210,7 +210,7 @@ impl Cipher {
         }
         let session = match self.sending.entry(seal) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(place) => place.insert(SendSession::begin(seal, &self.keyring)?),
+            Entry::Vacant(vacant) => vacant.insert(SendSession::begin(seal, &self.keyring)?),
         };
         session.counter += 1;
         let mut envelope = Vec::with_capacity(message.len() + OVERHEAD_BYTES);

@@ -470,7 +470,11 @@ impl Simulation {
             Ok(Opened { sender, message }) => node.core.handle(now, Input::Message { from, sender, bytes: message }),
             Err(error) => {
                 node.counters.refused += 1;
-                if error == OpenError::NoClusterKey { node.core.handle(now, Input::Knock(from)) } else { Ok(()) }
+                if error == OpenError::NoClusterKey {
+                    node.core.handle(now, Input::Undecryptable(from))
+                } else {
+                    Ok(())
+                }
             }
         };
         node.counters.count_outcome(outcome);

@@ -391,7 +391,7 @@ impl Live {
             _ => match script.byte() % 32 {
                 0 => Input::Leave,
                 1 => Input::Removals(Arc::new(samples::removal(node_name(script.byte()).as_str()))),
-                2 => Input::Knock(address(script.byte())),
+                2 => Input::Undecryptable(address(script.byte())),
                 3 if !self.keyring.is_invited() => Input::Credentials(samples::holder(
                     "node-0",
                     &samples::keys(RINGS[usize::from(script.byte()) % RINGS.len()]),

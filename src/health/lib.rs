@@ -229,8 +229,8 @@ pub async fn run(
             () = shutdown.cancelled() => return,
             () = sleep_until(wake) => {}
             Some(done) = prober.probes.join_next() => {
-                if let Ok((key, place, outcome)) = done {
-                    prober.record(&key, place, outcome, Instant::now());
+                if let Ok((key, search, outcome)) = done {
+                    prober.record(&key, search, outcome, Instant::now());
                 }
             }
             changed = targets.changed(), if may_change => match changed {
@@ -257,7 +257,7 @@ fn key(target: &Target) -> Key {
 
 /// The results of the last searches for an application.
 #[derive(Debug, Clone, Default)]
-struct Place {
+struct Search {
     location: Option<Location>,
     listener: Option<Listener>,
 }
@@ -267,7 +267,7 @@ struct Watched {
     target: Target,
     health: Health,
     /// Kept while the application is down, so that its path stays the same during a restart.
-    place: Place,
+    search: Search,
     is_probed: bool,
     spread: f64,
 }
@@ -275,7 +275,7 @@ struct Watched {
 #[derive(Debug, Default)]
 struct Prober {
     watched: HashMap<Key, Watched>,
-    probes: JoinSet<(Key, Place, Result<(), ProbeError>)>,
+    probes: JoinSet<(Key, Search, Result<(), ProbeError>)>,
 }
 
 impl Prober {
@@ -287,8 +287,8 @@ impl Prober {
             let spread = (at + 1) as f64 / targets.len() as f64;
             let is_same = |old: &Key| (&old.0, old.1, &old.2, old.4) == (&key.0, key.1, &key.2, key.4);
             let earlier = known.as_ref().or_else(|| last.iter().find(|(old, _)| is_same(old)).map(|(_, old)| old));
-            let unknown = || Place { location: location::of_socket(target), listener: None };
-            let place = earlier.map_or_else(unknown, |earlier| earlier.place.clone());
+            let unknown = || Search { location: location::of_socket(target), listener: None };
+            let search = earlier.map_or_else(unknown, |earlier| earlier.search.clone());
             let (health, is_probed) = match known {
                 Some(known) if known.target.interval == target.interval => (known.health, known.is_probed),
                 Some(known) => {
@@ -305,7 +305,7 @@ impl Prober {
                     (Health { down_since, ..new }, false)
                 }
             };
-            self.watched.insert(key, Watched { target: target.clone(), health, place, is_probed, spread });
+            self.watched.insert(key, Watched { target: target.clone(), health, search, is_probed, spread });
         }
     }
 
@@ -322,23 +322,23 @@ impl Prober {
                 return Some(watched.health.next_probe());
             }
             watched.is_probed = true;
-            let (target, last, limit) = (watched.target.clone(), watched.place.clone(), watched.health.limit());
+            let (target, last, limit) = (watched.target.clone(), watched.search.clone(), watched.health.limit());
             self.probes.spawn(async move {
                 let (key, listener) = (key(&target), last.listener);
                 // Run the probe in its own task, so that a panic counts as a failed probe.
                 let result = tokio::spawn(async move { find_and_check(&target, advertised, listener, limit).await });
                 let panicked = |error| (last, Err(ProbeError::Failed(format!("the health check panicked: {error}"))));
-                let (place, outcome) = result.await.unwrap_or_else(panicked);
-                (key, place, outcome)
+                let (search, outcome) = result.await.unwrap_or_else(panicked);
+                (key, search, outcome)
             });
         }
         None
     }
 
-    fn record(&mut self, key: &Key, place: Place, outcome: Result<(), ProbeError>, now: Instant) {
+    fn record(&mut self, key: &Key, search: Search, outcome: Result<(), ProbeError>, now: Instant) {
         if let Some(watched) = self.watched.get_mut(key) {
             watched.is_probed = false;
-            watched.place = Place { location: place.location.or_else(|| watched.place.location.take()), ..place };
+            watched.search = Search { location: search.location.or_else(|| watched.search.location.take()), ..search };
             watched.health.record(outcome, now, watched.spread);
         }
     }
@@ -355,7 +355,7 @@ fn report(watched: &Watched) -> LocalAppReport {
         Check::None => (AppState::Ready, None),
         _ => (watched.health.state(), watched.health.reason().map(str::to_owned)),
     };
-    let (Target { app, address, .. }, location) = (&watched.target, watched.place.location.clone());
+    let (Target { app, address, .. }, location) = (&watched.target, watched.search.location.clone());
     LocalAppReport { app: app.clone(), address: *address, location, state, reason, since: None }
 }
 
@@ -375,7 +375,7 @@ async fn find_and_check(
     advertised: Option<IpAddr>,
     mut listener: Option<Listener>,
     limit: Duration,
-) -> (Place, Result<(), ProbeError>) {
+) -> (Search, Result<(), ProbeError>) {
     trace!("started: health check of {}", target.app.name);
     let (mut found, mut other_address) = (None, None);
     let work = async {
@@ -393,11 +393,11 @@ async fn find_and_check(
     };
     let result = timeout(limit, work).await.unwrap_or_else(|_| {
         let address = other_address.as_ref().or_else(|| found.as_ref().map(|at| &at.address));
-        let place = address.map_or_else(|| format!("port {}", target.app.port), ToString::to_string);
+        let shown = address.map_or_else(|| format!("port {}", target.app.port), ToString::to_string);
         let query = if target.check == Check::Dns { " to a DNS query" } else { "" };
-        Err(ProbeError::TimedOut(format!("no answer{query} from {place} within {} ms", limit.as_millis())))
+        Err(ProbeError::TimedOut(format!("no answer{query} from {shown} within {} ms", limit.as_millis())))
     });
-    (Place { location: found, listener }, result)
+    (Search { location: found, listener }, result)
 }
 
 /// Splits a check at another `port` in two: whether the application's own port is open, and the check itself. That
@@ -731,8 +731,8 @@ mod tests {
             let port = listener.local_addr().unwrap().port();
             let target = Target { address: configured.map(|ip| ip.parse().unwrap()), ..target("a", port, Check::Tcp) };
             let address = LocalAddress::Ip(SocketAddr::new(expected.parse().unwrap(), port));
-            let (place, outcome) = find_and_check(&target, advertised, None, limit).await;
-            assert_eq!((place.location, outcome), (Some(Location { address, is_local_only }), Ok(())), "{bound}");
+            let (search, outcome) = find_and_check(&target, advertised, None, limit).await;
+            assert_eq!((search.location, outcome), (Some(Location { address, is_local_only }), Ok(())), "{bound}");
             // Unlike a drop, this also stops the copy in a child process that another test has just forked.
             SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();
             let error = probe(&target, advertised, limit).await.unwrap_err().to_string();

@@ -251,7 +251,7 @@ impl ReadinessCheck {
     /// Notes that this balancer has lost its place without planning to: its address or its DNS record was taken away.
     /// It is not ready then, and waits longer after each such loss, so that the place does not move back and forth.
     /// A missing certificate does not lengthen the wait, because a new file reaches the balancers one after the other.
-    pub fn lose_place(&mut self, now: Instant) {
+    pub fn lose_assignment(&mut self, now: Instant) {
         if !self.lacked_certificate {
             self.losses.insert(0, now);
             self.losses.truncate(LOSSES_MAX);
@@ -411,7 +411,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn place_lost_for_want_of_a_certificate_does_not_lengthen_the_wait() {
+    fn assignment_lost_for_want_of_a_certificate_does_not_lengthen_the_wait() {
         let state = BalancerState {
             readiness: Readiness::Ready,
             certificates: served(&["shop.de"]).names,
@@ -421,10 +421,10 @@ pub(crate) mod tests {
             ([OtherBalancer { state: Some(Arc::new(state)), ..other(2, "lb-2") }], served(&["shop.de"]));
         let (mut check, reloaded) = (fresh(), Facts { certificates: &certificates, others: &others, ..FINE });
         let _ = check.update(&Facts { others: &others, ..FINE }, at(0));
-        check.lose_place(at(3));
+        check.lose_assignment(at(3));
         assert_eq!(check.update(&reloaded, at(4)), Err(Obstacle::Waiting(WAIT)));
         assert_eq!(check.update(&reloaded, at(7)), Ok(()));
-        check.lose_place(at(8));
+        check.lose_assignment(at(8));
         assert_eq!(check.update(&reloaded, at(8)), Err(Obstacle::Waiting(WAIT_AFTER_LOSS.initial)));
     }
 
@@ -439,7 +439,7 @@ pub(crate) mod tests {
             [(&ready, None, 10), (&silent, Some(&probed), 10), (&silent, None, 3), (&unready, Some(&probed), 3)];
         for (other, failover, seconds) in cases {
             let (mut check, facts) = (fresh(), Facts { others: std::slice::from_ref(other), failover, ..FINE });
-            check.lose_place(at(0));
+            check.lose_assignment(at(0));
             let _ = check.update(&facts, at(0));
             assert!(check.update(&facts, at(seconds - 1)).is_err());
             assert_eq!((check.due(at(seconds - 1)), check.update(&facts, at(seconds))), (Some(at(seconds)), Ok(())));
@@ -457,11 +457,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn wait_doubles_with_each_lost_place_within_an_hour() {
+    fn wait_doubles_with_each_lost_assignment_within_an_hour() {
         let (mut check, others) = (fresh(), [other(2, "lb-2")]);
         let facts = Facts { others: &others, ..FINE };
         let mut wait_after_loss = |second| {
-            check.lose_place(at(second));
+            check.lose_assignment(at(second));
             let _ = check.update(&facts, at(second));
             (check.due(at(second)).unwrap() - at(second)).as_secs()
         };

@@ -33,7 +33,13 @@ pub(super) struct Backend {
 
 impl Backend {
     /// Reads `HOST:PORT` or `HOST`. Reports host names, and addresses that scrimp cannot use.
-    pub(super) fn read(place: &SourceLine, text: &str, default: Port, weight: u32, notes: &mut Notes) -> Option<Self> {
+    pub(super) fn read(
+        position: &SourceLine,
+        text: &str,
+        default: Port,
+        weight: u32,
+        notes: &mut Notes,
+    ) -> Option<Self> {
         let text = text.trim();
         let Some((host, port)) = host_and_port(text, default) else {
             let message = if text.starts_with("unix") {
@@ -43,13 +49,13 @@ impl Backend {
             } else {
                 "this is not the address of a backend: write HOST:PORT and run this again"
             };
-            notes.list(place, text, message);
+            notes.list(position, text, message);
             return None;
         };
         if let Host::Name(_) = host {
             let message =
                 "the balancer must be able to resolve this name: if it cannot, write the IP address in `backends`";
-            notes.list(place, text, message);
+            notes.list(position, text, message);
         }
         Some(Self { host, port, weight })
     }

@@ -60,7 +60,7 @@ pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
 
 /// Reports a value that was not translated exactly, with its path in the JSON.
 fn list(plan: &mut Plan, json: &Json, message: impl Into<String>) {
-    plan.notes.list(&json.place, &json.setting(), message);
+    plan.notes.list(&json.position, &json.setting(), message);
 }
 
 fn port_of(app: &Json, key: &str, default: Port) -> Port {
@@ -109,21 +109,21 @@ fn server(
         let time = value.duration();
         match key.as_str() {
             "listen" | "routes" | "automatic_https" | "tls_connection_policies" => {}
-            "idle_timeout" => plan.set_time(&value.place, &value.path, "idle", time, false),
-            "read_header_timeout" => plan.set_time(&value.place, &value.path, "header", time, false),
+            "idle_timeout" => plan.set_time(&value.position, &value.path, "idle", time, false),
+            "read_header_timeout" => plan.set_time(&value.position, &value.path, "header", time, false),
             "read_timeout" | "write_timeout" => {
                 list(
                     plan,
                     value,
                     "this limits a whole body, and became lb.timeouts.body-progress, which limits its pauses",
                 );
-                plan.set_time(&value.place, &value.path, "body-progress", time, false);
+                plan.set_time(&value.position, &value.path, "body-progress", time, false);
             }
             "max_header_bytes" => list(plan, value, "this is not copied: set lb.limits.header-bytes, 32KiB by default"),
             "trusted_proxies" if value.text_of("source") == Some("static") => {
                 let ranges = value.get("ranges").map(|ranges| ranges.texts().map(str::to_owned).collect());
                 let ranges = Setting::Texts(ranges.unwrap_or_default());
-                plan.set(&value.place, &value.path, "lb", "trusted-proxies", ranges);
+                plan.set(&value.position, &value.path, "lb", "trusted-proxies", ranges);
             }
             "logs" => {
                 let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see monitoring.md";
@@ -238,13 +238,13 @@ impl<'j> Context<'j> {
         if let Some(hosts) = self.hosts.first().filter(|_| !site.routes.is_empty()) {
             let is_secure = site.ports.iter().any(|(_, is_tls)| *is_tls);
             if is_secure {
-                tls::certificates(self.server, self.tls, &hosts.place, &site.domains, plan);
+                tls::certificates(self.server, self.tls, &hosts.position, &site.domains, plan);
             }
             let options = self.server.get("automatic_https");
             let redirects = options.is_none_or(|options| options.text_of("disable_redirects") != Some("true"));
             if redirects && site.ports.contains(&(HTTPS, true)) {
-                let (place, setting, domains) = (hosts.place.clone(), hosts.path.clone(), site.domains.clone());
-                plan.redirects.push(Redirect { place, setting, from: domains.clone(), to: domains });
+                let (position, setting, domains) = (hosts.position.clone(), hosts.path.clone(), site.domains.clone());
+                plan.redirects.push(Redirect { position, setting, from: domains.clone(), to: domains });
             }
         }
         plan.add_site(site);

@@ -12,7 +12,7 @@ use super::notes::{Notes, SourceLine, UNKNOWN};
 /// A JSON value.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Json {
-    pub(super) place: SourceLine,
+    pub(super) position: SourceLine,
     /// The keys that lead to it, for example `apps.http.servers.srv0.routes[0]`.
     pub(super) path: String,
     pub(super) value: Value,
@@ -31,7 +31,7 @@ impl Json {
     /// Parses a whole text, which must be strict JSON (RFC 8259) with fewer than 128 levels.
     pub(super) fn parse(file: &Arc<str>, text: &str) -> Result<Self, MigrateError> {
         let refuse = |line, reason: &dyn std::fmt::Display| MigrateError::Syntax {
-            place: SourceLine { file: Arc::clone(file), line },
+            position: SourceLine { file: Arc::clone(file), line },
             message: format!("this is not JSON: {reason}"),
         };
         // serde_json decides what is valid and limits the depth. jsonc-parser knows the positions, but is more lenient.
@@ -46,7 +46,7 @@ impl Json {
     /// Notes the keys of a table that are not in `known`.
     pub(super) fn note_unknown_keys(&self, known: &[&str], notes: &mut Notes) {
         for (_, value) in self.entries().iter().filter(|(key, _)| !known.contains(&key.as_str())) {
-            notes.list(&value.place, &value.setting(), UNKNOWN);
+            notes.list(&value.position, &value.setting(), UNKNOWN);
         }
     }
 
@@ -133,7 +133,7 @@ impl Source<'_> {
                 Value::Table(object.properties.into_iter().map(entry).collect())
             }
         };
-        Json { place: SourceLine { file: Arc::clone(self.file), line }, path, value }
+        Json { position: SourceLine { file: Arc::clone(self.file), line }, path, value }
     }
 }
 
@@ -149,9 +149,9 @@ mod tests {
     fn values_have_line_and_path() {
         let json = parse("{\n \"a\": [1, {\"b\": \"x\\n\\u00fc\"}],\n\"c\": null}\n").unwrap();
         let inner = json.get("a").unwrap().elements()[1].get("b").unwrap();
-        assert_eq!((inner.place.line, inner.path.as_str(), inner.text()), (2, "a[1].b", "x\nü"));
+        assert_eq!((inner.position.line, inner.path.as_str(), inner.text()), (2, "a[1].b", "x\nü"));
         let last = json.get("c").unwrap();
-        assert!(last.place.line == 3 && last.is_unset());
+        assert!(last.position.line == 3 && last.is_unset());
     }
 
     #[test]

@@ -69,11 +69,11 @@ impl Keys {
     }
 
     /// Drops the longest headers until the rest is as small as scrimp requires, and notes them.
-    pub(super) fn fit_headers(&mut self, place: &SourceLine, notes: &mut Notes) {
+    pub(super) fn fit_headers(&mut self, position: &SourceLine, notes: &mut Notes) {
         while let Err(message) = ResponseHeaders::try_from(self.headers.values().cloned().collect::<Vec<_>>()) {
             let longest = self.headers.iter().max_by_key(|(_, header)| header.value().len());
             let Some(name) = longest.map(|(name, _)| name.clone()) else { return };
-            notes.list(place, &name, format!("this header is left out: {message}"));
+            notes.list(position, &name, format!("this header is left out: {message}"));
             self.headers.remove(&name);
         }
     }

@@ -72,7 +72,7 @@ impl Draft<'_> {
         };
         if above.path.folded() == route.path.folded() {
             if above.keys != route.keys {
-                notes.list(&route.place, &route.setting, same_values(above.path.as_str()));
+                notes.list(&route.position, &route.setting, same_values(above.path.as_str()));
             }
             return true;
         }
@@ -132,14 +132,14 @@ pub(super) fn arrange<'s>(
                 } else {
                     let message =
                         "scrimp strips the whole path of an application, so the values for this path are left out";
-                    notes.list(&route.place, &route.setting, message);
+                    notes.list(&route.position, &route.setting, message);
                 }
             }
-            Part::Move(Move { place, setting, to, is_permanent, .. }) => {
+            Part::Move(Move { position, setting, to, is_permanent, .. }) => {
                 if nearest.is_none() {
-                    notes.list(place, setting, "a redirect is a rule of an application, and none has this path");
+                    notes.list(position, setting, "a redirect is a rule of an application, and none has this path");
                 } else if !is_permanent {
-                    notes.list(place, setting, PERMANENT);
+                    notes.list(position, setting, PERMANENT);
                 }
                 for level in drafts.iter_mut().filter_map(|draft| draft.level_at(&path)) {
                     level.redirect.get_or_insert_with(|| to.clone());
@@ -156,7 +156,7 @@ pub(super) fn arrange<'s>(
                              that rule",
                             app_name(&site.name_of(draft.route))
                         );
-                        notes.list(&guard.place, &guard.setting, message);
+                        notes.list(&guard.position, &guard.setting, message);
                     }
                 }
             }

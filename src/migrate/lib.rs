@@ -39,10 +39,10 @@ pub use plan::{Origin, Plan};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MigrateError {
     /// The input is malformed.
-    #[error("{place}: {message}")]
+    #[error("{position}: {message}")]
     Syntax {
         /// The file and line of the error.
-        place: SourceLine,
+        position: SourceLine,
         /// The error.
         message: String,
     },

@@ -85,7 +85,7 @@ fn read_http(block: &[Directive], addresses: &Addresses, disk: &dyn Disk, plan: 
 fn certificates(block: &[Directive], plan: &mut Plan) {
     let all = |name: &'static str| block.iter().filter(move |directive| directive.name == name);
     for (chain, key) in all("ssl_certificate").zip(all("ssl_certificate_key")) {
-        plan.add_certificate(&chain.place, chain.arg(0), key.arg(0));
+        plan.add_certificate(&chain.position, chain.arg(0), key.arg(0));
     }
 }
 
@@ -110,7 +110,7 @@ impl Server<'_, '_> {
             if domains.contains(&from) && domains.len() > 1 {
                 domains.retain(|domain| *domain != from);
                 let alias = Site { ports: ports.clone(), domains: vec![from], ..Site::default() };
-                self.plan.add_alias(&condition.place, &condition.text(), &alias, to, is_permanent(condition));
+                self.plan.add_alias(&condition.position, &condition.text(), &alias, to, is_permanent(condition));
             } else {
                 directives::known(condition, self.plan);
             }
@@ -144,17 +144,17 @@ impl Server<'_, '_> {
         for location in block.iter().filter(|directive| directive.name == "location").chain(&own) {
             locations.add(location, scope, "/", site);
         }
-        for (place, text, path) in locations.finish(site) {
-            check_open_end(&place, &text, &path, site, self.plan);
+        for (position, text, path) in locations.finish(site) {
+            check_open_end(&position, &text, &path, site, self.plan);
         }
         let is_default = listens(block).iter().any(|listen| self.defaults.is_default(self.index, listen));
         if site.routes.is_empty() && self.plan.redirects.len() == redirects {
             let message = "no location of this server passes requests to an application, so scrimp does not serve it";
-            self.plan.notes.list(&server.place, &name(block), message);
+            self.plan.notes.list(&server.position, &name(block), message);
         } else if is_default && !site.routes.is_empty() && !site.domains.is_empty() {
             let message = "nginx also answers unknown hosts here, and scrimp answers 404: add the hosts that are missing to \
                            `domains` of the application";
-            self.plan.notes.list(&server.place, &name(block), message);
+            self.plan.notes.list(&server.position, &name(block), message);
         }
     }
 
@@ -169,7 +169,7 @@ impl Server<'_, '_> {
         if !hidden.is_empty() {
             let message = "another server gets the unknown hosts of this port, so this is left out: it would answer for all \
                            of them. Name its hosts in `server_name` and run this again";
-            self.plan.notes.list(&server.place, &name(block), message);
+            self.plan.notes.list(&server.position, &name(block), message);
             listens.retain(|listen| !hidden.contains(&listen.port));
         }
         let mut ports: Vec<(Port, bool)> = listens.iter().map(|one| (one.port, one.is_tls || is_tls)).collect();
@@ -185,7 +185,7 @@ impl Server<'_, '_> {
         let table = self.plan.settings.entry("lb").or_default();
         if !table.contains_key("trusted-proxies") {
             let message = "add the proxies in front to lb.trusted-proxies, and this port to lb.proxy-protocol";
-            return self.plan.notes.list(&server.place, &format!("listen {port} proxy_protocol"), message);
+            return self.plan.notes.list(&server.position, &format!("listen {port} proxy_protocol"), message);
         }
         let ports = table.entry("proxy-protocol").or_insert_with(|| Setting::Texts(Vec::new()));
         if let Setting::Texts(ports) = ports {
@@ -207,7 +207,7 @@ impl Server<'_, '_> {
                         Err(_) => {
                             let message = "scrimp knows hosts like www.example.com and *.example.com: add those that you \
                                            need to `domains`";
-                            self.plan.notes.list(&directive.place, name, message);
+                            self.plan.notes.list(&directive.position, name, message);
                             has_patterns = true;
                         }
                     }
@@ -223,7 +223,13 @@ impl Server<'_, '_> {
         for directive in block.iter().filter(|directive| host_redirect(directive).is_none()) {
             match (directive.name.as_str(), https_redirect(directive, &site.domains)) {
                 (name, Some(hosts)) => {
-                    self.plan.add_redirect(&directive.place, &directive.text(), site, hosts, is_permanent(directive));
+                    self.plan.add_redirect(
+                        &directive.position,
+                        &directive.text(),
+                        site,
+                        hosts,
+                        is_permanent(directive),
+                    );
                     if name != "if" {
                         return true;
                     }
@@ -243,14 +249,14 @@ impl Server<'_, '_> {
 
     /// Handles a `return` that applies to all requests of a server.
     fn answer(&mut self, answer: &Directive, site: &Site) {
-        let (place, text) = (&answer.place, answer.text());
+        let (position, text) = (&answer.position, answer.text());
         if answer.arg(0).starts_with('4') {
             self.plan.notes.skip(&text, "scrimp answers 404 for hosts that it does not know");
         } else if let Some((_, host)) = same_path_redirect(answer) {
-            self.plan.add_alias(place, &text, site, host, is_permanent(answer));
+            self.plan.add_alias(position, &text, site, host, is_permanent(answer));
         } else {
             let message = "scrimp gives no answers of its own: let an application answer for this host";
-            self.plan.notes.list(place, &text, message);
+            self.plan.notes.list(position, &text, message);
         }
     }
 }
@@ -270,8 +276,8 @@ fn own_location(block: &[Directive]) -> Option<Directive> {
     let is_root = |one: &Directive| one.name == "location" && matches!(matcher(one), Matcher::Prefix("/"));
     let is_own = |one: &&Directive| matches!(&*one.name, "root" | "try_files");
     let inner: Vec<Directive> = block.iter().filter(is_own).cloned().collect();
-    let place = inner.first().filter(|_| !block.iter().any(is_root))?.place.clone();
-    Some(Directive { place, name: "location".to_owned(), args: vec!["/".to_owned()], block: Some(inner) })
+    let position = inner.first().filter(|_| !block.iter().any(is_root))?.position.clone();
+    Some(Directive { position, name: "location".to_owned(), args: vec!["/".to_owned()], block: Some(inner) })
 }
 
 /// Returns the names of a server, for messages.
@@ -281,13 +287,13 @@ fn name(block: &[Directive]) -> String {
 }
 
 /// nginx uses `location /api` for `/apix` too. Reports that if `/apix` now goes to another application.
-fn check_open_end(place: &SourceLine, text: &str, path: &PathPrefix, site: &Site, plan: &mut Plan) {
+fn check_open_end(position: &SourceLine, text: &str, path: &PathPrefix, site: &Site, plan: &mut Plan) {
     let mine = site.routes.iter().find(|route| route.path == *path).map(|route| &route.upstream);
     let outer = site.routes.iter().filter(|route| route.path != *path && route.path.covers(path.as_str()));
     let next = outer.max_by_key(|route| route.path.as_str().len()).map(|route| &route.upstream);
     if mine != next {
         let message =
             format!("this was also for paths like {path}x, and scrimp uses it only for {path} and {path}/...");
-        plan.notes.list(place, text, message);
+        plan.notes.list(position, text, message);
     }
 }

@@ -37,8 +37,8 @@ pub struct Finding {
 
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, setting) in &self.settings {
-            writeln!(f, "{place}: {setting}")?;
+        for (position, setting) in &self.settings {
+            writeln!(f, "{position}: {setting}")?;
         }
         write!(f, "    {}", self.message)
     }
@@ -57,8 +57,8 @@ pub struct Notes {
 
 impl Notes {
     /// Reports a setting that could not be translated, or not exactly.
-    pub(super) fn list(&mut self, place: &SourceLine, setting: &str, message: impl Into<String>) {
-        let (entry, message) = ((place.clone(), shown(setting)), message.into());
+    pub(super) fn list(&mut self, position: &SourceLine, setting: &str, message: impl Into<String>) {
+        let (entry, message) = ((position.clone(), shown(setting)), message.into());
         match self.findings.iter_mut().find(|finding| finding.message == message) {
             Some(finding) if finding.settings.contains(&entry) => {}
             Some(finding) => finding.settings.push(entry),

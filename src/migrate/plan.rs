@@ -56,7 +56,7 @@ pub(super) enum Setting {
 /// A redirect from HTTP to HTTPS.
 #[derive(Debug, Clone)]
 pub(super) struct Redirect {
-    pub(super) place: SourceLine,
+    pub(super) position: SourceLine,
     pub(super) setting: String,
     /// The hosts that clients ask for; empty for any host.
     pub(super) from: Vec<DomainPattern>,
@@ -67,7 +67,7 @@ pub(super) struct Redirect {
 /// An application with its backends.
 #[derive(Debug, Clone)]
 pub(super) struct Service {
-    place: SourceLine,
+    position: SourceLine,
     setting: String,
     pub(super) app: App,
     /// Whether clients speak TLS.
@@ -109,7 +109,7 @@ impl Plan {
     /// Sets a value. On a conflict, the longer of two durations wins, and otherwise the first value; a note says so.
     pub(super) fn set(
         &mut self,
-        place: &SourceLine,
+        position: &SourceLine,
         setting: &str,
         table: &'static str,
         key: &'static str,
@@ -121,12 +121,12 @@ impl Plan {
             (Some(old), value) if *old == value => return,
             (Some(Setting::Time(old)), Setting::Time(new)) => {
                 let message = format!("scrimp has one {table}.{key} for all sites: the longest time counts");
-                self.notes.list(place, setting, message);
+                self.notes.list(position, setting, message);
                 Setting::Time(new.max(*old))
             }
             (Some(_), _) => {
                 let message = format!("scrimp has one {table}.{key} for all sites: the first one counts");
-                return self.notes.list(place, setting, message);
+                return self.notes.list(position, setting, message);
             }
         };
         entry.insert(key, next);
@@ -136,19 +136,23 @@ impl Plan {
     /// duration.
     pub(super) fn time(
         &mut self,
-        place: &SourceLine,
+        position: &SourceLine,
         setting: &str,
         key: &str,
         time: Option<Duration>,
     ) -> Option<Duration> {
         const RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_hours(24));
         let Some(time) = time.filter(|time| !time.is_zero()) else {
-            self.notes.list(place, setting, format!("scrimp needs a duration above 0, so {key} keeps its default"));
+            self.notes.list(position, setting, format!("scrimp needs a duration above 0, so {key} keeps its default"));
             return None;
         };
         let clamped = time.clamp(RANGE.0, RANGE.1);
         if clamped != time {
-            self.notes.list(place, setting, format!("{key} is between 1 ms and 24 h: scrimp uses the nearest value"));
+            self.notes.list(
+                position,
+                setting,
+                format!("{key} is between 1 ms and 24 h: scrimp uses the nearest value"),
+            );
         }
         Some(clamped)
     }
@@ -156,28 +160,32 @@ impl Plan {
     /// Sets a key of `lb.timeouts`. `is_local` says whether the old server had the value only for some requests.
     pub(super) fn set_time(
         &mut self,
-        place: &SourceLine,
+        position: &SourceLine,
         setting: &str,
         key: &'static str,
         time: Option<Duration>,
         is_local: bool,
     ) {
-        let Some(time) = self.time(place, setting, &format!("lb.timeouts.{key}"), time) else { return };
+        let Some(time) = self.time(position, setting, &format!("lb.timeouts.{key}"), time) else { return };
         if key == "connect" && time > CONNECT_MAX {
             let message = "this is not copied: scrimp tries another backend after lb.timeouts.connect, 2 s by default";
-            return self.notes.list(place, setting, message);
+            return self.notes.list(position, setting, message);
         }
         if is_local {
-            self.notes.list(place, setting, format!("this became lb.timeouts.{key}, which holds for all applications"));
+            self.notes.list(
+                position,
+                setting,
+                format!("this became lb.timeouts.{key}, which holds for all applications"),
+            );
         }
-        self.set(place, setting, "lb.timeouts", key, Setting::Time(time));
+        self.set(position, setting, "lb.timeouts", key, Setting::Time(time));
     }
 
     /// Records the file of a list of users.
-    pub(super) fn add_users(&mut self, place: &SourceLine, setting: &str, users: &Users, file: &str) {
+    pub(super) fn add_users(&mut self, position: &SourceLine, setting: &str, users: &Users, file: &str) {
         let message = "this became `users`: the user scrimp must be able to read its file, and the application gets \
                        X-Forwarded-User in place of Authorization";
-        self.notes.list(place, setting, message);
+        self.notes.list(position, setting, message);
         self.user_files.entry(users.clone()).or_insert_with(|| file.to_owned());
     }
 
@@ -189,7 +197,7 @@ impl Plan {
     /// Adds a redirect of a whole site to HTTPS at the hosts `to`.
     pub(super) fn add_redirect(
         &mut self,
-        place: &SourceLine,
+        position: &SourceLine,
         setting: &str,
         site: &Site,
         to: Vec<DomainPattern>,
@@ -197,25 +205,25 @@ impl Plan {
     ) {
         if to != site.domains {
             let host = to.first().map(ToString::to_string).unwrap_or_default();
-            self.add_alias(place, setting, site, &host, is_permanent);
+            self.add_alias(position, setting, site, &host, is_permanent);
         }
         if site.ports.iter().any(|(_, is_tls)| !is_tls) {
-            let (place, setting, from) = (place.clone(), setting.to_owned(), site.domains.clone());
-            self.redirects.push(Redirect { place, setting, from, to });
+            let (position, setting, from) = (position.clone(), setting.to_owned(), site.domains.clone());
+            self.redirects.push(Redirect { position, setting, from, to });
         }
     }
 
     /// Adds the files of a certificate.
-    pub(super) fn add_certificate(&mut self, place: &SourceLine, chain: &str, key: &str) {
+    pub(super) fn add_certificate(&mut self, position: &SourceLine, chain: &str, key: &str) {
         let is_file = |path: &str| path.starts_with('/') && !path.contains(|c: char| c.is_control() || c == '$');
         if !is_file(chain) || !is_file(key) {
             let message = "add the certificate yourself as [[lb.certificate]], with absolute paths";
-            return self.notes.list(place, chain, message);
+            return self.notes.list(position, chain, message);
         }
         if chain.starts_with("/etc/letsencrypt/") {
             let message = "certbot cannot renew this without the old server. Before the certificate expires, remove \
                            [[lb.certificate]] and [lb.https]: then scrimp gets certificates automatically";
-            self.notes.list(place, chain, message);
+            self.notes.list(position, chain, message);
         }
         let pair = (chain.to_owned(), key.to_owned());
         if !self.certificates.contains(&pair) {
@@ -262,19 +270,19 @@ impl Plan {
         (settings.headers, settings.rate, settings.burst) = (headers, rate, burst);
         (settings.users, settings.rules) = (users, rules);
         app.normalize();
-        let (place, setting, mut backends) = (route.place.clone(), route.setting.clone(), backends);
+        let (position, setting, mut backends) = (route.position.clone(), route.setting.clone(), backends);
         if backends.len() > BACKENDS_MAX {
             let message =
                 format!("scrimp takes {BACKENDS_MAX} addresses in `backends`: put all into a file, and name that");
-            self.notes.list(&place, &setting, message);
+            self.notes.list(&position, &setting, message);
             backends.truncate(BACKENDS_MAX);
         }
         if route.serves_files() {
             let message = "a backend serves files, not the balancer: its [[app]] is a comment at the end of the \
                            configuration. Until that runs, these requests go to the application of a shorter path, or get 404";
-            self.notes.list(&place, &setting, message);
+            self.notes.list(&position, &setting, message);
         }
-        self.services.push(Service { place, setting, app, is_secure, health, backends, local });
+        self.services.push(Service { position, setting, app, is_secure, health, backends, local });
     }
 
     /// Turns the sites into applications, and resolves conflicts between them.
@@ -325,7 +333,7 @@ impl Plan {
         self.services.retain(|one| {
             let is_clear = !one.is_secure && one.app.listen != HTTP && one.app.protocol.transport() == Transport::Http;
             if is_clear {
-                notes.list(&one.place, &format!("{} (port {})", one.setting, one.app.listen), message);
+                notes.list(&one.position, &format!("{} (port {})", one.setting, one.app.listen), message);
                 *has_lost |= !one.serves_files();
             }
             !is_clear
@@ -336,7 +344,7 @@ impl Plan {
     fn drop_taken_routes(&mut self) {
         let (mut routes, mut ports) = (HashSet::new(), BTreeMap::new());
         let notes = &mut self.notes;
-        self.services.retain_mut(|Service { place, setting, app, .. }| {
+        self.services.retain_mut(|Service { position, setting, app, .. }| {
             let transport = app.protocol.transport();
             let is_free = transport == Transport::Udp || *ports.entry(app.listen).or_insert(transport) == transport;
             let path = app.paths_text().trim_end_matches('/').to_owned();
@@ -350,7 +358,7 @@ impl Plan {
             };
             if !is_first || app.domains.len() != had_domains {
                 let message = "an earlier line has the same port, host and path, and counts";
-                notes.list(place, &format!("{setting} (port {})", app.listen), message);
+                notes.list(position, &format!("{setting} (port {})", app.listen), message);
             }
             is_first
         });
@@ -413,11 +421,11 @@ impl Plan {
             })
         };
         // Caddy's redirects are implicit, so there is no line to report.
-        for Redirect { place, setting, to, .. } in self.redirects.iter().filter(|_| self.origin != Origin::Caddy) {
+        for Redirect { position, setting, to, .. } in self.redirects.iter().filter(|_| self.origin != Origin::Caddy) {
             if secure.is_empty() || !to.iter().all(is_served) {
                 let message = "scrimp redirects hosts to HTTPS only if it serves them on port 443, which is not so for all \
                                of these";
-                self.notes.list(place, setting, message);
+                self.notes.list(position, setting, message);
             }
         }
         // scrimplb always redirects.
@@ -429,10 +437,10 @@ impl Plan {
 
     fn drop_beyond_limits(&mut self) {
         let invalid: Vec<Service> = self.services.extract_if(.., |one| !one.app.check().is_empty()).collect();
-        for Service { place, setting, app, .. } in &invalid {
+        for Service { position, setting, app, .. } in &invalid {
             let reason = app.check().first().map(ToString::to_string).unwrap_or_default();
             self.notes.list(
-                place,
+                position,
                 setting,
                 format!("scrimp would refuse this, so it is left out ({})", super::notes::shown(&reason)),
             );
@@ -455,9 +463,9 @@ impl Plan {
             at += 1;
         }
         self.has_lost_backends |= !dropped.iter().all(Service::serves_files);
-        for Service { place, setting, .. } in dropped.iter().skip(invalid_count) {
+        for Service { position, setting, .. } in dropped.iter().skip(invalid_count) {
             self.notes.list(
-                place,
+                position,
                 setting,
                 "this is more than one balancer takes, or would get the requests of an application that is left out: divide \
                  the sites among two clusters",

@@ -46,7 +46,7 @@ impl LineId {
 /// A setting of the old server that may refuse requests, such as a password.
 #[derive(Debug, Clone)]
 pub(super) struct Guard {
-    pub(super) place: SourceLine,
+    pub(super) position: SourceLine,
     /// The setting, for messages.
     pub(super) setting: String,
     pub(super) id: LineId,
@@ -165,10 +165,10 @@ impl<'p> Protection<'p> {
             let mut guards = other.guards.iter().filter(is_opened);
             let first = guards.next().or_else(|| lost.iter().filter(|_| is_own).find(is_opened));
             let Some(first) = first else { continue };
-            notes.list(&route.place, &route.setting, reason(first, route, &host, is_own));
-            for guard in guards.take(NAMED_GUARDS_MAX).filter(|guard| is_own && guard.place != first.place) {
+            notes.list(&route.position, &route.setting, reason(first, route, &host, is_own));
+            for guard in guards.take(NAMED_GUARDS_MAX).filter(|guard| is_own && guard.position != first.position) {
                 let message = "this may refuse requests too: the application stays left out until it is removed";
-                notes.list(&guard.place, &guard.setting, message);
+                notes.list(&guard.position, &guard.setting, message);
             }
             return false;
         }
@@ -215,8 +215,8 @@ fn reason(guard: &Guard, route: &Route, host: &str, is_own: bool) -> String {
     format!(
         "scrimp cannot protect {host}{} as {} line {} does ({}), so this is left out: it would be open to all. {remedy}",
         shown(&guard.path),
-        shown(&guard.place.file),
-        guard.place.line,
+        shown(&guard.position.file),
+        guard.position.line,
         shown(&guard.setting)
     )
 }

@@ -23,7 +23,7 @@ pub(super) fn is_known(json: &Json) -> bool {
 }
 
 fn list(plan: &mut Plan, json: &Json, message: impl Into<String>) {
-    plan.notes.list(&json.place, &json.setting(), message);
+    plan.notes.list(&json.position, &json.setting(), message);
 }
 
 pub(super) fn read(documents: &[Json], plan: &mut Plan) -> Result<(), MigrateError> {
@@ -87,9 +87,9 @@ fn bind(node: &Json, plan: &mut Plan) {
     match (ip.parse(), port.parse::<Port>()) {
         (Ok(ip), Ok(port)) => {
             let address = std::net::SocketAddr::new(ip, port.get()).to_string();
-            plan.set(&node.place, "bind-address", "node", "bind", Setting::Text(address));
+            plan.set(&node.position, "bind-address", "node", "bind", Setting::Text(address));
         }
-        _ => plan.notes.list(&node.place, &format!("{ip} {port}"), "set node.bind to the address for the gossip"),
+        _ => plan.notes.list(&node.position, &format!("{ip} {port}"), "set node.bind to the address for the gossip"),
     }
 }
 
@@ -112,7 +112,7 @@ fn seeds(node: &Json, plan: &mut Plan) {
         _ => None,
     };
     match seed {
-        Some(seed) => plan.set(&provider.place, &provider.path, "cluster", "seeds", Setting::Texts(vec![seed])),
+        Some(seed) => plan.set(&provider.position, &provider.path, "cluster", "seeds", Setting::Texts(vec![seed])),
         None => list(plan, provider, "set cluster.seeds, see seed-stores.md"),
     }
     if let Some(config) = node.get("provider-config") {
@@ -123,7 +123,7 @@ fn seeds(node: &Json, plan: &mut Plan) {
 fn resolver(resolver: &Json, plan: &mut Plan) {
     match resolver.text().to_ascii_lowercase().as_str() {
         kind @ ("ec2" | "ipv6") => {
-            plan.set(&resolver.place, &resolver.path, "node", "advertise", Setting::Text(kind.to_owned()));
+            plan.set(&resolver.position, &resolver.path, "node", "advertise", Setting::Text(kind.to_owned()));
         }
         "dummy" | "" => plan.notes.skip("resolver dummy", "scrimp finds its own address"),
         _ => list(plan, resolver, "scrimp finds its own address: set node.advertise if it is the wrong one"),
@@ -153,13 +153,13 @@ fn balancer(config: &Json, plan: &mut Plan) {
 fn certificate(config: &Json, plan: &mut Plan) {
     let file = |key: &str, default: &str| config.text_of(key).unwrap_or(default).to_owned();
     let chain = file("tls-chain-location", "/etc/ssl/chain.pem");
-    plan.add_certificate(&config.place, &chain, &file("tls-key-location", "/etc/ssl/key.pem"));
-    plan.set(&config.place, &config.path, "lb", "hsts", Setting::Text(HSTS.to_owned()));
+    plan.add_certificate(&config.position, &chain, &file("tls-key-location", "/etc/ssl/key.pem"));
+    plan.set(&config.position, &config.path, "lb", "hsts", Setting::Text(HSTS.to_owned()));
     // nginx accepts any certificate of a backend.
-    plan.set(&config.place, &config.path, "lb.backend-tls", "verify", Setting::Text("off".to_owned()));
+    plan.set(&config.position, &config.path, "lb.backend-tls", "verify", Setting::Text("off".to_owned()));
     let message = "scrimplb's nginx also adds X-Frame-Options, X-Content-Type-Options, X-XSS-Protection and Referrer-Policy to \
                    all responses: let the applications send those that they need";
-    plan.notes.list(&config.place, "load-balancer-config", message);
+    plan.notes.list(&config.position, "load-balancer-config", message);
 }
 
 fn application(app: &Json, plan: &mut Plan) {
@@ -198,6 +198,6 @@ fn application(app: &Json, plan: &mut Plan) {
         backends: vec![backend],
         ..Upstream::new(protocol)
     };
-    let route = Route { compress: true, ..Route::new(app.place.clone(), app.path.clone(), upstream) };
+    let route = Route { compress: true, ..Route::new(app.position.clone(), app.path.clone(), upstream) };
     plan.add_site(Site { ports: vec![(listen, true)], domains, routes: vec![route], ..Site::default() });
 }

@@ -77,7 +77,7 @@ impl Upstream {
 /// A path of a site and the upstream that serves it.
 #[derive(Debug, Clone)]
 pub(super) struct Route {
-    pub(super) place: SourceLine,
+    pub(super) position: SourceLine,
     /// The setting, for messages.
     pub(super) setting: String,
     pub(super) path: PathPrefix,
@@ -96,9 +96,9 @@ pub(super) struct Route {
 
 impl Route {
     /// Returns a route for all paths, with the default settings.
-    pub(super) fn new(place: SourceLine, setting: String, upstream: Upstream) -> Self {
+    pub(super) fn new(position: SourceLine, setting: String, upstream: Upstream) -> Self {
         Self {
-            place,
+            position,
             setting,
             path: PathPrefix::root(),
             is_exact: false,
@@ -123,15 +123,15 @@ impl Route {
     /// Returns the guard that stands for this route if it is left out.
     pub(super) fn guard(&self) -> Guard {
         let extent = if self.is_exact { Extent::Exact } else { Extent::Prefix };
-        let (place, setting) = (self.place.clone(), self.setting.clone());
-        Guard { place, setting, id: LineId::LEFT_OUT, path: self.path.to_string(), extent }
+        let (position, setting) = (self.position.clone(), self.setting.clone());
+        Guard { position, setting, id: LineId::LEFT_OUT, path: self.path.to_string(), extent }
     }
 }
 
 /// A path that the old server redirected.
 #[derive(Debug, Clone)]
 pub(super) struct Move {
-    pub(super) place: SourceLine,
+    pub(super) position: SourceLine,
     pub(super) setting: String,
     /// The line that this replaces. `None` if the line answered more requests than a rule can.
     pub(super) replaced: Option<LineId>,
@@ -199,7 +199,7 @@ impl Site {
                     continue;
                 }
                 if has_same_path(outer) {
-                    notes.list(&route.place, &route.setting, same_values(&outer.setting));
+                    notes.list(&route.position, &route.setting, same_values(&outer.setting));
                     continue;
                 }
             }
@@ -210,7 +210,7 @@ impl Site {
                 "scrimp has one application for a path with and without the last slash, so this is left out"
             } else {
                 if route.is_exact && !route.serves_files() {
-                    notes.list(&route.place, &route.setting, "scrimp uses this for the paths below it too");
+                    notes.list(&route.position, &route.setting, "scrimp uses this for the paths below it too");
                 }
                 if let Some(Local::Socket(_)) = route.upstream.local {
                     // No other application may get its requests while it is a comment.
@@ -221,7 +221,7 @@ impl Site {
                 kept.push(route);
                 continue;
             };
-            notes.list(&route.place, &route.setting, message);
+            notes.list(&route.position, &route.setting, message);
             if !route.serves_files() {
                 self.guards.push(route.guard());
                 has_lost = true;
@@ -233,9 +233,9 @@ impl Site {
             self.routes.iter().any(|route| route.path != one.path && route.path.segments().eq(one.path.segments()))
         };
         let lost: Vec<Move> = self.moves.extract_if(.., |one| is_start_page(one)).collect();
-        for Move { place, setting, .. } in &lost {
+        for Move { position, setting, .. } in &lost {
             notes.list(
-                place,
+                position,
                 setting,
                 "scrimp would redirect this path with and without the last slash, so this is left out",
             );

@@ -77,13 +77,13 @@ fn redirect_to_https_keeps_port_80() {
 #[test]
 fn files_beside_an_application_are_listed() {
     let app = "location @app { proxy_pass http://10.0.0.5; }";
-    for (files, place) in [
+    for (files, position) in [
         ("try_files $uri @app;", "f:2: try_files $uri @app"),
         ("location / { try_files $uri $uri/ @app; }", "f:2: try_files $uri $uri/ @app"),
         ("location /x/ { proxy_pass http://10.0.0.5; }\nroot /srv;", "f:3: location /"),
     ] {
         let (config, notes) = translated(&format!("server {{ server_name a.b; {app}\n{files} }}"));
-        assert!(config.contains(APP) && notes.contains(place), "{files}\n{config}\n{notes}");
+        assert!(config.contains(APP) && notes.contains(position), "{files}\n{config}\n{notes}");
         assert!(notes.contains(" files") && !notes.contains("no location"), "{files}\n{notes}");
     }
 }

@@ -15,8 +15,8 @@ use encoding::EncodedApp;
 pub use encoding::RawField;
 pub use limits::AppLimits;
 pub use rules::{
-    Mistake, PATHS_MAX, PasswordHash, PathValues, Period, RULES_MAX, Rate, RateLimit, Redirect, ResponseHeader,
-    ResponseHeaders, ResponseValues, Rule, RuleRedirect, RuleTable, Switch, User, UserName, Users,
+    PATHS_MAX, PasswordHash, PathValues, Period, RULES_MAX, Rate, RateLimit, Redirect, ResponseHeader, ResponseHeaders,
+    ResponseValues, Rule, RuleError, RuleRedirect, RuleTable, Switch, User, UserName, Users,
 };
 use serde::{Deserialize, Serialize};
 pub use settings::{AppSettings, shared};

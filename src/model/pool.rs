@@ -208,7 +208,7 @@ pub struct Pool {
     pub backends: Vec<Arc<Backend>>,
     /// The backup backends: those with larger priority numbers, the smallest first. They get the requests that none of
     /// `backends` takes.
-    pub spares: Vec<Arc<Backend>>,
+    pub backups: Vec<Arc<Backend>>,
     /// Whether `backends` are busy, suspected or down, and used only because the route has no healthy one.
     pub is_last_resort: bool,
     /// The backends that are ejected from `backends`, and the experiments of outlier detection.
@@ -258,13 +258,13 @@ impl Pool {
     fn choose(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<&Arc<Backend>> {
         match self.balancer.pick(&self.backends, client, tried) {
             Some(at) => self.backends.get(at),
-            None => self.choose_spare(tried),
+            None => self.choose_backup(tried),
         }
     }
 
-    fn choose_spare(&self, tried: &[SocketAddr]) -> Option<&Arc<Backend>> {
-        let untried = self.spares.iter().filter(|spare| !tried.contains(&spare.address));
-        untried.min_by_key(|spare| (spare.priority, spare.load.active.load(Ordering::Relaxed)))
+    fn choose_backup(&self, tried: &[SocketAddr]) -> Option<&Arc<Backend>> {
+        let untried = self.backups.iter().filter(|backup| !tried.contains(&backup.address));
+        untried.min_by_key(|backup| (backup.priority, backup.load.active.load(Ordering::Relaxed)))
     }
 
     /// Chooses another backend because `full` has reached its connection limit.
@@ -283,7 +283,7 @@ impl Pool {
 
     /// Returns the backends that [`Pool::pick`] can choose, with the spares.
     pub fn all_backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
-        self.backends.iter().chain(&self.spares)
+        self.backends.iter().chain(&self.backups)
     }
 
     /// Returns the application's load if a backend that is not in `tried` has a connection limit. If [`Pool::pick`] has

@@ -12,19 +12,19 @@ const HIDDEN: &str = "***";
 pub fn url(text: &str) -> String {
     let start = text.find("://").filter(|at| !text[..*at].contains(['@', '?', '#'])).map_or(0, |at| at + 3);
     let (scheme, rest) = text.split_at(start);
-    let (place, query) = rest.split_at(rest.find(['?', '#']).unwrap_or(rest.len()));
-    let (user, place) = match place.rsplit_once('@') {
+    let (location, query) = rest.split_at(rest.find(['?', '#']).unwrap_or(rest.len()));
+    let (user, location) = match location.rsplit_once('@') {
         Some((before, after)) if may_be_credentials(before) => (format!("{HIDDEN}@"), after),
-        _ => (String::new(), place),
+        _ => (String::new(), location),
     };
     // Examples: `https://me:pass?word@host/`, and `redis://:password` without its host.
-    let ends_in_query = query.contains('@') && (!user.is_empty() || may_be_credentials(place));
-    if ends_in_query || (!scheme.is_empty() && has_invalid_port(place)) {
+    let ends_in_query = query.contains('@') && (!user.is_empty() || may_be_credentials(location));
+    if ends_in_query || (!scheme.is_empty() && has_invalid_port(location)) {
         return format!("{scheme}{HIDDEN}");
     }
     match query.chars().next() {
-        Some(sign) => format!("{scheme}{user}{place}{sign}{HIDDEN}"),
-        None => format!("{scheme}{user}{place}"),
+        Some(sign) => format!("{scheme}{user}{location}{sign}{HIDDEN}"),
+        None => format!("{scheme}{user}{location}"),
     }
 }
 
@@ -44,8 +44,8 @@ fn may_be_credentials(before: &str) -> bool {
 }
 
 /// Returns whether the first host in `HOST[:PORT][,…][/PATH]` is followed by a colon and something else than a number.
-fn has_invalid_port(place: &str) -> bool {
-    let server = place.split(['/', ',']).next().unwrap_or_default();
+fn has_invalid_port(location: &str) -> bool {
+    let server = location.split(['/', ',']).next().unwrap_or_default();
     let without_ipv6 = server.rsplit(']').next().unwrap_or_default();
     without_ipv6.split_once(':').is_some_and(|(_, port)| !port.bytes().all(|byte| byte.is_ascii_digit()))
 }

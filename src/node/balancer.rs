@@ -40,7 +40,7 @@ use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{ConfigReport, ListReport, changes, problem};
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_tunnel::{AliasListeners, Front};
+use scrimp_tunnel::{AliasListeners, ExternalProxy};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -157,7 +157,7 @@ impl Balancer {
         let connect_failures = watch::Sender::new(Arc::default());
         let findings = watch::Sender::new(Arc::default());
         let hosts = watch::Sender::new(SecureHosts::default());
-        let (lines, effect) = (removals::SeenLines::default(), removals::Effect::default());
+        let (lines, effect) = (removals::SeenInvitations::default(), removals::Effect::default());
         let (removal_requests, trust) = removals::start(&mut node, lines.clone(), effect.clone());
         let (open_ports, taken_aliases) = (watch::Sender::default(), watch::Sender::default());
         let (listed_backends, listed_pools) = watch::channel(Arc::default());
@@ -202,7 +202,7 @@ impl Balancer {
         sources.backend = Some(requests);
         let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
         let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone(), udp_idle);
-        aliases.set_front(front(&node.config.lb));
+        aliases.set_external_proxy(external_proxy(&node.config.lb));
         node.spawn_until_closed(aliases.clone().run(pools.clone(), taken_aliases));
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
@@ -288,7 +288,7 @@ impl Balancer {
         self.failover.settings.send_replace(lb.failover.clone());
         self.node.floating.send_replace(lb.failover.floating_address());
         self.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
-        self.aliases.set_front(front(lb));
+        self.aliases.set_external_proxy(external_proxy(lb));
         self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);
         Ok((format!("rules and limits are in use{keys}{note}"), report))
@@ -374,9 +374,9 @@ fn share_settings(node: &Node) {
 }
 
 /// Returns the nginx or HAProxy that uses the aliases, or `None` in proxy mode.
-fn front(lb: &LbConfig) -> Option<Front> {
+fn external_proxy(lb: &LbConfig) -> Option<ExternalProxy> {
     let generate = lb.generate.as_ref().filter(|_| lb.mode == Mode::Generate)?;
-    Some(Front { user: workers::user(generate), serves_tcp: generate.template != TemplateSource::Nginx })
+    Some(ExternalProxy { user: workers::user(generate), serves_tcp: generate.template != TemplateSource::Nginx })
 }
 
 /// Returns the applications whose backends run no scrimp.

@@ -28,14 +28,20 @@ pub(crate) struct ListChanges {
 }
 
 impl Worker {
-    /// Whether a client may use a pool. A refusal is counted and logged. `place` begins its line, such as "TCP port 5432".
+    /// Whether a client may use a pool. A refusal is counted and logged. `context` begins its line, such as "TCP port 5432".
     #[inline]
-    pub(crate) fn admits(&self, pool: &Pool, client: IpAddr, place: impl fmt::Display) -> bool {
-        pool.settings.clients.as_ref().is_none_or(|clients| self.is_listed(&pool.app, clients, client, place))
+    pub(crate) fn admits(&self, pool: &Pool, client: IpAddr, context: impl fmt::Display) -> bool {
+        pool.settings.clients.as_ref().is_none_or(|clients| self.is_listed(&pool.app, clients, client, context))
     }
 
     /// Like [`Worker::admits`], for the list of an application or of one of its rules.
-    pub(crate) fn is_listed(&self, app: &AppName, clients: &Clients, client: IpAddr, place: impl fmt::Display) -> bool {
+    pub(crate) fn is_listed(
+        &self,
+        app: &AppName,
+        clients: &Clients,
+        client: IpAddr,
+        context: impl fmt::Display,
+    ) -> bool {
         if self.with_pools(|pools| pools.is_listed(clients, client)) {
             return true;
         }
@@ -43,7 +49,7 @@ impl Worker {
         self.shared.counters.forbidden.inc();
         self.shared.failures.record(app, || {
             format!(
-                "{place} for {client}: refused by the setting `clients` of {app} ({:.200}): to serve this client, add its \
+                "{context} for {client}: refused by the setting `clients` of {app} ({:.200}): to serve this client, add its \
                  address there, or set clients = \"any\"",
                 clients.to_string()
             )

@@ -183,11 +183,11 @@ fn fixed(text: &str) -> Result<SeedUrl, String> {
 }
 
 fn s3(rest: &str) -> Result<S3Url, String> {
-    let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
-    if place.contains('@') || (place.contains(':') && query.contains('@')) {
+    let (location, query) = rest.split_once('?').unwrap_or((rest, ""));
+    if location.contains('@') || (location.contains(':') && query.contains('@')) {
         return Err(NO_KEYS.to_owned());
     }
-    let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
+    let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
     let mut url = S3Url { bucket: bucket_name(bucket)?, prefix: prefix_path(prefix)?, ..S3Url::default() };
     for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (key, value) = pair.split_once('=').ok_or("a setting has no value; write NAME=VALUE")?;

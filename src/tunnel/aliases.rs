@@ -34,7 +34,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tracing::debug;
 
-use self::gate::{Front, Gate};
+use self::gate::{ExternalProxy, Gate};
 use self::room::{Place, Room};
 use crate::relay::{self, reset_on_close};
 use crate::socket::KEEPALIVE;
@@ -137,8 +137,8 @@ impl AliasListeners {
     }
 
     /// Lets nginx or HAProxy connect, in generate mode. Root and the user of this process always may.
-    pub fn set_front(&self, front: Option<Front>) {
-        self.gate.set(front);
+    pub fn set_external_proxy(&self, proxy: Option<ExternalProxy>) {
+        self.gate.set(proxy);
     }
 
     /// Listens at the aliases in `pools`, and publishes in `taken` those that another process has. Dropping the future closes

@@ -35,7 +35,7 @@ use scrimp_model::member::NodeId;
 
 pub use self::agent::Agent;
 pub use self::aliases::AliasListeners;
-pub use self::aliases::gate::Front;
+pub use self::aliases::gate::ExternalProxy;
 pub use self::socket::{Connection, InUse, READ_AHEAD_BYTES, Socket};
 pub use self::tunnels::Tunnels;
 #[cfg(feature = "testing")]

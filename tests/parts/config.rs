@@ -310,7 +310,7 @@ fn all_settings_are_read() {
     assert_eq!(config.cluster.name.as_str(), "prod");
     let seeds: Vec<&str> = config.cluster.seed_urls().collect();
     assert_eq!(seeds, ["s3://bucket/prefix?region=eu-central-1", "file:///srv/seeds", "192.0.2.1:7377"]);
-    assert!(config.cluster.seeds[1].place.to_string().ends_with("scrimp.toml:9:52: cluster.seeds[2]"));
+    assert!(config.cluster.seeds[1].position.to_string().ends_with("scrimp.toml:9:52: cluster.seeds[2]"));
     assert_eq!(config.cluster.key_path, Some(etc.path("cluster.key")));
     assert_eq!(format!("{:?}", config.cluster.keys), "[ClusterKey(MASKED)]");
     let tcp = AdminAddr::Tcp("127.0.0.1:9377".parse().unwrap());

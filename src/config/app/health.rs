@@ -31,7 +31,7 @@ pub(super) fn read(section: &mut Section<'_>, protocol: Option<Protocol>) -> Opt
         }
         _ => return Some((check, options, interval)),
     };
-    section.note(section.place("health"), wrong);
+    section.note(section.position("health"), wrong);
     None
 }
 
@@ -43,7 +43,7 @@ fn read_table(mut table: Section<'_>, default: Check) -> Option<(Check, CheckOpt
     let port = table.take_or("port", None, |node| value::port(node).map(Some));
     let statuses = table.take_filled_list("status", status).unwrap_or_default();
     if table.was_given("status") && !matches!(check, None | Some(Check::Http { .. })) {
-        table.note(table.place("status"), "only a request has a status: give the health check a path like \"/up\"");
+        table.note(table.position("status"), "only a request has a status: give the health check a path like \"/up\"");
     }
     table.finish();
     Some((check?, CheckOptions { port: port?, statuses }, interval?))

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use scrimp_model::app::{
-    App, ClientRange, Clients, Mistake, Rate, ResponseHeader, ResponseHeaders, Rule, Switch, Users,
+    App, ClientRange, Clients, Rate, ResponseHeader, ResponseHeaders, Rule, RuleError, Switch, Users,
 };
 use scrimp_model::name::PathPrefix;
 
@@ -77,9 +77,9 @@ impl<'n> RuleReader<'n> {
 
     /// Records the keys of the normalized `app` that do not fit together. Returns the files in `users`.
     pub(super) fn finish(self, app: &App, own: &Section<'_>) -> Vec<PathBuf> {
-        for Mistake { rule, key, message } in app.check() {
+        for RuleError { rule, key, message } in app.check() {
             let section = rule.and_then(|at| self.sections.get(at)).unwrap_or(own);
-            section.note(section.place(key), message);
+            section.note(section.position(key), message);
         }
         self.users_files
     }
@@ -106,7 +106,7 @@ fn max_body(node: &Node) -> Result<Switch<NonZeroU64>, String> {
 fn clients(section: &mut Section<'_>) -> Option<Clients> {
     let ranges = section.take_list("clients", value::word::<ClientRange>).filter(|_| !section.is_wrong("clients"))?;
     let ranges: Vec<ClientRange> = ranges.into_iter().map(|(_, range)| range).collect();
-    Clients::try_from(ranges).map_err(|message| section.note(section.place("clients"), message)).ok()
+    Clients::try_from(ranges).map_err(|message| section.note(section.position("clients"), message)).ok()
 }
 
 fn headers(section: &mut Section<'_>) -> ResponseHeaders {
@@ -114,7 +114,7 @@ fn headers(section: &mut Section<'_>) -> ResponseHeaders {
         ResponseHeader::new(name, value::text(node, "a text in quotes, or \"\" to remove the header")?)
     };
     let headers = ResponseHeaders::try_from(section.section("headers").take_all(header));
-    headers.map_err(|message| section.note(section.place("headers"), message)).unwrap_or_default()
+    headers.map_err(|message| section.note(section.position("headers"), message)).unwrap_or_default()
 }
 
 /// Reads a file of users. An error never quotes its content.

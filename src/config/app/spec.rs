@@ -37,7 +37,7 @@ const RULE_KEYS: [&str; 9] =
 
 /// Converts `NAME:PORT[/PROTOCOL][,key=value]...`. Records an error for each part that does not have this form. With the
 /// key `socket`, `:PORT` is left out. Returns `None` if there is not even a `NAME:PORT`.
-pub(crate) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
+pub(crate) fn spec_table(position: &SourcePosition, spec: &str, config_errors: &ErrorCollector) -> Option<Node> {
     const FORM: &str = "write NAME:PORT[/PROTOCOL][,key=value]..., for example web:8080,domain=example.com";
     let has_secret = redact::url(spec) != spec;
     let mut parts = spec.split(',');
@@ -45,7 +45,7 @@ pub(crate) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
     let has_socket = parts.clone().any(|part| part.starts_with("socket="));
     // A URL in place of NAME:PORT would be quoted in pieces, which cannot be redacted.
     if !head.contains(':') && !has_socket || head.contains(['@', '?']) || head.contains("://") {
-        config_errors.add(place.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
+        config_errors.add(position.clone(), format!("expected NAME:PORT, found {}: {FORM}", quote(head)));
         return None;
     }
     let (name, port, protocol) = match head.split_once(':') {
@@ -58,9 +58,9 @@ pub(crate) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
             (name, None, protocol)
         }
     };
-    let mut spec = Spec { app: Table::new(place.clone()), rules: Vec::new() };
+    let mut spec = Spec { app: Table::new(position.clone()), rules: Vec::new() };
     for (key, value) in [("name", Some(name)), ("port", port), ("protocol", protocol)] {
-        spec.app.entries.extend(value.map(|value| entry(key, Node::word(place.key(key), value))));
+        spec.app.entries.extend(value.map(|value| entry(key, Node::word(position.key(key), value))));
     }
     for part in parts {
         let added = match part.split_once('=') {
@@ -73,13 +73,13 @@ pub(crate) fn spec_table(place: &SourcePosition, spec: &str, config_errors: &Err
         };
         // The rest is read all the same, so that all errors are reported at once.
         if let Err(message) = added {
-            config_errors.add(place.clone(), message);
+            config_errors.add(position.clone(), message);
         }
     }
     let Spec { mut app, rules } = spec;
     if !rules.is_empty() {
         let value = Value::List(rules.into_iter().map(Table::into_node).collect());
-        app.entries.push(entry("rule", Node { place: place.key("rule"), value }));
+        app.entries.push(entry("rule", Node { position: position.key("rule"), value }));
     }
     Some(app.into_node())
 }
@@ -90,7 +90,7 @@ fn split_protocol(text: &str) -> (&str, Option<&str>) {
 }
 
 fn entry(key: &str, node: Node) -> Entry {
-    Entry { key: key.to_owned(), place: node.place.clone(), node }
+    Entry { key: key.to_owned(), position: node.position.clone(), node }
 }
 
 /// The tables of an application and its rules.
@@ -105,9 +105,9 @@ impl Spec {
         // The log and the file say `clients`.
         let key = if key == "clients" { "client" } else { key };
         if key == "rule" {
-            let place = self.app.place.key("rule").element(self.rules.len() + 1);
-            let path = entry("path", Node::word(place.clone(), value));
-            self.rules.push(Table { entries: vec![path], ..Table::new(place) });
+            let position = self.app.position.key("rule").element(self.rules.len() + 1);
+            let path = entry("path", Node::word(position.clone(), value));
+            self.rules.push(Table { entries: vec![path], ..Table::new(position) });
             return Ok(());
         }
         match (self.rules.last_mut(), APP_KEYS.contains(&key)) {
@@ -121,19 +121,19 @@ impl Spec {
 
 /// The table of an application or of a rule.
 struct Table {
-    place: SourcePosition,
+    position: SourcePosition,
     entries: Vec<Entry>,
     headers: Vec<Entry>,
     health: Vec<Entry>,
 }
 
 impl Table {
-    fn new(place: SourcePosition) -> Self {
-        Self { place, entries: Vec::new(), headers: Vec::new(), health: Vec::new() }
+    fn new(position: SourcePosition) -> Self {
+        Self { position, entries: Vec::new(), headers: Vec::new(), health: Vec::new() }
     }
 
     fn add(&mut self, key: &str, value: &str) -> Result<(), String> {
-        let node = Node::word(self.place.key(key), value);
+        let node = Node::word(self.position.key(key), value);
         let is_new = match key {
             "domain" | "backend" | "client" => append(&mut self.entries, &format!("{key}s"), node),
             "path" => append(&mut self.entries, key, node),
@@ -149,12 +149,12 @@ impl Table {
     fn add_header(&mut self, header: &str) -> Result<(), String> {
         let no_colon = || format!("expected header=NAME:VALUE, or header=NAME: to remove it, found {}", quote(header));
         let (name, value) = header.split_once(':').ok_or_else(no_colon)?;
-        let is_new = insert(&mut self.headers, name, Node::word(self.place.key("header").key(name), value.trim()));
+        let is_new = insert(&mut self.headers, name, Node::word(self.position.key("header").key(name), value.trim()));
         if is_new { Ok(()) } else { Err(format!("the header {} is given twice", quote(name))) }
     }
 
     fn into_node(mut self) -> Node {
-        let table = |word, entries| Node { place: self.place.key(word), value: Value::Table(entries) };
+        let table = |word, entries| Node { position: self.position.key(word), value: Value::Table(entries) };
         if !self.headers.is_empty() {
             self.entries.push(entry("headers", table("header", self.headers)));
         }
@@ -163,7 +163,7 @@ impl Table {
             [only] if only.key == "path" => self.entries.push(entry("health", only.node.clone())),
             _ => self.entries.push(entry("health", table("health", self.health))),
         }
-        Node { place: self.place, value: Value::Table(self.entries) }
+        Node { position: self.position, value: Value::Table(self.entries) }
     }
 }
 
@@ -178,7 +178,7 @@ fn insert(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
 fn append(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
     match entries.iter_mut().find(|entry| entry.key == key).map(|entry| &mut entry.node.value) {
         Some(Value::List(list)) => list.push(node),
-        _ => entries.push(entry(key, Node { place: node.place.clone(), value: Value::List(vec![node]) })),
+        _ => entries.push(entry(key, Node { position: node.position.clone(), value: Value::List(vec![node]) })),
     }
     true
 }

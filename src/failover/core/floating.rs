@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use scrimp_provider::floating::{Holder, MachineId};
 
-use super::judge::{Judge, Occupant, Standing};
-use super::{Change, Entry, Event, Finding, Reason, Reply, Request, Rules, Setup, Sighting, Target};
-use crate::Place;
+use super::detector::{Detector, RecordOwner, Status};
+use super::{Change, Entry, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
+use crate::Assignment;
 
 /// The result of the last read.
 #[derive(Debug)]
@@ -46,13 +46,13 @@ impl Floating {
     }
 
     /// Returns the holder, unless it is this machine.
-    fn other(&self) -> Option<(Occupant, &Holder)> {
+    fn other(&self) -> Option<(RecordOwner, &Holder)> {
         let holder = self.holder().filter(|_| !self.is_holder())?;
-        Some((Occupant::Machine(holder.machine.clone()), holder))
+        Some((RecordOwner::Machine(holder.machine.clone()), holder))
     }
 
-    fn note_holder(&mut self, holder: Option<Holder>, judge: &mut Judge, now: Instant) -> bool {
-        let (was_holder, last_other) = (self.is_holder(), self.other().map(|(occupant, _)| occupant));
+    fn note_holder(&mut self, holder: Option<Holder>, detector: &mut Detector, now: Instant) -> bool {
+        let (was_holder, last_other) = (self.is_holder(), self.other().map(|(owner, _)| owner));
         let has_asked = std::mem::take(&mut self.has_asked);
         let is_same = self.holder().map(|last| &last.machine) == holder.as_ref().map(|new| &new.machine);
         let last = self.read.take();
@@ -60,13 +60,13 @@ impl Floating {
         self.read = Some(Read { holder, at: now, since });
         let (Some(last), Some((new, _)), false) = (last, self.other(), is_same) else { return false };
         let is_explained = if was_holder {
-            judge.has_forfeited_own(last.at, now)
+            detector.self_may_be_replaced(last.at, now)
         } else {
-            !has_asked && last_other.is_none_or(|other| judge.has_forfeited(&other, now))
+            !has_asked && last_other.is_none_or(|other| detector.may_be_replaced(&other, now))
         };
-        judge.note_arrival(&new, now);
-        judge.note_change(new, is_explained, last.at, now);
-        was_holder && judge.note_loss(last.at, now)
+        detector.note_arrival(&new, now);
+        detector.note_change(new, is_explained, last.at, now);
+        was_holder && detector.note_loss(last.at, now)
     }
 }
 
@@ -80,9 +80,9 @@ impl Rules for Floating {
         if self.is_own_current { vec![Request::Holder] } else { vec![Request::OwnMachine, Request::Holder] }
     }
 
-    fn note_read(&mut self, _: &Request, reply: Reply, judge: &mut Judge, now: Instant) -> bool {
+    fn note_read(&mut self, _: &Request, reply: Reply, detector: &mut Detector, now: Instant) -> bool {
         match reply {
-            Reply::Holder(holder) => return self.note_holder(holder, judge, now),
+            Reply::Holder(holder) => return self.note_holder(holder, detector, now),
             Reply::Machine(machine) => {
                 if self.own.as_ref() != Some(&machine) {
                     self.read = None;
@@ -102,13 +102,13 @@ impl Rules for Floating {
         self.is_holder()
     }
 
-    fn changes(&self, judge: &Judge, _: Instant) -> Vec<Change> {
+    fn changes(&self, detector: &Detector, _: Instant) -> Vec<Change> {
         let (Some(own), Some(read), false) = (&self.own, &self.read, self.is_holder()) else { return Vec::new() };
-        let verdict = match self.other() {
-            Some((holder, _)) => judge.verdict(&holder, Duration::ZERO),
-            None => judge.turn(read.since).map(|due| (due, Reason::Unassigned)),
+        let replacement = match self.other() {
+            Some((holder, _)) => detector.replacement(&holder, Duration::ZERO),
+            None => detector.turn(read.since).map(|due| (due, Reason::Unassigned)),
         };
-        Vec::from_iter(verdict.map(|(due, reason)| Change {
+        Vec::from_iter(replacement.map(|(due, reason)| Change {
             due,
             basis: Request::Holder,
             write: Request::Take(own.clone()),
@@ -116,55 +116,55 @@ impl Rules for Floating {
         }))
     }
 
-    fn harmless_write(&self, _: &Judge) -> Option<Request> {
+    fn harmless_write(&self, _: &Detector) -> Option<Request> {
         self.own.clone().map(Request::CheckFloating)
     }
 
-    fn occupants(&self) -> Vec<(Occupant, IpAddr)> {
+    fn owners(&self) -> Vec<(RecordOwner, IpAddr)> {
         let probed = |holder: &Holder| holder.address.filter(|_| !self.replaces_own_address).unwrap_or(self.address);
-        Vec::from_iter(self.other().map(|(occupant, holder)| (occupant, probed(holder))))
+        Vec::from_iter(self.other().map(|(owner, holder)| (owner, probed(holder))))
     }
 
-    fn places(&self, judge: &Judge) -> Vec<Place> {
+    fn assignments(&self, detector: &Detector) -> Vec<Assignment> {
         vec![if self.read.is_some() && !self.is_holder() && !self.has_asked {
-            Place::Released { cached_until: None }
-        } else if self.can_hand_over(judge) {
-            Place::Held
+            Assignment::Released { cached_until: None }
+        } else if self.can_hand_over(detector) {
+            Assignment::Held
         } else {
-            Place::Last
+            Assignment::Last
         }]
     }
 
-    fn can_hand_over(&self, judge: &Judge) -> bool {
-        judge.has_ready_peer(|_| true)
+    fn can_hand_over(&self, detector: &Detector) -> bool {
+        detector.has_ready_peer(|_| true)
     }
 
-    fn findings(&self, judge: &Judge, now: Instant) -> Vec<(Instant, Finding)> {
-        let Some((occupant, holder)) = self.other() else { return Vec::new() };
-        if judge.standing(&occupant) == Some(&Standing::Stranger) {
-            return vec![(now, Finding::Stranger { address: self.address, holder: holder.clone() })];
+    fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)> {
+        let Some((owner, holder)) = self.other() else { return Vec::new() };
+        if detector.status(&owner) == Some(&Status::Stranger) {
+            return vec![(now, Warning::Stranger { address: self.address, holder: holder.clone() })];
         }
         let target = || Target::Floating(self.address);
-        let unclaimed = judge.unclaimed(&occupant, holder.address.unwrap_or(self.address), target());
-        Vec::from_iter(unclaimed.or_else(|| judge.partition(&occupant, target(), now)))
+        let unverified = detector.unverified(&owner, holder.address.unwrap_or(self.address), target());
+        Vec::from_iter(unverified.or_else(|| detector.partition(&owner, target(), now)))
     }
 
-    fn sighting(&self, judge: &Judge) -> Option<Sighting> {
+    fn observation(&self, detector: &Detector) -> Option<Observation> {
         let is_own = self.is_holder();
         let entry = self.read.as_ref()?.holder.as_ref().map(|holder| {
-            let occupant = Occupant::Machine(holder.machine.clone());
+            let owner = RecordOwner::Machine(holder.machine.clone());
             Entry {
                 address: holder.address,
                 machine: Some(holder.machine.clone()),
-                balancer: if is_own { Some(judge.node()) } else { judge.balancer(&occupant) }.cloned(),
-                is_managed: is_own || judge.standing(&occupant) != Some(&Standing::Stranger),
+                balancer: if is_own { Some(detector.node()) } else { detector.balancer(&owner) }.cloned(),
+                is_managed: is_own || detector.status(&owner) != Some(&Status::Stranger),
             }
         });
-        Some(Sighting { target: Target::Floating(self.address), is_own, entries: Vec::from_iter(entry) })
+        Some(Observation { target: Target::Floating(self.address), is_own, entries: Vec::from_iter(entry) })
     }
 
-    fn expects_successor(&self, judge: &Judge) -> bool {
-        judge.is_leaving() && self.is_holder() && self.can_hand_over(judge)
+    fn expects_successor(&self, detector: &Detector) -> bool {
+        detector.is_leaving() && self.is_holder() && self.can_hand_over(detector)
     }
 
     fn machine(&self) -> Option<&MachineId> {

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use scrimp_model::name::{ClusterName, Hostname};
 use scrimp_provider::dns::{RecordSet, Values};
 
-use super::judge::{Judge, Occupant, Standing, UNKNOWN_WAIT};
-use super::{Change, Entry, Event, Finding, Reason, Reply, Request, Rules, Setup, Sighting, Target};
-use crate::place::{CACHE_MARGIN, Place};
+use super::detector::{Detector, RecordOwner, Status, UNKNOWN_WAIT};
+use super::{Change, Entry, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
+use crate::assignment::{Assignment, CACHE_MARGIN};
 
 /// The further wait of the balancer with the higher address, without conditional writes.
 const CROSSING_WAIT: Duration = Duration::from_secs(5);
@@ -28,7 +28,7 @@ const RESTORE_TIME: Duration = Duration::from_secs(60);
 /// Time for which a mark may lack its record. The record may be on its way, and without its mark it would stay for good.
 /// The slowest call, that of a program, takes 30 s.
 const STRAY_WAIT: Duration = Duration::from_secs(35);
-/// Maximum number of entries in a [`Sighting`].
+/// Maximum number of entries in a [`Observation`].
 const ENTRIES_MAX: usize = 64;
 
 /// The A or the AAAA records.
@@ -61,25 +61,25 @@ impl Set {
     }
 
     /// Returns the addresses of this balancer that belong in the set.
-    fn own<'a>(&'a self, judge: &'a Judge) -> impl Iterator<Item = IpAddr> + 'a {
-        judge.own_addresses().iter().filter(|address| self.fits(address)).copied()
+    fn own<'a>(&'a self, detector: &'a Detector) -> impl Iterator<Item = IpAddr> + 'a {
+        detector.own_addresses().iter().filter(|address| self.fits(address)).copied()
     }
 
     /// Returns the records that are not this balancer's.
-    fn others<'a>(&'a self, judge: &'a Judge) -> impl Iterator<Item = IpAddr> + 'a {
-        self.addresses.iter().filter(|address| !judge.own_addresses().contains(address)).copied()
+    fn others<'a>(&'a self, detector: &'a Detector) -> impl Iterator<Item = IpAddr> + 'a {
+        self.addresses.iter().filter(|address| !detector.own_addresses().contains(address)).copied()
     }
 
     /// Returns the lowest record of this balancer.
-    fn own_record(&self, judge: &Judge) -> Option<IpAddr> {
-        self.own(judge).filter(|own| self.addresses.contains(own)).min()
+    fn own_record(&self, detector: &Detector) -> Option<IpAddr> {
+        self.own(detector).filter(|own| self.addresses.contains(own)).min()
     }
 
     /// Returns whether another ready balancer is in the set, or can add itself.
-    fn has_successor(&self, judge: &Judge) -> bool {
-        let is_ready = |other| matches!(judge.standing(&Occupant::Address(other)), Some(Standing::Ready(_)));
-        judge.has_ready_peer(|addresses| addresses.iter().any(|address| self.fits(address)))
-            || self.others(judge).any(is_ready)
+    fn has_successor(&self, detector: &Detector) -> bool {
+        let is_ready = |other| matches!(detector.status(&RecordOwner::Address(other)), Some(Status::Ready(_)));
+        detector.has_ready_peer(|addresses| addresses.iter().any(|address| self.fits(address)))
+            || self.others(detector).any(is_ready)
     }
 
     fn change(&self, due: Instant, write: Request, event: Option<Event>) -> Change {
@@ -138,7 +138,7 @@ impl Name {
     }
 
     /// Takes the values of a set. Returns whether this balancer has lost its place without planning to.
-    fn note_records(&mut self, index: usize, values: Values, judge: &mut Judge, now: Instant) -> bool {
+    fn note_records(&mut self, index: usize, values: Values, detector: &mut Detector, now: Instant) -> bool {
         let set = &mut self.sets[index];
         let addresses = values.iter().filter_map(|value| value.parse().ok()).collect();
         let last = std::mem::replace(&mut set.addresses, addresses);
@@ -147,36 +147,38 @@ impl Name {
         (set.values, set.is_adding) = (values, false);
         self.strays.retain(|address, _| !set.addresses.contains(address));
         for address in self.marks.keys().filter(|marked| set.fits(marked) && !set.addresses.contains(marked)) {
-            let has_left = removing == Some(*address) && judge.is_leaving() && judge.own_addresses().contains(address);
+            let has_left =
+                removing == Some(*address) && detector.is_leaving() && detector.own_addresses().contains(address);
             let wait = if has_left { Duration::ZERO } else { STRAY_WAIT };
             self.strays.entry(*address).or_insert(now + wait);
         }
         let Some(read_at) = set.read_at.replace(now) else { return false };
         for new in set.addresses.difference(&last) {
-            judge.note_arrival(&Occupant::Address(*new), now);
+            detector.note_arrival(&RecordOwner::Address(*new), now);
         }
-        let gone = set.own(judge).find(|own| last.contains(own) && !set.addresses.contains(own));
+        let gone = set.own(detector).find(|own| last.contains(own) && !set.addresses.contains(own));
         if gone.is_some() {
             set.own_gone_at = Some(now);
         }
         // A balancer that removes a record has its own in the set, and any of them may have done it.
         let was_removed = gone.is_some() && gone != removing;
-        let is_explained = !was_removed || judge.has_forfeited_own(read_at, now);
-        let marked = set.others(judge).filter(|other| self.marks.contains_key(other));
+        let is_explained = !was_removed || detector.self_may_be_replaced(read_at, now);
+        let marked = set.others(detector).filter(|other| self.marks.contains_key(other));
         for actor in marked.filter(|other| was_removed || !last.contains(other)).collect::<Vec<_>>() {
-            judge.note_change(Occupant::Address(actor), is_explained, read_at, now);
+            detector.note_change(RecordOwner::Address(actor), is_explained, read_at, now);
         }
-        gone.is_some() && !set.addresses.is_empty() && judge.note_loss(read_at, now)
+        gone.is_some() && !set.addresses.is_empty() && detector.note_loss(read_at, now)
     }
 
     /// Whether this balancer's addresses belong in the set now.
-    fn belongs_in(set: &Set, judge: &Judge, now: Instant) -> bool {
-        judge.is_ready() || (set.addresses.is_empty() && set.own_gone_at.is_some_and(|gone| now < gone + RESTORE_TIME))
+    fn belongs_in(set: &Set, detector: &Detector, now: Instant) -> bool {
+        detector.is_ready()
+            || (set.addresses.is_empty() && set.own_gone_at.is_some_and(|gone| now < gone + RESTORE_TIME))
     }
 
-    fn additions(&self, set: &Set, judge: &Judge, now: Instant, changes: &mut Vec<Change>) {
-        let belongs = Self::belongs_in(set, judge, now);
-        for address in set.own(judge) {
+    fn additions(&self, set: &Set, detector: &Detector, now: Instant, changes: &mut Vec<Change>) {
+        let belongs = Self::belongs_in(set, detector, now);
+        for address in set.own(detector) {
             let has_record = set.addresses.contains(&address);
             if !self.marks.contains_key(&address) && (belongs || has_record) {
                 changes.push(set.change(now, Request::Add(self.mark_set(), self.mark(address)), None));
@@ -188,21 +190,22 @@ impl Name {
     }
 
     /// Returns when a marked record must go, and why. `None` if it stays.
-    fn removal(&self, set: &Set, address: IpAddr, judge: &Judge) -> Option<(Instant, Reason)> {
-        if judge.own_addresses().contains(&address) {
+    fn removal(&self, set: &Set, address: IpAddr, detector: &Detector) -> Option<(Instant, Reason)> {
+        if detector.own_addresses().contains(&address) {
             // Two balancers behind one NAT have the same address.
-            let is_shared = judge.has_ready_peer(|addresses| addresses.contains(&address));
-            let withdrawals = set.others(judge).filter_map(|other| judge.withdrawal(&Occupant::Address(other)));
+            let is_shared = detector.has_ready_peer(|addresses| addresses.contains(&address));
+            let withdrawals =
+                set.others(detector).filter_map(|other| detector.withdrawal(&RecordOwner::Address(other)));
             return withdrawals.min_by_key(|(due, _)| *due).filter(|_| !is_shared);
         }
-        let own = set.own_record(judge)?;
+        let own = set.own_record(detector)?;
         let must_wait = !self.has_conditional_writes && own > address;
-        judge.verdict(&Occupant::Address(address), if must_wait { CROSSING_WAIT } else { Duration::ZERO })
+        detector.replacement(&RecordOwner::Address(address), if must_wait { CROSSING_WAIT } else { Duration::ZERO })
     }
 
-    fn removals(&self, set: &Set, judge: &Judge, changes: &mut Vec<Change>) {
+    fn removals(&self, set: &Set, detector: &Detector, changes: &mut Vec<Change>) {
         for address in set.addresses.iter().filter(|address| self.marks.contains_key(address)).copied() {
-            if let Some((due, reason)) = self.removal(set, address, judge) {
+            if let Some((due, reason)) = self.removal(set, address, detector) {
                 let expected = self.has_conditional_writes.then(|| set.values.clone());
                 let event = Event::Removed { name: self.name.clone(), address, reason };
                 changes.push(set.change(
@@ -214,14 +217,14 @@ impl Name {
         }
     }
 
-    fn cleanups(&self, set: &Set, judge: &Judge, now: Instant, changes: &mut Vec<Change>) {
+    fn cleanups(&self, set: &Set, detector: &Detector, now: Instant, changes: &mut Vec<Change>) {
         for (address, from) in self.strays.iter().filter(|(address, _)| set.fits(address)) {
-            let due = if judge.own_addresses().contains(address) {
-                (!Self::belongs_in(set, judge, now)).then_some(*from)
+            let due = if detector.own_addresses().contains(address) {
+                (!Self::belongs_in(set, detector, now)).then_some(*from)
             } else {
                 // Its balancer may have sent the record just before it failed.
-                judge
-                    .verdict(&Occupant::Address(*address), Duration::ZERO)
+                detector
+                    .replacement(&RecordOwner::Address(*address), Duration::ZERO)
                     .map(|(due, _)| (due + STRAY_WAIT).max(*from))
             };
             if let (Some(due), Some(text)) = (due, self.marks.get(address)) {
@@ -243,10 +246,10 @@ impl Rules for Name {
         [self.mark_set(), self.sets[1].id.clone(), self.sets[0].id.clone()].map(Request::List).into()
     }
 
-    fn note_read(&mut self, read: &Request, reply: Reply, judge: &mut Judge, now: Instant) -> bool {
+    fn note_read(&mut self, read: &Request, reply: Reply, detector: &mut Detector, now: Instant) -> bool {
         let (Request::List(id), Reply::Values(values)) = (read, reply) else { return false };
         if let Some(index) = self.sets.iter().position(|set| set.id == *id) {
-            return self.note_records(index, values, judge, now);
+            return self.note_records(index, values, detector, now);
         }
         let marks = values.into_iter().filter_map(|text| Some((self.parse_mark(&text)?, text))).collect();
         let last = std::mem::replace(&mut self.marks, marks);
@@ -278,78 +281,80 @@ impl Rules for Name {
         exists == matches!(write, Request::Add(..))
     }
 
-    fn changes(&self, judge: &Judge, now: Instant) -> Vec<Change> {
+    fn changes(&self, detector: &Detector, now: Instant) -> Vec<Change> {
         let mut changes = Vec::new();
         if self.is_known() {
-            self.sets.iter().for_each(|set| self.additions(set, judge, now, &mut changes));
-            self.sets.iter().for_each(|set| self.removals(set, judge, &mut changes));
-            self.sets.iter().for_each(|set| self.cleanups(set, judge, now, &mut changes));
+            self.sets.iter().for_each(|set| self.additions(set, detector, now, &mut changes));
+            self.sets.iter().for_each(|set| self.removals(set, detector, &mut changes));
+            self.sets.iter().for_each(|set| self.cleanups(set, detector, now, &mut changes));
         }
         changes
     }
 
-    fn harmless_write(&self, judge: &Judge) -> Option<Request> {
-        judge.own_addresses().first().map(|address| Request::CheckDns(self.name.clone(), self.mark(*address)))
+    fn harmless_write(&self, detector: &Detector) -> Option<Request> {
+        detector.own_addresses().first().map(|address| Request::CheckDns(self.name.clone(), self.mark(*address)))
     }
 
-    fn occupants(&self) -> Vec<(Occupant, IpAddr)> {
+    fn owners(&self) -> Vec<(RecordOwner, IpAddr)> {
         let foreign = self.sets.iter().flat_map(|set| &set.addresses).filter(|one| !self.marks.contains_key(one));
-        self.marks.keys().chain(foreign).map(|address| (Occupant::Address(*address), *address)).collect()
+        self.marks.keys().chain(foreign).map(|address| (RecordOwner::Address(*address), *address)).collect()
     }
 
-    fn places(&self, judge: &Judge) -> Vec<Place> {
-        let place = |set: &Set| {
-            let is_unread = set.read_at.is_none() && set.own(judge).next().is_some();
-            if !is_unread && !set.is_adding && set.own_record(judge).is_none() {
-                Place::Released { cached_until: self.cached_until(set) }
-            } else if set.has_successor(judge) {
-                Place::Held
+    fn assignments(&self, detector: &Detector) -> Vec<Assignment> {
+        let assignment = |set: &Set| {
+            let is_unread = set.read_at.is_none() && set.own(detector).next().is_some();
+            if !is_unread && !set.is_adding && set.own_record(detector).is_none() {
+                Assignment::Released { cached_until: self.cached_until(set) }
+            } else if set.has_successor(detector) {
+                Assignment::Held
             } else {
-                Place::Last
+                Assignment::Last
             }
         };
-        self.sets.iter().map(place).collect()
+        self.sets.iter().map(assignment).collect()
     }
 
-    fn can_hand_over(&self, judge: &Judge) -> bool {
-        self.sets.iter().any(|set| set.own(judge).next().is_some() && set.has_successor(judge))
+    fn can_hand_over(&self, detector: &Detector) -> bool {
+        self.sets.iter().any(|set| set.own(detector).next().is_some() && set.has_successor(detector))
     }
 
-    fn findings(&self, judge: &Judge, now: Instant) -> Vec<(Instant, Finding)> {
-        let mut findings = Vec::new();
+    fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)> {
+        let mut warnings = Vec::new();
         for set in &self.sets {
             let name = || self.name.clone();
-            if judge.is_leaving() && !set.has_successor(judge) && self.can_hand_over(judge) {
-                findings
-                    .extend(set.own_record(judge).map(|address| (now, Finding::LastRecord { name: name(), address })));
+            if detector.is_leaving() && !set.has_successor(detector) && self.can_hand_over(detector) {
+                warnings.extend(
+                    set.own_record(detector).map(|address| (now, Warning::LastRecord { name: name(), address })),
+                );
             }
-            for address in set.others(judge).filter(|other| !set.unmarked.contains(other)) {
-                let occupant = Occupant::Address(address);
-                findings.extend(judge.unclaimed(&occupant, address, Target::Name(name())));
-                findings.extend(if !self.marks.contains_key(&address) {
-                    let from = judge.missing_since(&occupant).map(|since| since + UNKNOWN_WAIT);
-                    from.map(|from| (from, Finding::ForeignRecord { name: name(), address }))
-                } else if set.own(judge).next().is_some() || set.has_successor(judge) {
-                    judge.partition(&occupant, Target::Name(name()), now)
+            for address in set.others(detector).filter(|other| !set.unmarked.contains(other)) {
+                let owner = RecordOwner::Address(address);
+                warnings.extend(detector.unverified(&owner, address, Target::Name(name())));
+                warnings.extend(if !self.marks.contains_key(&address) {
+                    let from = detector.missing_since(&owner).map(|since| since + UNKNOWN_WAIT);
+                    from.map(|from| (from, Warning::ForeignRecord { name: name(), address }))
+                } else if set.own(detector).next().is_some() || set.has_successor(detector) {
+                    detector.partition(&owner, Target::Name(name()), now)
                 } else {
-                    let verdict = judge.verdict(&occupant, Duration::ZERO);
-                    verdict.map(|(due, _)| (due, Finding::LastRecord { name: name(), address }))
+                    let replacement = detector.replacement(&owner, Duration::ZERO);
+                    replacement.map(|(due, _)| (due, Warning::LastRecord { name: name(), address }))
                 });
             }
         }
-        findings
+        warnings
     }
 
-    fn sighting(&self, judge: &Judge) -> Option<Sighting> {
+    fn observation(&self, detector: &Detector) -> Option<Observation> {
         let entry = |address: &IpAddr| {
-            let is_own = judge.own_addresses().contains(address);
-            let balancer = if is_own { Some(judge.node()) } else { judge.balancer(&Occupant::Address(*address)) };
+            let is_own = detector.own_addresses().contains(address);
+            let balancer =
+                if is_own { Some(detector.node()) } else { detector.balancer(&RecordOwner::Address(*address)) };
             let is_managed = self.marks.contains_key(address);
             Entry { address: Some(*address), machine: None, balancer: balancer.cloned(), is_managed }
         };
-        self.is_known().then(|| Sighting {
+        self.is_known().then(|| Observation {
             target: Target::Name(self.name.clone()),
-            is_own: self.sets.iter().any(|set| set.own_record(judge).is_some()),
+            is_own: self.sets.iter().any(|set| set.own_record(detector).is_some()),
             entries: self.sets.iter().flat_map(|set| &set.addresses).take(ENTRIES_MAX).map(entry).collect(),
         })
     }

@@ -9,8 +9,8 @@ use scrimp_model::backoff::Backoff;
 use scrimp_provider::{ErrorKind, ProviderError};
 
 use super::budget::Budget;
-use super::judge::{Judge, News};
-use super::{CallId, Change, Event, Finding, Reply, Request, Rules, Target};
+use super::detector::{Detector, PeerChange};
+use super::{CallId, Change, Event, Reply, Request, Rules, Target, Warning};
 
 /// Time between two rounds at rest. That makes 120 reads an hour, of the 3,600 calls that a Hetzner project has.
 const REST: Duration = Duration::from_secs(30);
@@ -59,7 +59,7 @@ pub(super) struct Schedule {
     /// When the last round has ended. `None` if the next one is due at once.
     ended_at: Option<Instant>,
     /// How the balancers have changed since the last round began.
-    news: News,
+    peer_change: PeerChange,
     pub(super) budget: Budget,
     /// Whether this round has tried to change something.
     has_written: bool,
@@ -80,7 +80,7 @@ impl Schedule {
             last_read: None,
             written: None,
             ended_at: None,
-            news: News::None,
+            peer_change: PeerChange::None,
             budget: Budget::new(now),
             has_written: false,
             busy_until: now,
@@ -98,9 +98,9 @@ impl Schedule {
     }
 
     /// Notes how the balancers have changed.
-    pub(super) fn note_news(&mut self, news: News, now: Instant) {
-        if news != News::None {
-            (self.news, self.busy_until) = (self.news.max(news), now + BUSY_TIME);
+    pub(super) fn note_peer_change(&mut self, peer_change: PeerChange, now: Instant) {
+        if peer_change != PeerChange::None {
+            (self.peer_change, self.busy_until) = (self.peer_change.max(peer_change), now + BUSY_TIME);
         }
     }
 
@@ -116,7 +116,7 @@ impl Schedule {
     pub(super) fn update(
         &mut self,
         id: CallId,
-        judge: &Judge,
+        detector: &Detector,
         limited_until: Option<Instant>,
         now: Instant,
     ) -> Option<Request> {
@@ -130,50 +130,52 @@ impl Schedule {
             self.due = limited_until;
             return None;
         }
-        let request = self.continue_round(judge, now).or_else(|| self.begin_round(judge, now))?;
+        let request = self.continue_round(detector, now).or_else(|| self.begin_round(detector, now))?;
         self.due = request.is_read().then(|| now + SLOW);
         self.pending = Some(Pending { id, request: request.clone(), since: now });
         Some(request)
     }
 
-    fn begin_round(&mut self, judge: &Judge, now: Instant) -> Option<Request> {
-        self.due = self.next_round(judge, now).filter(|due| now < *due);
+    fn begin_round(&mut self, detector: &Detector, now: Instant) -> Option<Request> {
+        self.due = self.next_round(detector, now).filter(|due| now < *due);
         if self.due.is_some() {
             return None;
         }
-        (self.news, self.has_written) = (News::None, false);
+        (self.peer_change, self.has_written) = (PeerChange::None, false);
         self.round.insert(self.rules.reads().into()).pop_front()
     }
 
     /// Returns when the next round begins, or `None` for at once.
-    fn next_round(&self, judge: &Judge, now: Instant) -> Option<Instant> {
+    fn next_round(&self, detector: &Detector, now: Instant) -> Option<Instant> {
         let ended_at = self.ended_at?;
-        let repair = self.rules.changes(judge, now).iter().map(|change| change.due).min();
+        let repair = self.rules.changes(detector, now).iter().map(|change| change.due).min();
         let is_busy = ended_at < self.busy_until;
         let failures = self.failure_count();
         let backoff = failures.checked_sub(1).map_or(Duration::ZERO, |retries| RETRY.delay(retries));
         // Before the first read, a ready balancer must assume that a repair waits.
-        if failures > 0 && (failures <= QUICK_RETRIES || judge.is_ready() && self.rules.sighting(judge).is_none()) {
+        if failures > 0
+            && (failures <= QUICK_RETRIES || detector.is_ready() && self.rules.observation(detector).is_none())
+        {
             return Some(ended_at + backoff);
         }
         let interval = match (failures, is_busy) {
-            _ if self.news != News::None => backoff,
-            (0, true) if self.rules.expects_successor(judge) => HANDOVER,
+            _ if self.peer_change != PeerChange::None => backoff,
+            (0, true) if self.rules.expects_successor(detector) => HANDOVER,
             (0, true) => BUSY,
             (0, false) => REST.max(self.budget.rest()),
             (_, true) => backoff,
             (_, false) => RETRY_AT_REST,
         };
-        let regular = self.budget.allow(ended_at + interval, self.news == News::Membership);
+        let regular = self.budget.allow(ended_at + interval, self.peer_change == PeerChange::Membership);
         Some(repair.map_or(regular, |due| due.clamp(ended_at + backoff, regular)))
     }
 
     /// Returns the next request of this round, or ends the round.
-    fn continue_round(&mut self, judge: &Judge, now: Instant) -> Option<Request> {
+    fn continue_round(&mut self, detector: &Detector, now: Instant) -> Option<Request> {
         if let Some(read) = self.round.as_mut()?.pop_front() {
             return Some(read);
         }
-        let mut changes = self.rules.changes(judge, now);
+        let mut changes = self.rules.changes(detector, now);
         changes.retain(|change| change.due <= now);
         // After a failure another change comes first, so that one that always fails does not block the rest.
         if let Some(index) = (self.failure_count() as usize).checked_rem(changes.len()) {
@@ -187,7 +189,7 @@ impl Schedule {
             self.written = Some(Written { change, is_confirmed: false });
             return Some(write);
         }
-        if let Some(check) = self.rules.harmless_write(judge).filter(|_| now >= self.check_at) {
+        if let Some(check) = self.rules.harmless_write(detector).filter(|_| now >= self.check_at) {
             return Some(check);
         }
         self.failures = None;
@@ -200,7 +202,7 @@ impl Schedule {
         &mut self,
         target: &Target,
         result: Result<Reply, ProviderError>,
-        judge: &mut Judge,
+        detector: &mut Detector,
         now: Instant,
     ) -> Vec<Event> {
         let Some(Pending { request, .. }) = self.pending.take() else { return Vec::new() };
@@ -216,7 +218,7 @@ impl Schedule {
                 return Vec::new();
             }
         };
-        let is_loss = self.rules.note_read(&request, reply, judge, now);
+        let is_loss = self.rules.note_read(&request, reply, detector, now);
         let mut events = Vec::new();
         if let Some(written) = self.written.take_if(|written| read_of(&written.change.write).as_ref() == Some(&request))
         {
@@ -284,14 +286,14 @@ impl Schedule {
     }
 
     /// Returns the trouble with the provider, if there is any.
-    pub(super) fn finding(&self, target: &Target, now: Instant) -> Option<Finding> {
+    pub(super) fn warning(&self, target: &Target, now: Instant) -> Option<Warning> {
         match &self.failures {
             // The error is from before a reload, and may concern another provider.
-            Some((0, _)) if self.is_slow(now) => Some(Finding::Slow { target: target.clone() }),
+            Some((0, _)) if self.is_slow(now) => Some(Warning::Slow { target: target.clone() }),
             Some((count, error)) if error.kind != ErrorKind::Conflict || *count > QUICK_RETRIES => {
-                Some(Finding::Failed { target: target.clone(), error: error.clone() })
+                Some(Warning::Failed { target: target.clone(), error: error.clone() })
             }
-            _ => self.is_slow(now).then(|| Finding::Slow { target: target.clone() }),
+            _ => self.is_slow(now).then(|| Warning::Slow { target: target.clone() }),
         }
     }
 }

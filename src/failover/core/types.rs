@@ -131,7 +131,7 @@ impl fmt::Display for Target {
 
 /// Something that a person should know, for as long as it is returned.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Finding {
+pub enum Warning {
     /// A call has failed, and no round of reads and writes has succeeded since.
     Failed {
         /// The target of the call.
@@ -160,7 +160,7 @@ pub enum Finding {
     },
     /// For 10 s, an address has answered as a ready balancer, but no present balancer has that name and address. It keeps
     /// its place, because only the gossip may be cut. No balancer withdraws in its favour.
-    Unclaimed {
+    Unverified {
         /// The target that leads to it.
         target: Target,
         /// The address that answers.
@@ -248,7 +248,7 @@ impl fmt::Display for Reason {
 
 /// The result of the last read of a target.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sighting {
+pub struct Observation {
     /// The target.
     pub target: Target,
     /// Whether this balancer has the floating address or a record.

@@ -8,7 +8,7 @@ use scrimp_provider::floating::FloatingSettings;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 
 use crate::Settings;
-use crate::core::{Finding, Target};
+use crate::core::{Target, Warning};
 
 /// A provider does not answer, or refuses the token. The subject is the provider.
 const PROVIDER: Kind = Kind::new("failover-provider", Alerting::Shared("provider"));
@@ -26,22 +26,22 @@ const UNCLAIMED: Kind = Kind::new("unclaimed-address", Alerting::Shared("public 
 const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION, UNCLAIMED];
 
 /// Replaces the problems of the failover.
-pub(super) fn set(findings: &[Finding], settings: &Settings) {
-    let [mut provider, mut dead, mut strangers, mut partitions, mut unclaimed] = KINDS.map(|_| Vec::new());
-    for finding in findings {
-        match finding {
-            Finding::Failed { target, error } => provider.push(failure(harm(target), name(target, settings), error)),
-            Finding::Slow { target } => {
+pub(super) fn set(warnings: &[Warning], settings: &Settings) {
+    let [mut provider, mut dead, mut strangers, mut partitions, mut unverified] = KINDS.map(|_| Vec::new());
+    for warning in warnings {
+        match warning {
+            Warning::Failed { target, error } => provider.push(failure(harm(target), name(target, settings), error)),
+            Warning::Slow { target } => {
                 let name = name(target, settings);
                 let problem = Problem::new(&name, format!("{}: the provider {name} does not answer", harm(target)));
                 provider.push(problem.with_remedy("check the provider's state and this machine's network"));
             }
-            Finding::ForeignRecord { name, address } => {
+            Warning::ForeignRecord { name, address } => {
                 let text = format!("{name} has a record for {address}, where no web server answers");
                 let remedy = "scrimp has not made this record and does not change it, so remove it by hand";
                 dead.push(Problem::new(format!("{address} of {name}"), text).with_remedy(remedy));
             }
-            Finding::LastRecord { name, address } => {
+            Warning::LastRecord { name, address } => {
                 let (record, version) = if address.is_ipv4() { ("A", 4) } else { ("AAAA", 6) };
                 let text = format!("the last {record} record of {name} leads to {address}, where no balancer is ready");
                 let remedy = format!(
@@ -49,16 +49,16 @@ pub(super) fn set(findings: &[Finding], settings: &Settings) {
                 );
                 dead.push(Problem::new(format!("{address} of {name}"), text).with_remedy(remedy));
             }
-            Finding::Unclaimed { target, address, name } => {
+            Warning::Unverified { target, address, name } => {
                 let text = format!(
                     "{target} leads to {address}, which answers as the ready balancer {name}, but the gossip hears no such \
                      balancer"
                 );
                 let remedy = "if the machine is yours, repair the gossip between the balancers; otherwise remove the record \
                               or move the floating IP by hand";
-                unclaimed.push(Problem::new(format!("{address} of {target}"), text).with_remedy(remedy));
+                unverified.push(Problem::new(format!("{address} of {target}"), text).with_remedy(remedy));
             }
-            Finding::Stranger { address, holder } => {
+            Warning::Stranger { address, holder } => {
                 let at = holder.address.map(|own| format!(" at {own}")).unwrap_or_default();
                 let text = format!(
                     "the floating IP {address} stays with machine {}{at}, which is no balancer of this cluster but answers \
@@ -69,7 +69,7 @@ pub(super) fn set(findings: &[Finding], settings: &Settings) {
                     "stop its web server or assign the address to a balancer, or correct lb.floating-ip.address";
                 strangers.push(Problem::new(address, text).with_remedy(remedy));
             }
-            Finding::Partition { target, other, pause } => {
+            Warning::Partition { target, other, pause } => {
                 let text = format!(
                     "balancer {other} is silent here but still changes {target}, so this balancer leaves its clients to it \
                      for {} s",
@@ -80,7 +80,7 @@ pub(super) fn set(findings: &[Finding], settings: &Settings) {
             }
         }
     }
-    for (kind, problems) in KINDS.into_iter().zip([provider, dead, strangers, partitions, unclaimed]) {
+    for (kind, problems) in KINDS.into_iter().zip([provider, dead, strangers, partitions, unverified]) {
         kind.set(problems);
     }
 }

@@ -11,7 +11,7 @@ use scrimp_sys::time::Time;
 
 use super::problems;
 use crate::Settings;
-use crate::core::{Entry, Event, Finding, Request, Sighting, Target};
+use crate::core::{Entry, Event, Observation, Request, Target, Warning};
 
 /// When each target was last read.
 #[derive(Default)]
@@ -42,14 +42,14 @@ fn configured(settings: &Settings) -> impl Iterator<Item = Target> {
 /// Describes the floating address and each name.
 pub(super) fn targets(
     settings: &Settings,
-    sightings: &[Sighting],
-    findings: &[Finding],
+    observations: &[Observation],
+    warnings: &[Warning],
     reads: &Reads,
 ) -> Vec<FailoverReport> {
     let report = |of: Target| {
-        let sighting = sightings.iter().find(|sighting| sighting.target == of);
-        let fails = |finding: &Finding| match finding {
-            Finding::Failed { target, .. } | Finding::Slow { target } => *target == of,
+        let observation = observations.iter().find(|observation| observation.target == of);
+        let fails = |warning: &Warning| match warning {
+            Warning::Failed { target, .. } | Warning::Slow { target } => *target == of,
             _ => false,
         };
         FailoverReport {
@@ -59,10 +59,10 @@ pub(super) fn targets(
             },
             is_floating: matches!(of, Target::Floating(_)),
             provider: problems::name(&of, settings),
-            ok: !findings.iter().any(fails),
-            read_at: sighting.and_then(|_| reads.0.get(&of)).copied(),
-            leads_here: sighting.is_some_and(|sighting| sighting.is_own),
-            destinations: sighting.iter().flat_map(|sighting| &sighting.entries).map(destination).collect(),
+            ok: !warnings.iter().any(fails),
+            read_at: observation.and_then(|_| reads.0.get(&of)).copied(),
+            leads_here: observation.is_some_and(|observation| observation.is_own),
+            destinations: observation.iter().flat_map(|observation| &observation.entries).map(destination).collect(),
         }
     };
     configured(settings).map(report).collect()

@@ -82,8 +82,8 @@ impl Results {
         let present = others.iter().filter(|other| other.is_present());
         let of_balancers = present.flat_map(|other| {
             addresses_of(other).map(move |address| {
-                let mut places = floating.into_iter().filter(|at| at.is_ipv4() == address.is_ipv4()).chain([address]);
-                ((address, Some(other.id)), places.any(|at| answering(at) == Some(&other.name)))
+                let mut probed = floating.into_iter().filter(|at| at.is_ipv4() == address.is_ipv4()).chain([address]);
+                ((address, Some(other.id)), probed.any(|at| answering(at) == Some(&other.name)))
             })
         });
         let all = of_balancers.chain(floating.map(|address| ((address, None), answering(address).is_some())));
@@ -145,7 +145,7 @@ mod tests {
     }
 
     /// Returns the results of a balancer that has only IPv4.
-    fn judge(
+    fn detector(
         results: &mut Results,
         other: &OtherBalancer,
         answers: &[(&str, &str)],
@@ -160,7 +160,7 @@ mod tests {
     fn address_is_unreached_after_10_seconds_without_its_balancer() {
         for stranger in ["", "c"] {
             let (mut results, b) = (Results::default(), other(1, &["192.0.2.2"]));
-            let mut after = |b, name, second| judge(&mut results, b, &[("192.0.2.2", name)], None, second);
+            let mut after = |b, name, second| detector(&mut results, b, &[("192.0.2.2", name)], None, second);
             assert_eq!(after(&b, stranger, 0), []);
             assert_eq!(after(&b, "b", 1), [Reached]);
             assert_eq!([2, 11, 12].map(|second| after(&b, stranger, second)), [[Reached], [Reached], [Unreached]]);
@@ -173,14 +173,14 @@ mod tests {
     #[test]
     fn balancer_without_ipv6_judges_no_ipv6_address() {
         let (mut results, b) = (Results::default(), other(1, &["2001:db8::2"]));
-        assert_eq!([0, 20].map(|second| judge(&mut results, &b, &[("2001:db8::2", "")], None, second)), [[], []]);
+        assert_eq!([0, 20].map(|second| detector(&mut results, &b, &[("2001:db8::2", "")], None, second)), [[], []]);
     }
 
     #[test]
     fn holder_is_reached_at_the_address_that_replaces_its_own() {
         let (mut results, b) = (Results::default(), other(1, &["192.0.2.2"]));
         let answers = [("192.0.2.2", ""), ("192.0.2.100", "b")];
-        assert_eq!(judge(&mut results, &b, &answers, Some("192.0.2.100"), 0), [Reached, Reached]);
+        assert_eq!(detector(&mut results, &b, &answers, Some("192.0.2.100"), 0), [Reached, Reached]);
     }
 
     #[test]

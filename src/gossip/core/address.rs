@@ -64,9 +64,9 @@ impl ObservedAddresses {
     fn best(&self, present: SocketAddr) -> Option<SocketAddr> {
         let all: BTreeSet<SocketAddr> = self.by_member.values().flatten().copied().collect();
         let members = |addr: &SocketAddr| self.by_member.values().filter(|seen| seen.contains(addr)).count();
-        let place = |addr: &SocketAddr| self.local.iter().position(|ip| *ip == addr.ip()).unwrap_or(usize::MAX);
+        let rank = |addr: &SocketAddr| self.local.iter().position(|ip| *ip == addr.ip()).unwrap_or(usize::MAX);
         all.into_iter().max_by_key(|addr| {
-            (members(addr), is_private(addr.ip()), *addr == present, Reverse(place(addr)), Reverse(*addr))
+            (members(addr), is_private(addr.ip()), *addr == present, Reverse(rank(addr)), Reverse(*addr))
         })
     }
 

@@ -131,7 +131,7 @@ impl Core {
         // Repeated at each check, because a request may be lost.
         if next.stage == Stage::Asked && !has_replied() {
             // The address in the seat may be hearsay.
-            let peer = self.peers.get(&suspect.node).filter(|peer| peer.route.seat == Some(suspect.seat()));
+            let peer = self.peers.get(&suspect.node).filter(|peer| peer.route.member_key == Some(suspect.member_key()));
             let addr = peer.map_or(suspect.addr, |peer| peer.addr);
             self.send(addr, suspect.node, Message::EchoRequest(0));
         }
@@ -152,19 +152,19 @@ impl Core {
         let count = usize::from(updates.try_get_u16().unwrap_or(0));
         let free = MEMBERS_MAX.saturating_sub(self.foca.iter_membership_state().len());
         // The search is only needed near the limit.
-        let needs_seat = |id: &Identity| count >= free && id != me && self.occupant(id.seat()).is_none();
-        let (mut new_members, mut new_seats) = (NewMembers::new(), usize::from(needs_seat(src)));
+        let needs_entry = |id: &Identity| count >= free && id != me && self.listed_identity(id.member_key()).is_none();
+        let (mut new_members, mut new_entries) = (NewMembers::new(), usize::from(needs_entry(src)));
         for _ in 0..count {
             let member = Codec.decode_member(&mut updates).map_err(|_| Dropped::Invalid)?;
             let id = member.id();
-            new_seats += usize::from(needs_seat(id));
-            if id.node != me.node && id.seat() != me.seat() && !self.peers.contains_key(&id.node) {
+            new_entries += usize::from(needs_entry(id));
+            if id.node != me.node && id.member_key() != me.member_key() && !self.peers.contains_key(&id.node) {
                 new_members.push((id.node, id.addr));
             }
         }
         let unheard = || self.peers.values().filter(|peer| peer.introducer == Some(src.node)).count();
         let fits =
-            new_seats <= free && (new_members.is_empty() || unheard() + new_members.len() <= UNHEARD_MEMBERS_MAX);
+            new_entries <= free && (new_members.is_empty() || unheard() + new_members.len() <= UNHEARD_MEMBERS_MAX);
         if fits { Ok(new_members) } else { Err(Dropped::Excess) }
     }
 

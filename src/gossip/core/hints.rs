@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use scrimp_model::pass::PassDigest;
 
 use super::{Core, Identity, Role};
-use crate::identity::Seat;
+use crate::identity::MemberKey;
 use crate::keyring::Sender;
 
 /// Maximum number of hints on a balancer. It needs them only to find other balancers, and its backends after a restart.
@@ -21,24 +21,24 @@ pub(super) const HINTS_PER_PASS_MAX: usize = 32;
 pub(crate) const BACKEND_HINTS_MAX: usize = 1024;
 /// Hints give one node at most this many seats. A node takes another one with a new pass, or a balancer with a new
 /// address.
-pub(super) const SEATS_PER_NODE_MAX: usize = 4;
+pub(super) const ENTRIES_PER_NODE_MAX: usize = 4;
 
 /// The seats that are hints. On a balancer each has the pass of the backend that named it.
 #[derive(Debug, Default)]
-pub(super) struct Hints(HashMap<Seat, Option<PassDigest>>);
+pub(super) struct Hints(HashMap<MemberKey, Option<PassDigest>>);
 
 impl Core {
     /// Returns the identity that has a seat in foca's list.
-    pub(super) fn occupant(&self, seat: Seat) -> Option<&Identity> {
-        self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.seat() == seat)
+    pub(super) fn listed_identity(&self, member_key: MemberKey) -> Option<&Identity> {
+        self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.member_key() == member_key)
     }
 
     /// Returns whether `id`, which `src` names, may have its seat, and counts a new seat that is a hint. `pending` are
     /// the identities that were accepted from the same packet, which foca has not seen yet.
-    pub(super) fn grant_seat(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
-        let (me, seat, sender) = (self.foca.identity(), id.seat(), self.present_sender(src.node));
-        if seat == me.seat() || id.node == me.node {
-            return seat == me.seat();
+    pub(super) fn grant_entry(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
+        let (me, member_key, sender) = (self.foca.identity(), id.member_key(), self.present_sender(src.node));
+        if member_key == me.member_key() || id.node == me.node {
+            return member_key == me.member_key();
         }
         let is_balancer = self.settings.role == Role::Balancer;
         let is_proved = id == src && sender.is_some_and(|sender| sender != Sender::Mesh);
@@ -46,20 +46,20 @@ impl Core {
         if is_proved || is_from_balancer {
             // Two balancers would confirm each other's hints.
             if is_proved || !is_balancer {
-                self.hints.0.remove(&seat);
+                self.hints.0.remove(&member_key);
             }
             return true;
         }
-        let occupant = self.occupant(seat).map(|known| known.node);
-        if occupant == Some(id.node) {
+        let listed_identity = self.listed_identity(member_key).map(|known| known.node);
+        if listed_identity == Some(id.node) {
             return true;
         }
         let all = self.foca.iter_membership_state().map(foca::Member::id).chain(pending);
-        if all.filter(|known| known.node == id.node).count() >= SEATS_PER_NODE_MAX {
+        if all.filter(|known| known.node == id.node).count() >= ENTRIES_PER_NODE_MAX {
             return false;
         }
         let hints = &mut self.hints.0;
-        if occupant.is_some() || hints.contains_key(&seat) {
+        if listed_identity.is_some() || hints.contains_key(&member_key) {
             return true;
         }
         let has_room = if is_balancer {
@@ -69,7 +69,7 @@ impl Core {
             hints.len() < BACKEND_HINTS_MAX
         };
         if has_room {
-            hints.insert(seat, src.pass.filter(|_| is_balancer));
+            hints.insert(member_key, src.pass.filter(|_| is_balancer));
         }
         has_room
     }
@@ -77,8 +77,9 @@ impl Core {
     /// Forgets the hints whose seats are not in foca's list.
     pub(super) fn forget_hints(&mut self) {
         if !self.hints.0.is_empty() {
-            let seats: HashSet<Seat> = self.foca.iter_membership_state().map(|member| member.id().seat()).collect();
-            self.hints.0.retain(|seat, _| seats.contains(seat));
+            let entries: HashSet<MemberKey> =
+                self.foca.iter_membership_state().map(|member| member.id().member_key()).collect();
+            self.hints.0.retain(|member_key, _| entries.contains(member_key));
         }
     }
 }

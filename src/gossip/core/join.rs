@@ -317,7 +317,7 @@ impl Core {
     /// epoch, and the node's own renewals add only 1 ms each, so alone it could not join until the clock has caught up.
     pub(super) fn report_newer_epoch(&mut self, src: &Identity) {
         use foca::Identity as _;
-        let newer = self.occupant(src.seat());
+        let newer = self.listed_identity(src.member_key());
         if let Some(newer) = newer.filter(|known| *known != src && known.win_addr_conflict(src))
             && self.has(Extension::NewerEpochNotice)
         {
@@ -330,9 +330,10 @@ impl Core {
     /// answers each packet of an older run by making it renew itself, and each renewal postpones its join request. So that
     /// run has to learn the newer epoch without one.
     pub(super) fn is_other_run_gone(&self, src: &Identity) -> bool {
-        let occupant = self.foca.iter_membership_state().find(|member| member.id().seat() == src.seat());
+        let listed_identity =
+            self.foca.iter_membership_state().find(|member| member.id().member_key() == src.member_key());
         let is_expelled = |node| self.peers.get(&node).is_some_and(|peer| peer.trust.is_expelled);
-        let other = occupant.filter(|member| member.id().node != src.node);
+        let other = listed_identity.filter(|member| member.id().node != src.node);
         other.is_some_and(|member| member.state() == foca::State::Down || is_expelled(member.id().node))
     }
 

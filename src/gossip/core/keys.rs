@@ -130,7 +130,7 @@ impl Core {
 
     /// Expires an old refusal if another balancer accepts this node, and looks for machines that share a pass.
     pub(super) fn review_key_problems(&mut self, now: Instant) {
-        let is_accepted = self.peers.values().any(|peer| peer.is_balancer() && peer.is_vouched_for(now));
+        let is_accepted = self.peers.values().any(|peer| peer.is_balancer() && peer.is_recently_verified(now));
         let expired = self.key_problems.refused.take_if(|(at, ..)| is_accepted && now - *at > REFUSAL_SHOWN);
         let clones = self.find_clones(now);
         if expired.is_some() || clones != self.key_problems.clones {

@@ -107,7 +107,7 @@ impl Core {
     /// Sends the news to a backend that has not acknowledged it, and schedules a retry.
     pub(super) fn send_mesh(&mut self, now: Instant, node: NodeId, attempts: u32) {
         let (Some(news), Some(peer)) = (&self.mesh.own, self.peers.get(&node)) else { return };
-        let is_there = peer.state.0.is_active() || peer.is_vouched_for(now);
+        let is_there = peer.state.0.is_active() || peer.is_recently_verified(now);
         if peer.needs_mesh() && is_there && peer.mesh_version < news.version {
             self.send(peer.addr, node, Message::Mesh(&postcard_bytes(news)));
             self.schedule(now, BACKOFF.delay(attempts), Timer::SendMesh(node, attempts.saturating_add(1)));

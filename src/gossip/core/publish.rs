@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use scrimp_model::member::Member;
 
 use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Presence, Reach, Role, Roster, Timer};
-use crate::identity::Seat;
+use crate::identity::MemberKey;
 use crate::record::{Record, build_offer};
 
 /// Debounce time: changes are batched before a new roster is published.
@@ -75,7 +75,7 @@ impl Core {
         for member in self.foca.iter_membership_state() {
             let id = *member.id();
             // foca lists former identities of this node as down.
-            if id.seat() == me.seat() || id.node == me.node {
+            if id.member_key() == me.member_key() || id.node == me.node {
                 continue;
             }
             let state = match member.state() {
@@ -95,7 +95,7 @@ impl Core {
         for (node, (id, _)) in &seen {
             self.peer_entry(now, *node, id.addr).set_identity(*id);
         }
-        let taken = self.taken_seats(&seen);
+        let taken = self.taken_member_keys(&seen);
         self.forget_peers(now, &seen, &taken);
         let is_lost = |node: &NodeId, peer: &Peer| !seen.contains_key(node) && !peer.is_replaced(&taken);
         let lost: Vec<NodeId> =
@@ -122,10 +122,10 @@ impl Core {
 
     /// Returns the seats in foca's list, and the addresses at which their nodes are reached. An expelled node replaces no other:
     /// a thief may have taken the seat of a balancer that still runs.
-    fn taken_seats(&self, seen: &HashMap<NodeId, (Identity, MemberState)>) -> HashSet<Seat> {
+    fn taken_member_keys(&self, seen: &HashMap<NodeId, (Identity, MemberState)>) -> HashSet<MemberKey> {
         let known = seen.values().filter_map(|(id, _)| Some((id, self.peers.get(&id.node)?)));
         let accepted = known.filter(|(_, peer)| !peer.trust.is_expelled);
-        accepted.flat_map(|(id, peer)| [id.seat(), Seat::Address(peer.address())]).collect()
+        accepted.flat_map(|(id, peer)| [id.member_key(), MemberKey::Address(peer.address())]).collect()
     }
 
     /// Updates the state of a node and returns its entry for the roster. Returns `None` for a node that has been down
@@ -151,7 +151,12 @@ impl Core {
 
     /// Forgets nodes that are no longer members. Nodes that sent a message just now stay, because foca may not know
     /// them yet. After this node has joined again, former members stay until another node has their seat.
-    fn forget_peers(&mut self, now: Instant, seen: &HashMap<NodeId, (Identity, MemberState)>, taken: &HashSet<Seat>) {
+    fn forget_peers(
+        &mut self,
+        now: Instant,
+        seen: &HashMap<NodeId, (Identity, MemberState)>,
+        taken: &HashSet<MemberKey>,
+    ) {
         let wall = self.wall_time(now);
         self.peers.retain(|node, peer| {
             let is_recent = peer.last_heard.is_some_and(|heard| now - heard < KEPT_AFTER_MESSAGE);
@@ -189,8 +194,8 @@ impl Core {
 
 impl Peer {
     /// Returns whether one of the `taken` seats is that of this node. Without a known seat its address counts.
-    fn is_replaced(&self, taken: &HashSet<Seat>) -> bool {
-        taken.contains(&self.route.seat.unwrap_or(Seat::Address(self.addr)))
+    fn is_replaced(&self, taken: &HashSet<MemberKey>) -> bool {
+        taken.contains(&self.route.member_key.unwrap_or(MemberKey::Address(self.addr)))
     }
 
     fn is_expired(&self, wall: SystemTime) -> bool {

@@ -265,7 +265,7 @@ impl Peer {
 
     /// Sets the node's identity in foca's list. That may be hearsay, so an address that the node has proved stays.
     pub(super) fn set_identity(&mut self, id: Identity) {
-        self.route.seat = Some(id.seat());
+        self.route.member_key = Some(id.member_key());
         self.set_address(self.trust.address().unwrap_or(id.addr));
     }
 

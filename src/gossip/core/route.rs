@@ -17,7 +17,7 @@ use scrimp_sys::address::is_private;
 use super::forward::Link;
 use super::{Core, Identity, MemberState, Message, NodeId, Peer, Role, Stamp, Tag, message};
 use crate::codec::shorten;
-use crate::identity::Seat;
+use crate::identity::MemberKey;
 
 /// After this many unanswered probes, datagrams go to the source address too. One probe is usually on its way.
 const PROBES_IN_DOUBT: u32 = 2;
@@ -39,7 +39,7 @@ const IDLE_KEEPALIVE_AFTER: Duration = Duration::from_secs(8);
 #[derive(Debug, Default)]
 pub(super) struct Route {
     /// Its place in foca's list, once foca knows it.
-    pub(super) seat: Option<Seat>,
+    pub(super) member_key: Option<MemberKey>,
     /// The source of its newest datagram, and when that arrived. Forwarded datagrams do not count.
     pub(super) source: Option<(SocketAddr, Instant)>,
     /// Whether it has echoed a nonce that was sent only to its advertised address.
@@ -77,7 +77,7 @@ impl Route {
 impl Peer {
     /// Returns whether the node is known to be a backend.
     pub(super) fn is_backend(&self) -> bool {
-        !self.is_balancer() && (matches!(self.route.seat, Some(Seat::Pass(_))) || self.record.is_some())
+        !self.is_balancer() && (matches!(self.route.member_key, Some(MemberKey::Pass(_))) || self.record.is_some())
     }
 
     /// Returns the source of its datagrams if that is not its advertised address.
@@ -251,7 +251,7 @@ impl Core {
         let is_backend = self.settings.role == Role::Backend && self.leaving.is_none();
         let Some(peer) = self.peers.get(&node).filter(|peer| is_backend && !peer.is_backend()) else { return };
         let is_due = match peer.state.0 {
-            MemberState::Alive | MemberState::Suspect => peer.route.seat.is_some(),
+            MemberState::Alive | MemberState::Suspect => peer.route.member_key.is_some(),
             MemberState::Down => peer.is_balancer() && self.route_rounds.is_multiple_of(SLOW_ROUNDS),
             MemberState::Left => false,
         };

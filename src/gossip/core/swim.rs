@@ -72,7 +72,8 @@ impl Core {
     pub(super) fn handle_packet(&mut self, now: Instant, stamp: &Stamp, packet: &[u8]) -> Result<(), Dropped> {
         let mut updates = packet;
         let header = read_header(stamp, &mut updates)?;
-        let (header_bytes, packet) = (packet.len() - updates.len(), self.sift(now, &header.src, packet, updates)?);
+        let (header_bytes, packet) =
+            (packet.len() - updates.len(), self.filter_updates(now, &header.src, packet, updates)?);
         let new_members = self.find_new_members(&header.src, &packet[header_bytes..])?;
         if header.message == foca::Message::Announce {
             self.report_newer_epoch(&header.src);
@@ -117,7 +118,7 @@ impl Core {
             // This timer runs for a day, and hearsay can put one dead identity after another into a seat.
             if let foca::Timer::RemoveDown(id) = &timer {
                 self.timers.retain(|Reverse((_, _, slot))| {
-                    !matches!(&slot.0, Timer::Foca(foca::Timer::RemoveDown(last)) if last.seat() == id.seat())
+                    !matches!(&slot.0, Timer::Foca(foca::Timer::RemoveDown(last)) if last.member_key() == id.member_key())
                 });
             }
             let after = after * self.joining.delay_factor(now, &timer);
@@ -134,7 +135,7 @@ impl Core {
         };
         let is_active = || self.foca.iter_members().any(|member| member.id() == to);
         let node = match header.message {
-            _ if to.seat() == self.foca.identity().seat() => return,
+            _ if to.member_key() == self.foca.identity().member_key() => return,
             // foca 2.0.0 tells a member that it is dead when the timer of a suspicion expires, even if the member has
             // refuted the suspicion in time. In a lossy network healthy members would change their identity again and
             // again.

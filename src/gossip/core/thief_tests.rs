@@ -4,7 +4,7 @@ use bytes::BufMut as _;
 use foca::{Codec as _, State};
 use scrimp_model::pass::PassDigest;
 
-use super::hints::{BALANCER_HINTS_MAX, HINTS_PER_PASS_MAX, SEATS_PER_NODE_MAX};
+use super::hints::{BALANCER_HINTS_MAX, ENTRIES_PER_NODE_MAX, HINTS_PER_PASS_MAX};
 use super::tests::{ME, balancer, identity, introduce, packet, receive, record_of, roster};
 use super::*;
 use crate::keyring::samples;
@@ -56,31 +56,31 @@ impl Backend {
     }
 }
 
-fn seats(core: &Core) -> usize {
+fn entries(core: &Core) -> usize {
     core.foca.iter_membership_state().len()
 }
 
 #[test]
-fn one_node_id_gets_few_seats() {
+fn one_node_id_gets_few_entries() {
     for state in [State::Alive, State::Down] {
         let now = Instant::now();
         let mut core = balancer(now);
         let thief = Backend::new(1).join(&mut core, now);
-        for (first, node, expected) in [(1000, ME, 1), (2000, NodeId(99), 1 + SEATS_PER_NODE_MAX)] {
+        for (first, node, expected) in [(1000, ME, 1), (2000, NodeId(99), 1 + ENTRIES_PER_NODE_MAX)] {
             let lies: Vec<Identity> = (first..first + 200).map(|at| Identity { node, ..identity(at, 1) }).collect();
             lies.chunks(20).for_each(|lies| thief.tell(&mut core, now, state, lies));
-            assert_eq!(seats(&core), expected, "{node:?}, {state:?}");
+            assert_eq!(entries(&core), expected, "{node:?}, {state:?}");
         }
     }
 }
 
 #[test]
-fn seats_of_one_node_id_count_towards_the_limit_of_members() {
+fn entries_of_one_node_id_count_towards_the_limit_of_members() {
     let now = Instant::now();
     let (mut core, faulty) = (balancer(now), identity(1, 1));
     let lies: Vec<Identity> = (1000..5200).map(|at| Identity { node: faulty.node, ..identity(at, 1) }).collect();
     let refused = lies.chunks(32).filter(|lies| introduce(&mut core, now, faulty, lies).is_err()).count();
-    assert!(refused > 0 && seats(&core) <= MEMBERS_MAX, "{} seats", seats(&core));
+    assert!(refused > 0 && entries(&core) <= MEMBERS_MAX, "{} seats", entries(&core));
 }
 
 #[test]
@@ -93,27 +93,27 @@ fn false_members_of_one_pass_crowd_out_nobody() {
     };
     let thief = Backend::new(1).join(&mut core, now);
     flood(&mut core, &thief, 1000);
-    assert_eq!(seats(&core), 1 + HINTS_PER_PASS_MAX);
+    assert_eq!(entries(&core), 1 + HINTS_PER_PASS_MAX);
     // Another balancer repeats the lies. That makes no room for more.
     let repeated: Vec<Identity> = (1000..1020).map(|number| identity(number, 1)).collect();
     introduce(&mut core, now, identity(2, 1), &repeated).unwrap();
     flood(&mut core, &thief, 2000);
-    assert_eq!(seats(&core), 2 + HINTS_PER_PASS_MAX);
+    assert_eq!(entries(&core), 2 + HINTS_PER_PASS_MAX);
     Backend::new(3).join(&mut core, now).tell(&mut core, now, State::Alive, &[identity(4, 1)]);
-    assert!(core.occupant(identity(4, 1).seat()).is_some(), "an honest backend cannot name a balancer");
+    assert!(core.listed_identity(identity(4, 1).member_key()).is_some(), "an honest backend cannot name a balancer");
     // Honest backends pass lies on too.
     for number in 10..20 {
         let backend = Backend::new(number).join(&mut core, now);
         flood(&mut core, &backend, 1000 * u32::from(number));
     }
-    assert_eq!(seats(&core), 13 + BALANCER_HINTS_MAX);
+    assert_eq!(entries(&core), 13 + BALANCER_HINTS_MAX);
     Backend::new(20).join(&mut core, now);
     introduce(&mut core, now, identity(2, 1), &[identity(5, 1)]).unwrap();
-    assert_eq!(seats(&core), 15 + BALANCER_HINTS_MAX, "a real member was kept out");
+    assert_eq!(entries(&core), 15 + BALANCER_HINTS_MAX, "a real member was kept out");
 }
 
 #[test]
-fn dead_identities_in_one_seat_share_a_timer() {
+fn dead_identities_in_one_entry_share_a_timer() {
     let now = Instant::now();
     let mut core = balancer(now);
     let thief = Backend::new(1).join(&mut core, now);
@@ -193,7 +193,7 @@ fn pass_for_another_run_of_the_balancer_is_only_asked_for_again() {
 }
 
 #[test]
-fn late_passes_of_other_runs_do_not_evict_the_seated_one() {
+fn late_passes_of_other_runs_do_not_evict_the_listed_one() {
     let now = Instant::now();
     let mut core = balancer(now);
     let running = Backend::new(1).join(&mut core, now);

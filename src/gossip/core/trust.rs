@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::pass::{Pass, PassDigest};
 
-use super::hearsay::HINTED_EPOCH_MAX;
 use super::route::{Arrival, Path};
+use super::updates::HINTED_EPOCH_MAX;
 use super::{Core, Dropped, Effect, Identity, MEMBERS_MAX, Message, NodeId, Peer, Role, Stamp, Tag};
-use crate::identity::{RunSecret, Seat, plain};
+use crate::identity::{MemberKey, RunSecret, plain};
 use crate::keyring::{Seal, Sender};
 use crate::message::{self, Refusal};
 use crate::record::{Apps, Record};
@@ -22,7 +22,7 @@ use crate::record::{Apps, Record};
 /// Maximum number of runs with one pass that a balancer remembers.
 const RUNS_MAX: usize = 4;
 /// Minimum time between two join requests that unauthenticated datagrams cause.
-const KNOCK_PAUSE: Duration = Duration::from_millis(50);
+const UNDECRYPTABLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// What another node has proved.
 #[derive(Debug, Default)]
@@ -97,7 +97,7 @@ impl Core {
             Sender::Mesh => {
                 // A backend that had the cluster key moves to the mesh key when it gets a key of its own.
                 let is_proved =
-                    |peer: &Peer| peer.trust.is_proved() && (peer.is_balancer() || peer.is_vouched_for(now));
+                    |peer: &Peer| peer.trust.is_proved() && (peer.is_balancer() || peer.is_recently_verified(now));
                 if is_balancer || self.is_known_balancer(stamp.node) || peer.is_some_and(is_proved) {
                     return Err(Dropped::Misaddressed);
                 }
@@ -220,8 +220,8 @@ impl Core {
     fn limit_runs(&mut self, pass: PassDigest) {
         let runs = self.peers.iter().filter(|(_, peer)| peer.trust.invited() == Some(pass));
         let runs: Vec<_> = runs.map(|(node, peer)| (peer.last_heard, *node)).collect();
-        let seated = self.occupant(Seat::Pass(pass)).map(|id| id.node);
-        let others = runs.iter().filter(|(_, node)| Some(*node) != seated);
+        let listed = self.listed_identity(MemberKey::Pass(pass)).map(|id| id.node);
+        let others = runs.iter().filter(|(_, node)| Some(*node) != listed);
         if let Some((_, oldest)) = others.min().filter(|_| runs.len() >= RUNS_MAX) {
             self.peers.remove(oldest);
         }
@@ -241,13 +241,13 @@ impl Core {
     }
 
     /// Greets a balancer that seems to have restarted. It does not know this backend's key until it sees the pass.
-    pub(super) fn answer_knock(&mut self, now: Instant, from: SocketAddr) {
+    pub(super) fn answer_undecryptable(&mut self, now: Instant, from: SocketAddr) {
         let addr = plain(from);
         let is_there = |peer: &Peer| peer.addr == addr || peer.address() == addr;
-        if self.last_knock.is_none_or(|last| now - last >= KNOCK_PAUSE)
+        if self.last_undecryptable.is_none_or(|last| now - last >= UNDECRYPTABLE_PAUSE)
             && self.peers.values().any(|peer| is_there(peer) && peer.trust.sender == Some(Sender::Balancer))
         {
-            self.last_knock = Some(now);
+            self.last_undecryptable = Some(now);
             self.greet(addr);
         }
     }

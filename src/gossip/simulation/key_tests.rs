@@ -144,7 +144,7 @@ fn thief_cannot_speak_for_a_backend_or_a_balancer() {
 }
 
 #[test]
-fn hearsay_cannot_kill_move_or_replace_a_member() {
+fn unverified_update_cannot_kill_move_or_replace_a_member() {
     let mut sim = cluster(4);
     sim.host_mut(THIEF).unwrap().is_impaired = true;
     for round in 0..120 {
@@ -180,7 +180,7 @@ fn hearsay_cannot_kill_move_or_replace_a_member() {
 
 /// The victims are an invited backend, a backend with the cluster key and a balancer.
 #[test]
-fn hearsay_cannot_move_a_member_that_is_silent_for_a_moment() {
+fn unverified_update_cannot_move_a_member_that_is_silent_for_a_moment() {
     for (victim, other_pass) in [(VICTIM, false), (VICTIM, true), (6, false), (6, true), (1, false)] {
         let mut sim = cluster(9);
         sim.invites = false;

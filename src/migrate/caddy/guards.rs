@@ -28,7 +28,7 @@ fn others<'j>(table: &'j Json, harmless: &'static str) -> impl Iterator<Item = &
 fn guard(line: &Json, path: &PathRule) -> Guard {
     let extent = if path.is_exact { Extent::Exact } else { Extent::Prefix };
     Guard {
-        place: line.place.clone(),
+        position: line.position.clone(),
         setting: line.setting(),
         id: LineId::of(line),
         path: path.prefix.to_string(),

@@ -79,7 +79,7 @@ pub(super) fn root<'c>(changes: &'c [Change], path: &PathRule) -> Option<&'c str
 pub(super) fn add_proxy(handler: &Json, keys: &mut Keys, plan: &mut Plan) {
     let transport = handler.get("transport");
     let limit = transport.and_then(|all| all.get("response_header_timeout").or_else(|| all.get("read_timeout")));
-    let time = |limit: &Json| plan.time(&limit.place, &limit.path, "response-timeout", limit.duration());
+    let time = |limit: &Json| plan.time(&limit.position, &limit.path, "response-timeout", limit.duration());
     keys.response_timeout = limit.and_then(time).or(Some(RESPONSE_TIMEOUT));
     if let Some(response) = handler.get("headers").and_then(|all| all.get("response")) {
         headers(response, plan).into_iter().for_each(|header| keys.set_header(header));
@@ -124,7 +124,7 @@ pub(super) fn users(handler: &Json, path: &str, disk: &dyn Disk, plan: &mut Plan
         |users: &Users| users.as_slice().iter().all(|user| is_account(user.name.as_str(), user.hash.expose()));
     let users = read_users(disk, path).ok().filter(is_same);
     match &users {
-        Some(users) => plan.add_users(&handler.place, &handler.path, users, path),
+        Some(users) => plan.add_users(&handler.position, &handler.path, users, path),
         None => {
             let message = format!(
                 "this becomes users = \"{path}\" once that file exists: write each name and bcrypt hash of this directive \

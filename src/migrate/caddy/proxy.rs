@@ -62,7 +62,7 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
         }
         member.note_unknown_keys(&["dial", "max_requests"], &mut plan.notes);
         let dial = member.text_of("dial").unwrap_or_default();
-        let backend = Backend::read(&member.place, dial, HTTP, weight, &mut plan.notes);
+        let backend = Backend::read(&member.position, dial, HTTP, weight, &mut plan.notes);
         // With a weight of 0, Caddy does not use it.
         upstream.backends.extend(backend.filter(|_| weight > 0));
     }
@@ -90,7 +90,7 @@ fn transport(transport: &Json, plan: &mut Plan) -> Option<Protocol> {
                 list(plan, value, "set `connections` in the [[app]]: it limits the open requests of each backend");
             }
             "versions" if value.texts().any(|version| version == "h2c") => protocol = Protocol::H2c,
-            "dial_timeout" => plan.set_time(&value.place, &value.path, "connect", value.duration(), true),
+            "dial_timeout" => plan.set_time(&value.position, &value.path, "connect", value.duration(), true),
             "tls" => {
                 let is_h2 = super::texts_of(transport, "versions") == ["2"];
                 protocol = if is_h2 { Protocol::H2 } else { Protocol::Https };
@@ -114,13 +114,13 @@ fn transport(transport: &Json, plan: &mut Plan) -> Option<Protocol> {
 fn backend_tls(tls: &Json, plan: &mut Plan) {
     let is_insecure = tls.text_of("insecure_skip_verify") == Some("true");
     let verify = Setting::Text(if is_insecure { "off" } else { "on" }.to_owned());
-    plan.set(&tls.place, &tls.path, "lb.backend-tls", "verify", verify);
+    plan.set(&tls.position, &tls.path, "lb.backend-tls", "verify", verify);
     for (key, value) in tls.entries() {
         match key.as_str() {
             "insecure_skip_verify" => {}
             "server_name" if value.text().parse::<scrimp_model::name::Hostname>().is_ok() => {
                 plan.set(
-                    &value.place,
+                    &value.position,
                     &value.path,
                     "lb.backend-tls",
                     "server-name",

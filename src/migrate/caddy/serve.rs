@@ -83,7 +83,7 @@ impl Context<'_> {
 
     /// Translates a `redir`. Returns whether scrimp supports this kind of redirect.
     pub(super) fn redirect(&self, handler: &Json, matched: &Matched, site: &mut Site, plan: &mut Plan) -> bool {
-        let (place, setting, status) = (&handler.place, &handler.path, guards::status(handler));
+        let (position, setting, status) = (&handler.position, &handler.path, guards::status(handler));
         let location = handler.get("headers").and_then(|all| all.get("Location")?.texts().next());
         let Some(location) = location.filter(|_| ["301", "302", "307", "308"].contains(&status)) else { return false };
         let (start, is_permanent) = (location.strip_suffix("{http.request.uri}"), ["301", "308"].contains(&status));
@@ -96,12 +96,12 @@ impl Context<'_> {
                 return false;
             }
             if is_secure {
-                tls::certificates(self.server, self.tls, place, &site.domains, plan);
+                tls::certificates(self.server, self.tls, position, &site.domains, plan);
             }
             if scheme == "https" {
-                plan.add_redirect(place, setting, site, to, is_permanent);
+                plan.add_redirect(position, setting, site, to, is_permanent);
             } else {
-                plan.add_alias(place, setting, site, host, is_permanent);
+                plan.add_alias(position, setting, site, host, is_permanent);
             }
             return true;
         }
@@ -115,9 +115,9 @@ impl Context<'_> {
             let is_whole = path.is_exact || (start.is_some() && path.prefix.as_str().ends_with('/'));
             let is_plain = is_whole && (self.rewrites.is_empty() || self.strips(path));
             to.parse().is_ok_and(|to| {
-                let (place, setting, replaced) = (place.clone(), setting.clone(), Some(LineId::of(handler)));
+                let (position, setting, replaced) = (position.clone(), setting.clone(), Some(LineId::of(handler)));
                 is_plain
-                    && site.add_move(Move { place, setting, replaced, path: path.prefix.clone(), to, is_permanent })
+                    && site.add_move(Move { position, setting, replaced, path: path.prefix.clone(), to, is_permanent })
             })
         })
     }
@@ -156,12 +156,12 @@ impl Context<'_> {
                 }
             }
             site.guards.extend(copies);
-            let mut route = Route::new(handler.place.clone(), handler.path.clone(), upstream.clone());
+            let mut route = Route::new(handler.position.clone(), handler.path.clone(), upstream.clone());
             (route.keys, route.enforced) = keys::keys(&self.changes, own);
             if !route.serves_files() {
                 keys::add_proxy(handler, &mut route.keys, plan);
             }
-            route.keys.fit_headers(&handler.place, &mut plan.notes);
+            route.keys.fit_headers(&handler.position, &mut plan.notes);
             let (path, stripped) = (own.prefix.clone(), stripped.clone());
             site.routes.push(Route { path, is_exact: own.is_exact, stripped, compress: self.compress, ..route });
         }

@@ -42,7 +42,7 @@ pub(super) fn files(tls: &Json, plan: &mut Plan) {
 fn file(certificate: &Json, plan: &mut Plan) {
     certificate.note_unknown_keys(&["certificate", "key", "tags"], &mut plan.notes);
     let [chain, key] = ["certificate", "key"].map(|key| certificate.text_of(key).unwrap_or_default());
-    plan.add_certificate(&certificate.place, chain, key);
+    plan.add_certificate(&certificate.position, chain, key);
 }
 
 /// Reports unknown settings in the TLS policies of a server.
@@ -71,7 +71,7 @@ pub(super) fn is_secure(server: &Json, port: Port, clear: Port, domains: &[Domai
 pub(super) fn certificates(
     server: &Json,
     tls: Option<&Json>,
-    place: &SourceLine,
+    position: &SourceLine,
     domains: &[DomainPattern],
     plan: &mut Plan,
 ) {
@@ -94,11 +94,11 @@ pub(super) fn certificates(
             "for a wildcard, add [lb.dns] with a token for its zone, or a certificate as [[lb.certificate]]: see tls.md"
         } else {
             let on = Setting::Text("on".to_owned());
-            plan.set(place, &name, "lb.https", "mode", on);
+            plan.set(position, &name, "lb.https", "mode", on);
             issuers.iter().for_each(|issuer| self::issuer(issuer, plan));
             continue;
         };
-        plan.notes.list(place, &name, message);
+        plan.notes.list(position, &name, message);
     }
 }
 

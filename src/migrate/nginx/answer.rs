@@ -66,7 +66,7 @@ pub(super) fn redirect(block: &[Directive], matcher: &Matcher<'_>) -> Option<Mov
     let to = OWN_HOST.iter().find_map(|host| to.strip_prefix(host)).unwrap_or(&to);
     let is_whole = is_exact || (path.ends_with('/') && to.ends_with('*'));
     Some(Move {
-        place: line.place.clone(),
+        position: line.position.clone(),
         setting: line.text(),
         replaced: is_whole.then(|| LineId::of(line)),
         path: path.parse::<PathPrefix>().ok()?,

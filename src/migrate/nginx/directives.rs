@@ -326,7 +326,7 @@ pub(super) fn known(directive: &Directive, plan: &mut Plan) {
         _ if has(SWITCHES, name) => return,
         _ => UNKNOWN,
     };
-    plan.notes.list(&directive.place, &directive.text(), message);
+    plan.notes.list(&directive.position, &directive.text(), message);
 }
 
 #[cfg(test)]

@@ -106,7 +106,7 @@ impl<'d> Server<'_, 'd> {
 
     fn protect(&mut self, lines: impl Iterator<Item = &'d Directive>, path: &str, extent: Extent) {
         let guard = |line: &Directive| Guard {
-            place: line.place.clone(),
+            position: line.position.clone(),
             setting: line.text(),
             id: LineId::of(line),
             path: path.to_owned(),

@@ -97,10 +97,10 @@ impl Includes<'_> {
     fn replace(&mut self, directives: &[Directive], depth: usize) -> Result<Vec<Directive>, MigrateError> {
         let mut all = Vec::new();
         for directive in directives {
-            let Directive { place, name, args, block } = directive;
+            let Directive { position, name, args, block } = directive;
             if self.budget == 0 || depth > DEPTH_MAX {
                 let message = "the included files have too many lines".to_owned();
-                return Err(MigrateError::Syntax { place: place.clone(), message });
+                return Err(MigrateError::Syntax { position: position.clone(), message });
             }
             self.budget -= 1;
             let files = if name == "include" { self.load(directive)? } else { None };
@@ -109,7 +109,7 @@ impl Includes<'_> {
             }
             if files.is_none() {
                 let block = block.as_ref().map(|block| self.replace(block, depth + 1)).transpose()?;
-                all.push(Directive { place: place.clone(), name: name.clone(), args: args.clone(), block });
+                all.push(Directive { position: position.clone(), name: name.clone(), args: args.clone(), block });
             }
         }
         Ok(all)
@@ -117,14 +117,14 @@ impl Includes<'_> {
 
     /// Returns the directives of each file of an `include`. Returns `None`, and adds a note, if one cannot be read.
     fn load(&mut self, include: &Directive) -> Result<Option<Vec<Rc<[Directive]>>>, MigrateError> {
-        let (place, text) = (&include.place, include.text());
+        let (position, text) = (&include.position, include.text());
         let names = match self.names(include.arg(0)) {
             Ok(names) => names,
-            Err(error) => return Ok(self.unreadable(place, &text, &error)),
+            Err(error) => return Ok(self.unreadable(position, &text, &error)),
         };
         if names.is_empty() && !self.is_dump {
             let message = "no file matches this here: if one does for nginx, run `nginx -T | scrimp migrate -` there";
-            self.notes.list(place, &text, message);
+            self.notes.list(position, &text, message);
         }
         let mut all = Vec::new();
         for name in names {
@@ -134,7 +134,7 @@ impl Includes<'_> {
                     Err(_) if STANDARD_FILES.contains(&name.rsplit('/').next().unwrap_or_default()) => {
                         self.notes.skip(&text, "a standard file that is missing here");
                     }
-                    Err(error) => return Ok(self.unreadable(place, &text, &error)),
+                    Err(error) => return Ok(self.unreadable(position, &text, &error)),
                 }
             }
             all.extend(self.files.get(&name).cloned());
@@ -143,13 +143,13 @@ impl Includes<'_> {
         Ok(Some(all))
     }
 
-    fn unreadable<T>(&mut self, place: &SourceLine, setting: &str, error: &io::Error) -> Option<T> {
+    fn unreadable<T>(&mut self, position: &SourceLine, setting: &str, error: &io::Error) -> Option<T> {
         let message = format!(
             "this cannot be read ({}) and may refuse requests, so the applications behind it are left out: run `nginx -T \
              | scrimp migrate -` as root",
             shown(&error.to_string())
         );
-        self.notes.list(place, setting, message);
+        self.notes.list(position, setting, message);
         None
     }
 
@@ -224,7 +224,7 @@ mod tests {
         let disk: BTreeMap<&str, &str> = disk.iter().copied().collect();
         let mut notes = Notes::default();
         let all = expand(&[(Arc::from(name), text.to_owned())], &disk, &mut notes)?;
-        let all: Vec<String> = all.iter().map(|one| format!("{}:{}", one.place, one.text())).collect();
+        let all: Vec<String> = all.iter().map(|one| format!("{}:{}", one.position, one.text())).collect();
         Ok((all.join("; "), notes.findings.iter().map(ToString::to_string).collect()))
     }
 

@@ -112,14 +112,14 @@ impl Values {
 
     /// Translates a directive. Returns whether it is one of these.
     pub(super) fn apply(&mut self, directive: &Directive, definitions: &Definitions<'_>, plan: &mut Plan) -> bool {
-        let (place, text, value) = (&directive.place, directive.text(), directive.arg(0));
+        let (position, text, value) = (&directive.position, directive.text(), directive.arg(0));
         let result = match directive.name.as_str() {
             "client_max_body_size" => size(value).ok_or("this is not a size: set `max-body` yourself").map(|bytes| {
                 self.keys.max_body = NonZeroU64::new(bytes);
-                self.large_body = (bytes == 0 || bytes > TEMPORARY_BYTES).then(|| (place.clone(), text.clone()));
+                self.large_body = (bytes == 0 || bytes > TEMPORARY_BYTES).then(|| (position.clone(), text.clone()));
             }),
             "proxy_read_timeout" | "grpc_read_timeout" => {
-                self.keys.response_timeout = plan.time(place, &text, "response-timeout", duration(value));
+                self.keys.response_timeout = plan.time(position, &text, "response-timeout", duration(value));
                 Ok(())
             }
             "add_header" => self.add_header(value, directive.arg(1)),
@@ -127,7 +127,7 @@ impl Values {
             "expires" => self.expire(directive),
             "limit_req" => self.limit(directive, definitions),
             "auth_basic" => {
-                self.login = (value != "off").then(|| (LineId::of(directive), place.clone()));
+                self.login = (value != "off").then(|| (LineId::of(directive), position.clone()));
                 Ok(())
             }
             "auth_basic_user_file" => {
@@ -141,7 +141,7 @@ impl Values {
             _ => return false,
         };
         if let Err(message) = result {
-            plan.notes.list(place, &text, message);
+            plan.notes.list(position, &text, message);
         }
         true
     }
@@ -209,10 +209,10 @@ impl Values {
 
     /// Notes a limit on uploads that scrimp cannot reach while it buffers them.
     pub(super) fn check_buffering(&self, plan: &mut Plan) {
-        if let Some((place, text)) = &self.large_body {
+        if let Some((position, text)) = &self.large_body {
             let message = "scrimp buffers uploads in temporary files, 1GiB for all together: for larger ones, raise \
                            lb.temporary-files.max-size, or set buffer-requests = false";
-            plan.notes.list(place, text, message);
+            plan.notes.list(position, text, message);
         }
     }
 
@@ -225,14 +225,14 @@ impl Values {
             let value = more.map_or_else(|| expires.clone(), |more| format!("{expires}, {}", more.value()));
             header("Cache-Control", &value).into_iter().for_each(|header| keys.set_header(header));
         }
-        let Some((id, place)) = &self.login else { return (keys, enforced) };
+        let Some((id, position)) = &self.login else { return (keys, enforced) };
         match read_users(definitions.disk, &self.users_file) {
             Ok(users) => {
                 if self.needs_only_one && self.deny.is_some() {
                     let message = "scrimp asks for both the address and the password, not for one of them";
-                    plan.notes.list(place, "satisfy any", message);
+                    plan.notes.list(position, "satisfy any", message);
                 }
-                plan.add_users(place, "auth_basic", &users, &self.users_file);
+                plan.add_users(position, "auth_basic", &users, &self.users_file);
                 keys.users = Some(users);
                 enforced.push(*id);
             }
@@ -242,7 +242,7 @@ impl Values {
                      Write its lines with `scrimp password NAME`, and run this again",
                     shown(&self.users_file)
                 );
-                plan.notes.list(place, "auth_basic", message);
+                plan.notes.list(position, "auth_basic", message);
             }
         }
         (keys, enforced)

@@ -139,7 +139,7 @@ impl Addresses {
                 }
                 Some(_) => continue,
             };
-            plan.notes.list(&directive.place, &directive.text(), message);
+            plan.notes.list(&directive.position, &directive.text(), message);
         }
         all.iter().copied().filter(can_open).collect()
     }

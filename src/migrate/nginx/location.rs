@@ -89,8 +89,8 @@ impl<'a, 'd> Locations<'a, 'd> {
             Some(target) => self.proxied(location, &matcher, target, &scope, site),
             None => self.without_backend(location, &matcher, &scope, site),
         };
-        let is_placed = route.is_some_and(|route| self.place(location, &matcher, around, route, site));
-        if has_backend && !is_placed {
+        let is_added = route.is_some_and(|route| self.add_location(location, &matcher, around, route, site));
+        if has_backend && !is_added {
             self.leave_out(location, around, site);
         }
         let around = if let Matcher::Prefix(path) = matcher { path } else { around };
@@ -102,11 +102,11 @@ impl<'a, 'd> Locations<'a, 'd> {
     /// Adds the routes of the regular expressions, which depend on all others. Returns the paths without a last slash.
     pub(super) fn finish(mut self, site: &mut Site) -> Vec<OpenEnd> {
         for (location, around, route) in std::mem::take(&mut self.patterns) {
-            if !self.place_pattern(location, around, &route, site) {
+            if !self.add_pattern(location, around, &route, site) {
                 if route.serves_files() {
-                    self.plan.notes.list(&route.place, &route.setting, NO_FILES);
+                    self.plan.notes.list(&route.position, &route.setting, NO_FILES);
                 } else {
-                    self.plan.notes.list(&route.place, &route.setting, NO_PATTERNS);
+                    self.plan.notes.list(&route.position, &route.setting, NO_PATTERNS);
                     self.leave_out(location, around, site);
                 }
             }
@@ -115,7 +115,7 @@ impl<'a, 'd> Locations<'a, 'd> {
     }
 
     /// Gives a route the path of its location, and adds it. Returns whether scrimp has such a path.
-    fn place(
+    fn add_location(
         &mut self,
         location: &'d Directive,
         matcher: &Matcher<'_>,
@@ -129,7 +129,7 @@ impl<'a, 'd> Locations<'a, 'd> {
         };
         let Ok(path) = path.parse::<PathPrefix>() else {
             let message = "scrimp has no such path rules, so this is left out: use plain letters, digits, - . _ and ~";
-            self.plan.notes.list(&route.place, &route.setting, message);
+            self.plan.notes.list(&route.position, &route.setting, message);
             return false;
         };
         self.push(Route { path, is_exact: matches!(matcher, Matcher::Exact(_)), ..route }, site);
@@ -138,14 +138,14 @@ impl<'a, 'd> Locations<'a, 'd> {
 
     fn push(&mut self, route: Route, site: &mut Site) {
         if !route.path.as_str().ends_with('/') && !route.is_exact && !route.serves_files() {
-            self.open_ends.push((route.place.clone(), route.setting.clone(), route.path.clone()));
+            self.open_ends.push((route.position.clone(), route.setting.clone(), route.path.clone()));
         }
         site.routes.push(route);
     }
 
     /// Adds the routes of a regular expression that only lists prefixes. One whose requests reach the same backends
     /// anyway needs none. Returns whether it is one of these.
-    fn place_pattern(&mut self, location: &Directive, around: &str, route: &Route, site: &mut Site) -> bool {
+    fn add_pattern(&mut self, location: &Directive, around: &str, route: &Route, site: &mut Site) -> bool {
         let Matcher::Pattern(text) = matcher(location) else { return false };
         // In nginx, a pattern wins over longer prefixes, and loses to `^~` and to earlier patterns.
         let is_rival = |start: &str, other: &Route| {
@@ -180,7 +180,7 @@ impl<'a, 'd> Locations<'a, 'd> {
             return false;
         };
         for twin in twins.iter().filter(|twin| twin.keys != route.keys) {
-            self.plan.notes.list(&route.place, &route.setting, same_values(&twin.setting));
+            self.plan.notes.list(&route.position, &route.setting, same_values(&twin.setting));
         }
         true
     }
@@ -188,9 +188,9 @@ impl<'a, 'd> Locations<'a, 'd> {
     /// Records a location with a backend that became no route. It is protection: the backend may check a login.
     fn leave_out(&mut self, location: &Directive, around: &str, site: &mut Site) {
         let Some((paths, extent)) = guards::paths(&matcher(location), around) else { return };
-        let (place, id) = (&location.place, LineId::LEFT_OUT);
+        let (position, id) = (&location.position, LineId::LEFT_OUT);
         site.guards.extend(paths.into_iter().map(|path| Guard {
-            place: place.clone(),
+            position: position.clone(),
             setting: location.text(),
             id,
             path,
@@ -205,7 +205,7 @@ impl<'a, 'd> Locations<'a, 'd> {
         for condition in block.iter().filter(|directive| directive.name == "if") {
             match https_redirect(condition, &site.domains) {
                 Some(hosts) => self.plan.add_redirect(
-                    &condition.place,
+                    &condition.position,
                     &condition.text(),
                     site,
                     hosts,
@@ -245,7 +245,7 @@ impl<'a, 'd> Locations<'a, 'd> {
             scope = self.enter(target.block, self.server, site);
             scope.values.follow(&own.values);
             for files in location.inner().iter().filter(|one| one.name == "try_files" && one.text().contains('$')) {
-                self.plan.notes.list(&files.place, &files.text(), FILES_FIRST);
+                self.plan.notes.list(&files.position, &files.text(), FILES_FIRST);
             }
         }
         let (protocol, host, uri) = split(pass, self.plan)?;
@@ -255,18 +255,18 @@ impl<'a, 'd> Locations<'a, 'd> {
         if let Some(rewrite) = rewrite.or_else(|| (!uri.is_empty() && uri != path && !is_stripped).then_some(pass)) {
             let message = "scrimp only strips the path of an application, so this location is left out: let the application \
                            serve the path that clients see, and add an [[app]] with `path`";
-            self.plan.notes.list(&rewrite.place, &rewrite.text(), message);
+            self.plan.notes.list(&rewrite.position, &rewrite.text(), message);
             return None;
         }
         let upstream = upstream(self.upstreams, pass, host, protocol, self.plan)?;
         if !scope.passes_host() {
             let message = "nginx sent the upstream's name as Host, and scrimp sends the client's: let the application \
                            accept that";
-            self.plan.notes.list(&pass.place, &pass.text(), message);
+            self.plan.notes.list(&pass.position, &pass.text(), message);
         }
         if protocol.is_tls() {
             let verify = Setting::Text(if scope.verifies { "on" } else { "off" }.to_owned());
-            self.plan.set(&pass.place, &pass.text(), "lb.backend-tls", "verify", verify);
+            self.plan.set(&pass.position, &pass.text(), "lb.backend-tls", "verify", verify);
         }
         if !scope.streams_requests {
             scope.values.check_buffering(self.plan);
@@ -277,14 +277,14 @@ impl<'a, 'd> Locations<'a, 'd> {
     /// Returns a route with the values of a scope. `stripped` is the prefix that the upstream does not get.
     fn route(&mut self, location: &Directive, upstream: Upstream, stripped: Option<&str>, scope: &Scope<'_>) -> Route {
         let (mut keys, enforced) = scope.values.keys(scope.definitions, self.plan);
-        keys.fit_headers(&location.place, &mut self.plan.notes);
+        keys.fit_headers(&location.position, &mut self.plan.notes);
         Route {
             stripped: stripped.and_then(|path| path.parse().ok()),
             compress: scope.compress,
             streams_requests: scope.streams_requests,
             keys,
             enforced,
-            ..Route::new(location.place.clone(), location.text(), upstream)
+            ..Route::new(location.position.clone(), location.text(), upstream)
         }
     }
 
@@ -307,12 +307,12 @@ impl<'a, 'd> Locations<'a, 'd> {
         scope: &Scope<'a>,
         site: &mut Site,
     ) -> Option<Route> {
-        let (place, text, block) = (&location.place, location.text(), location.inner());
+        let (position, text, block) = (&location.position, location.text(), location.inner());
         let is_whole = matches!(matcher, Matcher::Prefix("/"));
         let answers = block.iter().filter(|one| one.name != "if");
         let mut redirects = answers.filter_map(|one| Some((one, https_redirect(one, &site.domains)?)));
         if let Some((redirect, hosts)) = redirects.find(|(_, hosts)| is_whole || *hosts == site.domains) {
-            self.plan.add_redirect(&redirect.place, &redirect.text(), site, hosts, answer::is_permanent(redirect));
+            self.plan.add_redirect(&redirect.position, &redirect.text(), site, hosts, answer::is_permanent(redirect));
             return None;
         }
         if answer::redirect(block, matcher).is_some_and(|one| site.add_move(one)) {
@@ -338,7 +338,7 @@ impl<'a, 'd> Locations<'a, 'd> {
         } else {
             NO_FILES
         };
-        self.plan.notes.list(place, &text, message);
+        self.plan.notes.list(position, &text, message);
         None
     }
 }
@@ -354,7 +354,7 @@ fn split<'d>(pass: &'d Directive, plan: &mut Plan) -> Option<(Protocol, &'d str,
         ("proxy_pass", "https") => Protocol::Https,
         _ => {
             let message = "scrimp speaks http, https and gRPC to applications: add an [[app]] yourself";
-            plan.notes.list(&pass.place, &pass.text(), message);
+            plan.notes.list(&pass.position, &pass.text(), message);
             return None;
         }
     };

@@ -14,7 +14,7 @@ pub(super) const DEPTH_MAX: usize = 64;
 /// A directive with its arguments and its block, if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Directive {
-    pub(crate) place: SourceLine,
+    pub(crate) position: SourceLine,
     pub(crate) name: String,
     pub(crate) args: Vec<String>,
     pub(crate) block: Option<Vec<Self>>,
@@ -57,13 +57,13 @@ struct Parser<'t> {
 }
 
 impl Parser<'_> {
-    fn place(&self) -> SourceLine {
+    fn position(&self) -> SourceLine {
         SourceLine { file: Arc::clone(self.file), line: self.line }
     }
 
     fn error<T>(&self, message: &str) -> Result<T, MigrateError> {
         let message = format!("this is not nginx's configuration: {message}");
-        Err(MigrateError::Syntax { place: self.place(), message })
+        Err(MigrateError::Syntax { position: self.position(), message })
     }
 
     fn next(&mut self) -> Option<char> {
@@ -76,18 +76,18 @@ impl Parser<'_> {
     fn block(&mut self) -> Result<Vec<Directive>, MigrateError> {
         // The blocks that are open, each with the directive that it belongs to.
         let mut open: Vec<(Directive, Vec<Directive>)> = Vec::new();
-        let (mut block, mut words, mut place) = (Vec::new(), VecDeque::new(), self.place());
+        let (mut block, mut words, mut position) = (Vec::new(), VecDeque::new(), self.position());
         while let Some(token) = self.token()? {
             if let Token::Word(word) = token {
                 if words.is_empty() {
-                    place = self.place();
+                    position = self.position();
                 }
                 words.push_back(word);
                 continue;
             }
             let name = words.pop_front();
             let args = std::mem::take(&mut words).into();
-            let directive = |name| Directive { place: place.clone(), name, args, block: None };
+            let directive = |name| Directive { position: position.clone(), name, args, block: None };
             match (token, name) {
                 (Token::End, Some(name)) => block.push(directive(name)),
                 (Token::Open, Some(name)) if name.ends_with("_by_lua_block") => {
@@ -110,7 +110,7 @@ impl Parser<'_> {
             (None, None) => Ok(block),
             (Some(_), _) => self.error("a semicolon is missing at the end"),
             (None, Some((directive, _))) => {
-                self.error(&format!("the block of line {} has no }}", directive.place.line))
+                self.error(&format!("the block of line {} has no }}", directive.position.line))
             }
         }
     }
@@ -198,7 +198,7 @@ mod tests {
         fn show(block: &[Directive]) -> String {
             let one = |directive: &Directive| {
                 let inner = directive.block.as_ref().map(|block| format!(" {{{}}}", show(block))).unwrap_or_default();
-                format!("{}:{}{inner}", directive.place, directive.text())
+                format!("{}:{}{inner}", directive.position, directive.text())
             };
             block.iter().map(one).collect::<Vec<_>>().join("; ")
         }

@@ -78,7 +78,7 @@ impl<'a> Scope<'a> {
     }
 
     fn apply(&mut self, directive: &Directive, plan: &mut Plan) {
-        let (place, text, value) = (&directive.place, directive.text(), directive.arg(0));
+        let (position, text, value) = (&directive.position, directive.text(), directive.arg(0));
         match directive.name.as_str() {
             "proxy_ssl_verify" | "grpc_ssl_verify" => self.verifies = value == "on",
             "set_real_ip_from" => trust(directive, plan),
@@ -87,19 +87,19 @@ impl<'a> Scope<'a> {
             "proxy_set_header" | "grpc_set_header" => self.request_header(directive, plan),
             "root" => value.clone_into(&mut self.root),
             "autoindex" if value == "on" => {
-                plan.notes.list(place, &text, "scrimp lists no directories: add an index.html");
+                plan.notes.list(position, &text, "scrimp lists no directories: add an index.html");
             }
             "access_log" if value != "off" => {
                 let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see monitoring.md";
-                plan.notes.list(place, &text, message);
+                plan.notes.list(position, &text, message);
             }
             "proxy_redirect" if matches!(value, "off" | "default") => plan.notes.skip(&text, BY_ITSELF),
-            "proxy_redirect" => plan.notes.list(place, &text, NO_CHANGES),
+            "proxy_redirect" => plan.notes.list(position, &text, NO_CHANGES),
             "real_ip_header" if ["x-forwarded-for", "proxy_protocol"].contains(&&*value.to_ascii_lowercase()) => {}
             "real_ip_header" => {
                 let message =
                     "scrimp takes the client's address only from X-Forwarded-For: let the proxy in front send that";
-                plan.notes.list(place, &text, message);
+                plan.notes.list(position, &text, message);
             }
             _ => {
                 if !self.values.apply(directive, self.definitions, plan) && !global(directive, self.depth > 1, plan) {
@@ -126,14 +126,14 @@ impl<'a> Scope<'a> {
                   application do without this header"
             }
         };
-        plan.notes.list(&directive.place, &directive.text(), message);
+        plan.notes.list(&directive.position, &directive.text(), message);
     }
 }
 
 /// Translates the directives that belong to the whole balancer. Returns whether this is one of them. `is_local` says
 /// whether it is in a server or location.
 pub(super) fn global(directive: &Directive, is_local: bool, plan: &mut Plan) -> bool {
-    let (place, text, value) = (&directive.place, directive.text(), directive.arg(0));
+    let (position, text, value) = (&directive.position, directive.text(), directive.arg(0));
     let timeouts = [
         ("proxy_connect_timeout", "connect"),
         ("grpc_connect_timeout", "connect"),
@@ -143,13 +143,13 @@ pub(super) fn global(directive: &Directive, is_local: bool, plan: &mut Plan) -> 
         ("send_timeout", "body-progress"),
     ];
     if let Some((_, key)) = timeouts.iter().find(|(name, _)| *name == directive.name) {
-        plan.set_time(place, &text, key, duration(value), is_local);
+        plan.set_time(position, &text, key, duration(value), is_local);
         return true;
     }
     match directive.name.as_str() {
         "proxy_send_timeout" | "grpc_send_timeout" => {
             plan.notes.list(
-                place,
+                position,
                 &text,
                 "this is not copied: scrimp has no timeout of its own for sending to a backend",
             );
@@ -159,17 +159,17 @@ pub(super) fn global(directive: &Directive, is_local: bool, plan: &mut Plan) -> 
             let all = line.saturating_mul(value.parse().unwrap_or(4));
             if is_local || line < 256 || !(1024..=1 << 20).contains(&all) {
                 plan.notes.list(
-                    place,
+                    position,
                     &text,
                     "this became lb.limits, which hold for all applications and are at most 1MiB",
                 );
             }
             let clamp = |bytes: u64, least| Setting::Number(bytes.clamp(least, 1 << 20));
-            plan.set(place, &text, "lb.limits", "header-bytes", clamp(all.max(line), 1024));
-            plan.set(place, &text, "lb.limits", "target-bytes", clamp(line, 256));
+            plan.set(position, &text, "lb.limits", "header-bytes", clamp(all.max(line), 1024));
+            plan.set(position, &text, "lb.limits", "target-bytes", clamp(line, 256));
         }
         "proxy_ssl_trusted_certificate" if value.starts_with('/') => {
-            plan.set(place, &text, "lb.backend-tls", "ca", Setting::Text(value.to_owned()));
+            plan.set(position, &text, "lb.backend-tls", "ca", Setting::Text(value.to_owned()));
         }
         _ => return false,
     }
@@ -181,7 +181,7 @@ fn trust(directive: &Directive, plan: &mut Plan) {
     let network = directive.arg(0);
     if network.parse::<IpNet>().is_err() && network.parse::<IpAddr>().is_err() {
         let message = "add the address of this proxy to lb.trusted-proxies yourself";
-        return plan.notes.list(&directive.place, &directive.text(), message);
+        return plan.notes.list(&directive.position, &directive.text(), message);
     }
     let table = plan.settings.entry("lb").or_default();
     let Setting::Texts(all) = table.entry("trusted-proxies").or_insert_with(|| Setting::Texts(Vec::new())) else {

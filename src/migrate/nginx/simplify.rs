@@ -115,7 +115,7 @@ fn file_conditions(block: &mut Vec<Directive>, notes: &mut Notes) {
         && let Some(condition) = block.iter_mut().find(|one| is_fallback(one))
         && let Some(pass) = condition.inner().iter().find(is_pass).cloned()
     {
-        notes.list(&condition.place, &condition.text(), FILES_FIRST);
+        notes.list(&condition.position, &condition.text(), FILES_FIRST);
         *condition = pass;
         block.retain(|one| !(tests(one, ["-f", "-e"], "$request_filename") && has_only(one, "rewrite")));
     }
@@ -125,7 +125,7 @@ fn file_conditions(block: &mut Vec<Directive>, notes: &mut Notes) {
             && one.text().matches('$').count() == 1;
         if is_maintenance {
             let message = "scrimp looks for no such file: stop the application instead, and set lb.error-page";
-            notes.list(&one.place, &one.text(), message);
+            notes.list(&one.position, &one.text(), message);
         }
         !is_maintenance
     });

@@ -35,14 +35,14 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
             Err(line) => {
                 let message = "this may refuse clients, so its server is left out: add an [[app]] that names them in \
                                `clients`, or remove this line and run this again";
-                plan.notes.list(&line.place, &line.text(), message);
+                plan.notes.list(&line.position, &line.text(), message);
                 plan.has_lost_backends = true;
                 continue;
             }
         };
         let ports = addresses.ports(inner, plan);
         let Some(pass) = inner.iter().find(|directive| directive.name == "proxy_pass") else {
-            plan.notes.list(&server.place, "server", "this server passes nothing on: it is left out");
+            plan.notes.list(&server.position, "server", "this server passes nothing on: it is left out");
             continue;
         };
         // Settings of `stream` count for servers without their own.
@@ -55,7 +55,7 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
                 plan.has_lost_backends = true;
                 let message =
                     "scrimp ends TLS only for HTTP, so this port is left out: let the application speak TLS itself";
-                plan.notes.list(&pass.place, &pass.text(), message);
+                plan.notes.list(&pass.position, &pass.text(), message);
                 continue;
             }
             let protocol = match port {
@@ -65,7 +65,7 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
             };
             if protocol == Protocol::Tls {
                 let verify = Setting::Text(if is_on("proxy_ssl_verify") { "on" } else { "off" }.to_owned());
-                plan.set(&pass.place, &pass.text(), "lb.backend-tls", "verify", verify);
+                plan.set(&pass.position, &pass.text(), "lb.backend-tls", "verify", verify);
             }
             let Some(mut upstream) = upstream(&upstreams, pass, pass.arg(0), protocol, plan) else {
                 plan.has_lost_backends = true;
@@ -77,11 +77,11 @@ pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) 
             if upstream.name.is_empty() {
                 upstream.name = format!("{protocol}-{}", port.port);
             }
-            let route = Route::new(pass.place.clone(), pass.text(), upstream);
+            let route = Route::new(pass.position.clone(), pass.text(), upstream);
             if clients.is_any() {
                 let message = "nginx let all clients use this port, so it gets clients = \"any\": remove that if only \
                                private networks and members need it";
-                plan.notes.list(&pass.place, &pass.text(), message);
+                plan.notes.list(&pass.position, &pass.text(), message);
             }
             let (ports, clients) = (vec![(port.port, false)], Some(clients.clone()));
             plan.add_site(Site { ports, routes: vec![route], clients, ..Site::default() });
@@ -107,11 +107,11 @@ fn clients<'d>(server: &'d [Directive], stream: &'d [Directive]) -> Result<Clien
 /// Translates the directives of one level that do not belong to one application.
 fn notes(block: &[Directive], is_local: bool, plan: &mut Plan) {
     for directive in block {
-        let (place, text) = (&directive.place, directive.text());
+        let (position, text) = (&directive.position, directive.text());
         match directive.name.as_str() {
             "proxy_timeout" => {
-                plan.set_time(place, &text, "tcp-idle", scope::duration(directive.arg(0)), is_local);
-                plan.set_time(place, &text, "udp-idle", scope::duration(directive.arg(0)), is_local);
+                plan.set_time(position, &text, "tcp-idle", scope::duration(directive.arg(0)), is_local);
+                plan.set_time(position, &text, "udp-idle", scope::duration(directive.arg(0)), is_local);
             }
             "proxy_responses" if directive.arg(0) != "0" => {
                 plan.notes.skip(&text, "scrimp ends UDP flows after a pause");

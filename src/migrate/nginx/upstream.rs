@@ -45,16 +45,16 @@ pub(super) fn upstream(
     if let ([socket], Transport::Http) = (addresses.as_slice(), protocol.transport())
         && is_socket(socket)
     {
-        plan.notes.list(&pass.place, &pass.text(), crate::backend::SOCKET);
+        plan.notes.list(&pass.position, &pass.text(), crate::backend::SOCKET);
         return Some(upstream.with_local(Local::Socket((*socket).to_owned())));
     }
     match all.get(target) {
         Some(block) => members(block, port, &mut upstream, plan),
-        None => upstream.backends.extend(Backend::read(&pass.place, target, port, 1, &mut plan.notes)),
+        None => upstream.backends.extend(Backend::read(&pass.position, target, port, 1, &mut plan.notes)),
     }
     if upstream.backends.is_empty() {
         let message = "no address of a backend is left for this: add an [[app]] yourself, see settings.md";
-        plan.notes.list(&pass.place, &pass.text(), message);
+        plan.notes.list(&pass.position, &pass.text(), message);
         return None;
     }
     Some(upstream)
@@ -62,7 +62,7 @@ pub(super) fn upstream(
 
 fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Plan) {
     for directive in block.inner() {
-        let (place, text) = (&directive.place, directive.text());
+        let (position, text) = (&directive.position, directive.text());
         let argument = |text: &str| directive.args.iter().any(|argument| argument == text);
         let policy = match directive.name.as_str() {
             "server" => {
@@ -75,16 +75,16 @@ fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Pl
             "random" if argument("two") => PolicyName::TwoChoices,
             "random" => PolicyName::Random,
             "sticky" | "sticky_cookie_insert" => {
-                plan.notes.list(place, &text, crate::backend::OWN_COOKIE);
+                plan.notes.list(position, &text, crate::backend::OWN_COOKIE);
                 PolicyName::Cookie
             }
             "hash" if directive.arg(0).starts_with("$cookie_") => {
-                plan.notes.list(place, &text, crate::backend::OWN_COOKIE);
+                plan.notes.list(position, &text, crate::backend::OWN_COOKIE);
                 PolicyName::Cookie
             }
             "hash" => {
                 let message = "scrimp hashes only the client's address: that is policy = \"hash\"";
-                plan.notes.list(place, &text, message);
+                plan.notes.list(position, &text, message);
                 PolicyName::Hash
             }
             _ => {
@@ -98,7 +98,7 @@ fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Pl
 
 /// Returns one member of an upstream. Returns `None` for those that scrimp should not use.
 fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend> {
-    let (place, text) = (&directive.place, directive.text());
+    let (position, text) = (&directive.position, directive.text());
     let mut weight = 1;
     for argument in directive.args.iter().skip(1) {
         match argument.split_once('=').unwrap_or((argument, "")) {
@@ -112,15 +112,15 @@ fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend>
             }
             ("backup", _) => {
                 let message = "this spare is left out: add it to `backends` with \",priority=1\"";
-                plan.notes.list(place, &text, message);
+                plan.notes.list(position, &text, message);
                 return None;
             }
             ("max_conns", _) => {
                 let message = "set `connections` in the [[app]]: it limits the open requests of each backend";
-                plan.notes.list(place, &text, message);
+                plan.notes.list(position, &text, message);
             }
-            _ => plan.notes.list(place, &text, format!("scrimp has nothing like {}", shown(argument))),
+            _ => plan.notes.list(position, &text, format!("scrimp has nothing like {}", shown(argument))),
         }
     }
-    Backend::read(place, directive.arg(0), port, weight, &mut plan.notes)
+    Backend::read(position, directive.arg(0), port, weight, &mut plan.notes)
 }

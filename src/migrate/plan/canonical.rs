@@ -13,7 +13,7 @@ const OTHER_HOST: &str = "`canonical` redirects all other domains of an applicat
 /// Hosts whose requests the old server redirected to the same path at another host.
 #[derive(Debug, Clone)]
 pub(super) struct Alias {
-    place: SourceLine,
+    position: SourceLine,
     setting: String,
     from: Vec<DomainPattern>,
     to: Hostname,
@@ -23,21 +23,35 @@ pub(super) struct Alias {
 
 impl Plan {
     /// Adds a redirect of the hosts of `site` to the host `to`.
-    pub(crate) fn add_alias(&mut self, place: &SourceLine, setting: &str, site: &Site, to: &str, is_permanent: bool) {
+    pub(crate) fn add_alias(
+        &mut self,
+        position: &SourceLine,
+        setting: &str,
+        site: &Site,
+        to: &str,
+        is_permanent: bool,
+    ) {
         let has_usual_ports = site.ports.iter().all(|(port, _)| [HTTP, HTTPS].contains(port));
         let Some(to) = to.parse::<Hostname>().ok().filter(|_| has_usual_ports && !site.domains.is_empty()) else {
-            return self.notes.list(place, setting, OTHER_HOST);
+            return self.notes.list(position, setting, OTHER_HOST);
         };
         let own = DomainPattern::Exact(to.clone());
         let from = site.domains.iter().filter(|domain| **domain != own).cloned().collect();
         let has_tls = site.ports.iter().any(|(_, is_tls)| *is_tls);
-        self.aliases.push(Alias { place: place.clone(), setting: setting.to_owned(), from, to, has_tls, is_permanent });
+        self.aliases.push(Alias {
+            position: position.clone(),
+            setting: setting.to_owned(),
+            from,
+            to,
+            has_tls,
+            is_permanent,
+        });
     }
 
     /// Gives the redirected hosts to the applications of their target, if these have no other domain.
     pub(super) fn apply_aliases(&mut self) {
         let aliases = std::mem::take(&mut self.aliases);
-        for Alias { place, setting, from, to, is_permanent, .. } in &aliases {
+        for Alias { position, setting, from, to, is_permanent, .. } in &aliases {
             let target = DomainPattern::Exact(to.clone());
             let is_target =
                 |one: &Service| [HTTP, HTTPS].contains(&one.app.listen) && one.app.domains.contains(&target);
@@ -47,17 +61,17 @@ impl Plan {
                 is_redirecting || (is_free && (!is_target(one) || one.app.domains.len() == 1))
             };
             if !self.services.iter().any(is_target) || !self.services.iter().all(fits) {
-                self.notes.list(place, setting, OTHER_HOST);
+                self.notes.list(position, setting, OTHER_HOST);
                 continue;
             }
             if !is_permanent {
-                self.notes.list(place, setting, PERMANENT);
+                self.notes.list(position, setting, PERMANENT);
             }
             let has_tls = |host| aliases.iter().any(|alias| alias.has_tls && alias.from.contains(host));
             for service in self.services.iter_mut().filter(|one| is_target(one)) {
                 if service.is_secure && !from.iter().all(has_tls) {
                     let message = "scrimp redirects to HTTPS first, so these hosts need a certificate too";
-                    self.notes.list(place, setting, message);
+                    self.notes.list(position, setting, message);
                 }
                 service.app.domains.extend(from.iter().cloned());
                 service.app.settings_mut().canonical = Some(to.clone());

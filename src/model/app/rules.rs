@@ -10,7 +10,7 @@
 //! settings.headers = vec![ResponseHeader::new("X-Frame-Options", "DENY")?].try_into()?;
 //! settings.rules.push(Rule { rate: Some("5/m".parse()?), ..Rule::new("/login".parse()?) });
 //! app.normalize();
-//! for Mistake { rule, key, message } in app.check() { ... }
+//! for RuleError { rule, key, message } in app.check() { ... }
 //!
 //! // A request. `HttpRoutes::route` has refused unclear paths already.
 //! let Some(table) = &pool.rules else { return };
@@ -33,7 +33,7 @@ use std::fmt;
 use std::num::{NonZeroU32, NonZeroU64};
 use std::str::FromStr;
 
-pub use check::{Mistake, PATHS_MAX, RULES_MAX};
+pub use check::{PATHS_MAX, RULES_MAX, RuleError};
 pub use headers::{ResponseHeader, ResponseHeaders};
 pub use rate::{Period, Rate};
 pub use redirect::Redirect;

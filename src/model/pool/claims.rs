@@ -321,10 +321,10 @@ impl<'a> Assignment<'a> {
         ready.retain(|ready| ready.health == health);
         ready.sort_by_key(|ready| (ready.backend.address, ready.backend.priority));
         ready.dedup_by_key(|ready| ready.backend.address);
-        let (mut ready, spares): (Vec<_>, Vec<_>) =
+        let (mut ready, backups): (Vec<_>, Vec<_>) =
             ready.into_iter().partition(|ready| ready.backend.priority == priority);
-        let mut spares: Vec<Arc<Backend>> = spares.into_iter().map(|ready| ready.backend).collect();
-        spares.sort_by_key(|spare| spare.priority);
+        let mut backups: Vec<Arc<Backend>> = backups.into_iter().map(|ready| ready.backend).collect();
+        backups.sort_by_key(|backup| backup.priority);
         let serving: Vec<&AppSettings> = ready.iter().map(|ready| &*ready.backend.settings).collect();
         let settings = AppSettings::of_pool(&claim.offered, &serving, self.policy);
         let policy = settings.policy.unwrap_or(self.policy);
@@ -344,7 +344,7 @@ impl<'a> Assignment<'a> {
                 && pool.site == site
                 && pool.rules == rules
                 && pool.is_last_resort == is_last_resort
-                && (&pool.backends, &pool.spares, &pool.ejection) == (&backends, &spares, &ejection)
+                && (&pool.backends, &pool.backups, &pool.ejection) == (&backends, &backups, &ejection)
         };
         let pools = self.pools.entry(app.clone()).or_default();
         if let Some(same) = pools.iter().find(|pool| is_same(pool)) {
@@ -365,7 +365,7 @@ impl<'a> Assignment<'a> {
                     settings: Arc::new(settings),
                     rules,
                     backends,
-                    spares,
+                    backups,
                     is_last_resort,
                     ejection,
                     balancer,

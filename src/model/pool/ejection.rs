@@ -18,17 +18,17 @@ pub struct Ejection {
     pub ejected: Vec<Arc<Backend>>,
     experiments: Vec<(Arc<Backend>, Arc<Experiment>)>,
     /// With sticky sessions, while there are experiments: the choice among all backends, also the ejected ones.
-    homes: Option<Box<Homes>>,
+    sticky: Option<Box<StickyTable>>,
 }
 
 /// Finds the backend to which a client with sticky sessions belongs.
 #[derive(Debug)]
-struct Homes {
+struct StickyTable {
     backends: Vec<Arc<Backend>>,
     balancer: Balancer,
 }
 
-impl Homes {
+impl StickyTable {
     fn new(policy: PolicyName, backends: Vec<Arc<Backend>>) -> Self {
         Self { balancer: Balancer::new(policy, &backends), backends }
     }
@@ -39,7 +39,7 @@ impl Homes {
     }
 }
 
-/// `homes` follows from the backends and the policy of the pool.
+/// `sticky` follows from the backends and the policy of the pool.
 impl PartialEq for Ejection {
     fn eq(&self, other: &Self) -> bool {
         (&self.ejected, &self.experiments) == (&other.ejected, &other.experiments)
@@ -58,12 +58,13 @@ impl Ejection {
             outliers.extend(findings.outliers.get(&key).map(|outlier| (outlier.since, Arc::clone(backend))));
             experiments.extend(findings.experiments.get(&key).map(|one| (Arc::clone(backend), Arc::clone(one))));
         }
-        let homes = (policy.is_sticky() && !experiments.is_empty())
-            .then(|| Box::new(Homes::new(policy, ready.iter().map(|ready| Arc::clone(&ready.backend)).collect())));
+        let sticky = (policy.is_sticky() && !experiments.is_empty()).then(|| {
+            Box::new(StickyTable::new(policy, ready.iter().map(|ready| Arc::clone(&ready.backend)).collect()))
+        });
         outliers.sort_by_key(|(since, _)| *since);
         let ejected: Vec<_> = outliers.into_iter().take(ready.len() / 2).map(|(_, backend)| backend).collect();
         ready.retain(|ready| !ejected.iter().any(|backend| Arc::ptr_eq(backend, &ready.backend)));
-        Self { ejected, experiments, homes }
+        Self { ejected, experiments, sticky }
     }
 
     #[inline]
@@ -77,10 +78,10 @@ impl Pool {
     /// sessions takes part only in the experiment of its own backend.
     #[cold]
     pub(super) fn pick_for_experiment(&self, client: IpAddr, cookie: Option<Cookie>) -> Option<Lease> {
-        let Ejection { experiments, homes, .. } = &self.ejection;
+        let Ejection { experiments, sticky, .. } = &self.ejection;
         let (backend, experiment) = experiments.iter().find(|(backend, experiment)| {
-            experiment.wants(client, homes.is_some())
-                && homes.as_ref().is_none_or(|homes| homes.of(client, cookie) == Some(backend.address))
+            experiment.wants(client, sticky.is_some())
+                && sticky.as_ref().is_none_or(|sticky| sticky.of(client, cookie) == Some(backend.address))
         })?;
         let (side, tally) = experiment.toss()?;
         let lease = match side {

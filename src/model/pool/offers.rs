@@ -209,7 +209,7 @@ fn unusable(app: &App) -> Option<Refusal> {
     }
     app.check()
         .first()
-        .map(|mistake| Refusal { reason: format!("its settings are not valid ({mistake})"), remedy: CORRECT })
+        .map(|error| Refusal { reason: format!("its settings are not valid ({error})"), remedy: CORRECT })
 }
 
 /// Returns the settings with which an application claims its routes. Of an unusable one, only the protections count.

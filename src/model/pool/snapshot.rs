@@ -49,7 +49,7 @@ struct SavedPool {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rules: Option<RuleTable>,
     backends: Vec<Backend>,
-    spares: Vec<Backend>,
+    backups: Vec<Backend>,
     is_last_resort: bool,
 }
 
@@ -105,7 +105,7 @@ impl Snapshot {
 
 impl SavedPool {
     fn of(pool: &Pool) -> Self {
-        let Pool { app, site, settings, rules, backends, spares, is_last_resort, ejection: _, balancer: _ } = pool;
+        let Pool { app, site, settings, rules, backends, backups, is_last_resort, ejection: _, balancer: _ } = pool;
         let copy = |backends: &[Arc<Backend>]| backends.iter().map(|backend| Backend::clone(backend)).collect();
         Self {
             app: app.clone(),
@@ -113,14 +113,14 @@ impl SavedPool {
             settings: AppSettings::clone(settings),
             rules: rules.as_deref().cloned(),
             backends: copy(backends),
-            spares: copy(spares),
+            backups: copy(backups),
             is_last_resort: *is_last_resort,
         }
     }
 
     fn restore(self) -> Pool {
-        let Self { app, site, settings, rules, backends, spares, is_last_resort } = self;
-        let [backends, spares] = [backends, spares].map(|all| all.into_iter().map(Arc::new).collect::<Vec<_>>());
+        let Self { app, site, settings, rules, backends, backups, is_last_resort } = self;
+        let [backends, backups] = [backends, backups].map(|all| all.into_iter().map(Arc::new).collect::<Vec<_>>());
         let balancer = Balancer::new(settings.policy.unwrap_or_default(), &backends);
         Pool {
             app,
@@ -128,7 +128,7 @@ impl SavedPool {
             settings: Arc::new(settings),
             rules: rules.map(Arc::new),
             backends,
-            spares,
+            backups,
             is_last_resort,
             ejection: Ejection::default(),
             balancer,

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::removals::SeenLines;
+use super::removals::SeenInvitations;
 use crate::Node;
 
 /// Number of requests that can wait.
@@ -22,7 +22,7 @@ const REMOVALS_TIMEOUT: Duration = Duration::from_secs(10);
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts to answer requests for invitations. Returns the channel for them.
-pub(crate) fn serve(node: &mut Node, lines: SeenLines) -> mpsc::Sender<InvitationRequest> {
+pub(crate) fn serve(node: &mut Node, lines: SeenInvitations) -> mpsc::Sender<InvitationRequest> {
     let (requests, mut received) = mpsc::channel::<InvitationRequest>(REQUESTS_MAX);
     let (inviter, mut credentials) = (Arc::clone(&node.gossip.inviter), node.credentials.subscribe());
     node.spawn_until_closed(async move {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use requests::Requests;
 use scrimp_admin::{BackendRequest, LEAVING};
 use scrimp_failover::leave::{Drain, Facts, Leave, Stage};
-use scrimp_failover::{Place, Settings};
+use scrimp_failover::{Assignment, Settings};
 use scrimp_gossip::Gossip;
 use scrimp_model::name::NodeName;
 use scrimp_offer::offering::{Offering, REQUESTS_MAX};
@@ -93,7 +93,7 @@ pub(super) fn start(
         balancers: node.balancers.clone(),
         notices: node.notices.subscribe(),
         settings: failover.settings.subscribe(),
-        place: failover.place.subscribe(),
+        assignment: failover.assignment.subscribe(),
         closes_connections,
         stop: CancellationToken::new(),
         stopping: watch::Sender::default(),
@@ -112,7 +112,7 @@ struct Task {
     balancers: Balancers,
     notices: watch::Receiver<Arc<NoticeReport>>,
     settings: watch::Receiver<Settings>,
-    place: watch::Receiver<Place>,
+    assignment: watch::Receiver<Assignment>,
     closes_connections: watch::Sender<bool>,
     stop: CancellationToken,
     stopping: watch::Sender<Option<Stage>>,
@@ -154,7 +154,7 @@ impl Task {
                 }
                 Some(request) = receiver.recv() => requests.take(request, &mut leave, is_stopping || facts.has_notice),
                 Ok(()) = self.notices.changed() => {}
-                Ok(()) = self.place.changed() => {}
+                Ok(()) = self.assignment.changed() => {}
                 Ok(()) = others.changed() => {}
                 () = sleep_until(stage.waits_until()) => {}
             }
@@ -166,7 +166,7 @@ impl Task {
     fn facts(&mut self, reaction: Option<Reaction>, others: &[OtherBalancer]) -> Facts {
         // `ServeOn` may be for the sake of this machine's applications. Other balancers can still use them.
         let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::ServeOn));
-        Facts::new(self.place.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
+        Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
     }
 
     /// Tells the other balancers whether this one is leaving. Its readiness follows the gossip.

@@ -48,7 +48,7 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
     loop {
         let now = Instant::now();
         let all_losses = losses.get_and_update();
-        (std::mem::replace(&mut known_losses, all_losses)..all_losses).for_each(|_| check.lose_place(now));
+        (std::mem::replace(&mut known_losses, all_losses)..all_losses).for_each(|_| check.lose_assignment(now));
         let (newest_pools, of_failover) = (pools.get_and_update(), failover.facts());
         let facts = Facts {
             is_leaving: roster.get_and_update().this_node().is_some_and(|me| me.is_stopping || !me.state.is_active()),

@@ -21,7 +21,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub(crate) use command::SeenLines;
+pub(crate) use command::SeenInvitations;
 pub(super) use effect::{Effect, Senders};
 use scrimp_admin::RemovalRequest;
 use scrimp_model::member::{Member, Roster};
@@ -123,7 +123,7 @@ pub(crate) fn of_keys(removals: &Removals, credentials: &Credentials) -> Removal
 }
 
 /// Starts to keep and exchange the removals. Returns the channel for `scrimp remove`, and the input for the pools.
-pub(super) fn start(node: &mut Node, lines: SeenLines, effect: Effect) -> (mpsc::Sender<RemovalRequest>, Trust) {
+pub(super) fn start(node: &mut Node, lines: SeenInvitations, effect: Effect) -> (mpsc::Sender<RemovalRequest>, Trust) {
     let is_known = watch::Sender::new(node.balancers.own().get().knows_removals);
     let (cluster, credentials) = (node.config.cluster.name.clone(), node.credentials.subscribe());
     let ledger = Ledger { removals: node.removals.clone(), is_known, effect, cluster, credentials };

@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_shared_between_connections_and_flows() {
+    fn slots_are_shared_between_connections_and_flows() {
         assert_eq!(enter_all(&with_slots(400, None, 100)), (100, 131));
         assert_eq!(enter_all(&with_slots(400, None, 1000)), (300, 44), "flows leave connections a quarter");
         assert_eq!(
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_leave_flows_some_places() {
+    fn connections_leave_flows_some_slots() {
         let admission = with_slots(400, None, 1000);
         let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(&admission, None)).collect();
         assert_eq!((clients.len(), enter_all(&admission).0), (164, 72));
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn client_with_many_requests_leaves_places_to_others() {
+    fn client_with_many_requests_leaves_slots_to_others() {
         let admission = with_slots(400, None, 0);
         let mut extra = Vec::new();
         let mut open = |others| {
@@ -486,7 +486,7 @@ mod tests {
     }
 
     #[test]
-    fn crowd_of_clients_leaves_places_for_extra_connections() {
+    fn crowd_of_clients_leaves_slots_for_extra_connections() {
         let admission = with_slots(400, None, 0);
         let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(&admission, None)).collect();
         let extra: Vec<BackendSlot> = (0..1000).map_while(|_| BackendSlot::take(&admission, 0)).collect();

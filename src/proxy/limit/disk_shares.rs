@@ -93,7 +93,7 @@ impl<T> DiskShares<T> {
     }
 
     /// Whether `address` would hold no more than all files leave free of `limit`, if it had `more` bytes more.
-    pub(super) fn is_modest(&self, address: IpAddr, more: u64, limit: u64) -> bool {
+    pub(super) fn is_within_share(&self, address: IpAddr, more: u64, limit: u64) -> bool {
         self.bytes + self.held_by(address).bytes + 2 * more <= limit
     }
 
@@ -158,10 +158,12 @@ mod tests {
     }
 
     #[test]
-    fn modest_address_takes_at_most_what_stays_free() {
+    fn share_of_an_address_is_at_most_what_stays_free() {
         let shares = shares(&[("192.0.2.1", 400)]);
         for (address, most) in [("192.0.2.1", 100), ("192.0.2.2", 300)] {
-            assert!(shares.is_modest(ip(address), most, 1000) && !shares.is_modest(ip(address), most + 1, 1000));
+            assert!(
+                shares.is_within_share(ip(address), most, 1000) && !shares.is_within_share(ip(address), most + 1, 1000)
+            );
         }
     }
 }

@@ -139,13 +139,13 @@ impl Logins {
         client: IpAddr,
         credentials: Option<Credentials>,
     ) -> Result<User, LoginError> {
-        let (place, turns) = Place::take(self, network(client));
+        let (slot, turns) = QueueSlot::take(self, network(client));
         let deadline = tokio::time::Instant::now() + WAIT_MAX;
         let turn = timeout_at(deadline, turns.lock_owned()).await;
         // A late turn would only count as one more wrong password.
         let turn = turn.ok().filter(|_| tokio::time::Instant::now() < deadline).ok_or(LoginError::Busy)?;
 
-        let (key, now) = ((app.clone(), site.cloned(), place.client), Instant::now());
+        let (key, now) = ((app.clone(), site.cloned(), slot.client), Instant::now());
         if let Some(wait) = self.wrong.update_known(&key, now, WrongPasswords::wait).filter(|wait| !wait.is_zero()) {
             return Err(LoginError::Blocked(wait));
         }
@@ -164,8 +164,8 @@ impl Logins {
         let verifier = verifier.map_err(|_| LoginError::Busy)?;
         // The thread holds the locks, since it runs to its end even if the request is dropped.
         let verify = move || {
-            let (place, _locks) = (place, (turn, verifier));
-            let logins = &place.logins;
+            let (slot, _locks) = (slot, (turn, verifier));
+            let logins = &slot.logins;
             let is_right = |user: &User| bcrypt::verify(&password, user.hash.expose()).unwrap_or(false);
             let user = candidates.into_iter().find(is_right).filter(|_| is_known).ok_or(LoginError::Wrong)?;
             let (digest, now) = (logins.digest(&user, &password), Instant::now());
@@ -204,12 +204,12 @@ impl Logins {
 }
 
 /// Counts a request in [`Logins::clients`].
-struct Place {
+struct QueueSlot {
     logins: Arc<Logins>,
     client: IpAddr,
 }
 
-impl Place {
+impl QueueSlot {
     /// Also returns the lock of the client.
     fn take(logins: &Arc<Logins>, client: IpAddr) -> (Self, Arc<Turns<()>>) {
         let mut clients = logins.clients();
@@ -219,7 +219,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueSlot {
     fn drop(&mut self) {
         if let Entry::Occupied(mut entry) = self.logins.clients().entry(self.client) {
             entry.get_mut().0 -= 1;

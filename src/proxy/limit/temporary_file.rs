@@ -237,7 +237,7 @@ impl TemporaryFile {
     /// together leave free.
     pub(crate) fn has_room(&self, rest: u64) -> bool {
         let Storage { settings, usage, address, .. } = &*self.storage;
-        self.is_writing() || usage.lock().is_modest(*address, rest.min(PIECE_BYTES as u64), settings.size_max)
+        self.is_writing() || usage.lock().is_within_share(*address, rest.min(PIECE_BYTES as u64), settings.size_max)
     }
 
     /// Returns the memory of the piece that is being written, in bytes.

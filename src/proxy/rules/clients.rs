@@ -11,8 +11,8 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let Some(clients) = &values.clients else { return Verdict::Continue(()) };
     let rule = if std::ptr::eq(*values, &raw const table.base) { "" } else { values.path.as_str() };
     let separator = if rule.is_empty() { "" } else { ", rule " };
-    let place = format_args!("HTTP port {}{separator}{rule}", client.port);
-    match client.worker.is_listed(&pool.app, clients, request.client, place) {
+    let context = format_args!("HTTP port {}{separator}{rule}", client.port);
+    match client.worker.is_listed(&pool.app, clients, request.client, context) {
         true => Verdict::Continue(()),
         false => Verdict::Break(Answer::page(Page::Forbidden)),
     }

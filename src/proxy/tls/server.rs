@@ -139,11 +139,11 @@ impl Server {
     ) -> Option<Stream> {
         let (counters, config) = (&shared.counters, shared.config.load_full());
         let _state = account.charge(HANDSHAKE_BYTES);
-        let place = self.handshakes.begin(account.network(), shared.admission.handshake_limit());
+        let slot = self.handshakes.begin(account.network(), shared.admission.handshake_limit());
         let result = tokio::select! {
             biased;
             result = self.handshake(client, account.charge(0), port, since, &config.timeouts) => result,
-            () = place.evicted() => {
+            () = slot.evicted() => {
                 counters.connections_ended.inc();
                 Err(Failure::NoAnswer)
             }

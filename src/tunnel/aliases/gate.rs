@@ -17,7 +17,7 @@ const REFUSED: Kind = Kind::new("alias-client", Alerting::Never);
 
 /// The nginx or HAProxy that connects to the aliases in generate mode.
 #[derive(Debug, Clone, Copy)]
-pub struct Front {
+pub struct ExternalProxy {
     /// The user of its workers, if that is known.
     pub user: Option<u32>,
     /// Whether it has ports for TCP applications.
@@ -26,11 +26,11 @@ pub struct Front {
 
 /// The check of the clients of all aliases. It has `None` in proxy mode.
 #[derive(Debug, Default)]
-pub(crate) struct Gate(Mutex<Option<Front>>);
+pub(crate) struct Gate(Mutex<Option<ExternalProxy>>);
 
 impl Gate {
-    pub(super) fn set(&self, front: Option<Front>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = front;
+    pub(super) fn set(&self, proxy: Option<ExternalProxy>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = proxy;
     }
 
     /// Returns whether the socket at `client` may use `alias`, and reports a refusal.
@@ -38,14 +38,14 @@ impl Gate {
     /// A socket that is closed already has no user. nginx leaves such a socket if its own client only sends and closes. In
     /// generate mode it passes if `is_open`: each process of this machine could reach the application through nginx too.
     pub(crate) fn admits(&self, protocol: IpProtocol, client: SocketAddr, alias: SocketAddr, is_open: bool) -> bool {
-        let front = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let proxy = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(user) = user_of_client(protocol, client, alias) else {
-            return is_open && front.is_some_and(|front| front.serves_tcp);
+            return is_open && proxy.is_some_and(|proxy| proxy.serves_tcp);
         };
-        if user == 0 || user == geteuid().as_raw() || front.is_some_and(|front| front.user == Some(user)) {
+        if user == 0 || user == geteuid().as_raw() || proxy.is_some_and(|proxy| proxy.user == Some(user)) {
             return true;
         }
-        let remedy = match front {
+        let remedy = match proxy {
             Some(_) => {
                 "if that is the user of nginx or HAProxy, set lb.generate.user to it; otherwise it may be an intruder"
             }

@@ -15,14 +15,14 @@ use crate::aliases::room::Room;
 const MOMENT: Duration = Duration::from_millis(20);
 
 /// Listeners with 4 places, for the nodes `web-1` and `web-2`. Only the first has a tunnel.
-struct Front {
+struct FakeNginx {
     aliases: [SocketAddr; 2],
     pools: watch::Sender<Arc<Pools>>,
     listeners: AliasListeners,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Front {
+impl FakeNginx {
     async fn start(pair: &Pair, linger: Duration) -> Self {
         let (address, listen) = (([127, 0, 0, 1], PORT.get()).into(), Port::new(80).unwrap());
         let mut roster = Roster::of_one(address, Protocol::Http, listen, Reach::Answers);
@@ -46,9 +46,9 @@ impl Front {
         let pools = watch::Sender::new(Arc::new(pools));
         let task =
             AbortOnDropHandle::new(tokio::spawn(listeners.clone().run(pools.subscribe(), watch::Sender::default())));
-        let front = Self { aliases, pools, listeners, _task: task };
-        front.wait_for_endpoints(1).await;
-        front
+        let nginx = Self { aliases, pools, listeners, _task: task };
+        nginx.wait_for_endpoints(1).await;
+        nginx
     }
 
     /// Waits until this many endpoints of the pools have an open alias.
@@ -80,15 +80,15 @@ async fn wait_until(condition: impl AsyncFn() -> bool) {
 #[tokio::test]
 async fn node_that_holds_all_places_gives_way_to_another() {
     let pair = Pair::start(Protocol::Http).await;
-    let (front, mut held) = (Front::start(&pair, PATIENCE).await, Vec::new());
+    let (nginx, mut held) = (FakeNginx::start(&pair, PATIENCE).await, Vec::new());
     for _ in 0..4 {
-        held.push(front.connect(&pair, 0).await);
+        held.push(nginx.connect(&pair, 0).await);
     }
-    let mut waiting = TcpStream::connect(front.aliases[0]).await.unwrap();
+    let mut waiting = TcpStream::connect(nginx.aliases[0]).await.unwrap();
     assert!(timeout(5 * MOMENT, pair.app.accept()).await.is_err(), "the limit holds");
     tokio::spawn(relay::serve(Box::new(pair.add_spare_of("web-2").await), pair.apps.get()));
-    front.wait_for_endpoints(2).await;
-    let other = front.connect(&pair, 1).await;
+    nginx.wait_for_endpoints(2).await;
+    let other = nginx.connect(&pair, 1).await;
     assert_eq!(error_of(&mut held[3].0).await, ErrorKind::ConnectionReset);
     for (client, app) in &mut held[..3] {
         exchange(client, app).await;
@@ -100,22 +100,22 @@ async fn node_that_holds_all_places_gives_way_to_another() {
 #[tokio::test]
 async fn alias_outlasts_its_endpoint_for_a_while() {
     let (pair, linger) = (Pair::start(Protocol::Http).await, Duration::from_millis(500));
-    let (front, began) = (Front::start(&pair, linger).await, Instant::now());
-    front.pools.send_replace(Arc::default());
-    front.wait_until_refused().await;
+    let (nginx, began) = (FakeNginx::start(&pair, linger).await, Instant::now());
+    nginx.pools.send_replace(Arc::default());
+    nginx.wait_until_refused().await;
     assert!(began.elapsed() >= linger);
 }
 
 #[tokio::test]
 async fn former_alias_serves_until_its_node_is_removed() {
     let pair = Pair::start(Protocol::Http).await;
-    let front = Front::start(&pair, 10 * PATIENCE).await;
-    front.pools.send_replace(Arc::default());
-    front.wait_for_endpoints(0).await;
-    front.connect(&pair, 0).await;
+    let nginx = FakeNginx::start(&pair, 10 * PATIENCE).await;
+    nginx.pools.send_replace(Arc::default());
+    nginx.wait_for_endpoints(0).await;
+    nginx.connect(&pair, 0).await;
     pair.tunnels.restrict(Arc::new(holder(&[KEY])), Arc::new(removed("web-1")));
     assert!(pair.tunnels.connected().get().is_empty(), "the tunnel ends at once");
-    front.wait_until_refused().await;
+    nginx.wait_until_refused().await;
 }
 
 /// Returns a client, its application, and the relay between them.

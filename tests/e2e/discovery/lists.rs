@@ -93,7 +93,7 @@ fn counts(listen: SocketAddr, names: [&str; 3]) -> [usize; 3] {
 
 #[test]
 #[ignore = "needs dnsmasq"]
-fn srv_records_have_weights_and_spares() {
+fn srv_records_have_weights_and_backups() {
     let (cluster, names) = (Cluster::new(), ["b1", "b2", "b3"]);
     let ports = names.map(|_| free_port());
     let start = |at: usize| DemoApp::start(names[at], ports[at]);

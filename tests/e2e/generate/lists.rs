@@ -34,8 +34,8 @@ fn many_lists_cause_few_reloads_and_the_last_one_is_served() {
     }
     // Only the last list has a spare.
     writeln!(lists, "127.0.0.1:{}\n127.0.0.1:{},priority=1\n", ports[0], ports[1]).unwrap();
-    let spare = format!("127.0.0.1:{} weight=1 max_fails=2 fail_timeout=5s backup", ports[1]);
-    place.await_text(&lb, "the last list is in the file", |text| text.contains(&spare));
+    let backup = format!("127.0.0.1:{} weight=1 max_fails=2 fail_timeout=5s backup", ports[1]);
+    place.await_text(&lb, "the last list is in the file", |text| text.contains(&backup));
     place.await_served(&lb, "a", &["a"]);
     let (took, reloads) = (began.elapsed(), reloads() - before);
     println!("{count} lists in {took:?}: {reloads} reloads");

@@ -7,11 +7,11 @@ use scrimp_model::name::Hostname;
 use scrimp_provider::dns::RecordSet;
 
 use super::world::{Kind, Machine, World};
-use crate::Place;
-use crate::core::{Finding, Request};
+use crate::Assignment;
+use crate::core::{Request, Warning};
 
 /// Milliseconds after which all know that a balancer is ready: a probe and the gossip take less than 1.5 s each.
-const NEWS_TIME: u64 = 3000;
+const PEER_CHANGE_TIME: u64 = 3000;
 /// Milliseconds within which an emptied set has a record again.
 const REFILL_TIME: u64 = 10_000;
 
@@ -63,7 +63,7 @@ impl World {
                 assert!(run.seen_holder.as_ref().is_none_or(|holder| holder.0 != "stranger") || !self.has_stranger());
                 let holder =
                     self.holder().filter(|holder| run.seen_holder.as_ref() == Some(&self.machines[*holder].id));
-                let is_settled = self.provider.changes.last().is_none_or(|moved| self.now >= moved + NEWS_TIME);
+                let is_settled = self.provider.changes.last().is_none_or(|moved| self.now >= moved + PEER_CHANGE_TIME);
                 self.check_replacement(index, holder.filter(|_| is_settled));
             }
             _ => {}
@@ -82,7 +82,8 @@ impl World {
         let link = self.links[index][victim];
         // A balancer that cannot find its machine at the provider is known only by its probes.
         let is_known = self.kind.is_dns() || self.run(victim).state.failover.machine.is_some();
-        let is_heard = (link.http || (link.gossip && is_known)) && self.now >= link.since.max(ready_since) + NEWS_TIME;
+        let is_heard =
+            (link.http || (link.gossip && is_known)) && self.now >= link.since.max(ready_since) + PEER_CHANGE_TIME;
         assert!(!is_heard, "{index} replaces {victim}, which is ready");
     }
 
@@ -137,16 +138,16 @@ impl World {
             // The last AAAA record stays with a balancer that has handed its clients over.
             let counts = |own: &&IpAddr| own.is_ipv4() || ready.iter().any(IpAddr::is_ipv6);
             let has = |name| machine.addresses.iter().filter(counts).any(|own| self.records(name).contains(own));
-            let has_place = self.holder() == Some(index) || self.names.iter().any(has);
-            let is_trouble = |one: &Finding| {
-                matches!(one, Finding::Failed { .. } | Finding::Partition { .. } | Finding::Unclaimed { .. })
+            let has_assignment = self.holder() == Some(index) || self.names.iter().any(has);
+            let is_trouble = |one: &Warning| {
+                matches!(one, Warning::Failed { .. } | Warning::Partition { .. } | Warning::Unverified { .. })
             };
             if is_ready(machine) != (machine.has_backend && !run.state.is_leaving) || run.is_stopping {
                 return Some(format!("{index} has the readiness {:?}", run.state.readiness));
-            } else if has_place == matches!(run.core.place(), Place::Released { .. }) {
-                return Some(format!("{index} has the place {:?}", run.core.place()));
-            } else if run.core.findings().iter().any(is_trouble) {
-                return Some(format!("{index} has the findings {:?}", run.core.findings()));
+            } else if has_assignment == matches!(run.core.assignment(), Assignment::Released { .. }) {
+                return Some(format!("{index} has the place {:?}", run.core.assignment()));
+            } else if run.core.warnings().iter().any(is_trouble) {
+                return Some(format!("{index} has the findings {:?}", run.core.warnings()));
             }
         }
         if !self.kind.is_dns() {

@@ -9,8 +9,8 @@ use scrimp_provider::dns::RecordSet;
 use super::Seed;
 use super::provider::Health;
 use super::world::{Kind, STRANGER, TTL, World};
-use crate::Place;
-use crate::core::{Event, Finding, Request, Target};
+use crate::Assignment;
+use crate::core::{Event, Request, Target, Warning};
 use crate::leave::Stage;
 
 const DNS: [Kind; 2] = [Kind::ConditionalDns, Kind::PlainDns];
@@ -67,8 +67,8 @@ impl World {
         if self.kind == Kind::PlainDns && index == 0 { 5000 } else { 0 }
     }
 
-    fn findings(&self, index: usize) -> Vec<Finding> {
-        self.run(index).core.findings()
+    fn warnings(&self, index: usize) -> Vec<Warning> {
+        self.run(index).core.warnings()
     }
 
     fn losses(&self, index: usize) -> usize {
@@ -104,7 +104,7 @@ fn next_balancer_acts_2_seconds_after_one_that_cannot() {
 }
 
 #[test]
-fn balancer_without_backends_loses_its_place_and_waits_longer() {
+fn balancer_without_backends_loses_its_assignment_and_waits_longer() {
     each(&Kind::ALL, &[2], |world, index| {
         world.set_backend(index, false);
         assert!((2000..=3500).contains(&world.time_until(|world| !world.leads_to(index))));
@@ -143,7 +143,7 @@ fn record_that_went_with_its_mark_is_not_named_as_foreign() {
         world.reload(1 - index);
         for _ in 0..2000 {
             world.pass(1);
-            assert!(!world.findings(1 - index).iter().any(|one| matches!(one, Finding::ForeignRecord { .. })));
+            assert!(!world.warnings(1 - index).iter().any(|one| matches!(one, Warning::ForeignRecord { .. })));
         }
     });
 }
@@ -151,12 +151,12 @@ fn record_that_went_with_its_mark_is_not_named_as_foreign() {
 #[test]
 fn leaving_balancer_is_withdrawn_within_3_seconds() {
     each(&Kind::ALL, &[2, 3], |world, index| {
-        assert_eq!(world.run(index).core.place(), Place::Held);
+        assert_eq!(world.run(index).core.assignment(), Assignment::Held);
         world.drain(index, true);
         assert!(world.time_until(|world| !world.leads_to(index)) <= 1500);
         let removed = world.instant() - Duration::from_millis(100);
-        assert!(world.time_until(|world| world.run(index).core.place() != Place::Held) <= 1500);
-        let Place::Released { cached_until } = world.run(index).core.place() else { panic!("not released") };
+        assert!(world.time_until(|world| world.run(index).core.assignment() != Assignment::Held) <= 1500);
+        let Assignment::Released { cached_until } = world.run(index).core.assignment() else { panic!("not released") };
         assert_eq!(cached_until.is_some_and(|end| end >= removed + TTL + Duration::from_secs(5)), world.kind.is_dns());
         world.pass(5000);
         assert_eq!((world.losses(index), world.provider.changes.len()), (0, 1));
@@ -164,11 +164,11 @@ fn leaving_balancer_is_withdrawn_within_3_seconds() {
 }
 
 #[test]
-fn last_balancer_keeps_its_place() {
+fn last_balancer_keeps_its_assignment() {
     each(&Kind::ALL, &[1], |world, index| {
         world.drain(index, true);
         world.pass(30_000);
-        assert_eq!((world.run(index).core.place(), world.provider.changes.len()), (Place::Last, 0));
+        assert_eq!((world.run(index).core.assignment(), world.provider.changes.len()), (Assignment::Last, 0));
     });
 }
 
@@ -201,7 +201,10 @@ fn refused_record_is_not_waited_for() {
         world.pass(2000);
         world.heal();
         world.pass(8000);
-        assert_eq!((world.run(0).core.place(), world.leads_to(0)), (Place::Released { cached_until: None }, false));
+        assert_eq!(
+            (world.run(0).core.assignment(), world.leads_to(0)),
+            (Assignment::Released { cached_until: None }, false)
+        );
     });
 }
 
@@ -211,7 +214,7 @@ fn cut_gossip_changes_nothing() {
         world.set_links(index, false, true);
         world.pass(40_000);
         assert_eq!(world.provider.changes.len(), 0);
-        assert!(matches!(world.findings((index + 1) % world.machines.len())[..], [Finding::Unclaimed { .. }]));
+        assert!(matches!(world.warnings((index + 1) % world.machines.len())[..], [Warning::Unverified { .. }]));
     });
 }
 
@@ -246,7 +249,7 @@ fn death_in_a_pause_is_repaired_at_its_end_or_after_the_partition() {
         each(&FLOATING, &[2], |world, index| {
             world.set_links(index, false, false);
             world.pass(20_000);
-            assert!(matches!(world.findings(index)[..], [Finding::Partition { .. }]));
+            assert!(matches!(world.warnings(index)[..], [Warning::Partition { .. }]));
             if heals {
                 world.heal();
                 world.pass(2000);
@@ -325,13 +328,13 @@ fn last_ipv6_record_stays_and_is_named() {
         world.machines[1] = world.new_machine(true);
         let (name, address) = (world.names[0].clone(), world.machines[1].addresses[1]);
         world.start_all();
-        let named = [Finding::LastRecord { name: name.clone(), address }];
+        let named = [Warning::LastRecord { name: name.clone(), address }];
         world.drain(1, true);
         assert!(world.time_until(|world| !world.leads_to(1)) <= 1500);
         assert!(world.time_until(|world| world.run(1).stage == Stage::Gone) >= 9900);
         world.pass(60_000);
         assert_eq!((world.run(1).stage, world.leads_to(1)), (Stage::Gone, false));
-        assert!(world.findings(0) == named && world.findings(1) == named);
+        assert!(world.warnings(0) == named && world.warnings(1) == named);
         world.drain(1, false);
         world.time_until(|world| world.leads_to(1));
         world.pass(1000);
@@ -339,7 +342,7 @@ fn last_ipv6_record_stays_and_is_named() {
         assert!(world.time_until(|world| world.machines[1].run.is_none()) >= 10_000);
         world.pass(11_000);
         assert_eq!(world.records(&name), [world.machines[0].addresses[0], address].into());
-        assert_eq!(world.findings(0), named);
+        assert_eq!(world.warnings(0), named);
     });
 }
 
@@ -355,7 +358,7 @@ fn own_record_is_adopted_and_foreign_ones_stay() {
         world.pass(50_000);
         assert_eq!((world.marks(&name), world.provider.changes.len()), ([own].into(), 0));
         assert_eq!(world.provider.values(&RecordSet::Marks(name.clone())).len(), 4);
-        assert_eq!(world.findings(0), [Finding::ForeignRecord { name, address: dead }]);
+        assert_eq!(world.warnings(0), [Warning::ForeignRecord { name, address: dead }]);
     });
 }
 
@@ -375,7 +378,7 @@ fn stranger_that_answers_keeps_the_address() {
         world.give_to("stranger", STRANGER);
         world.start_all();
         world.pass(60_000);
-        assert!(matches!(world.findings(0)[..], [Finding::Stranger { .. }]) && world.provider.changes.is_empty());
+        assert!(matches!(world.warnings(0)[..], [Warning::Stranger { .. }]) && world.provider.changes.is_empty());
     });
 }
 
@@ -405,12 +408,12 @@ fn read_only_token_is_named_before_it_is_needed() {
         // Successful reads do not end the finding.
         for _ in 0..100 {
             assert!(
-                matches!(&world.findings(index)[..], [Finding::Failed { error, .. }] if error.kind == ErrorKind::Refused)
+                matches!(&world.warnings(index)[..], [Warning::Failed { error, .. }] if error.kind == ErrorKind::Refused)
             );
             world.pass(100);
         }
         world.heal();
-        assert!(world.time_until(|world| world.findings(index).is_empty()) <= 6000);
+        assert!(world.time_until(|world| world.warnings(index).is_empty()) <= 6000);
     });
 }
 
@@ -420,7 +423,7 @@ fn silent_provider_and_ignored_writes_are_named() {
         each_new(&Kind::ALL, &[1], |world| {
             world.health = health;
             world.start(0);
-            assert!(world.time_until(|world| !world.findings(0).is_empty()) <= limit);
+            assert!(world.time_until(|world| !world.warnings(0).is_empty()) <= limit);
             assert_eq!(world.run(0).core.misses_provider(), health == Health::Silent);
             assert!(world.calls.len() < 40);
         });
@@ -459,15 +462,15 @@ fn stranger_at_a_freed_address_is_named_and_is_no_successor() {
             world.kill(2);
             (0..2).for_each(|index| world.set_backend(index, false));
             world.pass(15_000);
-            assert_eq!((world.provider.changes.len(), world.run(0).core.place()), (0, Place::Last));
+            assert_eq!((world.provider.changes.len(), world.run(0).core.assignment()), (0, Assignment::Last));
             let target = Target::Name(world.names[0].clone());
-            assert_eq!(world.findings(0), [Finding::Unclaimed { target, address, name: name.parse().unwrap() }]);
+            assert_eq!(world.warnings(0), [Warning::Unverified { target, address, name: name.parse().unwrap() }]);
         });
     }
 }
 
 #[test]
-fn last_survivor_does_not_wait_for_its_lost_places() {
+fn last_survivor_does_not_wait_for_its_lost_assignments() {
     each(&DNS, &[2], |world, index| {
         for _ in 0..4 {
             world.time_until(|world| world.leads_to(index));

@@ -441,13 +441,13 @@ impl World {
         };
         for event in run.core.take_events() {
             if matches!(event, Event::Lost { .. }) {
-                run.check.lose_place(now);
+                run.check.lose_assignment(now);
             }
             run.events.push(event);
         }
         let mut state = BalancerState::clone(&run.state);
-        let place = run.core.place();
-        run.stage = run.leave.update(&leave::Facts::new(place, ttl, *has_notice, name, &run.others), now);
+        let assignment = run.core.assignment();
+        run.stage = run.leave.update(&leave::Facts::new(assignment, ttl, *has_notice, name, &run.others), now);
         if run.is_stopping && run.stage.waits_until().is_none() {
             return self.exit(index);
         }
@@ -488,7 +488,8 @@ impl World {
         let has_new_suspects = std::mem::replace(&mut run.suspects, suspects) != run.suspects;
         let millis = |due: Instant| u64::try_from((due - self.start).as_millis()).unwrap();
         let dues = [run.core.due(), run.check.due(now), run.results.due(now), run.stage.waits_until()];
-        let is_stale = run.core.place() != place || run.core.misses_provider() != run.state.failover.misses_provider;
+        let is_stale =
+            run.core.assignment() != assignment || run.core.misses_provider() != run.state.failover.misses_provider;
         let due = dues.into_iter().flatten().chain(is_stale.then_some(now)).map(millis).min();
         let wakes_at = due.filter(|_| std::mem::replace(&mut run.wakes_at, due) != due);
         if let Some(at) = wakes_at {

@@ -15,7 +15,7 @@ pub const RULES_MAX: usize = 32;
 
 /// A key whose value does not fit the rest of its application.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mistake {
+pub struct RuleError {
     /// The position in [`AppSettings::rules`](crate::app::AppSettings::rules) of the rule that has the key. `None` for a key
     /// of the application.
     pub rule: Option<usize>,
@@ -25,7 +25,7 @@ pub struct Mistake {
     pub message: String,
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for RuleError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(at) = self.rule {
             write!(f, "rule {}, ", at + 1)?;
@@ -38,9 +38,9 @@ impl App {
     /// Returns all keys that do not fit together. Call it after [`App::normalize`], which drops the keys that the protocol
     /// cannot have, and keeps the order of the rules.
     #[must_use]
-    pub fn check(&self) -> Vec<Mistake> {
-        let (settings, mut mistakes) = (&*self.settings, Vec::new());
-        let mut note = |rule, key, message| mistakes.push(Mistake { rule, key, message });
+    pub fn check(&self) -> Vec<RuleError> {
+        let (settings, mut errors) = (&*self.settings, Vec::new());
+        let mut note = |rule, key, message| errors.push(RuleError { rule, key, message });
         if self.paths.len() > PATHS_MAX {
             let count = self.paths.len();
             note(None, "path", format!("{count} paths are more than {PATHS_MAX}: use a common prefix"));
@@ -67,7 +67,7 @@ impl App {
         if settings.rules.len() > RULES_MAX {
             let count = settings.rules.len();
             note(None, "rule", format!("{count} rules are more than {RULES_MAX}: use common prefixes"));
-            return mistakes;
+            return errors;
         }
         for (at, rule) in settings.rules.iter().enumerate() {
             let mut note = |key, message| note(Some(at), key, message);
@@ -93,7 +93,7 @@ impl App {
                 note("headers", format!("with the inherited ones, {message}"));
             }
         }
-        mistakes
+        errors
     }
 
     /// Returns a path that bypasses a protecting rule: `strip-path` turns it into the rule's path, and it has no access

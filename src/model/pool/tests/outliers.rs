@@ -49,7 +49,7 @@ struct Seen {
     /// The errors for pages that are not broken.
     errors: u32,
     /// The backends that each client but the stranger has used.
-    homes: BTreeMap<u32, BTreeSet<usize>>,
+    used: BTreeMap<u32, BTreeSet<usize>>,
     ejected_max: usize,
     had_outlier: bool,
     had_alarm: bool,
@@ -113,7 +113,7 @@ impl Site {
     }
 
     /// Returns the backend of a client with the policy `hash`.
-    fn home(&self, client: u32) -> usize {
+    fn sticky_backend(&self, client: u32) -> usize {
         index_of(self.pool().pick(address_of(client), &[]).unwrap().backend())
     }
 
@@ -131,7 +131,7 @@ impl Site {
         self.seen.requests[at] += 1;
         self.seen.errors += u32::from(fails);
         if client != STRANGER && self.rate < 1000 {
-            self.seen.homes.entry(client).or_default().insert(at);
+            self.seen.used.entry(client).or_default().insert(at);
         }
         if fails && !self.error_delay.is_zero() {
             self.waiting.push_back((self.now + self.error_delay, lease, address_of(client)));
@@ -186,7 +186,7 @@ fn broken_backend_is_ejected_tried_and_readmitted() {
     for (policy, rate) in POLICIES.into_iter().flat_map(|policy| [(policy, 10), (policy, 100)]) {
         for mut site in sites(policy, rate, 3) {
             site.run(10);
-            let broken = if policy == PolicyName::Hash { site.home(1) } else { 1 };
+            let broken = if policy == PolicyName::Hash { site.sticky_backend(1) } else { 1 };
             site.failing[broken] = 1.0;
             // With `hash`, only the backend's own clients take part: at least one in 12.
             let seconds = if policy == PolicyName::Hash && rate == 10 { 60 } else { 10 };
@@ -228,7 +228,7 @@ fn one_client_or_countless_clients_suffice() {
         {
             site.visit = Box::new(visit);
             site.run(10);
-            let broken = site.home(1);
+            let broken = site.sticky_backend(1);
             site.failing[broken] = 1.0;
             site.until(seconds, |site| site.ejected() == [broken]);
         }
@@ -298,10 +298,11 @@ fn pattern_that_resonates_with_round_robin_ejects_nothing() {
 fn clients_with_cookies_leave_a_broken_backend_for_good() {
     for mut site in sites(PolicyName::Cookie, 100, 3) {
         // The address of no client leads to the machine of its cookie.
-        let (broken, other) = (site.home(1), usize::from(site.home(1) == 0));
+        let (broken, other) = (site.sticky_backend(1), usize::from(site.sticky_backend(1) == 0));
         let [broken_cookie, other_cookie] = [broken, other].map(|at| site.pool().backends[at].cookie.unwrap());
         for client in 1..=12 {
-            site.cookies.insert(client, if site.home(client) == broken { other_cookie } else { broken_cookie });
+            site.cookies
+                .insert(client, if site.sticky_backend(client) == broken { other_cookie } else { broken_cookie });
         }
         site.run(10);
         site.failing[broken] = 1.0;
@@ -323,7 +324,7 @@ fn stranger_moves_no_sticky_session() {
                 false => (fastrand::u32(1..=12), false),
             });
             let seen = site.run(60);
-            assert!(!seen.had_outlier && seen.homes.values().all(|homes| homes.len() == 1), "{seen:?}");
+            assert!(!seen.had_outlier && seen.used.values().all(|used| used.len() == 1), "{seen:?}");
         }
     }
 }

@@ -453,7 +453,7 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
 }
 
 #[test]
-fn spares_get_requests_that_no_backend_of_higher_priority_takes() {
+fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
     // The example of unload: weights 30 and 20 with priority 1, and a spare with priority 10.
     let weighted = |id, weight: u16, priority| {
         let app = App { weight: weight.try_into().unwrap(), ..app("web", &[], "/") };

@@ -61,7 +61,7 @@ impl Requests {
                     self.finish(request, wait_until_ready(self.balancers.clone()));
                 }
             }
-            BackendAction::Undrain if request.scope == Scope::Place => {
+            BackendAction::Undrain if request.scope == Scope::Failover => {
                 self.finish(request, async { "this balancer was not drained".to_owned() });
             }
             _ => {
@@ -103,8 +103,8 @@ impl Requests {
         }
     }
 
-    /// Carries out a request for the applications, if it has any. Answers with their result, and then with `place`.
-    fn finish(&self, mut request: BackendRequest, place: impl Future<Output = String> + Send + 'static) {
+    /// Carries out a request for the applications, if it has any. Answers with their result, and then with `failover`.
+    fn finish(&self, mut request: BackendRequest, failover: impl Future<Output = String> + Send + 'static) {
         // An application may come back after `undrain`, so the end of a drain is noted without any.
         let is_needed = self.offering.has_apps() || request.action == BackendAction::Undrain;
         let apps = (request.scope == Scope::All && is_needed).then(|| self.apps.clone());
@@ -112,12 +112,12 @@ impl Requests {
         let (sender, outcome) = oneshot::channel();
         let answer = std::mem::replace(&mut request.answer, sender);
         tokio::spawn(async move {
-            let Some(apps) = apps else { return drop(answer.send(Ok(place.await))) };
+            let Some(apps) = apps else { return drop(answer.send(Ok(failover.await))) };
             let _ = apps.send(request).await;
             // Without an outcome, the node is shutting down.
             let Ok(outcome) = outcome.await else { return };
-            let place = place.await;
-            let _ = answer.send(outcome.map(|text| if is_shown { format!("{text}\n{place}") } else { place }));
+            let failover = failover.await;
+            let _ = answer.send(outcome.map(|text| if is_shown { format!("{text}\n{failover}") } else { failover }));
         });
     }
 }

@@ -42,9 +42,9 @@ sessions of its visitors. If the machine ever had the cluster key, as each balan
 /// The names of the reusable invitations that this process has created or seen in use. They stay valid when their last
 /// machine is gone.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct SeenLines(watch::Sender<BTreeSet<NodeName>>);
+pub(crate) struct SeenInvitations(watch::Sender<BTreeSet<NodeName>>);
 
-impl SeenLines {
+impl SeenInvitations {
     /// Further names need `--force`.
     const NAMES_MAX: usize = 256;
 
@@ -67,7 +67,7 @@ pub(super) fn serve(
     ledger: Ledger,
     peers: PeerLists,
     places: Places,
-    lines: SeenLines,
+    lines: SeenInvitations,
 ) -> mpsc::Sender<RemovalRequest> {
     let (requests, mut received) = mpsc::channel(REQUESTS_MAX);
     let (roster, balancers) = (node.gossip.roster.clone(), node.balancers.clone());
@@ -89,7 +89,7 @@ struct Remover {
     places: Places,
     roster: watch::Receiver<Arc<Roster>>,
     balancers: Balancers,
-    lines: SeenLines,
+    lines: SeenInvitations,
 }
 
 impl Remover {

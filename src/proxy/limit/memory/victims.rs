@@ -12,7 +12,7 @@ use std::collections::{BinaryHeap, HashMap};
 use std::net::IpAddr;
 
 /// An address is modest if it holds at most 1/64 of the budget.
-const MODEST_PART: usize = 64;
+const SHARE_PART: usize = 64;
 /// The connections that are spared hold at most a quarter of the budget.
 const SPARED_PART: usize = 4;
 
@@ -73,11 +73,11 @@ fn holders(mut all: Vec<Candidate>, limit: usize) -> Vec<Holder> {
     let mut newer_bytes = 0;
     for connection in all {
         let holder = holders.entry(key(&connection)).or_default();
-        let is_modest = holder.bytes <= limit / MODEST_PART;
-        if is_modest {
+        let is_within_share = holder.bytes <= limit / SHARE_PART;
+        if is_within_share {
             newer_bytes += connection.bytes;
         }
-        if !is_modest || newer_bytes > limit / SPARED_PART {
+        if !is_within_share || newer_bytes > limit / SPARED_PART {
             holder.connections.push(connection);
         }
     }

@@ -43,7 +43,7 @@ impl Writer {
     /// Writes a batch and returns whether that succeeded. Logs the first failure and the next success.
     async fn write(&mut self, Batch { config, text, .. }: Batch) -> bool {
         let name = |path: &PathBuf| path.to_string_lossy().into_owned();
-        let place = config.file.as_ref().map_or_else(|| "standard output".to_owned(), name);
+        let destination = config.file.as_ref().map_or_else(|| "standard output".to_owned(), name);
         let mut file = self.file.take();
         // A disk or a reader may hang.
         let mut writing = tokio::task::spawn_blocking(move || {
@@ -56,7 +56,7 @@ impl Writer {
         let outcome = match timeout(HANGS_AFTER, &mut writing).await {
             Ok(outcome) => outcome,
             Err(_) => {
-                warn!("the request log hangs while writing to {place}: further lines are dropped");
+                warn!("the request log hangs while writing to {destination}: further lines are dropped");
                 self.has_failed = true;
                 writing.await
             }
@@ -70,8 +70,8 @@ impl Writer {
             Err(error) => Some(error.to_string()),
         };
         match &failure {
-            Some(error) if !self.has_failed => warn!("cannot write the request log to {place}: {error}"),
-            None if self.has_failed => info!("the request log is written to {place} again"),
+            Some(error) if !self.has_failed => warn!("cannot write the request log to {destination}: {error}"),
+            None if self.has_failed => info!("the request log is written to {destination} again"),
             _ => {}
         }
         self.has_failed = failure.is_some();

@@ -15,7 +15,7 @@ use crate::keyring::Sender;
 
 /// A member's own message outweighs hearsay for this long. Balancers hear backends at least once a second, and no member
 /// is marked as down sooner than 2 s after its end.
-const VOUCHED_FOR: Duration = Duration::from_secs(2);
+const VERIFIED_FOR: Duration = Duration::from_secs(2);
 
 /// The highest epoch that is believed without proof (the year 3084). A node can exceed it, so a false one cannot lock
 /// the node out.
@@ -24,7 +24,7 @@ pub(super) const HINTED_EPOCH_MAX: u64 = 1 << 45;
 impl Core {
     /// Returns a packet of foca without the updates that this node does not believe. `updates` is the part after the
     /// header, and `src` the sender. Refuses the packet if its sender would take the place of another member.
-    pub(super) fn sift<'a>(
+    pub(super) fn filter_updates<'a>(
         &mut self,
         now: Instant,
         src: &Identity,
@@ -36,12 +36,12 @@ impl Core {
         if src.epoch > epoch_max {
             return Err(Dropped::Invalid);
         }
-        let is_its_seat = match self.present_sender(src.node) {
+        let is_its_entry = match self.present_sender(src.node) {
             Some(Sender::Holder(_) | Sender::Balancer) => true,
             Some(Sender::Invited(pass, _)) => src.pass == Some(pass),
-            Some(Sender::Mesh) | None => src.pass.is_some() && self.may_take_place(now, src),
+            Some(Sender::Mesh) | None => src.pass.is_some() && self.may_take_entry(now, src),
         };
-        if has_mesh && (!is_its_seat || !self.grant_seat(src, src, &[])) {
+        if has_mesh && (!is_its_entry || !self.grant_entry(src, src, &[])) {
             return Err(Dropped::Misaddressed);
         }
         let header = &packet[..packet.len() - updates.len()];
@@ -51,7 +51,7 @@ impl Core {
             let rest = updates;
             let update = Codec.decode_member(&mut updates).map_err(|_| Dropped::Invalid)?;
             if update.id().epoch <= epoch_max
-                && (!has_mesh || self.is_credible(now, src, &update) && self.grant_seat(src, update.id(), &pending))
+                && (!has_mesh || self.is_credible(now, src, &update) && self.grant_entry(src, update.id(), &pending))
             {
                 pending.push(*update.id());
                 kept.put_slice(&rest[..rest.len() - updates.len()]);
@@ -74,28 +74,28 @@ impl Core {
         if update.state() != State::Down && self.peers.get(&id.node).is_some_and(contradicts) {
             return false;
         }
-        if id.epoch >= HINTED_EPOCH_MAX || id.node == me.node && id.epoch > me.epoch || !self.may_take_place(now, id) {
+        if id.epoch >= HINTED_EPOCH_MAX || id.node == me.node && id.epoch > me.epoch || !self.may_take_entry(now, id) {
             return false;
         }
         let Some(peer) = self.peers.get(&id.node) else { return true };
-        let is_vouched_for = peer.is_vouched_for(now);
-        if !is_vouched_for && !peer.is_balancer() {
+        let is_recently_verified = peer.is_recently_verified(now);
+        if !is_recently_verified && !peer.is_balancer() {
             return true;
         }
         let all = self.foca.iter_membership_state().map(foca::Member::id).chain([src]);
         let known: Vec<&Identity> = all.filter(|known| known.node == id.node).collect();
-        let is_in_place = known.is_empty() || known.iter().any(|one| (one.addr, one.pass) == (id.addr, id.pass));
+        let has_known_entry = known.is_empty() || known.iter().any(|one| (one.addr, one.pass) == (id.addr, id.pass));
         // A node with a new pass, or a balancer with a new address, leaves its former seat.
-        let is_former = known.iter().any(|one| one.seat() != id.seat() && one.epoch > id.epoch);
-        is_in_place && (update.state() != State::Down || !is_vouched_for || is_former)
+        let is_former = known.iter().any(|one| one.member_key() != id.member_key() && one.epoch > id.epoch);
+        has_known_entry && (update.state() != State::Down || !is_recently_verified || is_former)
     }
 
     /// Whether an identity may replace the one that has its place in foca's list. A member that is still heard gives way
     /// only to its own next run, or to a holder of the cluster key.
-    fn may_take_place(&self, now: Instant, id: &Identity) -> bool {
-        let known = self.occupant(id.seat());
+    fn may_take_entry(&self, now: Instant, id: &Identity) -> bool {
+        let known = self.listed_identity(id.member_key());
         let holder = known.filter(|known| known.node != id.node).and_then(|known| self.peers.get(&known.node));
-        let Some(holder) = holder.filter(|holder| holder.is_vouched_for(now)) else { return true };
+        let Some(holder) = holder.filter(|holder| holder.is_recently_verified(now)) else { return true };
         let sender = self.peers.get(&id.node).and_then(|peer| peer.trust.sender);
         sender.is_some_and(|sender| match sender {
             Sender::Invited(pass, _) => holder.trust.invited() == Some(pass),
@@ -106,9 +106,9 @@ impl Core {
 
 impl Peer {
     /// Whether the node has just sent a message under a key that other backends do not have, and is not leaving.
-    pub(super) fn is_vouched_for(&self, now: Instant) -> bool {
+    pub(super) fn is_recently_verified(&self, now: Instant) -> bool {
         self.trust.is_proved()
-            && self.last_heard.is_some_and(|heard| now - heard < VOUCHED_FOR)
+            && self.last_heard.is_some_and(|heard| now - heard < VERIFIED_FOR)
             && self.record.as_ref().is_none_or(|record| record.presence != Presence::Leaving)
     }
 }

@@ -23,7 +23,7 @@ use scrimp_model::name::NodeName;
 use scrimp_provider::floating::MachineId;
 use scrimp_report::balancers::OtherBalancer;
 
-use super::{Facts, Finding, Reason, Target};
+use super::{Facts, Reason, Target, Warning};
 use crate::probes::Answer;
 
 /// Time for which a balancer must be ready while another is not. Without it, the balancers would remove each other
@@ -46,18 +46,18 @@ const REMEMBERED_MAX: usize = 256;
 
 /// The value of a record, or the holder of the floating address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Occupant {
+pub(super) enum RecordOwner {
     Address(IpAddr),
     Machine(MachineId),
 }
 
 /// What the gossip and the probes say about an occupant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Status {
     /// It is a present balancer, and is ready.
     Ready(NodeName),
     /// It answers `ready` with this name, but is no present balancer. The gossip may be cut, or it is a stranger.
-    Unclaimed(NodeName),
+    Unverified(NodeName),
     /// It may lose its place.
     Faulty(Reason),
     /// It holds the floating address, is no balancer of this cluster, and answers on port 80.
@@ -66,8 +66,8 @@ pub(super) enum Standing {
 
 /// An occupant over time.
 #[derive(Debug)]
-struct Case {
-    standing: Standing,
+struct History {
+    status: Status,
     /// The time since which it has this standing.
     since: Instant,
     /// The time since which neither the gossip nor a probe hears it.
@@ -94,7 +94,7 @@ struct Peer {
 
 /// How the balancers have changed, this one included.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum News {
+pub(super) enum PeerChange {
     None,
     /// Only their readiness has changed, which a flapping backend can cause every few seconds.
     Readiness,
@@ -102,7 +102,7 @@ pub(super) enum News {
     Membership,
 }
 
-impl News {
+impl PeerChange {
     fn new(has_other_membership: bool, has_other_readiness: bool) -> Self {
         match (has_other_membership, has_other_readiness) {
             (true, _) => Self::Membership,
@@ -114,7 +114,7 @@ impl News {
 
 /// This balancer's opinion of itself and of the others.
 #[derive(Debug)]
-pub(super) struct Judge {
+pub(super) struct Detector {
     node: NodeName,
     addresses: Vec<IpAddr>,
     is_leaving: bool,
@@ -127,10 +127,10 @@ pub(super) struct Judge {
     held_until: Option<Instant>,
     /// The other balancers that the gossip or a probe hears.
     peers: Vec<Peer>,
-    cases: BTreeMap<Occupant, Case>,
+    histories: BTreeMap<RecordOwner, History>,
 }
 
-impl Judge {
+impl Detector {
     pub(super) fn new(node: NodeName, now: Instant) -> Self {
         Self {
             node,
@@ -141,7 +141,7 @@ impl Judge {
             serves_since: None,
             held_until: None,
             peers: Vec::new(),
-            cases: BTreeMap::new(),
+            histories: BTreeMap::new(),
         }
     }
 
@@ -149,44 +149,46 @@ impl Judge {
     pub(super) fn update(
         &mut self,
         facts: &Facts<'_>,
-        occupants: impl Iterator<Item = (Occupant, IpAddr)>,
+        owners: impl Iterator<Item = (RecordOwner, IpAddr)>,
         now: Instant,
-    ) -> News {
-        let news = self.update_self(facts, now).max(self.update_peers(facts));
-        let mut named: BTreeMap<Occupant, Option<IpAddr>> = occupants.map(|(one, at)| (one, Some(at))).collect();
+    ) -> PeerChange {
+        let peer_change = self.update_self(facts, now).max(self.update_peers(facts));
+        let mut named: BTreeMap<RecordOwner, Option<IpAddr>> = owners.map(|(one, at)| (one, Some(at))).collect();
         for other in facts.others {
             for address in addresses(other) {
-                named.entry(Occupant::Address(*address)).or_insert(Some(*address));
+                named.entry(RecordOwner::Address(*address)).or_insert(Some(*address));
             }
             if let Some(machine) = machine(other) {
-                named.entry(Occupant::Machine(machine)).or_insert(None);
+                named.entry(RecordOwner::Machine(machine)).or_insert(None);
             }
         }
-        for (occupant, address) in named {
-            self.update_case(facts, occupant, address, now);
+        for (owner, address) in named {
+            self.update_history(facts, owner, address, now);
         }
-        let memory = if self.cases.len() > REMEMBERED_MAX { Duration::ZERO } else { MEMORY };
-        self.cases.retain(|_, case| now <= case.named_at + memory);
-        news
+        let memory = if self.histories.len() > REMEMBERED_MAX { Duration::ZERO } else { MEMORY };
+        self.histories.retain(|_, history| now <= history.named_at + memory);
+        peer_change
     }
 
-    fn update_self(&mut self, facts: &Facts<'_>, now: Instant) -> News {
+    fn update_self(&mut self, facts: &Facts<'_>, now: Instant) -> PeerChange {
         self.held_until = self.held_until.filter(|end| now < *end);
         let own = facts.own;
         let is_ready = own.readiness.is_ready() && !own.is_leaving && self.held_until.is_none();
         let addresses = &own.failover.public_addresses;
-        let news =
-            News::new((own.is_leaving, addresses) != (self.is_leaving, &self.addresses), is_ready != self.is_ready);
+        let peer_change = PeerChange::new(
+            (own.is_leaving, addresses) != (self.is_leaving, &self.addresses),
+            is_ready != self.is_ready,
+        );
         if is_ready != self.is_ready {
             self.since = now;
         }
         (self.is_ready, self.is_leaving) = (is_ready, own.is_leaving);
         self.addresses.clone_from(addresses);
         self.serves_since = self.serves_since.or_else(|| is_ready.then_some(now)).filter(|_| !own.is_leaving);
-        news
+        peer_change
     }
 
-    fn update_peers(&mut self, facts: &Facts<'_>) -> News {
+    fn update_peers(&mut self, facts: &Facts<'_>) -> PeerChange {
         let peer = |other: &OtherBalancer| {
             let is_present = other.is_present();
             let answers = |address| matches!(answer(facts, address), Some(Answer::Ready(name)) if *name == other.name);
@@ -201,38 +203,38 @@ impl Judge {
         };
         let peers: Vec<_> = facts.others.iter().filter_map(peer).collect();
         let is_same = peers.iter().map(Peer::membership).eq(self.peers.iter().map(Peer::membership));
-        let news = News::new(!is_same, peers != self.peers);
+        let peer_change = PeerChange::new(!is_same, peers != self.peers);
         self.peers = peers;
-        news
+        peer_change
     }
 
-    fn update_case(&mut self, facts: &Facts<'_>, occupant: Occupant, address: Option<IpAddr>, now: Instant) {
-        let (standing, is_heard) = self.examine(facts, &occupant, address);
-        let case = self.cases.entry(occupant).or_insert_with(|| Case {
-            standing: standing.clone(),
+    fn update_history(&mut self, facts: &Facts<'_>, owner: RecordOwner, address: Option<IpAddr>, now: Instant) {
+        let (status, is_heard) = self.examine(facts, &owner, address);
+        let history = self.histories.entry(owner).or_insert_with(|| History {
+            status: status.clone(),
             since: now,
             unheard_since: None,
             missing_since: None,
             pause: None,
             named_at: now,
         });
-        let was_heard = case.unheard_since.is_none();
-        case.pause = case.pause.filter(|(sign, _)| now <= *sign + SIGN_WINDOW || !(is_heard || was_heard));
-        if case.standing != standing {
-            (case.standing, case.since) = (standing, now);
+        let was_heard = history.unheard_since.is_none();
+        history.pause = history.pause.filter(|(sign, _)| now <= *sign + SIGN_WINDOW || !(is_heard || was_heard));
+        if history.status != status {
+            (history.status, history.since) = (status, now);
         }
-        case.unheard_since = (!is_heard).then(|| case.unheard_since.unwrap_or(now));
+        history.unheard_since = (!is_heard).then(|| history.unheard_since.unwrap_or(now));
         let probe = address.and_then(|address| facts.probes.get(&address));
-        case.missing_since = probe.filter(|probe| probe.answer == Answer::Missing).map(|probe| probe.since);
-        case.named_at = now;
+        history.missing_since = probe.filter(|probe| probe.answer == Answer::Missing).map(|probe| probe.since);
+        history.named_at = now;
     }
 
     /// Returns the standing of an occupant, and whether the gossip or a probe hears it.
-    fn examine(&self, facts: &Facts<'_>, occupant: &Occupant, address: Option<IpAddr>) -> (Standing, bool) {
+    fn examine(&self, facts: &Facts<'_>, owner: &RecordOwner, address: Option<IpAddr>) -> (Status, bool) {
         // A new balancer may have the address, the machine or the name of a dead one.
-        let owners = facts.others.iter().filter(|other| owns(other, occupant, address));
-        let owner = owners.max_by_key(|other| (other.is_present(), is_ready(other)));
-        let own_addresses = owner.map_or(&[][..], addresses);
+        let balancers = facts.others.iter().filter(|other| owns(other, owner, address));
+        let balancer = balancers.max_by_key(|other| (other.is_present(), is_ready(other)));
+        let own_addresses = balancer.map_or(&[][..], addresses);
         // One answer is enough, because this machine may have no route for IPv6.
         let answers = address.iter().chain(own_addresses).filter_map(|probed| {
             let (name, says_ready) = match answer(facts, probed)? {
@@ -241,43 +243,44 @@ impl Judge {
                 Answer::Stranger | Answer::Missing => return None,
             };
             // A probe of the floating address may reach the last holder, or this machine if it is on an interface.
-            let counts = *occupant == Occupant::Address(*probed) || owner.is_none_or(|owner| owner.name == *name);
+            let counts =
+                *owner == RecordOwner::Address(*probed) || balancer.is_none_or(|balancer| balancer.name == *name);
             (counts && *name != self.node).then_some((says_ready, name))
         });
         let answered = answers.max();
         let is_probed = address.iter().chain(own_addresses).any(|probed| facts.probes.contains_key(probed));
-        let is_present = owner.is_some_and(OtherBalancer::is_present);
+        let is_present = balancer.is_some_and(OtherBalancer::is_present);
         // A balancer that has not found its machine at the provider owns none.
-        let is_claimed = |name: &NodeName| {
+        let is_verified = |name: &NodeName| {
             let mut named = facts.others.iter().filter(|other| other.is_present() && other.name == *name);
-            named.any(|other| matches!(occupant, Occupant::Machine(_)) || owns(other, occupant, address))
+            named.any(|other| matches!(owner, RecordOwner::Machine(_)) || owns(other, owner, address))
         };
-        let standing = match (owner, answered) {
-            (Some(owner), _) if is_present && is_leaving(owner) => {
-                Standing::Faulty(Reason::Leaving(owner.name.clone()))
+        let status = match (balancer, answered) {
+            (Some(balancer), _) if is_present && is_leaving(balancer) => {
+                Status::Faulty(Reason::Leaving(balancer.name.clone()))
             }
             // A probe is newer than the shared state.
-            (_, Some((true, name))) if is_claimed(name) => Standing::Ready(name.clone()),
-            (_, Some((true, name))) => Standing::Unclaimed(name.clone()),
-            (Some(owner), None) if is_ready(owner) => Standing::Ready(owner.name.clone()),
-            (Some(owner), None) if is_present && owner.state.is_some() => {
-                Standing::Faulty(Reason::NotReady(owner.name.clone()))
+            (_, Some((true, name))) if is_verified(name) => Status::Ready(name.clone()),
+            (_, Some((true, name))) => Status::Unverified(name.clone()),
+            (Some(balancer), None) if is_ready(balancer) => Status::Ready(balancer.name.clone()),
+            (Some(balancer), None) if is_present && balancer.state.is_some() => {
+                Status::Faulty(Reason::NotReady(balancer.name.clone()))
             }
-            (Some(owner), _) if !is_present && (is_probed || own_addresses.is_empty()) => {
-                let reason = if owner.membership == MemberState::Left { Reason::Leaving } else { Reason::Silent };
-                Standing::Faulty(reason(owner.name.clone()))
+            (Some(balancer), _) if !is_present && (is_probed || own_addresses.is_empty()) => {
+                let reason = if balancer.membership == MemberState::Left { Reason::Leaving } else { Reason::Silent };
+                Status::Faulty(reason(balancer.name.clone()))
             }
-            (_, Some((false, name))) => Standing::Faulty(Reason::NotReady(name.clone())),
+            (_, Some((false, name))) => Status::Faulty(Reason::NotReady(name.clone())),
             (None, None)
-                if matches!(occupant, Occupant::Machine(_))
+                if matches!(owner, RecordOwner::Machine(_))
                     && address.is_some_and(|address| answer(facts, &address) == Some(&Answer::Stranger)) =>
             {
-                Standing::Stranger
+                Status::Stranger
             }
             // This includes a known balancer whose state or first probe is still on its way.
-            (_, None) => Standing::Faulty(Reason::Unknown),
+            (_, None) => Status::Faulty(Reason::Unknown),
         };
-        (standing, is_present || answered.is_some())
+        (status, is_present || answered.is_some())
     }
 
     /// Returns when an opinion changes although the facts do not.
@@ -306,35 +309,35 @@ impl Judge {
         self.peers.iter().any(|peer| peer.is_ready && suitable(&peer.addresses))
     }
 
-    pub(super) fn standing(&self, occupant: &Occupant) -> Option<&Standing> {
-        self.cases.get(occupant).map(|case| &case.standing)
+    pub(super) fn status(&self, owner: &RecordOwner) -> Option<&Status> {
+        self.histories.get(owner).map(|history| &history.status)
     }
 
     /// Returns the balancer to which an occupant leads.
-    pub(super) fn balancer(&self, occupant: &Occupant) -> Option<&NodeName> {
-        match self.standing(occupant)? {
-            Standing::Ready(name)
-            | Standing::Unclaimed(name)
-            | Standing::Faulty(Reason::Leaving(name) | Reason::NotReady(name) | Reason::Silent(name)) => Some(name),
-            Standing::Faulty(Reason::Unknown | Reason::Unassigned) | Standing::Stranger => None,
+    pub(super) fn balancer(&self, owner: &RecordOwner) -> Option<&NodeName> {
+        match self.status(owner)? {
+            Status::Ready(name)
+            | Status::Unverified(name)
+            | Status::Faulty(Reason::Leaving(name) | Reason::NotReady(name) | Reason::Silent(name)) => Some(name),
+            Status::Faulty(Reason::Unknown | Reason::Unassigned) | Status::Stranger => None,
         }
     }
 
     /// Returns the time since which the probes of an occupant get no response.
-    pub(super) fn missing_since(&self, occupant: &Occupant) -> Option<Instant> {
-        self.cases.get(occupant)?.missing_since
+    pub(super) fn missing_since(&self, owner: &RecordOwner) -> Option<Instant> {
+        self.histories.get(owner)?.missing_since
     }
 
     /// Returns when this balancer may replace an occupant, and why. `None` if it may not. `extra` is a further wait
     /// before it replaces one that may be alive and do the same.
-    pub(super) fn verdict(&self, occupant: &Occupant, extra: Duration) -> Option<(Instant, Reason)> {
-        let case = self.cases.get(occupant)?;
-        let Standing::Faulty(reason) = &case.standing else { return None };
+    pub(super) fn replacement(&self, owner: &RecordOwner, extra: Duration) -> Option<(Instant, Reason)> {
+        let history = self.histories.get(owner)?;
+        let Status::Faulty(reason) = &history.status else { return None };
         let due = match reason {
-            Reason::NotReady(_) => case.since.max(self.since) + NOT_READY_WAIT,
-            _ => case.since + wait(reason),
+            Reason::NotReady(_) => history.since.max(self.since) + NOT_READY_WAIT,
+            _ => history.since + wait(reason),
         };
-        let due = case.pause_end().map_or(due, |end| end.max(due));
+        let due = history.pause_end().map_or(due, |end| end.max(due));
         let extra = if matches!(reason, Reason::Silent(_) | Reason::Unknown) { extra } else { Duration::ZERO };
         Some((self.turn(due)? + extra, reason.clone()))
     }
@@ -349,56 +352,56 @@ impl Judge {
     }
 
     /// Returns when this balancer must withdraw in favour of `successor`, and why. `None` if it need not.
-    pub(super) fn withdrawal(&self, successor: &Occupant) -> Option<(Instant, Reason)> {
-        let case = self.cases.get(successor).filter(|case| matches!(case.standing, Standing::Ready(_)))?;
+    pub(super) fn withdrawal(&self, successor: &RecordOwner) -> Option<(Instant, Reason)> {
+        let history = self.histories.get(successor).filter(|history| matches!(history.status, Status::Ready(_)))?;
         if self.is_leaving {
-            return Some((case.since, Reason::Leaving(self.node.clone())));
+            return Some((history.since, Reason::Leaving(self.node.clone())));
         }
-        (!self.is_ready).then(|| (case.since.max(self.since) + NOT_READY_WAIT, Reason::NotReady(self.node.clone())))
+        (!self.is_ready).then(|| (history.since.max(self.since) + NOT_READY_WAIT, Reason::NotReady(self.node.clone())))
     }
 
     /// Returns whether the rules let a balancer that hears the occupant replace it.
-    pub(super) fn has_forfeited(&self, occupant: &Occupant, now: Instant) -> bool {
-        self.cases.get(occupant).is_some_and(|case| match &case.standing {
-            Standing::Faulty(reason) => now >= case.since + wait(reason),
-            Standing::Ready(_) | Standing::Unclaimed(_) | Standing::Stranger => false,
+    pub(super) fn may_be_replaced(&self, owner: &RecordOwner, now: Instant) -> bool {
+        self.histories.get(owner).is_some_and(|history| match &history.status {
+            Status::Faulty(reason) => now >= history.since + wait(reason),
+            Status::Ready(_) | Status::Unverified(_) | Status::Stranger => false,
         })
     }
 
     /// Returns whether the rules have let the others replace this balancer at some time since `read_at`.
-    pub(super) fn has_forfeited_own(&self, read_at: Instant, now: Instant) -> bool {
+    pub(super) fn self_may_be_replaced(&self, read_at: Instant, now: Instant) -> bool {
         self.is_leaving || if self.is_ready { self.since > read_at } else { now >= self.since + NOT_READY_WAIT }
     }
 
     /// Notes a change since the read at `read_at` that `actor` may have made. It is a sign of life if the rules do not
     /// explain it, or if the actor was silent all the time. So a balancer that dies just after it has added itself or
     /// taken over is replaced at once.
-    pub(super) fn note_change(&mut self, actor: Occupant, is_explained: bool, read_at: Instant, now: Instant) {
-        let case = self.cases.entry(actor).or_insert(Case {
-            standing: Standing::Faulty(Reason::Unknown),
+    pub(super) fn note_change(&mut self, actor: RecordOwner, is_explained: bool, read_at: Instant, now: Instant) {
+        let history = self.histories.entry(actor).or_insert(History {
+            status: Status::Faulty(Reason::Unknown),
             since: now,
             unheard_since: Some(now),
             missing_since: None,
             pause: None,
             named_at: now,
         });
-        if !is_explained || case.unheard_since.is_some_and(|since| since <= read_at) {
-            let length = match case.pause {
+        if !is_explained || history.unheard_since.is_some_and(|since| since <= read_at) {
+            let length = match history.pause {
                 Some((sign, length)) if now < sign + length => length,
-                Some((_, length)) if case.unheard_since.is_some() => PAUSE.after(length),
+                Some((_, length)) if history.unheard_since.is_some() => PAUSE.after(length),
                 _ => PAUSE.initial,
             };
-            case.pause = Some((now, length));
+            history.pause = Some((now, length));
         }
     }
 
     /// Notes that a read shows an occupant in a place that it did not have before. A balancer takes a place when it is
     /// ready, and the provider may show that sooner than a probe. So its time of not being ready begins anew.
-    pub(super) fn note_arrival(&mut self, occupant: &Occupant, now: Instant) {
-        if let Some(case) = self.cases.get_mut(occupant)
-            && matches!(case.standing, Standing::Faulty(Reason::NotReady(_)))
+    pub(super) fn note_arrival(&mut self, owner: &RecordOwner, now: Instant) {
+        if let Some(history) = self.histories.get_mut(owner)
+            && matches!(history.status, Status::Faulty(Reason::NotReady(_)))
         {
-            case.since = now;
+            history.since = now;
         }
     }
 
@@ -412,17 +415,22 @@ impl Judge {
     }
 
     /// Returns the finding for an occupant at `address` that only its own word protects.
-    pub(super) fn unclaimed(&self, occupant: &Occupant, address: IpAddr, target: Target) -> Option<(Instant, Finding)> {
-        let case = self.cases.get(occupant)?;
-        let Standing::Unclaimed(name) = &case.standing else { return None };
-        Some((case.since + UNKNOWN_WAIT, Finding::Unclaimed { target, address, name: name.clone() }))
+    pub(super) fn unverified(
+        &self,
+        owner: &RecordOwner,
+        address: IpAddr,
+        target: Target,
+    ) -> Option<(Instant, Warning)> {
+        let history = self.histories.get(owner)?;
+        let Status::Unverified(name) = &history.status else { return None };
+        Some((history.since + UNKNOWN_WAIT, Warning::Unverified { target, address, name: name.clone() }))
     }
 
     /// Returns the finding for an occupant that only the pause protects.
-    pub(super) fn partition(&self, occupant: &Occupant, target: Target, now: Instant) -> Option<(Instant, Finding)> {
-        let case = self.cases.get(occupant).filter(|case| case.pause_end().is_some_and(|end| now < end))?;
-        let (sign, pause) = case.pause?;
-        Some((sign, Finding::Partition { target, other: self.balancer(occupant)?.clone(), pause }))
+    pub(super) fn partition(&self, owner: &RecordOwner, target: Target, now: Instant) -> Option<(Instant, Warning)> {
+        let history = self.histories.get(owner).filter(|history| history.pause_end().is_some_and(|end| now < end))?;
+        let (sign, pause) = history.pause?;
+        Some((sign, Warning::Partition { target, other: self.balancer(owner)?.clone(), pause }))
     }
 }
 
@@ -432,10 +440,10 @@ impl Peer {
     }
 }
 
-impl Case {
+impl History {
     fn pause_end(&self) -> Option<Instant> {
         let (sign, length) = self.pause?;
-        let has_left_since = matches!(self.standing, Standing::Faulty(Reason::Leaving(_))) && self.since > sign;
+        let has_left_since = matches!(self.status, Status::Faulty(Reason::Leaving(_))) && self.since > sign;
         (self.unheard_since.is_some() && !has_left_since).then(|| sign + length)
     }
 }
@@ -470,11 +478,11 @@ fn is_ready(other: &OtherBalancer) -> bool {
 }
 
 /// Returns whether an occupant, which probes reach at `address`, is this balancer.
-fn owns(other: &OtherBalancer, occupant: &Occupant, address: Option<IpAddr>) -> bool {
+fn owns(other: &OtherBalancer, owner: &RecordOwner, address: Option<IpAddr>) -> bool {
     let has_address = || address.is_some_and(|address| addresses(other).contains(&address));
-    match occupant {
-        Occupant::Address(_) => has_address(),
-        Occupant::Machine(id) => match machine(other) {
+    match owner {
+        RecordOwner::Address(_) => has_address(),
+        RecordOwner::Machine(id) => match machine(other) {
             Some(machine) => machine == *id,
             // It has not found its machine yet. With `exec:`, a machine has the name of its node.
             None => other.name.as_str() == id.0 || has_address(),

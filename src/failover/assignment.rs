@@ -7,7 +7,7 @@ pub(crate) const CACHE_MARGIN: Duration = Duration::from_secs(5);
 
 /// Whether new clients are led to this balancer. With several names or addresses, the greatest counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Assignment {
     /// The failover is off, so scrimp does not know where clients go.
     #[default]
     Unmanaged,
