@@ -339,7 +339,7 @@ fn lists(sources: &Sources) -> Vec<Family> {
     }
     let lists = || {
         let lists = lists.iter().take(LISTS_MAX);
-        lists.map(|list| (vec![("app", list.subject().to_owned()), ("place", list.source.clone())], list))
+        lists.map(|list| (vec![("app", list.subject().to_owned()), ("source", list.source.clone())], list))
     };
     let read = lists().filter_map(|(labels, list)| Some((labels, seconds(list.read_at?.get()))));
     vec![

@@ -328,7 +328,7 @@ pub struct BackendView {
     pub since: Option<Time>,
     /// Its share of requests, relative to the other backends.
     pub weight: u16,
-    /// Its priority in a list: backends with a larger number are spares.
+    /// Its priority in a list: backends with a larger number are backups.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: u16,
     /// The balancing policy that it asks for. With `None`, the balancer's default applies.

@@ -1,4 +1,5 @@
-//! A balancer's *place* is the floating address, or its DNS records. This module does no I/O.
+//! A balancer's *assignment* is the floating IP address or the DNS records that lead clients to it.
+//! This module does no I/O.
 
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@
 //!
 //! | module | decides |
 //! |---|---|
-//! | `detector` | when a balancer loses its place, and when a partition protects it |
+//! | `detector` | when a balancer loses its assignment, and when a partition protects it |
 //! | `records` | the changes to the records of one name |
 //! | `floating` | the move of the floating address |
 //! | `schedule` | when to read, write and retry |
@@ -41,7 +41,7 @@ use crate::Assignment;
 
 /// Maximum number of addresses in [`Core::suspects`].
 const SUSPECTS_MAX: usize = 64;
-/// Maximum number of findings for one target.
+/// Maximum number of warnings for one target.
 const WARNINGS_MAX: usize = 16;
 /// Maximum number of events that wait for [`Core::take_events`]. Older ones are dropped.
 const EVENTS_MAX: usize = 256;
@@ -52,7 +52,7 @@ trait Rules: std::fmt::Debug + Send + Sync {
     fn configure(&mut self, setup: &Setup);
     /// Returns the reads with which each round begins.
     fn reads(&self) -> Vec<Request>;
-    /// Takes the reply to a read. Returns whether this balancer has lost its place without planning to.
+    /// Takes the reply to a read. Returns whether this balancer has lost its assignment without planning to.
     fn note_read(&mut self, read: &Request, reply: Reply, detector: &mut Detector, now: Instant) -> bool;
     /// Notes that a write is sent. It may happen, whatever its result says.
     fn note_write(&mut self, write: &Request);
@@ -62,17 +62,17 @@ trait Rules: std::fmt::Debug + Send + Sync {
     fn changes(&self, detector: &Detector, now: Instant) -> Vec<Change>;
     /// Returns a write that moves nothing, or `None` if there is none yet.
     fn harmless_write(&self, detector: &Detector) -> Option<Request>;
-    /// Returns what the judge must follow, each with the address at which a probe reaches it.
+    /// Returns the owners that the detector must follow, each with the address at which a probe reaches it.
     fn owners(&self) -> Vec<(RecordOwner, IpAddr)>;
     /// Returns whether clients are led to this balancer, by the floating address or by each record set.
     fn assignments(&self, detector: &Detector) -> Vec<Assignment>;
     /// Returns whether another balancer can take clients that come, or have come, to this one.
     fn can_hand_over(&self, detector: &Detector) -> bool;
-    /// Returns the findings that stand now or later, each with the time from which it does.
+    /// Returns the present and future warnings, each with the time at which it begins.
     fn warnings(&self, detector: &Detector, now: Instant) -> Vec<(Instant, Warning)>;
     /// Returns what the last reads found, or `None` before the first.
     fn observation(&self, detector: &Detector) -> Option<Observation>;
-    /// Returns whether this balancer waits for another one to take its place.
+    /// Returns whether this balancer waits for another one to take over.
     fn expects_successor(&self, _judge: &Detector) -> bool {
         false
     }
@@ -187,7 +187,7 @@ impl Core {
     }
 
     /// Returns whether clients are led to this balancer. A record without a successor, such as the last AAAA record, does
-    /// not count while the balancer can hand over other clients. It stays, and a finding names it.
+    /// not count while the balancer can hand over other clients. It stays, and a warning names it.
     #[must_use]
     pub fn assignment(&self) -> Assignment {
         let rules = || self.targets.values().map(|schedule| &schedule.rules);

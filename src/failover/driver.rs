@@ -35,7 +35,7 @@ pub struct Handle {
     pub suspects: watch::Sender<BTreeSet<IpAddr>>,
     /// Whether new clients are led to this balancer.
     pub assignment: watch::Sender<Assignment>,
-    /// Counts how often this balancer has lost its place without planning to.
+    /// Counts how often this balancer has lost its assignment without planning to.
     pub losses: watch::Sender<u64>,
     /// Counts the address records that this balancer has added.
     pub records_added: watch::Sender<u64>,
@@ -46,7 +46,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Creates the channels. Until the provider has answered, the balancer may have a place.
+    /// Creates the channels. Until the provider has answered, the balancer may have an assignment.
     #[must_use]
     pub fn new(settings: &Settings) -> Self {
         Self {

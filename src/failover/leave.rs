@@ -1,7 +1,8 @@
-//! A planned leave: decides when a balancer gives up its place, and how long it serves on. This module does no I/O.
+//! A planned leave: decides when a balancer gives up its assignment, and how long it serves on.
+//! This module does no I/O.
 //!
 //! ```text
-//!  Staying ──► Moving ── the place is released ──► Cached ── the TTL is over ──► Gone
+//!  Staying ──► Moving ── the assignment is released ──► Cached ── the TTL is over ──► Gone
 //!     │          ├── for too long ──► Stuck           │
 //!     └──────────┴── no other balancer is ready ──────┴──► Last
 //! ```
@@ -16,10 +17,10 @@ use scrimp_report::balancers::OtherBalancer;
 
 use crate::assignment::{Assignment, CACHE_MARGIN};
 
-/// Timeout for the release of the place. With DNS records the TTL is added, because some providers confirm a change only
-/// after a minute.
+/// Timeout for the release of the assignment. With DNS records the TTL is added, because some providers confirm a
+/// change only after a minute.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Minimum length of a leave. The others must hear of it, and the failover may just be taking a place.
+/// Minimum length of a leave. The others must hear of it, and the failover may just be taking an assignment.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Time for another balancer to become ready after it has taken its leave back, or to be heard after an upgrade.
 /// Readiness takes 3 s.
@@ -63,9 +64,9 @@ pub enum Stage {
     Staying,
     /// It should leave, but the failover is off.
     Unmanaged,
-    /// It should leave, but keeps its place, because no other balancer is ready.
+    /// It should leave, but keeps its assignment, because no other balancer is ready.
     Last,
-    /// It waits until its place is released, at most until this time.
+    /// It waits until its assignment is released, at most until this time.
     Moving(Instant),
     /// Its records are gone. Resolvers may have them until this time.
     Cached(Instant),

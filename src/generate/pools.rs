@@ -34,7 +34,7 @@ pub struct PoolModel {
     pub cookie: String,
     /// The protocol of its backends: `http`, `https`, `h2c`, `h2`, `tcp`, `tls` or `udp`.
     pub protocol: &'static str,
-    /// The backends that get requests, sorted by address, then the spares.
+    /// The backends that get requests, sorted by address, then the backups.
     pub backends: Vec<BackendModel>,
     /// Backends with another protocol or another `strip-path` than most others of the pool. nginx must leave them out.
     pub left_out: Vec<BackendModel>,
@@ -260,7 +260,8 @@ pub(super) fn scope_text(pool: &Pool) -> String {
     }
 }
 
-/// Returns the backends of a pool, and the spares with the smallest priority number. nginx would use all spares alike.
+/// Returns the backends of a pool, and the backups with the smallest priority number. nginx would use all backups
+/// alike.
 fn next_backends(pool: &Pool) -> impl Iterator<Item = &Arc<Backend>> {
     let next = pool.backups.first().map(|backup| backup.priority);
     pool.backends.iter().chain(pool.backups.iter().take_while(move |backup| Some(backup.priority) == next))

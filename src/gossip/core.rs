@@ -15,8 +15,8 @@
 //! - `forward`: balancers forward the gossip between backends that cannot reach each other.
 //! - `trust`: what the key of a message proves, which key a message gets, and the passes of invited backends.
 //! - `mesh`: balancers hand out the key with which backends talk to each other.
-//! - `updates`: what one member says about another is only a hint.
-//! - `hints`: limits the seats in foca's list that are taken on the word of backends.
+//! - `updates`: filters what one member says about another, which is unverified.
+//! - `hints`: limits how many unverified members a backend can add.
 //! - `keys`: key rotation and removals. A node without an accepted key leaves the roster at once.
 //! - `echo`: fast failure detection: balancers ping the backends and each other twice a second.
 //! - `clock`: detects clock skew between this machine and other members.
@@ -255,7 +255,7 @@ struct Peer {
     last_reply: Option<Instant>,
     route: Route,
     trust: PeerTrust,
-    /// The version of this balancer's news about the mesh that it has acknowledged.
+    /// The version of this balancer's announcement of the mesh that it has acknowledged.
     mesh_version: u32,
     /// The member that named it first, until a message arrives from the node itself.
     introducer: Option<NodeId>,

@@ -16,7 +16,7 @@ use scrimp_model::pass::PassDigest;
 pub(crate) struct Identity {
     /// The advertised address. IPv4 addresses are never in their IPv6-mapped form.
     pub(crate) addr: SocketAddr,
-    /// The start of this run in milliseconds of Unix time, plus 1 for each renewal. Of two runs in the same seat,
+    /// The start of this run in milliseconds of Unix time, plus 1 for each renewal. Of two runs in the same entry,
     /// the one with the higher epoch wins.
     pub(crate) epoch: u64,
     /// The random id of this run of the node.
@@ -25,7 +25,8 @@ pub(crate) struct Identity {
     pub(crate) pass: Option<PassDigest>,
 }
 
-/// A place in foca's list of members. It holds one identity, so a new run of a node replaces the last one.
+/// The key of an entry in foca's list of members. An entry holds one identity, so a new run of a node replaces the last
+/// one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum MemberKey {
     /// A balancer is known by its address.
@@ -83,7 +84,7 @@ impl foca::Identity for Identity {
         self.member_key()
     }
 
-    /// Orders all identities in one seat strictly. On a tie two nodes would replace each other forever.
+    /// Orders all identities in one entry strictly. On a tie two nodes would replace each other forever.
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         (self.epoch, self.node) > (adversary.epoch, adversary.node)
     }

@@ -67,7 +67,7 @@ impl Inviter {
         self.handout.send_replace(Arc::new(handout));
     }
 
-    /// Begins to admit backends. Before a balancer knows the removals, it might issue a name in a removed generation.
+    /// Begins to admit backends. Before a balancer knows the removals, it might issue a pass that is revoked already.
     pub fn set_removals_known(&self) {
         self.knows_removals.store(true, Ordering::Release);
     }

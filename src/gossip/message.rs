@@ -113,7 +113,7 @@ pub(crate) enum Message<'a> {
     Refused(Refusal),
     /// Tells a backend the mesh key and the other balancers.
     Mesh(&'a [u8]),
-    /// Acknowledges this version of the news about the mesh.
+    /// Acknowledges this version of the announcement of the mesh.
     MeshAck(u32),
 }
 

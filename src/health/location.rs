@@ -21,7 +21,7 @@ use crate::{ProbeError, Target, test_connect, udp};
 
 const LOOPBACKS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
 
-/// The place at which the last search found an application.
+/// The address at which the last search found an application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Listener {
     ip: IpAddr,
@@ -71,7 +71,7 @@ pub(super) async fn find(
     })
 }
 
-/// Returns the place of an application at a Unix socket, which needs no search.
+/// Returns the location of an application at a Unix socket, which needs no search.
 pub(super) fn of_socket(target: &Target) -> Option<Location> {
     target.socket.clone().map(|path| Location { address: LocalAddress::Unix(path), is_local_only: true })
 }

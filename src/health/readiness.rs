@@ -32,7 +32,7 @@ use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 
 /// Time for which all conditions must hold.
 const WAIT: Duration = Duration::from_secs(3);
-/// The wait after the balancer has lost its place. It doubles with each loss within [`LOSS_MEMORY`]. It applies
+/// The wait after the balancer has lost its assignment. It doubles with each loss within [`LOSS_MEMORY`]. It applies
 /// only while another balancer may serve.
 const WAIT_AFTER_LOSS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 const LOSS_MEMORY: Duration = Duration::from_secs(3600);
@@ -189,7 +189,7 @@ pub struct ReadinessCheck {
     wait: Option<(Instant, Duration)>,
     /// The end of [`UPGRADE_GRACE`], until all conditions have held once.
     grace_ends: Option<Instant>,
-    /// When this balancer has lost its place, the newest first.
+    /// When this balancer has lost its assignment, the newest first.
     losses: Vec<Instant>,
     /// The served names, each with the time from which it is announced.
     names: BTreeMap<DomainPattern, Instant>,
@@ -248,9 +248,10 @@ impl ReadinessCheck {
         Ok(())
     }
 
-    /// Notes that this balancer has lost its place without planning to: its address or its DNS record was taken away.
-    /// It is not ready then, and waits longer after each such loss, so that the place does not move back and forth.
-    /// A missing certificate does not lengthen the wait, because a new file reaches the balancers one after the other.
+    /// Notes that this balancer has lost its assignment without planning to: its address or its DNS record was taken
+    /// away. It is not ready then, and waits longer after each such loss, so that the assignment does not move back and
+    /// forth. A missing certificate does not lengthen the wait, because a new file reaches the balancers one after the
+    /// other.
     pub fn lose_assignment(&mut self, now: Instant) {
         if !self.lacked_certificate {
             self.losses.insert(0, now);

@@ -303,7 +303,7 @@ pub struct AlertState {
     pub ledger: Ledger,
     /// The subjects in the ledger with which it has a problem now.
     pub present: BTreeSet<Subject>,
-    /// Its place in the choice of the sender, before its name counts. The rank grows while its posts fail. `None` if it
+    /// Its rank in the choice of the sender, before its name counts. The rank grows while its posts fail. `None` if it
     /// cannot send: it has no webhook, or it is stopping.
     pub rank: Option<u32>,
     /// Whether it acts as the sender. A successor waits until this is `false`.

@@ -282,7 +282,7 @@ pub struct Backend {
     /// How many tenths of its full share it gets now. Less than [`FULL_SHARE`] while it is new in its pool.
     #[serde(skip, default = "full_share")]
     pub tenths: u8,
-    /// The value of the cookie that names it, in a pool with the policy `cookie`. Spares have none.
+    /// The value of the cookie that names it, in a pool with the policy `cookie`. Backups have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cookie: Option<Cookie>,
     /// How much this balancer uses it.

@@ -27,7 +27,7 @@
 //! An application whose backends run no scrimp is served like the others ([`ListedApp`]).
 //!
 //! An HTTP route of port 80 is copied to port 443 if there is a certificate for its host ([`SecureHosts`]). These
-//! copies, the redirects on port 80 and the ACME challenges there have the rights of a claim.
+//! copies, the redirects on port 80 and the ACME challenges there are protected like an offered route.
 //!
 //! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404.
 //!
@@ -281,7 +281,7 @@ impl Pool {
         None
     }
 
-    /// Returns the backends that [`Pool::pick`] can choose, with the spares.
+    /// Returns the backends that [`Pool::pick`] can choose, with the backups.
     pub fn all_backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
         self.backends.iter().chain(&self.backups)
     }

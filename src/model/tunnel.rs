@@ -64,7 +64,7 @@ impl fmt::Display for LocalAddress {
     }
 }
 
-/// The place at which a node has found one of its applications.
+/// The address at which a node has found one of its applications.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Location {
     /// The address to which health checks and the tunnel connect.

@@ -246,7 +246,7 @@ impl Worker {
         }
     }
 
-    /// Serves a new client as soon as there is a place for it.
+    /// Serves a new client as soon as there is a free slot.
     fn admit(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr) {
         // A trusted proxy forwards connections of many clients, so it does not count as one address.
         let address = (!self.config().trusts(peer.ip())).then(|| peer.ip());

@@ -688,7 +688,7 @@ pub struct LocalAppReport {
     pub app: App,
     /// The address for its health checks, if it is configured.
     pub address: Option<IpAddr>,
-    /// The place at which it was last found. `None` before that.
+    /// The address at which it was last found. `None` before that.
     pub location: Option<Location>,
     /// Its state, as announced to others.
     pub state: AppState,
@@ -703,8 +703,7 @@ pub struct LocalAppReport {
 pub struct ListReport {
     /// The application. `None` for containers, whose labels name their applications.
     pub app: Option<AppName>,
-    /// The source of the list. JSON and metrics call it `place`.
-    #[serde(rename = "place")]
+    /// The source of the list.
     pub source: String,
     /// Number of backends in the last good list.
     pub backends: usize,

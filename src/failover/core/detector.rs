@@ -1,4 +1,5 @@
-//! Decides when a balancer loses its place. The same rules hold for records and for the floating address:
+//! The failure detector: decides when a balancer loses its assignment. The same rules hold for records and for the
+//! floating address:
 //!
 //! | the other balancer | a ready one replaces it |
 //! |---|---|
@@ -7,8 +8,8 @@
 //! | is silent in the gossip, and its last probe got no `ready` | at once |
 //! | is unknown, and its address has not answered as this cluster | after 10 s |
 //!
-//! Anybody who gets a freed address can answer `ready`. So that answer keeps a place, but only a present balancer can be
-//! a successor.
+//! Any machine that gets a freed address can answer `ready`. So that answer keeps an assignment, but only a present
+//! balancer can be a successor.
 //!
 //! In a partition, each side believes that the other is dead, and one acts first. The other then sees a change at the
 //! provider that proves that the first one lives, and leaves it alone for a while. This module does no I/O.
@@ -39,36 +40,36 @@ const PAUSE: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs
 const SIGN_WINDOW: Duration = Duration::from_secs(5);
 /// Time after a loss for which this balancer counts as not ready, until its readiness has learned of the loss.
 const LOSS_HOLD: Duration = Duration::from_secs(3);
-/// Time for which an occupant is followed after it was last seen. It is longer than the longest pause.
+/// Time for which an owner is followed after it was last seen. It is longer than the longest pause.
 const MEMORY: Duration = Duration::from_secs(3600);
-/// Number of occupants above which those that are gone are forgotten at once.
+/// Number of owners above which those that are gone are forgotten at once.
 const REMEMBERED_MAX: usize = 256;
 
-/// The value of a record, or the holder of the floating address.
+/// The machine to which a record or the floating address leads. A record names it by its address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RecordOwner {
     Address(IpAddr),
     Machine(MachineId),
 }
 
-/// What the gossip and the probes say about an occupant.
+/// What the gossip and the probes say about an owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Status {
     /// It is a present balancer, and is ready.
     Ready(NodeName),
     /// It answers `ready` with this name, but is no present balancer. The gossip may be cut, or it is a stranger.
     Unverified(NodeName),
-    /// It may lose its place.
+    /// It may lose its assignment.
     Faulty(Reason),
     /// It holds the floating address, is no balancer of this cluster, and answers on port 80.
     Stranger,
 }
 
-/// An occupant over time.
+/// The status of an owner over time.
 #[derive(Debug)]
 struct History {
     status: Status,
-    /// The time since which it has this standing.
+    /// The time since which it has this status.
     since: Instant,
     /// The time since which neither the gossip nor a probe hears it.
     unheard_since: Option<Instant>,
@@ -112,7 +113,7 @@ impl PeerChange {
     }
 }
 
-/// This balancer's opinion of itself and of the others.
+/// Tracks the status of this balancer and of the others.
 #[derive(Debug)]
 pub(super) struct Detector {
     node: NodeName,
@@ -145,7 +146,7 @@ impl Detector {
         }
     }
 
-    /// Judges the occupants and all known balancers. Returns how the balancers have changed.
+    /// Checks the owners and all known balancers. Returns how the balancers have changed.
     pub(super) fn update(
         &mut self,
         facts: &Facts<'_>,
@@ -229,7 +230,7 @@ impl Detector {
         history.named_at = now;
     }
 
-    /// Returns the standing of an occupant, and whether the gossip or a probe hears it.
+    /// Returns the status of an owner, and whether the gossip or a probe hears it.
     fn examine(&self, facts: &Facts<'_>, owner: &RecordOwner, address: Option<IpAddr>) -> (Status, bool) {
         // A new balancer may have the address, the machine or the name of a dead one.
         let balancers = facts.others.iter().filter(|other| owns(other, owner, address));
@@ -283,7 +284,7 @@ impl Detector {
         (status, is_present || answered.is_some())
     }
 
-    /// Returns when an opinion changes although the facts do not.
+    /// Returns when a status changes although the facts do not.
     pub(super) fn due(&self) -> Option<Instant> {
         self.held_until
     }
@@ -313,7 +314,7 @@ impl Detector {
         self.histories.get(owner).map(|history| &history.status)
     }
 
-    /// Returns the balancer to which an occupant leads.
+    /// Returns the balancer to which an owner leads.
     pub(super) fn balancer(&self, owner: &RecordOwner) -> Option<&NodeName> {
         match self.status(owner)? {
             Status::Ready(name)
@@ -323,12 +324,12 @@ impl Detector {
         }
     }
 
-    /// Returns the time since which the probes of an occupant get no response.
+    /// Returns the time since which the probes of an owner get no response.
     pub(super) fn missing_since(&self, owner: &RecordOwner) -> Option<Instant> {
         self.histories.get(owner)?.missing_since
     }
 
-    /// Returns when this balancer may replace an occupant, and why. `None` if it may not. `extra` is a further wait
+    /// Returns when this balancer may replace an owner, and why. `None` if it may not. `extra` is a further wait
     /// before it replaces one that may be alive and do the same.
     pub(super) fn replacement(&self, owner: &RecordOwner, extra: Duration) -> Option<(Instant, Reason)> {
         let history = self.histories.get(owner)?;
@@ -360,7 +361,7 @@ impl Detector {
         (!self.is_ready).then(|| (history.since.max(self.since) + NOT_READY_WAIT, Reason::NotReady(self.node.clone())))
     }
 
-    /// Returns whether the rules let a balancer that hears the occupant replace it.
+    /// Returns whether the rules let a balancer that hears the owner replace it.
     pub(super) fn may_be_replaced(&self, owner: &RecordOwner, now: Instant) -> bool {
         self.histories.get(owner).is_some_and(|history| match &history.status {
             Status::Faulty(reason) => now >= history.since + wait(reason),
@@ -395,7 +396,7 @@ impl Detector {
         }
     }
 
-    /// Notes that a read shows an occupant in a place that it did not have before. A balancer takes a place when it is
+    /// Notes that a read shows an owner with an assignment that it did not have before. A balancer takes one when it is
     /// ready, and the provider may show that sooner than a probe. So its time of not being ready begins anew.
     pub(super) fn note_arrival(&mut self, owner: &RecordOwner, now: Instant) {
         if let Some(history) = self.histories.get_mut(owner)
@@ -405,7 +406,8 @@ impl Detector {
         }
     }
 
-    /// Notes that another has the place that this balancer had at `read_at`. Returns whether that is an unplanned loss.
+    /// Notes that another balancer has the assignment that this balancer had at `read_at`. Returns whether that is an
+    /// unplanned loss.
     pub(super) fn note_loss(&mut self, read_at: Instant, now: Instant) -> bool {
         let counts = self.serves_since.take_if(|since| *since <= read_at).is_some();
         if counts {
@@ -414,7 +416,7 @@ impl Detector {
         counts
     }
 
-    /// Returns the finding for an occupant at `address` that only its own word protects.
+    /// Returns the warning for an address that answers `ready` but is not a member.
     pub(super) fn unverified(
         &self,
         owner: &RecordOwner,
@@ -426,7 +428,7 @@ impl Detector {
         Some((history.since + UNKNOWN_WAIT, Warning::Unverified { target, address, name: name.clone() }))
     }
 
-    /// Returns the finding for an occupant that only the pause protects.
+    /// Returns the warning for an owner that would be replaced, but has shown a sign of life.
     pub(super) fn partition(&self, owner: &RecordOwner, target: Target, now: Instant) -> Option<(Instant, Warning)> {
         let history = self.histories.get(owner).filter(|history| history.pause_end().is_some_and(|end| now < end))?;
         let (sign, pause) = history.pause?;
@@ -477,7 +479,7 @@ fn is_ready(other: &OtherBalancer) -> bool {
     other.is_present() && !is_leaving(other) && other.state.as_ref().is_some_and(|state| state.readiness.is_ready())
 }
 
-/// Returns whether an occupant, which probes reach at `address`, is this balancer.
+/// Returns whether an owner, which probes reach at `address`, is this balancer.
 fn owns(other: &OtherBalancer, owner: &RecordOwner, address: Option<IpAddr>) -> bool {
     let has_address = || address.is_some_and(|address| addresses(other).contains(&address));
     match owner {

@@ -137,7 +137,7 @@ impl Name {
         set.own_gone_at.map(|gone| gone + self.ttl + CACHE_MARGIN)
     }
 
-    /// Takes the values of a set. Returns whether this balancer has lost its place without planning to.
+    /// Takes the values of a set. Returns whether this balancer has lost its assignment without planning to.
     fn note_records(&mut self, index: usize, values: Values, detector: &mut Detector, now: Instant) -> bool {
         let set = &mut self.sets[index];
         let addresses = values.iter().filter_map(|value| value.parse().ok()).collect();

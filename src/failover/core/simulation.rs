@@ -94,7 +94,7 @@ impl World {
         self.provider.holder = Some(Holder { machine: MachineId(machine.to_owned()), address });
     }
 
-    /// Puts a new machine in the place of one. It runs no balancer yet.
+    /// Replaces a machine by a new one, which runs no balancer yet.
     fn replace(&mut self, index: usize) {
         self.kill(index);
         let has_ipv6 = self.rng.u8(..3) == 0;

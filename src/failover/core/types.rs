@@ -159,7 +159,7 @@ pub enum Warning {
         address: IpAddr,
     },
     /// For 10 s, an address has answered as a ready balancer, but no present balancer has that name and address. It keeps
-    /// its place, because only the gossip may be cut. No balancer withdraws in its favour.
+    /// its assignment, because only the gossip may be cut. No balancer withdraws in its favour.
     Unverified {
         /// The target that leads to it.
         target: Target,
@@ -177,7 +177,7 @@ pub enum Warning {
     },
     /// This balancer leaves a silent one alone, because a change at the provider proves that it lives.
     Partition {
-        /// The target at which the other balancer keeps its place.
+        /// The target at which the other balancer keeps its assignment.
         target: Target,
         /// The other balancer.
         other: NodeName,
@@ -212,14 +212,14 @@ pub enum Event {
         /// Why the last holder could not keep it.
         reason: Reason,
     },
-    /// This balancer has lost its place without planning to. It counts once until the balancer is ready again.
+    /// This balancer has lost its assignment without planning to. It counts once until the balancer is ready again.
     Lost {
         /// The target at which the loss was seen first.
         target: Target,
     },
 }
 
-/// Why a place was given up or taken.
+/// Why an assignment was given up or taken.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
     /// The balancer is leaving or has left.
@@ -228,7 +228,7 @@ pub enum Reason {
     NotReady(NodeName),
     /// The balancer is silent in the gossip, and its probes get no `ready`.
     Silent(NodeName),
-    /// No known balancer had the place, and the address has not answered as one.
+    /// No known balancer had the assignment, and the address has not answered as one.
     Unknown,
     /// No machine had the floating address.
     Unassigned,

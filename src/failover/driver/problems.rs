@@ -21,9 +21,9 @@ const PARTITION: Kind = Kind::new("failover-partition", Alerting::Never);
 /// Records have a longer TTL than `lb.dns.ttl`: they were made by hand, or before that setting was lowered.
 const LONG_TTL: Kind = Kind::new("long-ttl", Alerting::Never);
 /// Clients are led to a machine that calls itself a ready balancer, and may be a stranger at a freed address.
-const UNCLAIMED: Kind = Kind::new("unclaimed-address", Alerting::Shared("public address"));
+const UNVERIFIED: Kind = Kind::new("unclaimed-address", Alerting::Shared("public address"));
 
-const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION, UNCLAIMED];
+const KINDS: [Kind; 5] = [PROVIDER, DEAD_RECORD, STRANGER, PARTITION, UNVERIFIED];
 
 /// Replaces the problems of the failover.
 pub(super) fn set(warnings: &[Warning], settings: &Settings) {

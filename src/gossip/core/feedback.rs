@@ -78,7 +78,7 @@ impl Core {
     /// empty.
     pub(super) fn send_feedback(&mut self, node: NodeId, is_repetition: bool) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.state.0.is_active()) else { return };
-        let Some(feedback) = peer.judge() else { return };
+        let Some(feedback) = peer.current_feedback() else { return };
         let is_due = is_repetition && feedback.offer != OfferFeedback::default();
         let bytes = postcard_bytes(&feedback);
         if is_due || bytes != peer.feedback.sent {
@@ -160,7 +160,7 @@ impl Core {
 
 impl Peer {
     /// Returns this balancer's feedback for the backend, or `None` if its current offer is not evaluated yet.
-    fn judge(&self) -> Option<Feedback> {
+    fn current_feedback(&self) -> Option<Feedback> {
         let version = self.record.as_ref()?.version;
         if let Some(error) = self.fetch_error() {
             let problems = vec![OfferProblem::NotFetched(error.clone().into())];

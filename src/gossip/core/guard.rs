@@ -130,7 +130,7 @@ impl Core {
         };
         // Repeated at each check, because a request may be lost.
         if next.stage == Stage::Asked && !has_replied() {
-            // The address in the seat may be hearsay.
+            // The address in the entry may be unverified.
             let peer = self.peers.get(&suspect.node).filter(|peer| peer.route.member_key == Some(suspect.member_key()));
             let addr = peer.map_or(suspect.addr, |peer| peer.addr);
             self.send(addr, suspect.node, Message::EchoRequest(0));
@@ -145,7 +145,7 @@ impl Core {
     }
 
     /// Returns the members that a packet of `src` names and that this node does not know. Refuses the packet if there
-    /// are too many, or if they need more seats than are free.
+    /// are too many, or if they need more entries than are free.
     pub(super) fn find_new_members(&self, src: &Identity, mut updates: &[u8]) -> Result<NewMembers, Dropped> {
         let me = self.foca.identity();
         // The packet continues with a number and that many members. foca checks the rest.

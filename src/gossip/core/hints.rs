@@ -1,8 +1,8 @@
-//! Limits how many seats in foca's list are taken on the word of backends.
+//! Limits how many unverified members a backend can add to foca's list.
 //!
-//! Such a seat is a hint. It may be made up, also if an honest backend names it, because SWIM passes each update on.
-//! The limits never keep out a node that speaks under its own key, or one that a balancer names. This module does no
-//! I/O.
+//! Such an entry is a *hint*. It may be made up, also if an honest backend names it, because SWIM passes each update
+//! on. The limits never keep out a node that speaks under its own key, or one that a balancer names.
+//! This module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,22 +19,22 @@ pub(super) const HINTS_PER_PASS_MAX: usize = 32;
 /// Maximum number of hints on a backend, which learns most members of a large cluster from other backends. The mesh key
 /// does not tell them apart, so they have no shares.
 pub(crate) const BACKEND_HINTS_MAX: usize = 1024;
-/// Hints give one node at most this many seats. A node takes another one with a new pass, or a balancer with a new
+/// Hints give one node at most this many entries. A node takes another one with a new pass, or a balancer with a new
 /// address.
 pub(super) const ENTRIES_PER_NODE_MAX: usize = 4;
 
-/// The seats that are hints. On a balancer each has the pass of the backend that named it.
+/// The entries that are hints. On a balancer each has the pass of the backend that named it.
 #[derive(Debug, Default)]
 pub(super) struct Hints(HashMap<MemberKey, Option<PassDigest>>);
 
 impl Core {
-    /// Returns the identity that has a seat in foca's list.
+    /// Returns the identity that foca's list has for this key.
     pub(super) fn listed_identity(&self, member_key: MemberKey) -> Option<&Identity> {
         self.foca.iter_membership_state().map(foca::Member::id).find(|known| known.member_key() == member_key)
     }
 
-    /// Returns whether `id`, which `src` names, may have its seat, and counts a new seat that is a hint. `pending` are
-    /// the identities that were accepted from the same packet, which foca has not seen yet.
+    /// Returns whether `id`, which `src` names, may have its entry, and counts a new entry that is a hint. `pending`
+    /// are the identities that were accepted from the same packet, which foca has not seen yet.
     pub(super) fn grant_entry(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
         let (me, member_key, sender) = (self.foca.identity(), id.member_key(), self.present_sender(src.node));
         if member_key == me.member_key() || id.node == me.node {
@@ -74,7 +74,7 @@ impl Core {
         has_room
     }
 
-    /// Forgets the hints whose seats are not in foca's list.
+    /// Forgets the hints whose entries are not in foca's list.
     pub(super) fn forget_hints(&mut self) {
         if !self.hints.0.is_empty() {
             let entries: HashSet<MemberKey> =

@@ -142,7 +142,7 @@ impl Core {
         for addr in found.iter().take(SEEDS_MAX) {
             let node = self.joining.seeds.get(addr).and_then(|seed| seed.member);
             let members = self.foca.iter_members().map(foca::Member::id);
-            // Hearsay must not keep an invited backend away from a balancer.
+            // An unverified update must not keep an invited backend away from a balancer.
             let is_proved = |id: &&Identity| self.peers.get(&id.node).is_some_and(|peer| peer.trust.is_proved());
             let mut members = members.filter(|id| !self.keyring.is_invited() || is_proved(id));
             let is_member = members.any(|id| id.addr == *addr || Some(id.node) == node);
@@ -313,7 +313,7 @@ impl Core {
         !self.joining.seeds.is_empty() && self.joining.seeds.values().all(|seed| seed.member.is_some())
     }
 
-    /// Tells a restarted node whose clock went back which epoch its seat is known with. Members ignore an older
+    /// Tells a restarted node whose clock went back which epoch its entry is known with. Members ignore an older
     /// epoch, and the node's own renewals add only 1 ms each, so alone it could not join until the clock has caught up.
     pub(super) fn report_newer_epoch(&mut self, src: &Identity) {
         use foca::Identity as _;
@@ -326,9 +326,9 @@ impl Core {
         }
     }
 
-    /// Whether the seat of `src` holds another run that is down or expelled, such as a copy of the machine that was stopped. foca
-    /// answers each packet of an older run by making it renew itself, and each renewal postpones its join request. So that
-    /// run has to learn the newer epoch without one.
+    /// Whether the entry of `src` holds another run that is down or expelled, such as a copy of the machine that was
+    /// stopped. foca answers each packet of an older run by making it renew itself, and each renewal postpones its join
+    /// request. So that run has to learn the newer epoch without one.
     pub(super) fn is_other_run_gone(&self, src: &Identity) -> bool {
         let listed_identity =
             self.foca.iter_membership_state().find(|member| member.id().member_key() == src.member_key());

@@ -1,8 +1,8 @@
 //! Balancers tell backends the mesh key and which members are balancers.
 //!
-//! A balancer repeats this news until each backend has acknowledged it. A cluster without invited backends needs no
-//! mesh key, and gets none. A backend uses the key of the balancers that know most removals, and accepts its previous
-//! keys for 3 s more. It shows its pass to each balancer that it has not met. This module does no I/O.
+//! A balancer repeats its announcement until each backend has acknowledged it. A cluster without invited backends needs
+//! no mesh key, and gets none. A backend uses the key of the balancers that know most removals, and accepts its
+//! previous keys for 3 s more. It shows its pass to each balancer that it has not met. This module does no I/O.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,18 +18,18 @@ use crate::identity::plain;
 use crate::keyring::{KEYS_MAX, Keyring, MeshKey, Sender};
 use crate::record::postcard_bytes;
 
-/// Backoff between repetitions of the news, and between greetings to a balancer.
+/// Backoff between repetitions of the announcement, and between greetings to a balancer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 /// How long a replaced mesh key is accepted. Each backend is sent the new one six times meanwhile.
 const PREVIOUS_ACCEPTED: Duration = Duration::from_secs(3);
-/// Maximum number of balancers in the news. So many fit into a datagram with IPv6 addresses.
+/// Maximum number of balancers in the announcement. So many fit into a datagram with IPv6 addresses.
 const BALANCERS_MAX: usize = 32;
-/// The news of a balancer that is not a member is kept for this long.
+/// The announcement of a balancer that is not a member is kept for this long.
 const KEPT_WITHOUT_MEMBER: Duration = Duration::from_secs(60);
 
 /// What a balancer tells backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct News {
+struct Announcement {
     /// Grows by 1 with each change.
     version: u32,
     key: MeshKey,
@@ -42,10 +42,10 @@ struct News {
 /// The state of the mesh. A balancer uses the first field, a backend the others.
 #[derive(Debug, Default)]
 pub(super) struct Mesh {
-    /// The news of this balancer. `None` until it has admitted an invited backend.
-    own: Option<News>,
-    /// The last news of each balancer, and when it arrived.
-    received: BTreeMap<NodeId, (Instant, News)>,
+    /// The announcement of this balancer. `None` until it has admitted an invited backend.
+    own: Option<Announcement>,
+    /// The last announcement of each balancer, and when it arrived.
+    received: BTreeMap<NodeId, (Instant, Announcement)>,
     /// The keys that balancers hand out now, the one in use first.
     current: Vec<MeshKey>,
     /// The keys before the last change, and until when they are accepted.
@@ -60,30 +60,30 @@ impl Core {
 
     // === balancers ===
 
-    /// Tells a backend the news, which it may have forgotten.
+    /// Sends a backend the announcement, which it may have forgotten.
     pub(super) fn offer_mesh(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.needs_mesh()) else { return };
         peer.mesh_version = 0;
         if self.mesh.own.is_some() {
             self.schedule_mesh(now, node);
         } else if peer.trust.invited().is_some() {
-            self.change_news(now, self.news(1));
+            self.announce(now, self.announcement(1));
         }
     }
 
-    /// Tells all backends the news if it has changed.
+    /// Sends all backends the announcement if it has changed.
     pub(super) fn update_mesh(&mut self, now: Instant) {
         let Some(last) = &self.mesh.own else { return self.choose_mesh_keys(now) };
-        let news = self.news(last.version);
-        if news != *last {
-            self.change_news(now, News { version: news.version + 1, ..news });
+        let announcement = self.announcement(last.version);
+        if announcement != *last {
+            self.announce(now, Announcement { version: announcement.version + 1, ..announcement });
         }
     }
 
-    fn news(&self, version: u32) -> News {
+    fn announcement(&self, version: u32) -> Announcement {
         let balancers = self.peers.iter().filter(|(_, peer)| peer.is_active_balancer() && peer.was_in_roster);
         let balancers: BTreeMap<NodeId, SocketAddr> = balancers.map(|(node, peer)| (*node, peer.addr)).collect();
-        News {
+        Announcement {
             version,
             key: MeshKey::of(&self.keyring.credentials.cluster_keys, &self.removals),
             removals: self.removals.count(),
@@ -91,8 +91,8 @@ impl Core {
         }
     }
 
-    fn change_news(&mut self, now: Instant, news: News) {
-        self.mesh.own = Some(news);
+    fn announce(&mut self, now: Instant, announcement: Announcement) {
+        self.mesh.own = Some(announcement);
         self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::SendMesh(..)));
         let mut nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         nodes.sort();
@@ -104,12 +104,12 @@ impl Core {
         self.schedule(now, Duration::ZERO, Timer::SendMesh(node, 0));
     }
 
-    /// Sends the news to a backend that has not acknowledged it, and schedules a retry.
+    /// Sends the announcement to a backend that has not acknowledged it, and schedules a retry.
     pub(super) fn send_mesh(&mut self, now: Instant, node: NodeId, attempts: u32) {
-        let (Some(news), Some(peer)) = (&self.mesh.own, self.peers.get(&node)) else { return };
+        let (Some(announcement), Some(peer)) = (&self.mesh.own, self.peers.get(&node)) else { return };
         let is_there = peer.state.0.is_active() || peer.is_recently_verified(now);
-        if peer.needs_mesh() && is_there && peer.mesh_version < news.version {
-            self.send(peer.addr, node, Message::Mesh(&postcard_bytes(news)));
+        if peer.needs_mesh() && is_there && peer.mesh_version < announcement.version {
+            self.send(peer.addr, node, Message::Mesh(&postcard_bytes(announcement)));
             self.schedule(now, BACKOFF.delay(attempts), Timer::SendMesh(node, attempts.saturating_add(1)));
         }
     }
@@ -120,7 +120,7 @@ impl Core {
 
     // === backends ===
 
-    /// Takes the news of a balancer.
+    /// Takes the announcement of a balancer.
     pub(super) fn handle_mesh(
         &mut self,
         now: Instant,
@@ -128,12 +128,13 @@ impl Core {
         stamp: &Stamp,
         bytes: &[u8],
     ) -> Result<(), Dropped> {
-        let (news, rest) = postcard::take_from_bytes::<News>(bytes).map_err(|_| Dropped::Invalid)?;
-        let is_valid = news.balancers.len() <= BALANCERS_MAX && news.balancers.iter().all(|(_, at)| can_be_node(*at));
+        let (announcement, rest) = postcard::take_from_bytes::<Announcement>(bytes).map_err(|_| Dropped::Invalid)?;
+        let is_valid = announcement.balancers.len() <= BALANCERS_MAX
+            && announcement.balancers.iter().all(|(_, at)| can_be_node(*at));
         if !rest.is_empty() || !is_valid || self.settings.role == Role::Balancer {
             return Err(Dropped::Invalid);
         }
-        self.send(stamp.addr, stamp.node, Message::MeshAck(news.version));
+        self.send(stamp.addr, stamp.node, Message::MeshAck(announcement.version));
         self.note_acceptance(now, stamp.addr);
         // The join request may have been lost, or have overtaken the pass.
         if self.foca.iter_membership_state().all(|member| member.id().node != stamp.node) {
@@ -145,11 +146,11 @@ impl Core {
         }
         let received = &mut self.mesh.received;
         let is_new = match received.get(&stamp.node) {
-            Some((_, last)) => last.version < news.version,
+            Some((_, last)) => last.version < announcement.version,
             None => received.len() < 4 * BALANCERS_MAX,
         };
         if is_new {
-            received.insert(stamp.node, (now, news));
+            received.insert(stamp.node, (now, announcement));
             self.choose_mesh_keys(now);
             self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::GreetBalancers(_)));
             self.greet_balancers(now, 0);
@@ -157,16 +158,16 @@ impl Core {
         Ok(())
     }
 
-    /// Returns the news of the balancers that are not known to be down.
-    fn valid_news(&self) -> impl Iterator<Item = &News> {
+    /// Returns the announcements of the balancers that are not known to be down.
+    fn valid_announcements(&self) -> impl Iterator<Item = &Announcement> {
         let is_there = |node: &NodeId| self.peers.get(node).is_none_or(|peer| peer.state.0.is_active());
-        self.mesh.received.iter().filter(move |(node, _)| is_there(node)).map(|(_, (_, news))| news)
+        self.mesh.received.iter().filter(move |(node, _)| is_there(node)).map(|(_, (_, announcement))| announcement)
     }
 
     /// Whether this node, a backend, has been told that `node` is a balancer.
     pub(super) fn is_known_balancer(&self, node: NodeId) -> bool {
-        let names = |(sender, (_, news)): (&NodeId, &(Instant, News))| {
-            *sender == node || news.balancers.iter().any(|(other, _)| *other == node)
+        let names = |(sender, (_, announcement)): (&NodeId, &(Instant, Announcement))| {
+            *sender == node || announcement.balancers.iter().any(|(other, _)| *other == node)
         };
         self.mesh.received.iter().any(names)
     }
@@ -176,7 +177,7 @@ impl Core {
         let has_met = |node: &NodeId| {
             self.mesh.received.contains_key(node) && self.foca.iter_membership_state().any(|one| one.id().node == *node)
         };
-        let named = self.valid_news().flat_map(|news| news.balancers.iter().copied());
+        let named = self.valid_announcements().flat_map(|announcement| announcement.balancers.iter().copied());
         let unmet: BTreeMap<NodeId, SocketAddr> = named.filter(|(node, _)| !has_met(node)).collect();
         if self.keyring.is_invited() && !unmet.is_empty() {
             unmet.into_values().for_each(|addr| self.greet(addr));
@@ -184,16 +185,19 @@ impl Core {
         }
     }
 
-    /// Chooses the mesh keys from the news of the balancers. Without a balancer, the last keys stay.
+    /// Chooses the mesh keys from the announcements of the balancers. Without a balancer, the last keys stay.
     pub(super) fn choose_mesh_keys(&mut self, now: Instant) {
         let peers = &self.peers;
         self.mesh.received.retain(|node, (at, _)| match peers.get(node) {
             Some(peer) => !peer.trust.is_expelled,
             None => now - *at < KEPT_WITHOUT_MEMBER,
         });
-        let most = self.valid_news().map(|news| news.removals).max();
-        let mut keys: Vec<MeshKey> =
-            self.valid_news().filter(|news| Some(news.removals) == most).map(|news| news.key).collect();
+        let most = self.valid_announcements().map(|announcement| announcement.removals).max();
+        let mut keys: Vec<MeshKey> = self
+            .valid_announcements()
+            .filter(|announcement| Some(announcement.removals) == most)
+            .map(|announcement| announcement.key)
+            .collect();
         keys.sort();
         keys.dedup();
         keys.truncate(KEYS_MAX);

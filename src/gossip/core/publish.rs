@@ -120,8 +120,8 @@ impl Core {
         Roster { cluster: self.settings.cluster.clone(), me: me.node, members }
     }
 
-    /// Returns the seats in foca's list, and the addresses at which their nodes are reached. An expelled node replaces no other:
-    /// a thief may have taken the seat of a balancer that still runs.
+    /// Returns the keys in foca's list, and the addresses at which their nodes are reached. An expelled node replaces
+    /// no other: a thief may have taken the entry of a balancer that still runs.
     fn taken_member_keys(&self, seen: &HashMap<NodeId, (Identity, MemberState)>) -> HashSet<MemberKey> {
         let known = seen.values().filter_map(|(id, _)| Some((id, self.peers.get(&id.node)?)));
         let accepted = known.filter(|(_, peer)| !peer.trust.is_expelled);
@@ -150,7 +150,7 @@ impl Core {
     }
 
     /// Forgets nodes that are no longer members. Nodes that sent a message just now stay, because foca may not know
-    /// them yet. After this node has joined again, former members stay until another node has their seat.
+    /// them yet. After this node has joined again, former members stay until another node has their entry.
     fn forget_peers(
         &mut self,
         now: Instant,
@@ -193,7 +193,7 @@ impl Core {
 }
 
 impl Peer {
-    /// Returns whether one of the `taken` seats is that of this node. Without a known seat its address counts.
+    /// Returns whether one of the `taken` keys is that of this node. Without a known key its address counts.
     fn is_replaced(&self, taken: &HashSet<MemberKey>) -> bool {
         taken.contains(&self.route.member_key.unwrap_or(MemberKey::Address(self.addr)))
     }

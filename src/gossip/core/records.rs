@@ -263,7 +263,7 @@ impl Peer {
         Some(Problem::new(addr, format!("cannot fetch the offer of {}{addr}: {error}", name())))
     }
 
-    /// Sets the node's identity in foca's list. That may be hearsay, so an address that the node has proved stays.
+    /// Sets the node's identity in foca's list. That may be unverified, so an address that the node has proved stays.
     pub(super) fn set_identity(&mut self, id: Identity) {
         self.route.member_key = Some(id.member_key());
         self.set_address(self.trust.address().unwrap_or(id.addr));

@@ -38,7 +38,7 @@ const IDLE_KEEPALIVE_AFTER: Duration = Duration::from_secs(8);
 /// How this node reaches another one.
 #[derive(Debug, Default)]
 pub(super) struct Route {
-    /// Its place in foca's list, once foca knows it.
+    /// The key of its entry in foca's list, once foca knows it.
     pub(super) member_key: Option<MemberKey>,
     /// The source of its newest datagram, and when that arrived. Forwarded datagrams do not count.
     pub(super) source: Option<(SocketAddr, Instant)>,

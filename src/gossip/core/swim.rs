@@ -115,7 +115,7 @@ impl Core {
             if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &timer {
                 self.suspicions.begin(now, member_id.node, *incarnation);
             }
-            // This timer runs for a day, and hearsay can put one dead identity after another into a seat.
+            // This timer runs for a day, and unverified updates can put one dead identity after another into an entry.
             if let foca::Timer::RemoveDown(id) = &timer {
                 self.timers.retain(|Reverse((_, _, slot))| {
                     !matches!(&slot.0, Timer::Foca(foca::Timer::RemoveDown(last)) if last.member_key() == id.member_key())
@@ -124,8 +124,8 @@ impl Core {
             let after = after * self.joining.delay_factor(now, &timer);
             self.schedule(now, after, Timer::Foca(timer));
         }
-        while let Some(news) = self.runtime.to_notify() {
-            self.handle_notification(now, &news);
+        while let Some(notification) = self.runtime.to_notify() {
+            self.handle_notification(now, &notification);
         }
     }
 
@@ -153,8 +153,8 @@ impl Core {
         self.repeat_probe(&header);
     }
 
-    fn handle_notification(&mut self, now: Instant, news: &OwnedNotification<Identity>) {
-        match news {
+    fn handle_notification(&mut self, now: Instant, notification: &OwnedNotification<Identity>) {
+        match notification {
             OwnedNotification::MemberUp(id) | OwnedNotification::Rename(_, id) => {
                 self.joining.last_new_member = now;
                 self.askers.clear();

@@ -80,7 +80,7 @@ fn entries_of_one_node_id_count_towards_the_limit_of_members() {
     let (mut core, faulty) = (balancer(now), identity(1, 1));
     let lies: Vec<Identity> = (1000..5200).map(|at| Identity { node: faulty.node, ..identity(at, 1) }).collect();
     let refused = lies.chunks(32).filter(|lies| introduce(&mut core, now, faulty, lies).is_err()).count();
-    assert!(refused > 0 && entries(&core) <= MEMBERS_MAX, "{} seats", entries(&core));
+    assert!(refused > 0 && entries(&core) <= MEMBERS_MAX, "{} entries", entries(&core));
 }
 
 #[test]

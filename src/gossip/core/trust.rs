@@ -48,7 +48,7 @@ impl PeerTrust {
         }
     }
 
-    /// Returns the advertised address that its key proves. Hearsay does not change it.
+    /// Returns the advertised address that its key proves. Updates from other members do not change it.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         self.advertised.filter(|_| self.is_proved())
     }
@@ -216,7 +216,7 @@ impl Core {
     }
 
     /// Makes room for another run with this pass: forgets the one that has been silent longest, but never the one that has
-    /// the seat. Late datagrams of other runs can be newer than its last one.
+    /// the entry. Late datagrams of other runs can be newer than its last one.
     fn limit_runs(&mut self, pass: PassDigest) {
         let runs = self.peers.iter().filter(|(_, peer)| peer.trust.invited() == Some(pass));
         let runs: Vec<_> = runs.map(|(node, peer)| (peer.last_heard, *node)).collect();

@@ -13,8 +13,8 @@ use foca::{Codec as _, State};
 use super::{Codec, Core, Dropped, Identity, Peer, Presence};
 use crate::keyring::Sender;
 
-/// A member's own message outweighs hearsay for this long. Balancers hear backends at least once a second, and no member
-/// is marked as down sooner than 2 s after its end.
+/// A member's own message outweighs what others say for this long. Balancers hear backends at least once a second, and
+/// no member is marked as down sooner than 2 s after its end.
 const VERIFIED_FOR: Duration = Duration::from_secs(2);
 
 /// The highest epoch that is believed without proof (the year 3084). A node can exceed it, so a false one cannot lock
@@ -23,7 +23,7 @@ pub(super) const HINTED_EPOCH_MAX: u64 = 1 << 45;
 
 impl Core {
     /// Returns a packet of foca without the updates that this node does not believe. `updates` is the part after the
-    /// header, and `src` the sender. Refuses the packet if its sender would take the place of another member.
+    /// header, and `src` the sender. Refuses the packet if its sender would replace another member.
     pub(super) fn filter_updates<'a>(
         &mut self,
         now: Instant,
@@ -31,7 +31,7 @@ impl Core {
         packet: &'a [u8],
         mut updates: &[u8],
     ) -> Result<Cow<'a, [u8]>, Dropped> {
-        // This limit grows with the time. So a node can always exceed an epoch that a thief has left in its seat.
+        // This limit grows with the time. So a node can always exceed an epoch that a thief has left in its entry.
         let (epoch_max, has_mesh) = (HINTED_EPOCH_MAX.saturating_add(self.clocks.unix_ms(now)), self.has_mesh());
         if src.epoch > epoch_max {
             return Err(Dropped::Invalid);
@@ -85,13 +85,13 @@ impl Core {
         let all = self.foca.iter_membership_state().map(foca::Member::id).chain([src]);
         let known: Vec<&Identity> = all.filter(|known| known.node == id.node).collect();
         let has_known_entry = known.is_empty() || known.iter().any(|one| (one.addr, one.pass) == (id.addr, id.pass));
-        // A node with a new pass, or a balancer with a new address, leaves its former seat.
+        // A node with a new pass, or a balancer with a new address, leaves its former entry.
         let is_former = known.iter().any(|one| one.member_key() != id.member_key() && one.epoch > id.epoch);
         has_known_entry && (update.state() != State::Down || !is_recently_verified || is_former)
     }
 
-    /// Whether an identity may replace the one that has its place in foca's list. A member that is still heard gives way
-    /// only to its own next run, or to a holder of the cluster key.
+    /// Whether an identity may replace the one that has its entry in foca's list. A member that is still heard gives
+    /// way only to its own next run, or to a holder of the cluster key.
     fn may_take_entry(&self, now: Instant, id: &Identity) -> bool {
         let known = self.listed_identity(id.member_key());
         let holder = known.filter(|known| known.node != id.node).and_then(|known| self.peers.get(&known.node));

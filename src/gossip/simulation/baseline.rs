@@ -133,9 +133,9 @@ impl Plain {
             self.timer_count += 1;
             self.timers.push(Reverse(Due { at: now + after, timer, sequence: self.timer_count }));
         }
-        while let Some(news) = self.runtime.to_notify() {
+        while let Some(notification) = self.runtime.to_notify() {
             let mut report = |id: Identity, state| self.actions.push_back(Action::StateChanged(id.node, state));
-            match news {
+            match notification {
                 OwnedNotification::MemberUp(id) => report(id, MemberState::Alive),
                 OwnedNotification::MemberDown(id) => report(id, MemberState::Down),
                 OwnedNotification::Rename(old, new) => {

@@ -391,7 +391,7 @@ fn old_backend_returns_when_a_copy_of_it_stops() {
         let is_used = |sim: &Simulation, balancer, host| {
             member(sim, balancer, host).is_some_and(|member| member.state.is_active() && member.offer.is_some())
         };
-        assert!(is_used(&sim, 0, 7) && !is_used(&sim, 0, 6), "the copy has the seat");
+        assert!(is_used(&sim, 0, 7) && !is_used(&sim, 0, 6), "the copy has the entry");
         stop(&mut sim, 7);
         let took = sim.wait(15 * SECOND, |sim| is_used(sim, 0, 6) && is_used(sim, 1, 6));
         assert!(took.is_some(), "the original stays out of use");

@@ -99,7 +99,8 @@ impl<'a> Paths<'a> {
             }
             Path::Tunnel { is_public: false }
         } else if !self.may_be_direct(member, app) {
-            // The port of a router may lead to another machine. A connect to this machine passes no firewall.
+            // Skip the test behind NAT: the router may forward this port elsewhere. A connect to this machine passes no
+            // firewall.
             let is_elsewhere = member.is_behind_nat && app.settings.is_local_only;
             let can_test = !is_elsewhere && !map.is_here(address.ip()) && app.port != SOCKET_PORT;
             Path::Tunnel { is_public: can_test && is_public(address.ip()) }

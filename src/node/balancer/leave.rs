@@ -33,7 +33,7 @@ const EXTEND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The wait of a leave is over, and the balancer still runs.
 const LEFT: Kind = Kind::new("left", Alerting::Never).not_logged();
-/// The place was not released in time.
+/// The assignment was not released in time.
 const STUCK: Kind = Kind::new("leave-stuck", Alerting::Never);
 
 const LAST_TEXT: &str = "this balancer keeps its place, because no other balancer is ready to take it";

@@ -33,7 +33,7 @@ pub(super) struct Inputs {
     /// The state of generate mode. `None` in proxy mode.
     pub(super) generate: Option<watch::Receiver<Arc<GenerateReport>>>,
     pub(super) failover: Observations,
-    /// Counts how often this balancer has lost its place without planning to.
+    /// Counts how often this balancer has lost its assignment without planning to.
     pub(super) losses: watch::Receiver<u64>,
 }
 

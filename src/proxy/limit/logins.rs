@@ -1,6 +1,6 @@
 //! Verifies passwords so that neither guessing nor a flood pays.
 //!
-//! - One bcrypt hash is verified at a time, in a thread beside the workers. Each client has one place in that queue.
+//! - One bcrypt hash is verified at a time, in a thread beside the workers. Each client has one slot in that queue.
 //! - A right password is remembered as a keyed digest, so further requests need no verification.
 //! - The requests of one client are checked one after the other, and a password counts as wrong until it is verified.
 //!   Otherwise a client could try thousands against the remembered ones, and watch which is answered at once.

@@ -88,7 +88,7 @@ pub(crate) struct Eviction {
 struct Share {
     /// The memory of its connections, each rounded down to whole steps.
     bytes: AtomicUsize,
-    /// Its places in the queues of applications.
+    /// Its slots in the queues of applications.
     queued: Semaphore,
 }
 

@@ -299,7 +299,7 @@ fn reload_and_upgrade_move_nothing(way: Way) {
         eventually("the new process answers", || id().is_some_and(|new| Some(new) != old));
         site.wait_settled(&PAIR);
     }
-    // A balancer removes a place that it takes for unknown after 10 s, and reads again within 5 s.
+    // A balancer removes an assignment that it takes for unknown after 10 s, and reads again within 5 s.
     let calls = |lb: &Node| lb.metric("scrimp_failover_provider_calls_total{result=\"succeeded\"}");
     let (upgraded, mut before) = (Instant::now(), None);
     let has_read_late = || {

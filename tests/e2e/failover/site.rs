@@ -30,7 +30,7 @@ use support::{eventually_within, poll_slowly, promise, require};
 pub(super) const NAME: &str = "www.example.com";
 pub(super) const FLOATING: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 100);
 pub(super) const TTL: Duration = Duration::from_secs(2);
-/// The deadline of each wait. A balancer that has lost its place twice waits 20 s before it is ready again.
+/// The deadline of each wait. A balancer that has lost its assignment twice waits 20 s before it is ready again.
 pub(super) const DEADLINE: Duration = Duration::from_secs(60);
 const BALANCERS: [&str; 4] = ["lb1", "lb2", "lb3", "lb4"];
 pub(super) const PAIR: [&str; 2] = ["lb1", "lb2"];

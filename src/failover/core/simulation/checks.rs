@@ -11,7 +11,7 @@ use crate::Assignment;
 use crate::core::{Request, Warning};
 
 /// Milliseconds after which all know that a balancer is ready: a probe and the gossip take less than 1.5 s each.
-const PEER_CHANGE_TIME: u64 = 3000;
+const SPREAD_TIME: u64 = 3000;
 /// Milliseconds within which an emptied set has a record again.
 const REFILL_TIME: u64 = 10_000;
 
@@ -63,7 +63,7 @@ impl World {
                 assert!(run.seen_holder.as_ref().is_none_or(|holder| holder.0 != "stranger") || !self.has_stranger());
                 let holder =
                     self.holder().filter(|holder| run.seen_holder.as_ref() == Some(&self.machines[*holder].id));
-                let is_settled = self.provider.changes.last().is_none_or(|moved| self.now >= moved + PEER_CHANGE_TIME);
+                let is_settled = self.provider.changes.last().is_none_or(|moved| self.now >= moved + SPREAD_TIME);
                 self.check_replacement(index, holder.filter(|_| is_settled));
             }
             _ => {}
@@ -83,7 +83,7 @@ impl World {
         // A balancer that cannot find its machine at the provider is known only by its probes.
         let is_known = self.kind.is_dns() || self.run(victim).state.failover.machine.is_some();
         let is_heard =
-            (link.http || (link.gossip && is_known)) && self.now >= link.since.max(ready_since) + PEER_CHANGE_TIME;
+            (link.http || (link.gossip && is_known)) && self.now >= link.since.max(ready_since) + SPREAD_TIME;
         assert!(!is_heard, "{index} replaces {victim}, which is ready");
     }
 
@@ -145,9 +145,9 @@ impl World {
             if is_ready(machine) != (machine.has_backend && !run.state.is_leaving) || run.is_stopping {
                 return Some(format!("{index} has the readiness {:?}", run.state.readiness));
             } else if has_assignment == matches!(run.core.assignment(), Assignment::Released { .. }) {
-                return Some(format!("{index} has the place {:?}", run.core.assignment()));
+                return Some(format!("{index} has the assignment {:?}", run.core.assignment()));
             } else if run.core.warnings().iter().any(is_trouble) {
-                return Some(format!("{index} has the findings {:?}", run.core.warnings()));
+                return Some(format!("{index} has the warnings {:?}", run.core.warnings()));
             }
         }
         if !self.kind.is_dns() {

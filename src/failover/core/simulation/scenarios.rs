@@ -27,7 +27,8 @@ fn each_new(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World)) {
     }
 }
 
-/// Like [`each_new`], but all balancers have just taken their places. The scenario gets one that has a place.
+/// Like [`each_new`], but all balancers have just taken their assignments. The scenario gets one that has an
+/// assignment.
 fn each(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World, usize)) {
     each_new(kinds, counts, |world| {
         world.start_all();
@@ -405,7 +406,7 @@ fn read_only_token_is_named_before_it_is_needed() {
         world.health = Health::ReadOnly;
         world.reload(index);
         world.pass(1000);
-        // Successful reads do not end the finding.
+        // Successful reads do not end the warning.
         for _ in 0..100 {
             assert!(
                 matches!(&world.warnings(index)[..], [Warning::Failed { error, .. }] if error.kind == ErrorKind::Refused)

@@ -454,7 +454,7 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
 
 #[test]
 fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
-    // The example of unload: weights 30 and 20 with priority 1, and a spare with priority 10.
+    // The example of unload: weights 30 and 20 with priority 1, and a backup with priority 10.
     let weighted = |id, weight: u16, priority| {
         let app = App { weight: weight.try_into().unwrap(), ..app("web", &[], "/") };
         (node(id, &[app]), priority)
@@ -482,7 +482,7 @@ fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
     assert_eq!([1, 2, 3, 4].map(count), [5, 4, 0, 0], "{picked:?}");
     let tried = [at(1), at(2), at(3), at(4)];
     assert_eq!([1, 2, 3, 4].map(|tries| pick(&tried[..tries])), [Some(at(2)), Some(at(3)), Some(at(4)), None]);
-    // A spare that answers comes before a suspected backend of higher priority.
+    // A backup that answers comes before a suspected backend of higher priority.
     let pools = served(&pools, [false, false, true, true]);
     assert_eq!(shown(found(&pools, "h", "/").unwrap()), "web 3");
     assert!(!found(&pools, "h", "/").unwrap().is_last_resort);

@@ -45,7 +45,7 @@ pub(super) struct PeerList {
     read_with: Vec<KeyId>,
     /// The cluster keys of that balancer.
     pub(super) keys: Vec<KeyId>,
-    /// Whether that balancer has ended its wait after the start.
+    /// Whether that balancer has loaded the list of removals.
     pub(super) is_known: bool,
     pub(super) removals: Arc<Removals>,
     /// Why that balancer may still use a backend in `removals`.

@@ -128,7 +128,7 @@ impl Account {
     }
 
     /// Waits until a request or connection of `app` has ended, and it is this client's turn. Each address has only a
-    /// few places in the queue, so addresses take turns however many requests one of them has sent.
+    /// few slots in the queue, so addresses take turns however many requests one of them has sent.
     pub(crate) async fn wait_for_room(&self, app: &AppLoad) {
         let _slot = self.share().queued.acquire().await;
         app.room.notified().await;

@@ -4,14 +4,14 @@
 //! the oldest connection goes first.
 //!
 //! An attacker with many addresses can hold less on each than a visitor needs for one request. So the newest connections
-//! of modest addresses are spared. They get only a part of the budget: otherwise a flood of new connections would evict
-//! all older ones.
+//! of addresses within their share are spared. They get only a part of the budget: otherwise a flood of new connections
+//! would evict all older ones.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 use std::net::IpAddr;
 
-/// An address is modest if it holds at most 1/64 of the budget.
+/// The share of an address is 1/64 of the budget.
 const SHARE_PART: usize = 64;
 /// The connections that are spared hold at most a quarter of the budget.
 const SPARED_PART: usize = 4;
