@@ -35,7 +35,7 @@ main() {
     install_package "$folder/$file"
     echo "installed: $(scrimp --version)"
     if [ ! -e /etc/scrimp/cluster.key ]; then
-        echo "Next step, as root: 'scrimp init' on the first machine. On others, the line that 'scrimp invite' prints there."
+        echo "Next step, as root: 'scrimp init' on the first machine. On others, the command that 'scrimp invite' prints there."
     fi
 }
 

@@ -1,9 +1,9 @@
 # A site on AWS, on cheap spot instances: two balancers that share an Elastic IP, and a group that runs your application.
 # AWS takes spot instances back with a notice of two minutes. scrimp then moves the requests, or the address, to the others.
 #
-# The guide docs/guides/aws-spot.md has the commands that store the cluster key and the reusable line, and create the stack.
+# The guide docs/guides/aws-spot.md has the commands that store the cluster key and the reusable invitation, and create the stack.
 #
-# Only the balancers' role can fetch the cluster key. A backend's role can fetch the line, with which a machine can join and
+# Only the balancers' role can fetch the cluster key. A backend's role can fetch the invitation, with which a machine can join and
 # offer the domain. So on a backend only root and scrimp reach the metadata service, which has the role's credentials. Run
 # your application as another user, and not in the group scrimp.
 AWSTemplateFormatVersion: "2010-09-09"
@@ -37,10 +37,10 @@ Parameters:
     Type: String
     Default: /scrimp/invitation
     AllowedPattern: /\S+
-    Description: The name of the parameter with the reusable line
+    Description: The name of the parameter with the reusable invitation
   Bucket:
     Type: String
-    Description: The name of the new bucket, as in the reusable line
+    Description: The name of the new bucket, as in the reusable invitation
   Machines:
     Type: Number
     Default: 2

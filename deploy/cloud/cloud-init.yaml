@@ -1,17 +1,17 @@
 #cloud-config
 # Makes a new machine a backend of your cluster when it starts for the first time. Paste this file as user data; it works
-# in all clouds that have cloud-init, with Debian, Ubuntu, Fedora, Alma, Amazon Linux and others. Get the line on a balancer:
+# in all clouds that have cloud-init, with Debian, Ubuntu, Fedora, Alma, Amazon Linux and others. Get the invitation on a balancer:
 #   scrimp invite --reusable web --domain example.com
 # Then replace `install-your-application` below by the commands that put your program into /srv/app, and name it after `--`.
 # It must listen at the port in the variable PORT.
 #
-# Each program on the machine can read user data, and so the line. With it, a machine can join and offer these domains, but
-# gets no cluster key. `scrimp remove web` ends the line, and expels all machines that have used it.
+# Each program on the machine can read user data, and so the invitation. With it, a machine can join and offer these domains, but
+# gets no cluster key. `scrimp remove web` ends the invitation, and removes all machines that have used it.
 write_files:
   - path: /root/scrimp-invitation
     permissions: "0600"
     content: |
-      PASTE HERE THE LINE FROM scrimp invite --reusable
+      PASTE HERE THE OUTPUT OF scrimp invite --reusable
 
 packages: [curl]
 

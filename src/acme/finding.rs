@@ -102,7 +102,7 @@ impl Finding {
 fn wrong(name: &CertificateName, address: IpAddr, answer: &Answer) -> Option<String> {
     match answer {
         Answer::Other(status @ 300..400) => Some(format!(
-            "{name} leads to {address}, which redirects the check of the name (status {status}) to a place where no \
+            "{name} leads to {address}, which redirects the check of the name (status {status}) to a URL where no \
              balancer answers: let it pass /.well-known/acme-challenge/ on to port 80 of the balancers"
         )),
         Answer::Other(status) => Some(format!(

@@ -267,7 +267,7 @@ fn keys(sources: &Sources) -> Family {
     let sample = |key: KeyView| (vec![("key", key.id)], count(key.used_by.len()));
     gauges(
         "scrimp_cluster_key_users",
-        "Other members that seal with a cluster key of this node",
+        "Other members that encrypt with a cluster key of this node",
         keys.into_iter().map(sample),
     )
 }
@@ -297,7 +297,7 @@ fn gossip(of: &GossipCounters) -> Vec<Family> {
         counters("scrimp_gossip_datagrams", "Gossip datagrams", "direction", datagrams),
         counter("scrimp_gossip_sent_bytes", "Bytes of gossip datagrams sent, without headers", &of.bytes_sent),
         counters("scrimp_gossip_dropped", "Gossip datagrams dropped", "reason", dropped),
-        counter("scrimp_gossip_renewals", "Times that this node took a new epoch", &of.renewals),
+        counter("scrimp_gossip_renewals", "Times that this node rejoined the gossip with a new identity", &of.renewals),
         counter("scrimp_gossip_questions_refused", "TCP connections closed without a response", &of.questions_refused),
         counter("scrimp_gossip_offers_pulled", "Offers received over TCP", &of.offers_pulled),
         counter("scrimp_gossip_offer_pull_failures", "Offers that could not be sent over TCP", &of.offer_pulls_failed),
@@ -433,7 +433,7 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
         },
         Family {
             name: "scrimp_app_failures",
-            help: "Those that failed on the backend's side",
+            help: "Requests and connections that failed on the backend's side",
             samples: Samples::Counters(failures),
         },
         Family {
@@ -493,23 +493,23 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
         counter("scrimp_accept_failures", "Accepts that failed", &of.accept_failures),
         counters("scrimp_crowded_out", "Connections and flows that were evicted at a limit", "what", crowded_out),
         counter("scrimp_tls_handshakes", "TLS handshakes with clients finished", &of.tls_handshakes),
-        counter("scrimp_tls_resumptions", "Those that went on with an earlier session", &of.tls_resumed),
+        counter("scrimp_tls_resumptions", "TLS handshakes that resumed an earlier session", &of.tls_resumed),
         counter("scrimp_tls_failures", "TLS handshakes with clients that failed", &of.tls_failures),
         counter(
             "scrimp_proxy_header_failures",
-            "Connections of trusted proxies closed for want of a PROXY protocol header",
+            "Connections of trusted proxies closed because the PROXY protocol header was missing",
             &of.proxy_header_failures,
         ),
-        counter("scrimp_empty_pool_connections", "Client connections closed for want of a backend", &of.empty_pool),
+        counter("scrimp_empty_pool_connections", "Client connections closed because no backend was available", &of.empty_pool),
         counter(
             "scrimp_forbidden",
             "Requests, connections and datagrams refused by the setting clients",
             &of.forbidden,
         ),
         counter("scrimp_http_requests", "HTTP requests taken", &of.requests),
-        counters("scrimp_http_responses", "HTTP responses, whoever made them", "class", responses),
+        counters("scrimp_http_responses", "HTTP responses of backends and of the balancer", "class", responses),
         counters("scrimp_http_errors", "HTTP responses that the balancer made itself", "reason", errors),
-        counters("scrimp_http_rule_answers", "HTTP requests that a key refused or redirected", "step", rule_answers),
+        counters("scrimp_http_rule_answers", "HTTP requests that a setting of their application refused or redirected", "step", rule_answers),
         counter("scrimp_retries", "Attempts made again on another backend", &of.retries),
         counter("scrimp_connect_failures", "Connects to backends that failed", &of.connect_failures),
         counter("scrimp_killed_connections", "Connections ended because their backend was gone", &of.killed),

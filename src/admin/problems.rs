@@ -200,7 +200,7 @@ fn set_lists(board: &Board, lists: &[ListReport]) {
         Some(Problem::new(subject(list), format!("{}: {problem}", subject(list))))
     };
     let ending = |ended: &Problem| {
-        lists.iter().map(subject).find(|list| list == ended.subject()).map(|list| format!("{list} is in order again"))
+        lists.iter().map(subject).find(|list| list == ended.subject()).map(|list| format!("{list} is valid again"))
     };
     board.set_with_endings(LIST, lists.iter().filter_map(problem), ending);
 }

@@ -43,7 +43,7 @@ pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Pr
     } else if stores.is_empty() && role == Role::Backend {
         problem(": it has no seed, so it finds no balancer").with_remedy("name a balancer or a store with --seed")
     } else if stores.is_empty() {
-        problem(": no other has joined it").with_remedy("`scrimp invite` prints the line for the next machine")
+        problem(": no other has joined it").with_remedy("run `scrimp invite` to add a machine")
     } else if stores.iter().all(|store| store.contact == Some(Contact::Itself)) {
         problem(": its only seed is its own address").with_remedy("name a balancer on another machine")
     } else if stores.iter().all(|store| !store.ok) {

@@ -35,7 +35,7 @@ pub(super) fn ready(
     if reason.health() == BackendHealth::Healthy {
         let new = service.is_new.then_some("it is new, and gets its full share of requests within 10 s");
         let backup =
-            service.is_backup.then_some("a spare: it gets requests while no backend of a higher priority answers");
+            service.is_backup.then_some("a backup: it gets requests while no backend of a higher priority answers");
         return ("ready", explanation.or(backup).or(new).map(Into::into));
     }
     let mut text = explanation.unwrap_or_default().to_owned();

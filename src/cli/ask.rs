@@ -33,7 +33,7 @@ pub(super) async fn members(args: &args::Show) -> Result<(), End> {
     show(args, &view, |view| table::members(view, SystemTime::now(), columns()))
 }
 
-/// The output of `scrimp apps --json`, which `scrimp render --roster` reads.
+/// The output of `scrimp apps --json`, which `scrimp render --from` reads.
 #[derive(Serialize, Deserialize)]
 pub(super) struct AppsWithRouting {
     apps: Vec<AppView>,

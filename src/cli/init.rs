@@ -24,7 +24,7 @@ pub(super) async fn run(args: &args::Init) -> Result<(), End> {
         None => create(args, &given, has_key).await?,
     };
     setup.is_first = true;
-    let next = "Next step: run `scrimp invite` here. It prints the line with which another machine joins.";
+    let next = "Next step: run `scrimp invite` here. It prints the invitation with which another machine joins.";
     services::start(&setup, &format!("{}\n{next}", ports::to_open(&setup))).await
 }
 

@@ -1,4 +1,4 @@
-//! `scrimp invite`: prints the line with which new machines join the cluster, and lists and revokes such lines.
+//! `scrimp invite`: prints an invitation with which new machines join the cluster, and lists and revokes invitations.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
         (_, Some(name)) => create_offline(args, name, domains.clone()).await?,
         (Err(error), None) => return Err(error),
     };
-    // Standard output has only the line, so that scripts can use it.
+    // Standard output has only the command, so that scripts can use it.
     log::complain(instructions(&invitation, args));
     let keeps_domains = args.renew.is_some() && args.domains.is_empty();
     if !args.lb && !keeps_domains && domains.is_none() {
@@ -53,7 +53,7 @@ async fn revoke(node: &Client, given: &str) -> Result<(), End> {
     let invitation = given.parse::<Invitation>();
     if let Ok(InvitationKind::Reusable { name, .. }) = invitation.as_ref().map(Invitation::kind) {
         return Err(
-            anyhow!("this line is reusable: `scrimp remove {}` ends it, and expels its machines", name.name).into()
+            anyhow!("this invitation is reusable: `scrimp remove {}` ends it, and removes its machines", name.name).into()
         );
     }
     let id = invitation.map_or_else(|_| given.to_owned(), |invitation| invitation.id());
@@ -90,12 +90,13 @@ async fn create_offline(args: &args::Invite, name: &NodeName, domains: Domains) 
     };
     let seeds: Vec<String> = config.cluster.seed_urls().map(str::to_owned).collect();
     if seeds.is_empty() {
-        return Err(anyhow!("the line must say where the balancers are: add --seed URL, or set cluster.seeds").into());
+        return Err(anyhow!("the invitation must say where the balancers are: add --seed URL, or set cluster.seeds").into());
     }
     let removals = stored_removals(&seeds, &config.cluster.name, &keys).await;
     log::complain(format_args!(
-        "No balancer was asked: the line is made from {}, for the cluster {}. If {name} was removed before, and no seed \
-         store says so here, the balancers refuse the line: then choose another name, or ask a running balancer.",
+        "No balancer was asked: the invitation is made from {}, for the cluster {}. If {name} was removed before, and \
+         no seed store says so here, the balancers refuse the invitation: then choose another name, or ask a running \
+         balancer.",
         path.display(),
         config.cluster.name
     ));
@@ -104,7 +105,7 @@ async fn create_offline(args: &args::Invite, name: &NodeName, domains: Domains) 
 }
 
 /// Returns the removals in the seed stores that this machine can read now. They decide the generation of a name. If one is
-/// missed, the balancers refuse the line and say why.
+/// missed, the balancers refuse the invitation and say why.
 async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
     let mut removals = Removals::default();
     for store in seeds.iter().filter_map(|seed| Some(SeedStore::open(&seed.parse().ok()?, cluster))) {
@@ -121,14 +122,14 @@ async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[Cluste
 /// Explains how to use an invitation, and how to end it.
 fn instructions(invitation: &Invitation, args: &args::Invite) -> String {
     const APP: &str = "--app NAME:PORT,domain=DOMAIN";
-    const HIDE: &str = "If a program runs there already, it can read a command line. Then write - in place of the long \
-                        word, and paste the word when `scrimp join` asks for it.";
+    const HIDE: &str = "If a program runs there already, it can read a command line. Then write - in place of the \
+        invitation (scrimp1-...), and paste the invitation when `scrimp join` asks for it.";
     let (id, time) = (invitation.id(), humantime::format_duration(args.valid_for));
     if let Some(name) = &args.renew {
         let domains = if args.domains.is_empty() { "keeps its domains" } else { "gets only the domains of --domain" };
         return format!(
-            "Run `scrimp join --renew` as root on {name} within {time}, and paste this line. It works once, and only with \
-             the old key of {name}. The backend {domains}. `scrimp invite --revoke {id}` revokes it."
+            "Run `scrimp join --renew` as root on {name} within {time}, and paste this invitation. It works once, and \
+             only with the old key of {name}. The backend {domains}. `scrimp invite --revoke {id}` revokes it."
         );
     }
     match invitation.kind() {
@@ -143,16 +144,17 @@ fn instructions(invitation: &Invitation, args: &args::Invite) -> String {
             let shown: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             let is_local = addresses.iter().all(|address| address.ip().is_loopback());
             format!(
-                "Run this line as root on the new machine, within {time}. It works once. Add {flags}. Keep the line secret: it \
-                 gives {gives}. `scrimp invite --revoke {id}` revokes it.\n{HIDE}\nThe machine will connect to {}. {} set \
-                 node.advertise here.",
+                "Run this command as root on the new machine, within {time}. It works once. Add {flags}. Keep it \
+                 secret: it gives {gives}. `scrimp invite --revoke {id}` revokes it.\n{HIDE}\nThe machine will connect \
+                 to {}. {} set node.advertise here.",
                 shown.join(" or "),
-                if is_local { "Only this machine can use this line:" } else { "If it cannot reach that address," }
+                if is_local { "Only this machine can use this invitation:" } else { "If it cannot reach that address," }
             )
         }
         InvitationKind::Reusable { seeds, .. } => format!(
-            "Run this line as root on any number of machines, and add {APP}. Keep it secret: it works until you run `scrimp \
-             remove {id}`, which also expels its machines, or replace the cluster key.\n{HIDE}\nThe machines look for balancers at {}.",
+            "Run this command as root on any number of machines, and add {APP}. Keep it secret: it works until you run \
+             `scrimp remove {id}`, which also removes its machines, or replace the cluster key.\n{HIDE}\nThe machines \
+             look for balancers at {}.",
             seeds.join(", ")
         ),
     }

@@ -88,7 +88,7 @@ fn read_invitation(given: &str) -> anyhow::Result<Invitation> {
     if given == "-" {
         text.clear();
         if std::io::stdin().is_terminal() {
-            log::complain("Paste the line from `scrimp invite`, and press Enter:");
+            log::complain("Paste the invitation from `scrimp invite`, and press Enter:");
         }
         let mut input = std::io::stdin().lock().take(INPUT_BYTES_MAX);
         input.read_line(&mut text).context("cannot read the invitation")?;

@@ -14,12 +14,12 @@ use scrimp_report::log;
 use super::{End, ask, inspect, print};
 use crate::ask::AppsWithRouting;
 
-/// Maximum size of a roster file, enough for about 40,000 backends.
-const ROSTER_BYTES_MAX: u64 = 64 << 20;
+/// Maximum size of the file in `--from`, enough for about 40,000 backends.
+const FILE_BYTES_MAX: u64 = 64 << 20;
 
 pub(super) async fn run(args: &args::Render) -> Result<(), End> {
     let config = inspect(&args.common)?;
-    let routing = match &args.roster {
+    let routing = match &args.from {
         Some(path) => read(path)?,
         None => {
             let client =
@@ -45,10 +45,10 @@ pub(super) async fn run(args: &args::Render) -> Result<(), End> {
 
 fn read(path: &Path) -> anyhow::Result<RoutingView> {
     let mut text = String::new();
-    let file = std::fs::File::open(path).with_context(|| format!("cannot open the roster {}", path.display()))?;
-    file.take(ROSTER_BYTES_MAX)
+    let file = std::fs::File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
+    file.take(FILE_BYTES_MAX)
         .read_to_string(&mut text)
-        .with_context(|| format!("cannot read the roster {}", path.display()))?;
-    let remedy = || format!("{} is not a roster: use the output of `scrimp apps --json` on a balancer", path.display());
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    let remedy = || format!("{} is not a list of applications: use the output of `scrimp apps --json` on a balancer", path.display());
     serde_json::from_str::<AppsWithRouting>(&text).with_context(remedy)?.routing.with_context(remedy)
 }

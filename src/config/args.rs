@@ -35,9 +35,9 @@ Start here:
 
 Then, on the machine that receives the requests:
   scrimp init                                  create the cluster, and start the balancer
-  scrimp invite                                print the line for the next machine
+  scrimp invite                                print an invitation for the next machine
 
-And on each machine that runs the application, with that line:
+And on each machine that runs the application, with that invitation:
   scrimp join scrimp1-... --app web:auto,domain=example.com -- ./server
   scrimp status                                members, applications and problems
 
@@ -266,7 +266,7 @@ Exit status: 0 if the new program serves and has passed its trial, 1 if not.")]
     #[command(after_help = "\
 Examples:
   scrimp render                          for the cluster as the running node sees it
-  scrimp render --roster roster.json     for a saved one: scrimp apps --json > roster.json")]
+  scrimp render --from apps.json         for a saved one: scrimp apps --json > apps.json")]
     Render(Render),
     /// Translate the configuration of nginx, Caddy or scrimplb into one for scrimp
     #[command(after_help = "\
@@ -276,7 +276,7 @@ Examples:
   scrimp migrate scrimp-backend.json applications/*.json > scrimp.toml
 
 The comments in the result say what to run on which machine. What could not be taken over is listed
-on standard error, each line with its place and what to do. Nothing is changed.
+on standard error, each with its file, its line and what to do. Nothing is changed.
 
 Exit status: 1 if a location with a backend is left out or nothing was found, otherwise 0.")]
     Migrate(Migrate),
@@ -299,11 +299,11 @@ Examples:
 
 The line is NAME:BCRYPT-HASH, as from `htpasswd -B`. A password has 1 to 72 bytes.")]
     Password(Password),
-    /// Print the line with which a new machine joins the cluster
+    /// Print an invitation with which a new machine joins the cluster
     #[command(after_help = "\
-Run it on a balancer. The line works once and for an hour. A restart of the balancer revokes it,
-and so does adding or removing a cluster key. A reusable line works at every balancer, until
-`scrimp remove NAME`. If no balancer runs, it is made from the key file.
+Run it on a balancer. The invitation works once and for an hour. A restart of the balancer revokes
+it, and so does adding or removing a cluster key. A reusable invitation works at every balancer,
+until `scrimp remove NAME`. If no balancer runs, it is made from the key file.
 
 Examples:
   scrimp invite --domain example.com
@@ -315,31 +315,31 @@ Examples:
   ssh root@10.0.0.1 scrimp invite | scrimp join - --app web:8080
       on the new machine, to copy nothing")]
     Invite(Invite),
-    /// Join a cluster with a line from `scrimp invite`: get a key, write /etc/scrimp and start
+    /// Join a cluster with an invitation: get a key, write /etc/scrimp and start
     #[command(after_help = "\
 Examples:
   scrimp join scrimp1-... --app web:auto,domain=example.com -- ./server
       scrimp starts ./server in this directory, with its port in the variable PORT
   scrimp join - --app web:8080,domain=example.com,health=/up
       for an application that runs already
-  scrimp join - --lb                    with a line from `scrimp invite --lb`
+  scrimp join - --lb                    with an invitation from `scrimp invite --lb`
   scrimp join - --lb --app web:8080     a balancer that also runs an application
-  scrimp join --renew                   with a line from `scrimp invite --renew NAME`
+  scrimp join --renew                   with an invitation from `scrimp invite --renew NAME`
 
-With -, paste the line or pipe it in. Use that wherever a program runs already: each user of a
+With -, paste the invitation or pipe it in. Use that wherever a program runs already: each user of a
 machine can read a command line, and could use the invitation first.
 A balancer gets the settings in which all balancers must agree, but no secret among them.
 SPEC is described in `scrimp backend --help`.
 The balancers must accept UDP and TCP port 7377. A backend needs no open port.")]
     Join(Join),
-    /// Expel a backend from the cluster for good, or end a reusable invitation
+    /// Remove a backend from the cluster for good, or end a reusable invitation
     #[command(after_help = "\
 Run it on a balancer. All balancers cut their connections to the backend, and refuse its key from
-now on. The machine can join again with a new line from `scrimp invite`.
+now on. The machine can join again with a new invitation from `scrimp invite`.
 
 Examples:
   scrimp remove web-3              the backend with this name
-  scrimp remove workers            the line of `invite --reusable workers`, with all its machines
+  scrimp remove workers            the reusable invitation with this name, and all its machines
   scrimp remove web-4 --force      a machine that has been off for more than an hour
 
 Exit status: 0 if all running balancers have confirmed the removal, 1 if not. A node that has the
@@ -543,7 +543,7 @@ pub struct Check {
 pub struct Render {
     /// A file with the output of `scrimp apps --json`, instead of the running node
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
-    pub roster: Option<PathBuf>,
+    pub from: Option<PathBuf>,
     /// The arguments that all nodes have.
     #[command(flatten)]
     pub common: Common,
@@ -576,7 +576,7 @@ pub struct Password {
 /// Arguments of `invite`.
 #[derive(Debug, Clone, Args)]
 pub struct Invite {
-    /// How long the line is valid, at most 24h
+    /// How long the invitation is valid, at most 24h
     #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = humantime::parse_duration)]
     pub valid_for: Duration,
     /// Invite a balancer, which gets the cluster key
@@ -585,19 +585,19 @@ pub struct Invite {
     /// Allow only applications with this domain, such as example.com or '*.example.com'; '*' allows all; repeatable
     #[arg(long = "domain", value_name = "DOMAIN", value_hint = ValueHint::Other)]
     pub domains: Vec<String>,
-    /// Print a line for any number of backends, which works until `scrimp remove NAME`; needs --domain
+    /// Print an invitation for any number of backends, which works until `scrimp remove NAME`; needs --domain
     #[arg(long, value_name = "NAME", requires = "domains", conflicts_with = "valid_for", value_hint = ValueHint::Other)]
     pub reusable: Option<NodeName>,
-    /// Print a line that gives only this backend a new key; it keeps its domains, unless --domain names all new ones
+    /// Print an invitation that gives only this backend a new key; it keeps its domains, unless --domain names all new ones
     #[arg(long, value_name = "NAME", conflicts_with_all = ["lb", "reusable", "list", "revoke"], value_hint = ValueHint::Other)]
     pub renew: Option<NodeName>,
-    /// Make the reusable line from this key file, without a balancer
+    /// Make the reusable invitation from this key file, without a balancer
     #[arg(long, value_name = "FILE", requires = "reusable", value_hint = ValueHint::FilePath)]
     pub key: Option<String>,
-    /// Make the reusable line without a balancer, with this seed; repeatable
+    /// Make the reusable invitation without a balancer, with this seed; repeatable
     #[arg(long = "seed", value_name = "URL", requires = "reusable", value_hint = ValueHint::Other)]
     pub seeds: Vec<String>,
-    /// Make the reusable line without a balancer, for the cluster with this name
+    /// Make the reusable invitation without a balancer, for the cluster with this name
     #[arg(long, value_name = "NAME", requires = "reusable", value_hint = ValueHint::Other)]
     pub cluster: Option<String>,
     /// List this balancer's one-time invitations that can still be used
@@ -613,7 +613,7 @@ pub struct Invite {
 }
 
 impl Invite {
-    /// Whether the arguments ask for a line that is made without a balancer.
+    /// Whether the arguments ask for an invitation that is made without a balancer.
     #[must_use]
     pub fn is_offline(&self) -> bool {
         self.key.is_some() || self.cluster.is_some() || !self.seeds.is_empty()
@@ -894,7 +894,7 @@ mod tests {
             "scrimp undrain web",
             "scrimp restart --deadline 2m",
             "scrimp restart --watch 30s",
-            "scrimp render --roster f",
+            "scrimp render --from f",
             "scrimp migrate -",
             "scrimp seeds --prune",
             "scrimp keygen",

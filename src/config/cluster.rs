@@ -96,7 +96,7 @@ pub(super) fn read(
             Ok(KeyFile::Backend(_)) if role == Some(Role::Balancer) => {
                 let message = format!(
                     "{} has the key of a backend, and a balancer needs the cluster key: run `scrimp invite --lb` on a \
-                     balancer, and join with that line",
+                     balancer, and join with that invitation",
                     path.display()
                 );
                 section.note(section.position("key"), message);

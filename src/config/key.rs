@@ -148,7 +148,7 @@ fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
     let problem = match parse_backend_key(words) {
         _ if lines(text).count() > 1 => "a backend key must be the only key in its file: remove the other lines",
         Some(credentials) => return Ok(KeyFile::Backend(credentials)),
-        None => "the backend key is damaged: move this machine's configuration away, and join with a new line",
+        None => "the backend key is damaged: move this machine's configuration away, and join with a new invitation",
     };
     Err(vec![format!(":{number}: {problem}")])
 }

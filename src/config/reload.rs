@@ -38,9 +38,10 @@ pub fn check_invited(running: &[AppConfig], new: &Config) -> Result<(), String> 
         if !added.is_empty() {
             let allowed: Vec<String> = pass.domains.iter().flatten().map(ToString::to_string).collect();
             return Err(format!(
-                "{}: this backend was invited only for {}, not for {}, so balancers would refuse the whole application: \
-                 change its domains, or run `scrimp invite --domain DOMAIN --renew {}` on a balancer, with --domain for each old and \
-                 new domain, and then paste its line into `scrimp join --renew` here",
+                "{}: this backend was invited only for {}, not for {}, so balancers would refuse the whole \
+                 application: change its domains, or run `scrimp invite --domain DOMAIN --renew {}` on a balancer, \
+                 with --domain for each old and new domain, and then paste the invitation into `scrimp join --renew` \
+                 here",
                 app.name,
                 allowed.join(", "),
                 added.join(", "),

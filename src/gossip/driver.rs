@@ -442,7 +442,8 @@ impl Loop {
             let why = why();
             format!(
                 "dropped a datagram from {from} with another cluster key or cluster name{why}; if it is a node of this \
-                 cluster, give it the same cluster.key file and the same cluster.name, or a new line from `scrimp invite`"
+                 cluster, give it the same cluster.key file and the same cluster.name, or a new invitation from \
+                 `scrimp invite`"
             )
         });
     }

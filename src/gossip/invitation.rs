@@ -101,7 +101,7 @@ impl Invitation {
     /// Creates a reusable invitation. It is valid while the balancers accept `key`, until its name is removed.
     ///
     /// # Errors
-    /// If the seeds are too long for one line.
+    /// If the seeds are too long for an invitation.
     pub fn reusable(
         key: &ClusterKey,
         cluster: ClusterName,
@@ -112,7 +112,7 @@ impl Invitation {
         let secret = Ticket::Reusable(name.clone(), domains.clone()).secret(&cluster, key);
         let invitation = Self { kind: InvitationKind::Reusable { cluster, seeds, name, domains }, secret };
         if invitation.to_string().len() > TEXT_BYTES_MAX {
-            return Err("the seeds are too long for one line: name fewer with --seed".to_owned());
+            return Err("the seeds are too long for an invitation: name fewer with --seed".to_owned());
         }
         Ok(invitation)
     }
@@ -176,9 +176,10 @@ impl FromStr for Invitation {
 
     /// Reads an invitation. The error says what to do.
     fn from_str(text: &str) -> Result<Self, &'static str> {
-        const DAMAGED: &str = "the invitation is damaged: copy the whole line that `scrimp invite` has printed";
+        const DAMAGED: &str = "the invitation is damaged: copy all that `scrimp invite` has printed";
         let encoded = text.strip_prefix(PREFIX).ok_or(
-            "this is not an invitation, which begins with scrimp1-: run `scrimp invite` on a balancer and copy its line",
+            "this is not an invitation, which begins with scrimp1-: run `scrimp invite` on a balancer and copy its \
+             output",
         )?;
         let bytes = Some(encoded).filter(|encoded| encoded.len() <= TEXT_BYTES_MAX).ok_or(DAMAGED)?;
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(bytes).map_err(|_| DAMAGED)?;

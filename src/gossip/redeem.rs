@@ -83,7 +83,7 @@ fn unreachable(address: SocketAddr, error: &io::Error) -> JoinFailure {
     let port = address.port();
     let private = if is_private(address.ip()) {
         ". It is a private address: if this machine is in another network, set node.advertise on the balancer to its \
-         public address, restart it, and make a new line"
+         public address, restart it, and make a new invitation"
     } else {
         ""
     };

@@ -118,7 +118,7 @@ fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Op
     let json = state.to_json();
     if json.len() > DOCUMENT_BYTES_MAX {
         let text =
-            format!("the other balancers get no news from this one: its state exceeds {DOCUMENT_BYTES_MAX} bytes");
+            format!("this balancer cannot share its state, which exceeds {DOCUMENT_BYTES_MAX} bytes");
         return Some(Problem::new("this balancer", text).with_remedy("please report this defect of scrimp"));
     }
     let mut next = Documents::default();

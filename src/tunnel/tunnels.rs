@@ -141,7 +141,7 @@ impl Tunnels {
                 Ok(Status::Refused) => "the application has refused the connection",
                 Ok(Status::Unknown) => "the backend does not offer the application",
                 Err(loss) => {
-                    debug!("a spare of {} did not answer: {loss:?}", spare.pass.node.name);
+                    debug!("an idle tunnel connection of {} did not answer: {loss:?}", spare.pass.node.name);
                     self.with_link(target.node, |link| link.record_loss(loss, began));
                     continue;
                 }

@@ -922,7 +922,7 @@ fn render_prints_the_content_of_the_file() {
     fs::write(&roster, saved).unwrap();
     let stamped = stamp(&place.target());
     drop(lb);
-    let (_, rendered) = output(&["render", "--config", &config, "--roster", &roster.display().to_string()]);
+    let (_, rendered) = output(&["render", "--config", &config, "--from", &roster.display().to_string()]);
     assert_eq!(rendered, text);
     assert_eq!(stamp(&place.target()), stamped);
 }

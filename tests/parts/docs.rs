@@ -73,13 +73,13 @@ fn no_text_shows_an_invitation_to_a_running_program() {
     let cloud = fs::read_dir(repository("deploy/cloud")).unwrap().map(|entry| Page::read(entry.unwrap().path()));
     let code = crate::invariants::sources().into_iter().map(|(file, text)| Page { path: file.into(), text });
     let is_exposed = |line: &str| {
-        let arguments = ["scrimp1-...", "LINE", "$", "\"$", "'$"].map(|word| format!("scrimp join {word}"));
+        let arguments = ["scrimp1-...", "INVITATION", "$", "\"$", "'$"].map(|word| format!("scrimp join {word}"));
         let mut rests = arguments.iter().filter_map(|start| Some(line.split_once(start)?.1));
         // The printed line and the synopsis have no flags, so they do not run.
         let is_argument = rests.any(|rest| !rest.starts_with('`') && !rest.starts_with(" ["));
         let is_substituted = line.split("$(").skip(1).any(|rest| rest.contains("scrimp invite"));
         let is_advice =
-            ["line with --renew", "line with `--renew`", "here with --renew"].iter().any(|text| line.contains(text));
+            ["invitation with --renew", "invitation with `--renew`", "here with --renew"].iter().any(|text| line.contains(text));
         (is_argument && !line.contains(":auto")) || is_substituted || is_advice
     };
     assert_none(user_pages().into_iter().chain(cloud).chain(code).flat_map(|page| {

@@ -125,8 +125,8 @@ fn parse_seeds(seeds: &[String]) -> Vec<SeedUrl> {
     seeds.iter().filter_map(|seed| seed.parse().ok()).filter(is_plain).collect()
 }
 
-/// Returns the seeds for the configuration. The stores and host names of the line replace the balancer's stores, whose
-/// URLs may name other credentials. Its IP addresses may be outdated, so the balancer's replace them.
+/// Returns the seeds for the configuration. The stores and host names of the invitation replace the balancer's stores,
+/// whose URLs may name other credentials. Its IP addresses may be outdated, so the balancer's replace them.
 fn merge_seeds(answered: SocketAddr, of_line: Vec<SeedUrl>, of_balancer: Vec<SeedUrl>) -> Vec<String> {
     let is_store = |url: &SeedUrl| !matches!(url, SeedUrl::Fixed(..));
     let has_store = of_line.iter().any(is_store);

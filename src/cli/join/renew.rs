@@ -25,7 +25,8 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     if args.invitation != "-" {
         log::complain(format_args!(
             "The programs on this machine can read a command line, and so this invitation. If this command fails, run \
-             `scrimp invite --revoke {}` on the balancer. Next time, run `scrimp join --renew` and paste the line.",
+             `scrimp invite --revoke {}` on the balancer. Next time, run `scrimp join --renew` and paste the \
+             invitation.",
             invitation.id()
         ));
     }
@@ -43,7 +44,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     let (allowed, in_use) = (old.pass.domains.clone(), domains_in_use(&config, running.as_ref()).await?);
     let check_domains = |new: &Domains| check_kept(&in_use, &allowed, new, &old.pass.node.name);
     check_domains(invitation.domains().unwrap_or(&allowed))
-        .map_err(|error| anyhow!("{error}. The line was not used"))?;
+        .map_err(|error| anyhow!("{error}. The invitation was not used"))?;
     let welcome = redeem(invitation, &Applicant::Renewal(old.clone())).await?;
     let Grant::Backend(new) = &welcome.grant else {
         return Err(anyhow!("the balancer has sent no backend key").into());
@@ -51,7 +52,7 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     if welcome.cluster != config.cluster.name {
         let (theirs, ours) = (&welcome.cluster, &config.cluster.name);
         return Err(
-            anyhow!("the line is for the cluster {theirs}, but this machine is in {ours}: its key stays").into()
+            anyhow!("the invitation is for the cluster {theirs}, but this machine is in {ours}: its key stays").into()
         );
     }
     check_domains(&new.pass.domains)?;
@@ -68,8 +69,8 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
         if status.problem_details.iter().any(|problem| problem.kind == scrimp_admin::FEEDBACK_NAME) {
             let name = &new.pass.node.name;
             return Err(anyhow!(
-                "the new key is in use, but a balancer does not serve an application: follow `scrimp status`, or go back \
-                 with a line from `scrimp invite --renew {name} --domain '*'`"
+                "the new key is in use, but a balancer does not serve an application: follow `scrimp status`, or go \
+                 back with an invitation from `scrimp invite --renew {name} --domain '*'`"
             )
             .into());
         }
@@ -112,9 +113,9 @@ fn check_kept(
         .collect();
     if !lost.is_empty() {
         bail!(
-            "this backend offers {}, which the line does not allow, so the old key stays: run `scrimp invite --renew \
-             {name}` with --domain for each old and new domain. To give a domain up, first remove it here and run `scrimp \
-             reload`",
+            "this backend offers {}, which the invitation does not allow, so the old key stays: run `scrimp invite \
+             --renew {name}` with --domain for each old and new domain. To give a domain up, first remove it here and \
+             run `scrimp reload`",
             lost.join(", ")
         );
     }

@@ -374,8 +374,8 @@ impl Issuer {
                 let new = pass(id, &wanted, proved.domains.clone().or_else(kept).ok_or(Refusal::UnknownDomains)?);
                 match (&old.origin, &new.origin) {
                     // `scrimp remove` with the name of the reusable invitation must still expel the machine.
-                    (Origin::Reusable(line), Origin::Invitation) if is_valid && is_known_key(&old) => {
-                        Pass { origin: Origin::Reusable(removals.issue(proved.key.id(), &line.name)), ..new }
+                    (Origin::Reusable(invitation), Origin::Invitation) if is_valid && is_known_key(&old) => {
+                        Pass { origin: Origin::Reusable(removals.issue(proved.key.id(), &invitation.name)), ..new }
                     }
                     _ => new,
                 }

@@ -405,7 +405,7 @@ fn invitations_match_the_vectors() {
 
     let (web, cluster, address) = (testing::backend(), "shop".parse::<ClusterName>().unwrap(), "10.0.0.1:7377");
     let once = Invitation::once(vec![address.parse().unwrap()], Role::Backend, UNIX_EPOCH + HOUR, None, [6; 16]);
-    assert_eq!(vector("one-time line"), once.to_string());
+    assert_eq!(vector("one-time invitation"), once.to_string());
     assert_eq!(vector_bytes("ticket"), encode(&once.ticket()));
     assert_eq!(vector_bytes("pre-shared key"), wire::pre_shared_key(once.secret));
     // The ephemeral key of a request is random, so this one is checked as a balancer does.
@@ -416,5 +416,5 @@ fn invitations_match_the_vectors() {
     assert_eq!(vector_bytes("welcome"), wire::encode_answer(Ok(welcome)));
     let (fleet, domains) = (Removals::default().issue(CLUSTER_KEY.id(), &name("fleet")), web.pass.domains.clone());
     let reusable = Invitation::reusable(&CLUSTER_KEY, cluster, vec![address.to_owned()], fleet, domains).unwrap();
-    assert_eq!(vector("reusable line"), reusable.to_string());
+    assert_eq!(vector("reusable invitation"), reusable.to_string());
 }

@@ -167,16 +167,16 @@ pub enum Refusal {
 impl Refusal {
     /// Returns the reason and the remedy. The machine prints them, and the balancer has them in its status.
     pub(crate) fn explain(&self) -> (String, String) {
-        const NEW_LINE: &str = "run `scrimp invite` on a balancer for a new line";
+        const INVITE_AGAIN: &str = "run `scrimp invite` on a balancer for a new invitation";
         const WITH_DOMAINS: &str =
-            "renew with a line from `scrimp invite --domain DOMAIN`, which names all its domains";
+            "renew with an invitation from `scrimp invite --domain DOMAIN`, which names all its domains";
         match self {
             Self::OnlyBackend => (
-                "this line is for a backend, and was not used".into(),
-                "run `scrimp invite --lb` for a balancer's line".into(),
+                "this invitation is for a backend, and was not used".into(),
+                "run `scrimp invite --lb` to invite a balancer".into(),
             ),
             Self::Removed(name) => (
-                format!("the reusable line {name} was ended by `scrimp remove {name}`"),
+                format!("the reusable invitation {name} was ended by `scrimp remove {name}`"),
                 "make a new one with `scrimp invite --reusable` on a running balancer, or with another name".into(),
             ),
             Self::NameTaken(name) => (
@@ -188,10 +188,10 @@ impl Refusal {
                 "see `scrimp status` there".into(),
             ),
             Self::OnlyRenewalOf(name) => (
-                format!("this line works only with the old key of {name}, and was not used"),
+                format!("this invitation works only with the old key of {name}, and was not used"),
                 format!(
-                    "run `scrimp join --renew` on {name}. If the balancer was restarted after the old cluster key was \
-                     deleted, it cannot check that key: then {WITH_DOMAINS}"
+                    "run `scrimp join --renew` on {name}, or if the balancer has lost the old cluster key, \
+                     {WITH_DOMAINS}"
                 ),
             ),
             Self::UnknownDomains => (
@@ -205,11 +205,11 @@ impl Refusal {
                 };
                 (
                     format!("it was used before, by {by}, which got the key of the {} {name}", role.as_str()),
-                    format!("if you did not do that, the line has leaked, so {undo}. Then {NEW_LINE}"),
+                    format!("if that was not you, the invitation has leaked, so {undo}, then {INVITE_AGAIN}"),
                 )
             }
-            Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), NEW_LINE.into()),
-            Self::Revoked => ("it was revoked by a command or by a change of the cluster keys".into(), NEW_LINE.into()),
+            Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), INVITE_AGAIN.into()),
+            Self::Revoked => ("it was revoked by a command or by a change of the cluster keys".into(), INVITE_AGAIN.into()),
         }
     }
 }

@@ -156,8 +156,8 @@ fn balancing(balancing: &Json, upstream: &mut Upstream, plan: &mut Plan) -> Vec<
             Some(PolicyName::Hash)
         }
         "first" => {
-            let message = "all of these serve: to make spares, add \",priority=1\", \",priority=2\" and so on to the later \
-                           ones in `backends`";
+            let message = "all of these serve: to make backups, add \",priority=1\", \",priority=2\" and so on to the \
+                later ones in `backends`";
             list(plan, policy, message);
             None
         }

@@ -111,7 +111,7 @@ fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend>
                 return None;
             }
             ("backup", _) => {
-                let message = "this spare is left out: add it to `backends` with \",priority=1\"";
+                let message = "this backup server is left out: add it to `backends` with \",priority=1\"";
                 plan.notes.list(position, &text, message);
                 return None;
             }

@@ -157,7 +157,7 @@ impl HealthReason {
         match self {
             Self::Alive => None,
             Self::SuspectedByMember => Some("another member did not hear from its node; it still gets requests"),
-            Self::AnswersProbes => Some("the gossip takes its node for down, but it answers: it still gets requests"),
+            Self::AnswersProbes => Some("the gossip reports its node as down, but it answers: it still gets requests"),
             Self::ServedRecently => {
                 Some("it does not answer this balancer's probes, but has served within the last second")
             }

@@ -108,7 +108,7 @@ impl Unreachable {
                 "connection refused at the other end of the tunnel: does it run?".to_owned()
             }
             ConnectFailure::NoAnswer if self.is_tunnelled => {
-                "no answer through the tunnel: is its machine or its line overloaded?".to_owned()
+                "no answer through the tunnel: is its machine or its network overloaded?".to_owned()
             }
             failure => failure.explain(self.from, self.address),
         }

@@ -22,7 +22,7 @@ const REMOVALS_TIMEOUT: Duration = Duration::from_secs(10);
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts to answer requests for invitations. Returns the channel for them.
-pub(crate) fn serve(node: &mut Node, lines: SeenInvitations) -> mpsc::Sender<InvitationRequest> {
+pub(crate) fn serve(node: &mut Node, seen: SeenInvitations) -> mpsc::Sender<InvitationRequest> {
     let (requests, mut received) = mpsc::channel::<InvitationRequest>(REQUESTS_MAX);
     let (inviter, mut credentials) = (Arc::clone(&node.gossip.inviter), node.credentials.subscribe());
     node.spawn_until_closed(async move {
@@ -49,7 +49,7 @@ pub(crate) fn serve(node: &mut Node, lines: SeenInvitations) -> mpsc::Sender<Inv
             match request {
                 InvitationRequest::Create(terms, answer) => {
                     if let Terms::Reusable(name, ..) = &terms {
-                        lines.add(name);
+                        seen.add(name);
                         let _ = timeout(REMOVALS_TIMEOUT, is_known.cancelled()).await;
                     }
                     let local =

@@ -36,9 +36,9 @@ const LEFT: Kind = Kind::new("left", Alerting::Never).not_logged();
 /// The assignment was not released in time.
 const STUCK: Kind = Kind::new("leave-stuck", Alerting::Never);
 
-const LAST_TEXT: &str = "this balancer keeps its place, because no other balancer is ready to take it";
+const LAST_TEXT: &str = "this balancer keeps its floating IP or DNS record, because no other balancer is ready";
 const STUCK_TEXT: &str = "clients may still come to this balancer: its address or DNS record was not moved in time";
-const GONE_TEXT: &str = "this balancer has left its place: no new clients come";
+const GONE_TEXT: &str = "the floating IP or DNS record has moved away: no new clients come";
 
 /// Controls the leave of this balancer.
 pub(super) struct Handle {
@@ -183,7 +183,7 @@ impl Task {
         let problem = |text: &str| Problem::new(&self.name, text);
         let progress = match stage {
             Stage::Moving(_) => {
-                Some("this balancer is leaving: it serves on until another one has taken its place".to_owned())
+                Some("this balancer is leaving: it serves on until another one has taken over".to_owned())
             }
             Stage::Cached(end) => {
                 let end = Time::from(SystemTime::now() + end.saturating_duration_since(Instant::now()));

@@ -141,7 +141,7 @@ impl Dialer {
 
     fn follow(&mut self, orders: Orders) {
         if std::mem::replace(&mut self.orders, orders).requests != orders.requests {
-            debug!("balancer {} has no spare, and {} clients wait", self.balancer, orders.waiting);
+            debug!("balancer {} has no idle tunnel connection, and {} clients wait", self.balancer, orders.waiting);
             self.spares.iter_mut().for_each(|spare| spare.is_doubted = true);
             self.dial_up_to(usize::from(orders.waiting).clamp(1, DIALS_MAX));
         }

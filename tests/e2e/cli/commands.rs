@@ -555,7 +555,7 @@ fn render_output_is_equal_for_node_and_roster_file() {
     let roster = cluster.path("roster.json");
     let saved = answer(&lb, "apps --json");
     fs::write(&roster, &saved).unwrap();
-    let (status, from_file) = run_scrimp(&format!("render --roster {}", roster.display()));
+    let (status, from_file) = run_scrimp(&format!("render --from {}", roster.display()));
     assert_eq!((status, &from_file), (0, &live));
     // With another configuration file, its template is used. The target is not written.
     let target = cluster.path("out.conf");
@@ -584,10 +584,10 @@ fn render_output_is_equal_for_node_and_roster_file() {
         (&saved.replace("example.com", "exa mple"), "domain \"exa mple\" is not valid"),
     ] {
         fs::write(&roster, content).unwrap();
-        let (status, text) = run_scrimp(&format!("render --roster {}", roster.display()));
+        let (status, text) = run_scrimp(&format!("render --from {}", roster.display()));
         assert!(status == 1 && text.contains(expected) && text.contains("scrimp: "), "{status} {text}");
     }
-    let (status, text) = run_scrimp("render --roster no.json");
+    let (status, text) = run_scrimp("render --from no.json");
     assert!(status == 1 && text.contains("cannot open the roster no.json"), "{text}");
 }
 

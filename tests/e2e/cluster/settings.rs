@@ -83,7 +83,7 @@ fn render_prints_the_written_file_for_random_settings() {
         poll_slowly(PATIENCE, "render prints the file, from the node and from a saved roster", context, || {
             let file = Some(written()).filter(|file| lines.iter().all(|line| file.contains(line)))?;
             fs::write(&roster, output(lb, &["apps", "--json"])).unwrap();
-            let saved = output(lb, &["render", "--roster", roster.to_str().unwrap()]);
+            let saved = output(lb, &["render", "--from", roster.to_str().unwrap()]);
             (saved == file && output(lb, &["render"]) == file).then_some(())
         });
     }

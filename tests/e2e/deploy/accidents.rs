@@ -99,7 +99,7 @@ fn closed_output_causes_no_panic() {
         writer
     };
     for (words, status) in
-        [("keygen", 0), ("status --admin unix:/nonexistent/s", 1), ("lb --bind nowhere", 78), ("render --roster no", 1)]
+        [("keygen", 0), ("status --admin unix:/nonexistent/s", 1), ("lb --bind nowhere", 78), ("render --from no", 1)]
     {
         let ended = scrimp().args(words.split(' ')).stdout(closed()).stderr(closed()).status().unwrap();
         assert_eq!(ended.code(), Some(status), "scrimp {words}");

@@ -175,7 +175,7 @@ fn drain_of_applications_moves_nothing_and_a_drain_survives_an_upgrade() {
     assert_eq!(site.holder(), "lb2");
     let _successor = Successor::of(site.lab.nodes.get_mut("lb1").unwrap());
     assert_eq!(run(&site, "lb1", "drain", &["--", "true"]).0, Some(0));
-    site.lab.node("lb1").wait_problem(&["has left its place", "`scrimp undrain`"]);
+    site.lab.node("lb1").wait_problem(&["has moved away", "`scrimp undrain`"]);
     assert_eq!(run(&site, "lb1", "undrain", &[]).0, Some(0));
     site.wait_settled(&BOTH);
 }
@@ -185,11 +185,11 @@ fn drain_of_applications_moves_nothing_and_a_drain_survives_an_upgrade() {
 fn last_balancer_follows_a_notice_when_another_is_ready() {
     let mut site = Site::start(Way::Hetzner, &["lb1"]);
     fs::write(site.notice_file("lb1"), "").unwrap();
-    eventually("lb1 keeps its place", || site.lab.node("lb1").log().contains("keeps its place"));
+    eventually("lb1 keeps its floating IP or DNS record", || site.lab.node("lb1").log().contains("keeps its floating IP or DNS record"));
     assert!(is_ready(&site, "lb1"));
     site.start_balancer("lb2");
     site.wait_leads_to(&["lb2"]);
-    site.lab.node("lb1").wait_problem(&["has left its place"]);
+    site.lab.node("lb1").wait_problem(&["has moved away"]);
     fs::remove_file(site.notice_file("lb1")).unwrap();
     site.wait_settled(&BOTH);
 }

@@ -30,9 +30,9 @@ const CONFIRM_INTERVAL: Duration = Duration::from_millis(50);
 const REPLACE_THE_KEY: &str = "\
 If that machine is lost or was broken into, replace the key:
   1. Create a key with `scrimp keygen`. On each remaining balancer, put it first in the key file and run `scrimp reload`.
-  2. For each backend, run `scrimp invite --renew NAME` here, and paste its line into `scrimp join --renew` there.
+  2. For each backend, run `scrimp invite --renew NAME` here, and paste the result into `scrimp join --renew` there.
   3. On each balancer, delete the old key from the file and run `scrimp reload`. In an emergency, do this before step 2.
-scrimp then replaces the automatic certificates and revokes the old ones. Reusable lines end with the old key.
+scrimp then replaces the automatic certificates and revokes the old ones. Reusable invitations end with the old key.
 Replace the machine's other secrets yourself: certificate files, and credentials for DNS, floating address and bucket.";
 
 const AFTER_A_BREAK_IN: &str = "\
@@ -215,14 +215,14 @@ fn describe(name: &NodeName, hit: &[&Pass]) -> Vec<String> {
     let mut invitations: BTreeSet<_> = hit.iter().filter_map(|pass| Some(&invitation_of(pass)?.name)).collect();
     let first = if invitations.remove(name) {
         let machines = list(hit.iter().map(|pass| &pass.node.name).collect::<BTreeSet<_>>());
-        format!("removed the reusable line {name}, and all machines that used it: {machines}")
+        format!("removed the reusable invitation {name}, and all machines that used it: {machines}")
     } else {
         format!("removed {name}")
     };
     let still_valid = invitations.into_iter().map(|line| {
         format!(
-            "It joined with the reusable line {line}, which is still in its user data and lets it join again. \
-             `scrimp remove {line}` ends that line, with all machines that used it."
+            "It joined with the reusable invitation {line}, which is still in its user data and lets it join again. \
+             `scrimp remove {line}` ends that invitation, with all machines that used it."
         )
     });
     [first].into_iter().chain(still_valid).collect()

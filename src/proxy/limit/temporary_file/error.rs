@@ -44,7 +44,7 @@ impl fmt::Display for FileError {
             Self::Full => "the temporary files have reached lb.temporary-files.max-size",
             Self::DiskFull => "the file system has too little free space",
             Self::NoDescriptor => "no file descriptor is left for a temporary file",
-            Self::Evicted => "temporary files were short, and the client's address held most",
+            Self::Evicted => "the space for temporary files ran out, and this client used the most",
             Self::Io(error) => return write!(f, "cannot write a temporary file: {error}"),
         })
     }
