@@ -35,11 +35,11 @@ pub(super) fn file_problem(report: &ConfigReport) -> Option<Problem> {
     if let Some((at, reason)) = report.refused_at.zip(report.error.as_ref()) {
         let reason: String = reason.replace('\n', "; ").chars().take(REASON_CHARS_MAX).collect();
         let text = format!("the configuration files were refused at {at}, and the old settings are in use: {reason}");
+        let problem = Problem::new("reload", text);
         if !report.blocks_start {
-            return Some(Problem::new("reload", text));
+            return Some(problem);
         }
-        let problem = Problem::new("reload", text + ". A restart would fail");
-        return Some(problem.with_remedy("correct this, then run `scrimp reload`"));
+        return Some(problem.with_remedy("correct this, then run `scrimp reload`, because a restart would fail"));
     }
     let is_same = |old: &[u8], new: &[u8]| old == new || report.ignores_program && same_except_program(old, new);
     let changed = report.files.iter().find(|(file, old)| !read_regular(file).is_some_and(|new| is_same(old, &new)));
@@ -59,10 +59,7 @@ pub(super) fn ignored_apps(report: &ConfigReport, roster: &Roster) -> Vec<Proble
     let offered: Vec<_> = members.flat_map(|member| &member.offer).flat_map(|offer| &offer.apps).collect();
     let ignored = report.ignored_apps.iter().filter(|name| offered.iter().all(|(app, _)| app.name != **name));
     let problem = |name| {
-        let text = format!(
-            "application {name} has port auto or files in the configuration of this balancer, which starts no program \
-             and serves no files, and no backend offers it"
-        );
+        let text = format!("application {name} has port auto or files, which need a backend, and no backend offers it");
         Problem::new(name, text)
             .with_remedy("start `scrimp backend` beside it: `systemctl enable --now scrimp-backend`")
     };

@@ -406,8 +406,8 @@ mod tests {
         new[1].settings_mut().clients = Some(scrimp_model::app::Clients::any());
         assert_eq!(crate::problems::rules::differences(&pools(new.clone())), []);
         let problems = crate::problems::rules::differences(&pools(old.into_iter().chain(new)));
-        assert!(problems[0].to_string().starts_with("the backends of application db differ in clients: "));
-        assert!(problems[1].to_string().starts_with("the backends of application web differ in rate: "));
+        assert!(problems[0].to_string().starts_with("the backends of application db differ in clients. "));
+        assert!(problems[1].to_string().starts_with("the backends of application web differ in rate. "));
     }
 
     #[test]

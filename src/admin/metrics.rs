@@ -500,7 +500,11 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
             "Connections of trusted proxies closed because the PROXY protocol header was missing",
             &of.proxy_header_failures,
         ),
-        counter("scrimp_empty_pool_connections", "Client connections closed because no backend was available", &of.empty_pool),
+        counter(
+            "scrimp_empty_pool_connections",
+            "Client connections closed because no backend was available",
+            &of.empty_pool,
+        ),
         counter(
             "scrimp_forbidden",
             "Requests, connections and datagrams refused by the setting clients",
@@ -509,7 +513,12 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
         counter("scrimp_http_requests", "HTTP requests taken", &of.requests),
         counters("scrimp_http_responses", "HTTP responses of backends and of the balancer", "class", responses),
         counters("scrimp_http_errors", "HTTP responses that the balancer made itself", "reason", errors),
-        counters("scrimp_http_rule_answers", "HTTP requests that a setting of their application refused or redirected", "step", rule_answers),
+        counters(
+            "scrimp_http_rule_answers",
+            "HTTP requests that a setting of their application refused or redirected",
+            "step",
+            rule_answers,
+        ),
         counter("scrimp_retries", "Attempts made again on another backend", &of.retries),
         counter("scrimp_connect_failures", "Connects to backends that failed", &of.connect_failures),
         counter("scrimp_killed_connections", "Connections ended because their backend was gone", &of.killed),

@@ -23,10 +23,9 @@ pub(super) fn set_problems(board: &Board, pools: &Pools) {
         let subject = format!("{app} of {node} at {}", endpoint.shown_address(*address));
         let text = match ejected.contains(&(app, *address)) {
             true => format!("{subject} is ejected: {}", errors(outlier)),
-            false => format!("{subject} is broken: {}; {STAYS}", errors(outlier)),
+            false => format!("{subject} is broken, but still gets requests: {}", errors(outlier)),
         };
-        let remedy =
-            format!("read the application's log on {node}; the balancer notices by itself when it works again");
+        let remedy = format!("read the application's log on {node}");
         Some(Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}")))
     });
     board.set(BACKEND_ERRORS, backends);

@@ -152,7 +152,7 @@ fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
     }
     let lost = |error| {
         let text = format!("the log cannot be written: {error} ({} lines lost so far)", log::lost_lines());
-        Problem::new("standard error", text).with_remedy("look at where standard error goes")
+        Problem::new("standard error", text).with_remedy("check the file or pipe that gets standard error")
     };
     board.set(LOG, log::last_error().map(lost));
 }
@@ -306,7 +306,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     let drained = apps.iter().filter(|report| report.state.is_draining() && is_drain_manual);
     let drained = drained.map(|LocalAppReport { app, .. }| {
         let text = format!("application {} is drained", app.name);
-        Problem::new(&app.name, text).with_remedy("`scrimp undrain` offers it again")
+        Problem::new(&app.name, text).with_remedy("run `scrimp undrain` to offer it again")
     });
     board.set(DRAINED, drained);
 }
@@ -334,10 +334,9 @@ fn failing(pools: &Pools, now: Instant) -> Vec<Problem> {
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
     let problems = failed.into_iter().map(|((app, address), endpoint)| {
         let subject = format!("{app} of {} at {}", endpoint.node_name, endpoint.shown_address(*address));
-        Problem::new(&subject, format!("{subject} has failed all requests of the last minute")).alerts_as(app).with_remedy(
-            "does the application speak the protocol of its [[app]]? The log has the reason of each request that no other \
-             backend could answer",
-        )
+        Problem::new(&subject, format!("{subject} has failed all requests of the last minute"))
+            .alerts_as(app)
+            .with_remedy("check that the application speaks the protocol of its [[app]], and read this balancer's log")
     });
     problems.collect()
 }
@@ -373,7 +372,7 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
                      no certificate"
                 );
                 let remedy =
-                    "add [[lb.certificate]] with chain and key, then scrimp reload, or offer it with listen=80";
+                    "add [[lb.certificate]] with chain and key, then run `scrimp reload`, or offer it with listen=80";
                 Some(Problem::new(app, text).with_remedy(remedy))
             }
             Some(domain) if !is_covered(domain) => {
@@ -381,9 +380,9 @@ fn without_certificate(pools: &Pools, certificates: &[CertificateReport]) -> Vec
                     "no certificate covers {domain} (application {app} on port {listen}), so browsers refuse it"
                 );
                 let remedy = match domain {
-                    DomainPattern::Exact(_) => "add [[lb.certificate]] for it, then scrimp reload",
+                    DomainPattern::Exact(_) => "add [[lb.certificate]] for it, then run `scrimp reload`",
                     DomainPattern::Wildcard(_) => {
-                        "add [[lb.certificate]] for it, or use automatic HTTPS with [lb.dns], then scrimp reload"
+                        "add [[lb.certificate]] for it, or use automatic HTTPS with [lb.dns], then run `scrimp reload`"
                     }
                 };
                 Some(Problem::new(domain, text).with_remedy(remedy))
@@ -407,9 +406,8 @@ fn duplicate_names(roster: &Roster) -> Vec<Problem> {
     let problem = |((name, _), addresses): ((&NodeName, Option<Role>), Vec<String>)| {
         let count = addresses.len();
         let shown: Vec<String> = addresses.into_iter().take(5).collect();
-        Problem::new(name, format!("{count} nodes are named {name} ({})", shown.join(", "))).with_remedy(
-            "give each a name of its own (node.name or --name), or they take each other's place in a seed store",
-        )
+        Problem::new(name, format!("{count} nodes are named {name} ({})", shown.join(", ")))
+            .with_remedy("give each a name of its own (node.name or --name)")
     };
     duplicates.map(problem).collect()
 }

@@ -50,7 +50,7 @@ pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Pr
         problem(", and no seed store works")
     } else {
         problem(": the seed stores name no other node").with_remedy(
-            "if a balancer runs, it must use the same store and cluster.name (a directory must be shared by all machines)",
+            "give a running balancer the same store and cluster.name (a directory must be shared by all machines)",
         )
     }
 }

@@ -189,7 +189,7 @@ impl Driver {
         match outcome {
             Ok(()) => info!("sent an alert ({}): {}", message.content().state, message.subjects()),
             Err(error) => WEBHOOK.set([Problem::new("lb.alerts.webhook", error)
-                .with_remedy("scrimp keeps trying; check lb.alerts.webhook with `scrimp alert --test`")]),
+                .with_remedy("check lb.alerts.webhook with `scrimp alert --test`")]),
         }
     }
 

@@ -52,9 +52,11 @@ async fn list(node: &Client) -> Result<(), End> {
 async fn revoke(node: &Client, given: &str) -> Result<(), End> {
     let invitation = given.parse::<Invitation>();
     if let Ok(InvitationKind::Reusable { name, .. }) = invitation.as_ref().map(Invitation::kind) {
-        return Err(
-            anyhow!("this invitation is reusable: `scrimp remove {}` ends it, and removes its machines", name.name).into()
-        );
+        return Err(anyhow!(
+            "this invitation is reusable: `scrimp remove {}` ends it, and removes its machines",
+            name.name
+        )
+        .into());
     }
     let id = invitation.map_or_else(|_| given.to_owned(), |invitation| invitation.id());
     if !id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
@@ -90,7 +92,9 @@ async fn create_offline(args: &args::Invite, name: &NodeName, domains: Domains) 
     };
     let seeds: Vec<String> = config.cluster.seed_urls().map(str::to_owned).collect();
     if seeds.is_empty() {
-        return Err(anyhow!("the invitation must say where the balancers are: add --seed URL, or set cluster.seeds").into());
+        return Err(
+            anyhow!("the invitation must say where the balancers are: add --seed URL, or set cluster.seeds").into()
+        );
     }
     let removals = stored_removals(&seeds, &config.cluster.name, &keys).await;
     log::complain(format_args!(
@@ -148,7 +152,11 @@ fn instructions(invitation: &Invitation, args: &args::Invite) -> String {
                  secret: it gives {gives}. `scrimp invite --revoke {id}` revokes it.\n{HIDE}\nThe machine will connect \
                  to {}. {} set node.advertise here.",
                 shown.join(" or "),
-                if is_local { "Only this machine can use this invitation:" } else { "If it cannot reach that address," }
+                if is_local {
+                    "Only this machine can use this invitation:"
+                } else {
+                    "If it cannot reach that address,"
+                }
             )
         }
         InvitationKind::Reusable { seeds, .. } => format!(

@@ -46,9 +46,12 @@ pub(super) async fn run(args: &args::Render) -> Result<(), End> {
 fn read(path: &Path) -> anyhow::Result<RoutingView> {
     let mut text = String::new();
     let file = std::fs::File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
-    file.take(FILE_BYTES_MAX)
-        .read_to_string(&mut text)
-        .with_context(|| format!("cannot read {}", path.display()))?;
-    let remedy = || format!("{} is not a list of applications: use the output of `scrimp apps --json` on a balancer", path.display());
+    file.take(FILE_BYTES_MAX).read_to_string(&mut text).with_context(|| format!("cannot read {}", path.display()))?;
+    let remedy = || {
+        format!(
+            "{} is not a list of applications: use the output of `scrimp apps --json` on a balancer",
+            path.display()
+        )
+    };
     serde_json::from_str::<AppsWithRouting>(&text).with_context(remedy)?.routing.with_context(remedy)
 }

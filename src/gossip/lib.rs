@@ -181,7 +181,9 @@ impl Drop for Pause {
 /// Tells the user how the backend with this pass gets a new key.
 fn renewal_remedy(pass: &Pass) -> String {
     let name = &pass.node.name;
-    format!("run `scrimp invite --renew {name}` on a balancer, and paste the invitation into `scrimp join --renew` here")
+    format!(
+        "run `scrimp invite --renew {name}` on a balancer, and paste the invitation into `scrimp join --renew` here"
+    )
 }
 
 /// Capacity of the channel for commands. The gossip thread handles each one within microseconds.

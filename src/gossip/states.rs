@@ -117,8 +117,7 @@ async fn follow(
 fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Option<Problem> {
     let json = state.to_json();
     if json.len() > DOCUMENT_BYTES_MAX {
-        let text =
-            format!("this balancer cannot share its state, which exceeds {DOCUMENT_BYTES_MAX} bytes");
+        let text = format!("this balancer cannot share its state, which exceeds {DOCUMENT_BYTES_MAX} bytes");
         return Some(Problem::new("this balancer", text).with_remedy("please report this defect of scrimp"));
     }
     let mut next = Documents::default();

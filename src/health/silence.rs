@@ -91,9 +91,9 @@ impl SilenceCheck {
             let Some(back) = others.iter().find(|other| other.name == *name && other.is_present()) else {
                 let text = format!("balancer {name} at {address} is silent and has not left");
                 let remedy = if has_failover {
-                    "start it again or start a new balancer; a ready balancer takes over its clients by itself"
+                    "start it again or start a new balancer, while a ready balancer takes over its clients"
                 } else {
-                    "start it again or start a new balancer; if it is gone, remove its address from the DNS"
+                    "start it again, or start a new balancer and remove its address from the DNS"
                 };
                 return Problem::new(name, text).with_remedy(remedy);
             };

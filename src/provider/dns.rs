@@ -169,9 +169,7 @@ impl RecordSet {
                 ErrorKind::Unavailable,
                 format!("the provider lists something else than an address among the {self}"),
             )
-            .with_remedy(
-                "make sure that the name is not a CNAME, and that the provider lists one address in each value",
-            )
+            .with_remedy("make sure that the name is not a CNAME, and that each value is one address")
         })
     }
 }

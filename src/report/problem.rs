@@ -103,7 +103,10 @@ impl Kind {
     }
 }
 
-/// Something that the operator should look at. It is displayed as one sentence: `TEXT` or `TEXT: REMEDY`.
+/// Something that the operator should look at. It is displayed as `TEXT` or `TEXT. What to do: REMEDY`.
+///
+/// The text is one short sentence, and the remedy is another: at most 18 words each, apart from a quoted error.
+/// `tests/parts/docs/words.rs` checks that in each function that creates a problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     subject: String,
@@ -201,7 +204,7 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.remedy {
-            Some(remedy) => write!(f, "{}: {remedy}", self.text),
+            Some(remedy) => write!(f, "{}. What to do: {remedy}", self.text),
             None => f.write_str(&self.text),
         }
     }
@@ -545,7 +548,7 @@ mod tests {
         board.lock()[0].entries[0].since = earlier;
         board.set(DISK, [full(99), full(99)]);
         let Summary { sentences, details, counts } = board.summary();
-        assert_eq!(sentences, ["/var is 99 % full: free some space"]);
+        assert_eq!(sentences, ["/var is 99 % full. What to do: free some space"]);
         let json = serde_json::json!([{"kind": "disk", "subject": "/var", "text": "/var is 99 % full",
             "remedy": "free some space", "since": earlier}]);
         assert_eq!(serde_json::to_value(details).unwrap(), json);
@@ -553,7 +556,7 @@ mod tests {
         board.set(DISK, None);
         assert_eq!((board.summary().sentences.len(), board.summary().counts["disk"]), (0, 0));
         let [began, ended] = <[String; 2]>::try_from(logged(&board)).unwrap();
-        assert_eq!(began, "/var is 98 % full: free some space");
+        assert_eq!(began, "/var is 98 % full. What to do: free some space");
         assert!(ended.starts_with("no longer: /var is 99 % full, after "), "{ended}");
     }
 

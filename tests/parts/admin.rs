@@ -420,7 +420,7 @@ async fn each_backend_state_has_its_reason() {
         [
             "node-2 ready: ",
             "node-3 ready: another member did not hear from its node; it still gets requests",
-            "node-4 ready: the gossip takes its node for down, but it answers: it still gets requests",
+            "node-4 ready: the gossip reports its node as down, but it answers: it still gets requests",
             "node-5 suspected: it does not answer this balancer's probes",
             "node-6 down: its node is down",
         ]

@@ -3,6 +3,7 @@
 mod links;
 mod protocol;
 mod reference;
+mod words;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -78,8 +79,9 @@ fn no_text_shows_an_invitation_to_a_running_program() {
         // The printed line and the synopsis have no flags, so they do not run.
         let is_argument = rests.any(|rest| !rest.starts_with('`') && !rest.starts_with(" ["));
         let is_substituted = line.split("$(").skip(1).any(|rest| rest.contains("scrimp invite"));
-        let is_advice =
-            ["invitation with --renew", "invitation with `--renew`", "here with --renew"].iter().any(|text| line.contains(text));
+        let is_advice = ["invitation with --renew", "invitation with `--renew`", "here with --renew"]
+            .iter()
+            .any(|text| line.contains(text));
         (is_argument && !line.contains(":auto")) || is_substituted || is_advice
     };
     assert_none(user_pages().into_iter().chain(cloud).chain(code).flat_map(|page| {

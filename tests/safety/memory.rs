@@ -104,7 +104,7 @@ fn stall_handshakes(count: u32, source: impl Fn(u32) -> [u8; 4], bytes: &[u8], i
     let mut visitor = tls::handshake(visitor, &tls::any_client(), Some("a.example")).unwrap();
     assert_eq!(tls::get(&mut visitor, "a.example", "/").unwrap().1, "welcome");
     assert!(!stalled.last().is_some_and(is_ended), "the newest handshake stays");
-    site.lb.wait_problem(&["connections are short", "TLS handshakes", "lb.limits.connections"]);
+    site.lb.wait_problem(&["too many connections", "TLS handshakes", "lb.limits.connections"]);
 }
 
 #[test]

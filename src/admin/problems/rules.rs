@@ -38,7 +38,7 @@ pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
     }
     let problem = |(app, keys): (&AppName, BTreeSet<&str>)| {
         Problem::new(app, format!("the backends of application {app} differ in {}", Vec::from_iter(keys).join(", ")))
-            .with_remedy("give all of them the same values; `scrimp explain URL` shows which hold now")
+            .with_remedy("give all of them the same values (`scrimp explain URL` shows those in use)")
     };
     keys.into_iter().map(problem).collect()
 }
@@ -67,8 +67,8 @@ fn forgeable(pools: &Pools) -> Vec<Problem> {
     let apps: BTreeSet<&AppName> = pools.routes.iter().filter(is_affected).map(|route| &route.pool.app).collect();
     let problem = |app: &AppName| {
         let text = format!(
-            "application {app} has `clients` or `rate`, but lb.trusted-proxies has 0.0.0.0/0 or ::/0, so each client can \
-             name any address as its own"
+            "lb.trusted-proxies has 0.0.0.0/0 or ::/0, so any client can bypass `clients` and `rate` of application \
+             {app}"
         );
         Problem::new(app, text).with_remedy("list only the addresses of your proxies in lb.trusted-proxies")
     };

@@ -55,7 +55,7 @@ mod tests {
         let all = [(&names[3], &[][..]), (&names[0], &unset), (&names[1], &unset), (&names[2], &evil)];
         assert_eq!(difference("lb.hsts", &all[..3]), None);
         let text = difference("lb.hsts", &all).unwrap().to_string();
-        assert!(text.starts_with("the balancers differ in lb.hsts (not set on a, b; 1  2 on c): "), "{text}");
+        assert!(text.starts_with("the balancers differ in lb.hsts (not set on a, b; 1  2 on c). "), "{text}");
         for bytes in [1000, 10_000] {
             let [one, other] = ["1", "2"].map(|end| of(SharedValue::public("x".repeat(bytes) + end)));
             assert!(difference("lb.hsts", &[(&names[0], &one), (&names[1], &one)]).is_none());

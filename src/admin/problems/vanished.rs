@@ -20,7 +20,6 @@ fn problem(member: &Member) -> Option<Problem> {
     let (ip, since) = (member.address.ip(), Time::from(member.since));
     let text = format!("{role} {name} ({ip}) has vanished without leaving the cluster, and is down since {since}");
     // A backend does not learn of removals, so it cannot tell a removed member from one that has failed.
-    let remedy = "unless it was removed on purpose, check its machine and its network, and start scrimp there. Otherwise \
-                  this message ends after an hour";
+    let remedy = "check its machine and start scrimp there, or wait an hour if it was removed on purpose";
     Some(Problem::new(name, text).with_remedy(remedy))
 }

@@ -51,9 +51,10 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
     };
     if welcome.cluster != config.cluster.name {
         let (theirs, ours) = (&welcome.cluster, &config.cluster.name);
-        return Err(
-            anyhow!("the invitation is for the cluster {theirs}, but this machine is in {ours}: its key stays").into()
-        );
+        return Err(anyhow!(
+            "the invitation is for the cluster {theirs}, but this machine is in {ours}: its key stays"
+        )
+        .into());
     }
     check_domains(&new.pass.domains)?;
     replace(&path, &scrimp_config::backend_key_text(new))

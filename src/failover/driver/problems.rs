@@ -38,7 +38,7 @@ pub(super) fn set(warnings: &[Warning], settings: &Settings) {
             }
             Warning::ForeignRecord { name, address } => {
                 let text = format!("{name} has a record for {address}, where no web server answers");
-                let remedy = "scrimp has not made this record and does not change it, so remove it by hand";
+                let remedy = "remove it by hand, because scrimp changes only its own records";
                 dead.push(Problem::new(format!("{address} of {name}"), text).with_remedy(remedy));
             }
             Warning::LastRecord { name, address } => {
@@ -51,18 +51,17 @@ pub(super) fn set(warnings: &[Warning], settings: &Settings) {
             }
             Warning::Unverified { target, address, name } => {
                 let text = format!(
-                    "{target} leads to {address}, which answers as the ready balancer {name}, but the gossip hears no such \
-                     balancer"
+                    "{target} leads to {address}, which answers as the ready balancer {name} but is not a member"
                 );
-                let remedy = "if the machine is yours, repair the gossip between the balancers; otherwise remove the record \
-                              or move the floating IP by hand";
+                let remedy =
+                    "repair the gossip between the balancers, or remove the record or move the floating IP by hand";
                 unverified.push(Problem::new(format!("{address} of {target}"), text).with_remedy(remedy));
             }
             Warning::Stranger { address, holder } => {
                 let at = holder.address.map(|own| format!(" at {own}")).unwrap_or_default();
                 let text = format!(
-                    "the floating IP {address} stays with machine {}{at}, which is no balancer of this cluster but answers \
-                     on port 80",
+                    "the floating IP {address} stays with machine {}{at}, which is no balancer of this cluster but \
+                     serves HTTP",
                     holder.machine.0
                 );
                 let remedy =
@@ -71,8 +70,7 @@ pub(super) fn set(warnings: &[Warning], settings: &Settings) {
             }
             Warning::Partition { target, other, pause } => {
                 let text = format!(
-                    "balancer {other} is silent here but still changes {target}, so this balancer leaves its clients to it \
-                     for {} s",
+                    "balancer {other} is silent here but still changes {target}, so it is not replaced for {} s",
                     pause.as_secs()
                 );
                 let problem = Problem::new(format!("{other} and {target}"), text);
@@ -89,7 +87,7 @@ pub(super) fn set(warnings: &[Warning], settings: &Settings) {
 pub(super) fn set_long_ttls(ttls: &BTreeMap<RecordSet, u32>, settings: &Settings) {
     let wanted = settings.dns.as_ref().map_or(u64::MAX, |dns| dns.provider.ttl.as_secs());
     LONG_TTL.set(ttls.iter().filter(|(_, ttl)| u64::from(**ttl) > wanted).map(|(set, ttl)| {
-        let text = format!("the {set} have a TTL of {ttl} s, so clients still come that long after a balancer is gone");
+        let text = format!("the {set} have a TTL of {ttl} s, which delays a failover by that long");
         Problem::new(set, text).with_remedy(format!("set their TTL at the provider to {wanted} s, as in lb.dns.ttl"))
     }));
 }

@@ -244,10 +244,10 @@ impl Core {
         }
         let foreign = self.observed.foreign.filter(|_| !self.joining.has_joined)?;
         let text = format!(
-            "this node advertises {me}, but other members see it at {foreign}, which is not an address of this machine"
+            "this node advertises {me}, but other members see it at {foreign}, which this machine does not have"
         );
         Some(Problem::new("address", text).with_remedy(
-            "if a router or container host forwards UDP and TCP from there, set node.advertise to that address and port",
+            "set node.advertise to that address and port, if a router or container host forwards UDP and TCP",
         ))
     }
 }

@@ -71,7 +71,7 @@ impl Peer {
             let text = format!("{name} at {addr} does not answer this node, but other members hear it");
             let mut remedy = allow_udp(port);
             if addr.is_ipv4() != me.is_ipv4() {
-                remedy += "; if they have no IP family in common, give the balancer both IPv4 and IPv6";
+                remedy += ", and give the balancer both IPv4 and IPv6 if they have no IP family in common";
             }
             Problem::new(addr, text).with_remedy(remedy)
         })

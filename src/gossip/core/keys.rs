@@ -192,7 +192,7 @@ fn clone_problem(runs: &[&Peer]) -> Option<Problem> {
     let name = &runs.first()?.trust.pass.as_ref()?.node.name;
     let text = format!("two machines use the key of {name}, at {one} and at {other}");
     Some(Problem::new(name, text).with_remedy(format!(
-        "if one is a copy of the other, give it its own key with `scrimp invite`; else run `scrimp remove {name}`"
+        "give a copy its own key with `scrimp invite`, or after a theft run `scrimp remove {name}`"
     )))
 }
 

@@ -209,7 +209,9 @@ impl Refusal {
                 )
             }
             Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), INVITE_AGAIN.into()),
-            Self::Revoked => ("it was revoked by a command or by a change of the cluster keys".into(), INVITE_AGAIN.into()),
+            Self::Revoked => {
+                ("it was revoked by a command or by a change of the cluster keys".into(), INVITE_AGAIN.into())
+            }
         }
     }
 }

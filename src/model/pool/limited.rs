@@ -16,8 +16,8 @@ use crate::app::{App, IpProtocol};
 use crate::member::Member;
 use crate::name::Port;
 
-const INVITE: &str = "change the application's domains, or renew that node's key: run `scrimp invite --domain DOMAIN --renew \
-                      NAME` on a balancer, with --domain for each old and new domain";
+const INVITE: &str = "change the application's domains, or run `scrimp invite --domain DOMAIN --renew NAME` with each \
+    old and new domain";
 const LIST_PORT: &str = "add a rule with this port and the application's domains to lb.allow of the balancers";
 const OTHER_PORT: &str = "run the application at another port";
 

@@ -16,7 +16,9 @@ pub(super) fn refuse_rivals(
     claims: &mut BTreeMap<RouteKey, Claims>,
     local_ports: &mut LocalPorts,
 ) {
-    let reason = format!("port {PORT} is needed for the readiness checks of balancers, because [lb.dns] or [lb.floating-ip] is set");
+    let reason = format!(
+        "port {PORT} is needed for the readiness checks of balancers, because [lb.dns] or [lb.floating-ip] is set"
+    );
     let refusal = Refusal { reason, remedy: "give the application another listen port" };
     let rivals = claims.extract_if(.., |key, _| (key.0, key.1) == (PORT, Transport::Tcp));
     rivals.for_each(|(_, rivals)| assignment.refuse(&rivals, &refusal));

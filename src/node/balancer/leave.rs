@@ -199,7 +199,8 @@ impl Task {
         }
         LEAVING.set(progress.as_deref().map(problem));
         let left = problem(GONE_TEXT);
-        let left = if self.drain.get().is_some() { left.with_remedy("`scrimp undrain` brings it back") } else { left };
+        let left =
+            if self.drain.get().is_some() { left.with_remedy("run `scrimp undrain` to bring it back") } else { left };
         LEFT.set((stage == Stage::Gone).then_some(left));
         let stuck = problem(STUCK_TEXT).with_remedy("look at `scrimp status` on all balancers");
         STUCK.set((stage == Stage::Stuck).then_some(stuck));

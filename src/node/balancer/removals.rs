@@ -97,7 +97,7 @@ impl Ledger {
                 |names: &Generations| names.len() >= Removals::NAMES_MAX || names.values().any(|n| *n == u32::MAX);
             FULL.set(removals.lists().filter(|(_, names)| is_full(names)).map(|(key, _)| {
                 let text = format!("the list of removals of cluster key {key} is full, so that key may be stolen");
-                Problem::new(key, text).with_remedy("replace the cluster key; the new one gets a new list")
+                Problem::new(key, text).with_remedy("replace the cluster key, which starts a new list")
             }));
             tokio::select! {
                 Ok(()) = changes.changed() => {}

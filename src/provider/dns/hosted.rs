@@ -158,7 +158,8 @@ impl Hosted {
             let message =
                 format!("the records of {} are proxied by Cloudflare, so scrimp leaves them alone", set.name());
             return Err(ProviderError::new(ErrorKind::Refused, message).with_remedy(
-                "remove the name from lb.dns.names, because Cloudflare fails over by itself; or set them to \"DNS only\"",
+                "remove the name from lb.dns.names, because Cloudflare fails over by itself, or set them to \"DNS \
+                 only\"",
             ));
         }
         let records = page.result.into_iter().filter(|record| record.record_type == set.record_type());

@@ -81,8 +81,8 @@ pub(super) fn find(
         let message =
             format!("{provider} lists no single server with an address of this machine ({})", shown.join(", "));
         ProviderError::new(ErrorKind::Refused, message).with_remedy(
-            "use credentials for the project and the region of this machine, or set lb.public-addresses to the address \
-             that the provider shows for it",
+            "use credentials for this machine's project and region, or set lb.public-addresses to its address at the \
+             provider",
         )
     })
 }

@@ -50,23 +50,21 @@ fn memory_problem(memory: &Budget) -> Option<Problem> {
         None => "a trusted proxy".to_owned(),
     };
     let text = format!(
-        "memory is short: clients want more than {} MiB, so connections of those that hold most are closed, last of \
-         {holder}",
+        "memory is short: clients want more than {} MiB, so connections are evicted, last of {holder}",
         limit >> 20
     );
-    let remedy = "block the address if it attacks; otherwise raise lb.limits.memory, or add memory or a balancer";
+    let remedy = "block the address if it attacks, or raise lb.limits.memory, or add memory or a balancer";
     Some(Problem::new("lb.limits.memory", text).with_remedy(remedy))
 }
 
 fn connections_problem(shared: &Shared) -> Problem {
     let limit = shared.admission.limit();
     let text = format!(
-        "connections are short: clients want more than {limit}, or more than {} TLS handshakes at once, so \
-         connections of the address with the most are closed",
+        "too many connections: clients want more than {limit}, or over {} TLS handshakes, so some are evicted",
         shared.admission.handshake_limit()
     );
-    let remedy = "block the address if it attacks; otherwise raise lb.limits.connections or the descriptor limit \
-                  (LimitNOFILE= in a systemd unit)";
+    let remedy = "block the address if it attacks, or raise lb.limits.connections or the descriptor limit \
+        (LimitNOFILE= in a systemd unit)";
     Problem::new("lb.limits.connections", text).with_remedy(remedy)
 }
 

@@ -46,10 +46,8 @@ impl Gate {
             return true;
         }
         let remedy = match proxy {
-            Some(_) => {
-                "if that is the user of nginx or HAProxy, set lb.generate.user to it; otherwise it may be an intruder"
-            }
-            None => "find out which program that is; the clients of an application must use its listen port",
+            Some(_) => "set lb.generate.user if that is the user of nginx or HAProxy, or look for an intruder",
+            None => "find that program, and let it use the application's listen port",
         };
         REFUSED.note(user, || {
             let text = format!("a process of the user {} was refused at the tunnel's {alias}", users::name_of(user));

@@ -88,7 +88,8 @@ impl Place {
     /// Runs `work`. Fails as soon as another node has got this place.
     pub(super) async fn hold<T>(&self, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let outcome = self.evicted.run_until_cancelled(work).await;
-        outcome.unwrap_or_else(|| Err(io::Error::other("the limit of connections is reached, and this node has the most")))
+        outcome
+            .unwrap_or_else(|| Err(io::Error::other("the limit of connections is reached, and this node has the most")))
     }
 }
 

@@ -137,7 +137,7 @@ fn missing_tunnel_is_named_and_sends_no_clear_text() {
     lab.start_with("lb", "lb", "[lb]\nhold = '0s'\ntimeouts = { connect = '300ms' }", &["--advertise", &address]);
     start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT}")]);
     let lb = lab.node("lb");
-    lb.wait_problem(&[&format!("web has no tunnel: allow TCP {GOSSIP_PORT} to {address}")]);
+    lb.wait_problem(&[&format!("web has no tunnel. What to do: allow TCP {GOSSIP_PORT} to {address}")]);
     wait_paths(lb, &["web tunnel suspected"]);
     assert_eq!(ask(&lab), "", "the application's port is open, but must not be used");
     lab.filter("lb", &[]);
@@ -156,7 +156,7 @@ fn application_that_is_open_to_the_internet_is_named() {
     start(&mut lab, "lb", "lb", &[]);
     start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT}")]);
     let (lb, address) = (lab.node("lb"), lab.at("web", APP_PORT));
-    lb.wait_problem(&[&format!("web is open to the internet at {address}: make it listen on 127.0.0.1")]);
+    lb.wait_problem(&[&format!("web is open to the internet at {address}. What to do: make it listen on 127.0.0.1")]);
     lab.inside("web", || open.stop_listening());
     lb.wait_no_problem();
     wait_paths(lb, &["web tunnel ready"]);

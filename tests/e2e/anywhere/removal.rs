@@ -357,7 +357,7 @@ fn removal_of_a_reusable_line_hits_all_its_machines() {
     lb.wait_ready_backends("web", 3);
     lb.expect("remove a", 0, &["still in its user data", "`scrimp remove fleet`"]);
     lb.wait_ready_backends("web", 2);
-    lb.expect("remove fleet", 0, &["reusable line fleet", "b, c"]);
+    lb.expect("remove fleet", 0, &["reusable invitation fleet", "b, c"]);
     lb.wait_ready_backends("web", 0);
     let _from_a_new_line = start("d", 1);
     lb.wait_ready_backends("web", 1);

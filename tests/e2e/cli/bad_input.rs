@@ -553,7 +553,7 @@ fn reload_with_mistakes_changes_nothing() {
         let place = format!("{}:", lb.config.display());
         assert!(text.contains(refusal.trim_end()) && text.contains(&place), "{text}");
         assert_eq!(receive(listen).unwrap(), "it\n");
-        lb.wait_problem(&["the configuration files were refused at 20", &place, "A restart would fail"]);
+        lb.wait_problem(&["the configuration files were refused at 20", &place, "a restart would fail"]);
         assert_eq!(lb.metric("scrimp_config_refused"), Some(1.0));
     }
     assert!(lb.log().contains("did you mean bind?; "), "the mistakes are not in one line:\n{}", lb.log());

@@ -577,8 +577,8 @@ fn render_output_is_equal_for_node_and_roster_file() {
     assert!(!target.exists());
 
     for (content, expected) in [
-        ("nonsense", "is not a roster: use the output of `scrimp apps --json`"),
-        ("{\"apps\": 5}", "is not a roster"),
+        ("nonsense", "is not a list of applications: use the output of `scrimp apps --json`"),
+        ("{\"apps\": 5}", "is not a list of applications"),
         ("{\"apps\": []}", "`scrimp apps --json` on a balancer"),
         (&saved.replace("\"pool\": 0", "\"pool\": 7"), "a route refers to pool 7, which is missing"),
         (&saved.replace("example.com", "exa mple"), "domain \"exa mple\" is not valid"),
@@ -588,7 +588,7 @@ fn render_output_is_equal_for_node_and_roster_file() {
         assert!(status == 1 && text.contains(expected) && text.contains("scrimp: "), "{status} {text}");
     }
     let (status, text) = run_scrimp("render --from no.json");
-    assert!(status == 1 && text.contains("cannot open the roster no.json"), "{text}");
+    assert!(status == 1 && text.contains("cannot open no.json"), "{text}");
 }
 
 // === the command line itself ===

@@ -185,7 +185,9 @@ fn drain_of_applications_moves_nothing_and_a_drain_survives_an_upgrade() {
 fn last_balancer_follows_a_notice_when_another_is_ready() {
     let mut site = Site::start(Way::Hetzner, &["lb1"]);
     fs::write(site.notice_file("lb1"), "").unwrap();
-    eventually("lb1 keeps its floating IP or DNS record", || site.lab.node("lb1").log().contains("keeps its floating IP or DNS record"));
+    eventually("lb1 keeps its floating IP or DNS record", || {
+        site.lab.node("lb1").log().contains("keeps its floating IP or DNS record")
+    });
     assert!(is_ready(&site, "lb1"));
     site.start_balancer("lb2");
     site.wait_leads_to(&["lb2"]);

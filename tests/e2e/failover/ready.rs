@@ -176,7 +176,7 @@ fn reload_with_failover_takes_port_80_for_the_ready_path() {
     lb.wait_ready_backends("db", 1);
     fs::write(&lb.config, plain.to_owned() + &floating(&cluster)).unwrap();
     lb.signal(Signal::HUP);
-    lb.wait_problem(&["db", "port 80 is needed for the ready path", "another listen port"]);
+    lb.wait_problem(&["db", "port 80 is needed for the readiness checks", "another listen port"]);
     wait_answer(&lb, 503, "not-ready default a");
     lb.wait_problem(&["finds no public address", "set lb.public-addresses"]);
 }

@@ -318,7 +318,7 @@ fn proxy_in_front_may_send_the_challenge_to_https() {
     let lb = cluster.balancer("lb", &settings(&pebble));
     let origin = Origin::http_line("origin");
     let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
-    wait_reason(&lb, "redirects the check of the name (status 301) to a place where no balancer answers");
+    wait_reason(&lb, "redirects the check of the name (status 301) to a URL where no balancer answers");
     forward((front, 443).into(), (cluster.ip, 443).into());
     wait_held(&lb, 1);
 }

@@ -44,7 +44,7 @@ fn explain_names_the_values_and_no_answer_has_a_hash() {
     assert!(admin.contains("now goes to") && !old.contains("`strip-path`"), "{admin} {old}");
     assert!(!old.contains("now goes to") && !bare.contains("now goes to"), "{old} {bare}");
     assert_eq!(lb.json("/v1/apps")["apps"][0]["more_paths"][0], "/b");
-    lb.wait_problem(&["application shop has `clients` or `rate`", "0.0.0.0/0"]);
+    lb.wait_problem(&["`clients` and `rate` of application shop", "0.0.0.0/0"]);
 
     assert!(lb.json("/v1/routing").to_string().contains("\"ann\""));
     for node in [&lb, &backend] {

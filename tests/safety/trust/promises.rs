@@ -66,7 +66,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "use a line of `scrimp invite --renew`, even if it reads that line",
+        "use an invitation of `scrimp invite --renew`, even if it reads it",
         &["leaked_line_of_a_renewal_gives_no_key", "made_up_key_cannot_state_its_own_domains"],
     ),
     // Another user of the machine

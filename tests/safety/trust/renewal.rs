@@ -136,7 +136,8 @@ fn used_line_names_the_machine_that_got_the_key() {
 fn renewal_that_would_lose_a_domain_changes_nothing() {
     let mut site = Site::start(&["shop.example"]);
     let (old, line) = (site.credentials(), site.invite("--domain www.shop.example"));
-    let is_refused = |site: &Site| site.renew(&line, 1).contains("offers shop.example, which the line does not allow");
+    let is_refused =
+        |site: &Site| site.renew(&line, 1).contains("offers shop.example, which the invitation does not allow");
     assert!(is_refused(&site));
     site.wait_served();
     // Without a running backend, the configuration says what is in use.

@@ -264,7 +264,7 @@ fn failover_keeps_port_80_from_tcp_and_local_applications() {
     let local = App { port: port(80), listen: port(443), ..app("local", &[], "/") };
     let nodes = [balancer(0, "10.0.0.2"), node(1, &[stream("raw", Protocol::Tcp, 80)]), node(2, &[local])];
     let pools = next_with(&Pools::default(), &nodes, &inputs);
-    let reason = "port 80 is needed for the ready path, because [lb.dns] or [lb.floating-ip] is set";
+    let reason = "port 80 is needed for the readiness checks of balancers, because [lb.dns] or [lb.floating-ip] is set";
     assert_eq!(refused(&pools), [format!("1 raw: {reason}"), format!("2 local: {reason}")]);
     for pools in [pools.snapshot().restore().unwrap(), pools] {
         assert!(matches!(pools.stream(port(80)), Some(PortRoutes::Http(_))) && pools.local_ports.is_empty());

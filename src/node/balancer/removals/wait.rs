@@ -162,18 +162,16 @@ fn problem(roster: &Roster, sources: Vec<String>) -> Option<Problem> {
     roster.members.iter().find(|member| member.pass.as_deref().is_some_and(is_removable))?;
     let sources = ["another balancer".to_owned()].into_iter().chain(sources).collect::<Vec<_>>().join(" or ");
     let text = format!("invited backends get no requests: this balancer waits for the list of removals from {sources}");
-    let remedy = "make one of them reachable (balancers need TCP port 7377); if none has the list, start this balancer \
-                  once without cluster.seeds, and repeat each `scrimp remove`";
+    let remedy =
+        "make one reachable (TCP port 7377), or start once without cluster.seeds and repeat each `scrimp remove`";
     Some(Problem::new("this balancer", text).with_remedy(remedy))
 }
 
 /// Returns the problem of a balancer that has only its own copy, if a backend could have been removed.
 fn outdated(roster: &Roster) -> Option<Problem> {
     roster.members.iter().find(|member| member.pass.as_deref().is_some_and(is_removable))?;
-    let text = "this balancer may use a backend that was removed while it was down: no other balancer and no seed store \
-                has answered since its start";
-    let remedy = "start another balancer, or repeat here each `scrimp remove` of that time. This message ends when one \
-                  of them answers, or after an hour";
+    let text = "this balancer may use a backend that was removed while it was down";
+    let remedy = "start another balancer, or repeat here each `scrimp remove` of that time";
     Some(Problem::new("this balancer", text.to_owned()).with_remedy(remedy))
 }
 

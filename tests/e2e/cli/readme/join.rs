@@ -89,7 +89,7 @@ fn join_names_what_is_in_the_way() {
     let (line, second) = (invite(&machines, ""), invite(&machines, ""));
     let app = "--app web:8080,domain=example.com";
     let changed = format!("{}{}", &line[..line.len() - 1], if line.ends_with('A') { 'B' } else { 'A' });
-    refuse(&machines, WEB, &format!("{changed} {app}"), "copy the whole line");
+    refuse(&machines, WEB, &format!("{changed} {app}"), "copy all that");
     refuse(&machines, WEB, &line, "--app <SPEC>");
     refuse(&machines, WEB, &format!("{line} --app web:8080,domian=example.com"), "domian");
     close(&machines, LB, "tcp");
