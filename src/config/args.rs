@@ -23,10 +23,36 @@ pub const EXIT_PROBLEMS: u8 = 3;
 /// A load balancer that finds its backends by itself.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "scrimp", version, arg_required_else_help = true, after_help = EXAMPLES)]
+#[command(help_template = help_template())]
 pub struct Cli {
     /// The command to run.
     #[command(subcommand)]
     pub command: Command,
+}
+
+/// The headings of `--help` and their commands, in the order in which a new user needs them.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Get started", &["demo", "init", "invite", "join", "migrate"]),
+    ("Look at the cluster", &["status", "apps", "members", "ui", "top", "explain", "events"]),
+    ("Deploy and configure", &["restart", "drain", "undrain", "check", "reload"]),
+    ("Manage access", &["remove", "keygen", "password"]),
+    ("Run a node in the foreground", &["lb", "backend"]),
+    ("Other tools", &["healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
+];
+
+/// Returns the layout of `scrimp --help`. clap has only one heading for commands, so it renders each group separately.
+fn help_template() -> String {
+    let all = Command::augment_subcommands(clap::Command::new("scrimp"));
+    let style = all.get_styles().get_header();
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
+    for (heading, names) in GROUPS {
+        let commands = names.iter().filter_map(|name| all.find_subcommand(name)).cloned();
+        let commands = commands.enumerate().map(|(index, command)| command.display_order(index));
+        let group = clap::Command::new("scrimp").subcommands(commands).disable_help_subcommand(true);
+        let list = group.help_template("{subcommands}").render_help();
+        template += &format!("{style}{heading}:{style:#}\n{}\n", list.ansi());
+    }
+    template + &format!("{style}Options:{style:#}\n") + "{options}{after-help}"
 }
 
 const EXAMPLES: &str = "\
@@ -926,6 +952,17 @@ mod tests {
         let texts = cli.get_subcommands().chain([&cli]).filter_map(clap::Command::get_after_help);
         let text = texts.map(ToString::to_string).collect::<Vec<_>>().join("\n");
         assert_eq!(text.lines().filter(|line| line.len() > 100).collect::<Vec<_>>(), [""; 0]);
+    }
+
+    #[test]
+    fn each_visible_command_is_in_exactly_one_group() {
+        let cli = Cli::command();
+        let visible = cli.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut visible: Vec<&str> = visible.map(clap::Command::get_name).collect();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
     }
 
     #[test]

@@ -606,10 +606,10 @@ fn every_command_has_help() {
     let all = help("--help");
     insta::assert_snapshot!("help", all);
     assert_eq!(help("help"), all);
-    let list = all.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let list = all.lines().take_while(|line| *line != "Options:");
     // The line of a long description continues with more indentation.
     let names = list.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-    let commands: Vec<&str> = names.filter(|name| !["", "help"].contains(name)).collect();
+    let commands: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
     assert!(commands.len() >= 24, "{commands:?}");
     for command in commands {
         let text = help(&format!("{command} --help"));
