@@ -1,7 +1,8 @@
-//! A planned leave: decides when a balancer gives up its place, and how long it serves on. This module does no I/O.
+//! A planned leave: decides when a balancer gives up its assignment, and how long it serves on.
+//! This module does no I/O.
 //!
 //! ```text
-//!  Staying ──► Moving ── the place is released ──► Cached ── the TTL is over ──► Gone
+//!  Staying ──► Moving ── the assignment is released ──► Cached ── the TTL is over ──► Gone
 //!     │          ├── for too long ──► Stuck           │
 //!     └──────────┴── no other balancer is ready ──────┴──► Last
 //! ```
@@ -14,12 +15,12 @@ use std::time::{Duration, Instant};
 use scrimp_model::name::NodeName;
 use scrimp_report::balancers::OtherBalancer;
 
-use crate::place::{CACHE_MARGIN, Place};
+use crate::assignment::{Assignment, CACHE_MARGIN};
 
-/// Timeout for the release of the place. With DNS records the TTL is added, because some providers confirm a change only
-/// after a minute.
+/// Timeout for the release of the assignment. With DNS records the TTL is added, because some providers confirm a
+/// change only after a minute.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Minimum length of a leave. The others must hear of it, and the failover may just be taking a place.
+/// Minimum length of a leave. The others must hear of it, and the failover may just be taking an assignment.
 const SETTLE_TIME: Duration = Duration::from_millis(500);
 /// Time for another balancer to become ready after it has taken its leave back, or to be heard after an upgrade.
 /// Readiness takes 3 s.
@@ -29,7 +30,7 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(8);
 #[derive(Debug, Clone, Copy)]
 pub struct Facts {
     /// Whether new clients are led to this balancer.
-    pub place: Place,
+    pub assignment: Assignment,
     /// The TTL of its records. `None` if it manages none.
     pub ttl: Option<Duration>,
     /// Whether a termination notice says that the machine stops.
@@ -44,7 +45,7 @@ impl Facts {
     /// Collects the facts of the balancer `name`.
     #[must_use]
     pub fn new(
-        place: Place,
+        assignment: Assignment,
         ttl: Option<Duration>,
         has_notice: bool,
         name: &NodeName,
@@ -52,7 +53,7 @@ impl Facts {
     ) -> Self {
         let has_substitute = others.iter().any(|other| other.is_ready() && !other.is_stopping);
         let has_lower_name = others.iter().any(|other| other.is_present() && other.name < *name);
-        Self { place, ttl, has_notice, has_substitute, has_lower_name }
+        Self { assignment, ttl, has_notice, has_substitute, has_lower_name }
     }
 }
 
@@ -63,9 +64,9 @@ pub enum Stage {
     Staying,
     /// It should leave, but the failover is off.
     Unmanaged,
-    /// It should leave, but keeps its place, because no other balancer is ready.
+    /// It should leave, but keeps its assignment, because no other balancer is ready.
     Last,
-    /// It waits until its place is released, at most until this time.
+    /// It waits until its assignment is released, at most until this time.
     Moving(Instant),
     /// Its records are gone. Resolvers may have them until this time.
     Cached(Instant),
@@ -170,11 +171,11 @@ impl Leave {
         if self.drain.is_none() && !self.is_stopping && !facts.has_notice {
             return Stage::Staying;
         }
-        let is_last = match facts.place {
-            Place::Unmanaged => return Stage::Unmanaged,
-            Place::Last => true,
-            Place::Held => false,
-            Place::Released { cached_until } => {
+        let is_last = match facts.assignment {
+            Assignment::Unmanaged => return Stage::Unmanaged,
+            Assignment::Last => true,
+            Assignment::Held => false,
+            Assignment::Released { cached_until } => {
                 self.cached_until = self.cached_until.max(cached_until);
                 // A balancer that stops would only exit sooner, while its last clients still come.
                 !facts.has_substitute && !self.is_stopping
@@ -186,7 +187,7 @@ impl Leave {
         }
         self.last_since = None;
         let since = *self.since.get_or_insert(now);
-        if !matches!(facts.place, Place::Released { .. }) {
+        if !matches!(facts.assignment, Assignment::Released { .. }) {
             let end = since + MOVE_TIMEOUT + facts.ttl.unwrap_or_default();
             return if now < end { Stage::Moving(end) } else { Stage::Stuck };
         }
@@ -213,10 +214,15 @@ mod tests {
     use super::*;
 
     const TTL: Option<Duration> = Some(Duration::from_secs(60));
-    const HELD: Facts =
-        Facts { place: Place::Held, ttl: None, has_notice: false, has_substitute: true, has_lower_name: false };
-    const LAST: Facts = Facts { place: Place::Last, has_substitute: false, ..HELD };
-    const RELEASED: Facts = Facts { place: Place::Released { cached_until: None }, ..HELD };
+    const HELD: Facts = Facts {
+        assignment: Assignment::Held,
+        ttl: None,
+        has_notice: false,
+        has_substitute: true,
+        has_lower_name: false,
+    };
+    const LAST: Facts = Facts { assignment: Assignment::Last, has_substitute: false, ..HELD };
+    const RELEASED: Facts = Facts { assignment: Assignment::Released { cached_until: None }, ..HELD };
 
     fn at(seconds: u64) -> Instant {
         static START: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -224,7 +230,7 @@ mod tests {
     }
 
     fn cached(until: u64) -> Facts {
-        Facts { place: Place::Released { cached_until: Some(at(until)) }, ttl: TTL, ..HELD }
+        Facts { assignment: Assignment::Released { cached_until: Some(at(until)) }, ttl: TTL, ..HELD }
     }
 
     /// Returns a leave that `begin` has started at time 0, with another balancer ready.
@@ -304,6 +310,6 @@ mod tests {
 
     #[test]
     fn nothing_waits_without_a_failover() {
-        assert_eq!(leaving(Leave::stop).update(&Facts { place: Place::Unmanaged, ..HELD }, at(1)), Unmanaged);
+        assert_eq!(leaving(Leave::stop).update(&Facts { assignment: Assignment::Unmanaged, ..HELD }, at(1)), Unmanaged);
     }
 }

@@ -34,7 +34,7 @@ pub struct PoolModel {
     pub cookie: String,
     /// The protocol of its backends: `http`, `https`, `h2c`, `h2`, `tcp`, `tls` or `udp`.
     pub protocol: &'static str,
-    /// The backends that get requests, sorted by address, then the spares.
+    /// The backends that get requests, sorted by address, then the backups.
     pub backends: Vec<BackendModel>,
     /// Backends with another protocol or another `strip-path` than most others of the pool. nginx must leave them out.
     pub left_out: Vec<BackendModel>,
@@ -229,7 +229,7 @@ fn pool_key(route: &Route) -> PoolKey {
         settings,
         rules: _,
         backends: _,
-        spares: _,
+        backups: _,
         balancer: _,
         is_last_resort: _,
         ejection: _,
@@ -258,10 +258,11 @@ pub(super) fn scope_text(pool: &Pool) -> String {
     }
 }
 
-/// Returns the backends of a pool, and the spares with the smallest priority number. nginx would use all spares alike.
+/// Returns the backends of a pool, and the backups with the smallest priority number. nginx would use all backups
+/// alike.
 fn next_backends(pool: &Pool) -> impl Iterator<Item = &Arc<Backend>> {
-    let next = pool.spares.first().map(|spare| spare.priority);
-    pool.backends.iter().chain(pool.spares.iter().take_while(move |spare| Some(spare.priority) == next))
+    let next = pool.backups.first().map(|backup| backup.priority);
+    pool.backends.iter().chain(pool.backups.iter().take_while(move |backup| Some(backup.priority) == next))
 }
 
 fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> PoolModel {

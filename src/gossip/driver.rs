@@ -418,7 +418,7 @@ impl Loop {
             Err(OpenError::NotForThisNode) => counters.dropped_unknown_key.inc(),
             Err(OpenError::NoClusterKey) => {
                 counters.dropped_unknown_key.inc();
-                self.decide(Input::Knock(from));
+                self.decide(Input::Undecryptable(from));
             }
             Err(OpenError::Malformed) => counters.dropped_malformed.inc(),
             Err(OpenError::Replayed) => counters.dropped_replayed.inc(),
@@ -442,7 +442,8 @@ impl Loop {
             let why = why();
             format!(
                 "dropped a datagram from {from} with another cluster key or cluster name{why}; if it is a node of this \
-                 cluster, give it the same cluster.key file and the same cluster.name, or a new line from `scrimp invite`"
+                 cluster, give it the same cluster.key file and the same cluster.name, or a new invitation from \
+                 `scrimp invite`"
             )
         });
     }

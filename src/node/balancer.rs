@@ -40,7 +40,7 @@ use scrimp_shared::removals;
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
-use scrimp_tunnel::{AliasListeners, Front};
+use scrimp_tunnel::{AliasListeners, ExternalProxy};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -201,7 +201,7 @@ impl Balancer {
         sources.backend = Some(requests);
         let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
         let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone(), udp_idle);
-        aliases.set_front(front(&node.config.lb));
+        aliases.set_external_proxy(external_proxy(&node.config.lb));
         node.spawn_until_closed(aliases.clone().run(pools.clone(), taken_aliases));
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
@@ -280,7 +280,7 @@ impl Balancer {
         self.failover.settings.send_replace(lb.failover.clone());
         self.node.floating.send_replace(lb.failover.floating_address());
         self.aliases.set_udp_idle(lb.proxy.timeouts.udp_idle);
-        self.aliases.set_front(front(lb));
+        self.aliases.set_external_proxy(external_proxy(lb));
         self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);
         Ok((format!("rules and limits are in use{keys}{note}"), report))
@@ -373,9 +373,9 @@ fn count_old_workers(settings: watch::Receiver<Option<scrimp_generate::Config>>)
 }
 
 /// Returns the nginx or HAProxy that uses the aliases, or `None` in proxy mode.
-fn front(lb: &LbConfig) -> Option<Front> {
+fn external_proxy(lb: &LbConfig) -> Option<ExternalProxy> {
     let generate = lb.generate.as_ref().filter(|_| lb.mode == Mode::Generate)?;
-    Some(Front { user: workers::user(generate), serves_tcp: generate.template != TemplateSource::Nginx })
+    Some(ExternalProxy { user: workers::user(generate), serves_tcp: generate.template != TemplateSource::Nginx })
 }
 
 /// Returns the applications whose backends run no scrimp.

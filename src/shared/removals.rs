@@ -100,8 +100,8 @@ impl Ledger {
             let is_full =
                 |names: &Generations| names.len() >= Removals::NAMES_MAX || names.values().any(|n| *n == u32::MAX);
             FULL.set(removals.lists().filter(|(_, names)| is_full(names)).map(|(key, _)| {
-                let text = format!("the list of removals of cluster key {key} is full");
-                Problem::new(key, text).with_remedy("replace that key, because it may be stolen")
+                let text = format!("the list of removals of cluster key {key} is full, so that key may be stolen");
+                Problem::new(key, text).with_remedy("replace the cluster key, which starts a new list")
             }));
             tokio::select! {
                 Ok(()) = changes.changed() => {}

@@ -64,9 +64,9 @@ impl ObservedAddresses {
     fn best(&self, present: SocketAddr) -> Option<SocketAddr> {
         let all: BTreeSet<SocketAddr> = self.by_member.values().flatten().copied().collect();
         let members = |addr: &SocketAddr| self.by_member.values().filter(|seen| seen.contains(addr)).count();
-        let place = |addr: &SocketAddr| self.local.iter().position(|ip| *ip == addr.ip()).unwrap_or(usize::MAX);
+        let rank = |addr: &SocketAddr| self.local.iter().position(|ip| *ip == addr.ip()).unwrap_or(usize::MAX);
         all.into_iter().max_by_key(|addr| {
-            (members(addr), is_private(addr.ip()), *addr == present, Reverse(place(addr)), Reverse(*addr))
+            (members(addr), is_private(addr.ip()), *addr == present, Reverse(rank(addr)), Reverse(*addr))
         })
     }
 
@@ -244,10 +244,10 @@ impl Core {
         }
         let foreign = self.observed.foreign.filter(|_| !self.joining.has_joined)?;
         let text = format!(
-            "this node advertises {me}, but other members see it at {foreign}, which is not an address of this machine"
+            "this node advertises {me}, but other members see it at {foreign}, which this machine does not have"
         );
         Some(Problem::new("address", text).with_remedy(
-            "if a router or container host forwards UDP and TCP from there, set node.advertise to that address and port",
+            "set node.advertise to that address and port, if a router or container host forwards UDP and TCP",
         ))
     }
 }

@@ -72,7 +72,8 @@ impl Core {
     pub(super) fn handle_packet(&mut self, now: Instant, stamp: &Stamp, packet: &[u8]) -> Result<(), Dropped> {
         let mut updates = packet;
         let header = read_header(stamp, &mut updates)?;
-        let (header_bytes, packet) = (packet.len() - updates.len(), self.sift(now, &header.src, packet, updates)?);
+        let (header_bytes, packet) =
+            (packet.len() - updates.len(), self.filter_updates(now, &header.src, packet, updates)?);
         let new_members = self.find_new_members(&header.src, &packet[header_bytes..])?;
         if header.message == foca::Message::Announce {
             self.report_newer_epoch(&header.src);
@@ -114,17 +115,17 @@ impl Core {
             if let foca::Timer::ChangeSuspectToDown { member_id, incarnation, .. } = &timer {
                 self.suspicions.begin(now, member_id.node, *incarnation);
             }
-            // This timer runs for a day, and hearsay can put one dead identity after another into a seat.
+            // This timer runs for a day, and unverified updates can put one dead identity after another into an entry.
             if let foca::Timer::RemoveDown(id) = &timer {
                 self.timers.retain(|Reverse((_, _, slot))| {
-                    !matches!(&slot.0, Timer::Foca(foca::Timer::RemoveDown(last)) if last.seat() == id.seat())
+                    !matches!(&slot.0, Timer::Foca(foca::Timer::RemoveDown(last)) if last.member_key() == id.member_key())
                 });
             }
             let after = after * self.joining.delay_factor(now, &timer);
             self.schedule(now, after, Timer::Foca(timer));
         }
-        while let Some(news) = self.runtime.to_notify() {
-            self.handle_notification(now, &news);
+        while let Some(notification) = self.runtime.to_notify() {
+            self.handle_notification(now, &notification);
         }
     }
 
@@ -134,7 +135,7 @@ impl Core {
         };
         let is_active = || self.foca.iter_members().any(|member| member.id() == to);
         let node = match header.message {
-            _ if to.seat() == self.foca.identity().seat() => return,
+            _ if to.member_key() == self.foca.identity().member_key() => return,
             // foca 2.0.0 tells a member that it is dead when the timer of a suspicion expires, even if the member has
             // refuted the suspicion in time. In a lossy network healthy members would change their identity again and
             // again.
@@ -152,8 +153,8 @@ impl Core {
         self.repeat_probe(&header);
     }
 
-    fn handle_notification(&mut self, now: Instant, news: &OwnedNotification<Identity>) {
-        match news {
+    fn handle_notification(&mut self, now: Instant, notification: &OwnedNotification<Identity>) {
+        match notification {
             OwnedNotification::MemberUp(id) | OwnedNotification::Rename(_, id) => {
                 self.joining.last_new_member = now;
                 self.askers.clear();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 use requests::Requests;
 use scrimp_admin::LEAVING;
 use scrimp_failover::leave::{Drain, Facts, Leave, Stage};
-use scrimp_failover::{Place, Settings};
+use scrimp_failover::{Assignment, Settings};
 use scrimp_gossip::Gossip;
 use scrimp_model::name::NodeName;
 use scrimp_offer::offering::{Offering, REQUESTS_MAX};
@@ -34,12 +34,12 @@ const EXTEND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The wait of a leave is over, and the balancer still runs.
 const LEFT: Kind = Kind::new("left", Alerting::Never).not_logged();
-/// The place was not released in time.
+/// The assignment was not released in time.
 const STUCK: Kind = Kind::new("leave-stuck", Alerting::Never);
 
-const LAST_TEXT: &str = "this balancer keeps its place, because no other balancer is ready to take it";
+const LAST_TEXT: &str = "this balancer keeps its floating IP or DNS record, because no other balancer is ready";
 const STUCK_TEXT: &str = "clients may still come to this balancer: its address or DNS record was not moved in time";
-const GONE_TEXT: &str = "this balancer has left its place: no new clients come";
+const GONE_TEXT: &str = "the floating IP or DNS record has moved away: no new clients come";
 
 /// Controls the leave of this balancer.
 pub(super) struct Handle {
@@ -94,7 +94,7 @@ pub(super) fn start(
         balancers: node.balancers.clone(),
         notices: node.notices.subscribe(),
         settings: failover.settings.subscribe(),
-        place: failover.place.subscribe(),
+        assignment: failover.assignment.subscribe(),
         closes_connections,
         stop: CancellationToken::new(),
         stopping: watch::Sender::default(),
@@ -113,7 +113,7 @@ struct Task {
     balancers: Balancers,
     notices: watch::Receiver<Arc<NoticeReport>>,
     settings: watch::Receiver<Settings>,
-    place: watch::Receiver<Place>,
+    assignment: watch::Receiver<Assignment>,
     closes_connections: watch::Sender<bool>,
     stop: CancellationToken,
     stopping: watch::Sender<Option<Stage>>,
@@ -155,7 +155,7 @@ impl Task {
                 }
                 Some(request) = receiver.recv() => requests.take(request, &mut leave, is_stopping || facts.has_notice),
                 Ok(()) = self.notices.changed() => {}
-                Ok(()) = self.place.changed() => {}
+                Ok(()) = self.assignment.changed() => {}
                 Ok(()) = others.changed() => {}
                 () = sleep_until(stage.waits_until()) => {}
             }
@@ -167,7 +167,7 @@ impl Task {
     fn facts(&mut self, reaction: Option<Reaction>, others: &[OtherBalancer]) -> Facts {
         // `ServeOn` may be for the sake of this machine's applications. Other balancers can still use them.
         let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::ServeOn));
-        Facts::new(self.place.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
+        Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
     }
 
     /// Tells the other balancers whether this one is leaving. Its readiness follows the gossip.
@@ -184,7 +184,7 @@ impl Task {
         let problem = |text: &str| Problem::new(&self.name, text);
         let progress = match stage {
             Stage::Moving(_) => {
-                Some("this balancer is leaving: it serves on until another one has taken its place".to_owned())
+                Some("this balancer is leaving: it serves on until another one has taken over".to_owned())
             }
             Stage::Cached(end) => {
                 let end = Time::from(SystemTime::now() + end.saturating_duration_since(Instant::now()));
@@ -200,7 +200,8 @@ impl Task {
         }
         LEAVING.set(progress.as_deref().map(problem));
         let left = problem(GONE_TEXT);
-        let left = if self.drain.get().is_some() { left.with_remedy("`scrimp undrain` brings it back") } else { left };
+        let left =
+            if self.drain.get().is_some() { left.with_remedy("run `scrimp undrain` to bring it back") } else { left };
         LEFT.set((stage == Stage::Gone).then_some(left));
         let stuck = problem(STUCK_TEXT).with_remedy("look at `scrimp status` on all balancers");
         STUCK.set((stage == Stage::Stuck).then_some(stuck));

@@ -543,7 +543,7 @@ fn render_output_is_equal_for_node_and_roster_file() {
     let roster = cluster.path("roster.json");
     let saved = answer(&lb, "apps --json");
     fs::write(&roster, &saved).unwrap();
-    let (status, from_file) = run_scrimp(&format!("render --roster {}", roster.display()));
+    let (status, from_file) = run_scrimp(&format!("render --from {}", roster.display()));
     assert_eq!((status, &from_file), (0, &live));
     // With another configuration file, its template is used. The target is not written.
     let target = cluster.path("out.conf");
@@ -565,18 +565,18 @@ fn render_output_is_equal_for_node_and_roster_file() {
     assert!(!target.exists());
 
     for (content, expected) in [
-        ("nonsense", "is not a roster: use the output of `scrimp apps --json`"),
-        ("{\"apps\": 5}", "is not a roster"),
+        ("nonsense", "is not a list of applications: use the output of `scrimp apps --json`"),
+        ("{\"apps\": 5}", "is not a list of applications"),
         ("{\"apps\": []}", "`scrimp apps --json` on a balancer"),
         (&saved.replace("\"pool\": 0", "\"pool\": 7"), "a route refers to pool 7, which is missing"),
         (&saved.replace("example.com", "exa mple"), "domain \"exa mple\" is not valid"),
     ] {
         fs::write(&roster, content).unwrap();
-        let (status, text) = run_scrimp(&format!("render --roster {}", roster.display()));
+        let (status, text) = run_scrimp(&format!("render --from {}", roster.display()));
         assert!(status == 1 && text.contains(expected) && text.contains("scrimp: "), "{status} {text}");
     }
-    let (status, text) = run_scrimp("render --roster no.json");
-    assert!(status == 1 && text.contains("cannot open the roster no.json"), "{text}");
+    let (status, text) = run_scrimp("render --from no.json");
+    assert!(status == 1 && text.contains("cannot open no.json"), "{text}");
 }
 
 // === the command line itself ===
@@ -594,10 +594,10 @@ fn every_command_has_help() {
     let all = help("--help");
     insta::assert_snapshot!("help", all);
     assert_eq!(help("help"), all);
-    let list = all.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let list = all.lines().take_while(|line| *line != "Options:");
     // The line of a long description continues with more indentation.
     let names = list.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-    let commands: Vec<&str> = names.filter(|name| !["", "help"].contains(name)).collect();
+    let commands: Vec<&str> = names.filter(|name| !name.is_empty()).collect();
     assert!(commands.len() >= 24, "{commands:?}");
     for command in commands {
         let text = help(&format!("{command} --help"));

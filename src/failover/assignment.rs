@@ -1,4 +1,5 @@
-//! A balancer's *place* is the floating address, or its DNS records. This module does no I/O.
+//! A balancer's *assignment* is the floating IP address or the DNS records that lead clients to it.
+//! This module does no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,7 @@ pub(crate) const CACHE_MARGIN: Duration = Duration::from_secs(5);
 
 /// Whether new clients are led to this balancer. With several names or addresses, the greatest counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub enum Assignment {
     /// The failover is off, so scrimp does not know where clients go.
     #[default]
     Unmanaged,
