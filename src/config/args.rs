@@ -568,7 +568,7 @@ pub struct Check {
 #[derive(Debug, Clone, Default, Args)]
 pub struct Render {
     /// A file with the output of `scrimp apps --json`, instead of the running node
-    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(long, alias = "roster", value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub from: Option<PathBuf>,
     /// The arguments that all nodes have.
     #[command(flatten)]

@@ -30,7 +30,7 @@ pub enum Scope {
     /// `apps=web` or `for=restart`: only its applications.
     Apps,
     /// `for=failover`: only its floating address or DNS records.
-    Place,
+    Failover,
 }
 
 /// Receives the result of a [`BackendRequest`].

@@ -67,7 +67,7 @@ impl Core {
         if self.mesh.own.is_some() {
             self.schedule_mesh(now, node);
         } else if peer.trust.invited().is_some() {
-            self.announce(now, self.announcement(1));
+            self.change_announcement(now, self.announcement(1));
         }
     }
 
@@ -76,7 +76,7 @@ impl Core {
         let Some(last) = &self.mesh.own else { return self.choose_mesh_keys(now) };
         let announcement = self.announcement(last.version);
         if announcement != *last {
-            self.announce(now, Announcement { version: announcement.version + 1, ..announcement });
+            self.change_announcement(now, Announcement { version: announcement.version + 1, ..announcement });
         }
     }
 
@@ -91,7 +91,7 @@ impl Core {
         }
     }
 
-    fn announce(&mut self, now: Instant, announcement: Announcement) {
+    fn change_announcement(&mut self, now: Instant, announcement: Announcement) {
         self.mesh.own = Some(announcement);
         self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::SendMesh(..)));
         let mut nodes: Vec<NodeId> = self.peers.keys().copied().collect();

@@ -166,7 +166,7 @@ mod tests {
         let (parts, ()) = request.body(()).unwrap().into_parts();
         let cookies = join_cookies(&parts.headers);
         let fields = super::fields(&parts.headers, cookies.as_ref());
-        super::request(&parts, &fields, is_whole, false, &LIMITS).map(|head| {
+        super::request(&parts, &fields, is_whole, &LIMITS).map(|head| {
             let cookie = head.fields.iter().filter(|field| field.name == "cookie").map(|field| field.value);
             let cookie = cookie.collect::<Vec<_>>().join(&b'|');
             (
