@@ -110,7 +110,7 @@ fn parse_toml(file: &SourcePosition, text: &str, config_errors: &ErrorCollector)
     let (root, errors) = DeTable::parse_recoverable(text);
     let mut last_line = 0;
     for error in &errors {
-        let (line, column) = lines.position(error.span().map_or(text.len(), |span| span.start));
+        let (line, column) = lines.line_and_column(error.span().map_or(text.len(), |span| span.start));
         // Report one error per line: further ones are mostly consequences of the first.
         if line != last_line {
             config_errors

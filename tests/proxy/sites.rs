@@ -304,7 +304,7 @@ fn response_timeout_replaces_that_of_the_balancer() {
     assert_eq!([site.proxy.get("/report").status(), site.proxy.get("/silent").status()], [200, 504]);
 
     let site = AppProxy::with(&origin, "/", without_timeouts, |app| {
-        app.settings_mut().root.response_timeout_ms = NonZeroU32::new(200)
+        app.settings_mut().root.response_timeout_ms = NonZeroU32::new(200);
     });
     let began = Instant::now();
     assert_eq!(site.proxy.get("/silent").status(), 504);

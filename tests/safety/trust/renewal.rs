@@ -120,7 +120,8 @@ fn used_line_names_the_machine_that_got_the_key() {
 fn renewal_that_would_lose_a_domain_changes_nothing() {
     let mut site = start(&["shop.example"]);
     let (old, line) = (credentials(&site), invite(&site, "--domain www.shop.example"));
-    let is_refused = |site: &Site| renew(site, &line, 1).contains("offers shop.example, which the invitation does not allow");
+    let is_refused =
+        |site: &Site| renew(site, &line, 1).contains("offers shop.example, which the invitation does not allow");
     assert!(is_refused(&site));
     wait_served(&site);
     // Without a running backend, the configuration says what is in use.
