@@ -148,13 +148,16 @@ impl Core {
 
     /// Returns whether all active balancers have evaluated the newest offer of this node. Ignores balancers of earlier
     /// versions, which never send feedback. Balancers do not evaluate an empty offer.
+    ///
+    /// Feedback counts once it is published. Otherwise the status could lack a problem after a command has waited for it.
     pub(crate) fn is_offer_judged(&self) -> bool {
         if matches!(&self.record.apps, Apps::Inline(apps) if apps.is_empty()) {
             return true;
         }
         let mut received =
             self.peers.values().filter(|peer| peer.is_active_balancer()).map(|peer| &peer.feedback.received);
-        received.all(|received| received.as_ref().is_none_or(|(_, last)| last.version >= self.record.version))
+        !self.publish_due
+            && received.all(|received| received.as_ref().is_none_or(|(_, last)| last.version >= self.record.version))
     }
 }
 

@@ -491,6 +491,17 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
 }
 
 #[test]
+fn feedback_counts_once_it_is_published() {
+    let now = Instant::now();
+    let mut core = balancer(now);
+    core.handle(now, Input::Offer(offer(1, 1, 1))).unwrap();
+    core.schedule_publish(now);
+    assert!(!core.is_offer_judged());
+    core.publish(now);
+    assert!(core.is_offer_judged());
+}
+
+#[test]
 fn nothing_waits_for_a_replaced_balancer() {
     let (now, old) = (Instant::now(), identity(1, 1));
     let (mut core, new) = (balancer(now), Identity::new(old.addr, 2, NodeId(2)));
