@@ -58,6 +58,8 @@ pub struct Apply {
     check_time: Duration,
     /// The workers that had loaded the file when that was last checked. `None` if none were visible.
     workers: Option<Workers>,
+    /// The ports that the user's own configuration may have. The file must not take a server name from it there.
+    pub(crate) foreign_ports: BTreeSet<Port>,
 }
 
 impl Apply {
@@ -94,6 +96,7 @@ impl Apply {
             warnings: Vec::new(),
             check_time: Duration::ZERO,
             workers: None,
+            foreign_ports: BTreeSet::new(),
         })
     }
 
@@ -198,10 +201,11 @@ impl Apply {
         Some(String::from_utf8_lossy(&blocking(move || target.read()).await.ok()??).into_owned())
     }
 
-    /// Returns those of the TCP `ports` that a program has, although the present file does not open them.
-    pub(crate) async fn ports_in_use(&self, mut ports: BTreeSet<Port>) -> BTreeSet<Port> {
+    /// Returns those of the TCP `ports` that a program has, although the present file does not open them. The file opens
+    /// none while nginx or HAProxy `is_down`.
+    pub(crate) async fn ports_in_use(&self, mut ports: BTreeSet<Port>, is_down: bool) -> BTreeSet<Port> {
         if !ports.is_empty() {
-            let present = self.present_text().await.unwrap_or_default();
+            let present = self.present_text().await.filter(|_| !is_down).unwrap_or_default();
             let opens = |port: Port| {
                 haproxy::opens(&present, port.get()) || include::has_server_on(&port.to_string(), &present)
             };
@@ -390,6 +394,11 @@ impl Apply {
     /// Checks that nginx loads the file, until that was confirmed once, and searches the `output` of the check for servers
     /// that nginx ignores.
     async fn check_is_loaded(&mut self, output: &str) -> Result<(), Error> {
+        for port in self.foreign_ports.iter().filter(|port| nginx::ignores_name_on(output, **port)) {
+            if include::has_server_on(&port.to_string(), &self.present_text().await.unwrap_or_default()) {
+                return Err(Error::Check(format!("your own configuration serves one of the domains on port {port}")));
+            }
+        }
         let ignored = nginx::ignored_names(output);
         self.warnings.clear();
         if (!self.is_loaded || !ignored.is_empty())

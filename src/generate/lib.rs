@@ -469,11 +469,12 @@ impl Run {
 
     /// Renders and applies the pools. Schedules a retry if that fails.
     async fn apply(&mut self, pools: Arc<Pools>, managed: Arc<Managed>) {
-        let in_use = self.generator.apply.ports_in_use(self.rejected.ports()).await;
+        let in_use = self.ports_in_use(self.rejected.ports()).await;
         let for_acme = self.ports_for_acme(&pools, &managed);
         self.rejected.retry_ports(&pools, &for_acme, &in_use, Instant::now());
         // Once the new file is in place, the port would count as its own.
-        let mut taken = self.generator.apply.ports_in_use(for_acme).await;
+        let mut taken = self.ports_in_use(for_acme).await;
+        self.generator.apply.foreign_ports.clone_from(&taken);
         if let Some(backend) = self.rejected.due_backend(&pools, Instant::now()) {
             let others = &self.rejected.groups() - &[backend.clone()].into();
             let check = self.try_out(&pools, &managed, others).await;
@@ -499,7 +500,7 @@ impl Run {
             (outcome, warnings) = self.write(&pools, &managed).await;
         }
         if matches!(outcome, Err(Error::Reload(_))) {
-            taken.extend(self.generator.apply.ports_in_use(rejected::claimed_ports(&pools)).await);
+            taken.extend(self.ports_in_use(rejected::claimed_ports(&pools)).await);
         }
         // A taken port 443 can also fail the check, or keep a stopped nginx from starting.
         if outcome.is_err()
@@ -544,11 +545,17 @@ impl Run {
         (outcome, [self.rejected.warnings(pools), omitted].concat())
     }
 
-    /// Returns port 443 if only automatic HTTPS needs it. The sites are still served over HTTP without it.
+    async fn ports_in_use(&self, ports: BTreeSet<Port>) -> BTreeSet<Port> {
+        self.generator.apply.ports_in_use(ports, self.report.get().is_down).await
+    }
+
+    /// Returns port 443 if only automatic HTTPS and backends with `--domain` need it. The sites are still served over HTTP
+    /// without it.
     fn ports_for_acme(&self, pools: &Pools, managed: &Managed) -> BTreeSet<Port> {
         let has_names = !managed.certificates.is_empty() || !managed.pending.is_empty();
         let has_files = !self.generator.renderer.environment.certificates.is_empty();
-        (has_names && !has_files && !rejected::claims_https_port(pools)).then_some(HTTPS).into_iter().collect()
+        let is_optional = !rejected::claims_https_port(pools) || rejected::claimed_ports(pools).contains(&HTTPS);
+        (has_names && !has_files && is_optional).then_some(HTTPS).into_iter().collect()
     }
 
     /// Like [`Run::write`], without the `taken` ports. Returns `None` if that does not help.

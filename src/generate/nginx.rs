@@ -4,6 +4,8 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use scrimp_model::name::Port;
+
 use super::program::{self, ProgramError};
 
 /// Maximum number of ignored server names that are reported.
@@ -160,6 +162,11 @@ pub fn ignored_names(output: &str) -> Vec<&str> {
     names.dedup();
     names.truncate(IGNORED_NAMES_MAX);
     names
+}
+
+/// Whether the output of `nginx -t` says that two servers of `port` have the same name.
+pub(crate) fn ignores_name_on(output: &str, port: Port) -> bool {
+    output.contains(&format!(":{port}, ignored"))
 }
 
 /// Texts in the output of nginx, each with the remedy for that error.

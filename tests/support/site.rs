@@ -89,7 +89,7 @@ impl Site {
         let target = generate.as_ref().map(|(_, config)| config.target.clone());
         let config = match generate {
             None => format!("[lb]\n{lb}\n"),
-            Some((template, config)) => format!("[lb]\n{lb}\n{}", generate_mode(template, &config)),
+            Some((template, config)) => format!("[lb]\n{}", generate_mode(template, &config, lb)),
         };
         let cluster = Cluster::new();
         let (lb, backend) = (cluster.start("lb", "lb", &config, &[]), cluster.start("backend", "web", apps, &[]));
@@ -156,12 +156,12 @@ impl Site {
     }
 }
 
-/// Returns TOML that follows `[lb]` and makes the balancer configure another server.
-pub fn generate_mode(template: &str, Config { target, check, reload, .. }: &Config) -> String {
+/// Returns TOML that follows `[lb]` and makes the balancer configure another server. `lb` is more such TOML.
+pub fn generate_mode(template: &str, Config { target, check, reload, .. }: &Config, lb: &str) -> String {
     let check = check.as_ref().expect("a check command");
     let reload = reload.as_ref().map(|words| format!("reload = {words:?}\n")).unwrap_or_default();
     format!(
-        "mode = \"generate\"\n[lb.generate]\ntemplate = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}"
+        "mode = \"generate\"\n{lb}\n[lb.generate]\ntemplate = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}"
     )
 }
 

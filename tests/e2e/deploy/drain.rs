@@ -217,10 +217,7 @@ fn generating(cluster: &Cluster, config: &scrimp_generate::Config, template: &st
         // All balancers take their aliases from the same loopback addresses.
         require::sandbox();
     }
-    let (target, check) = (&config.target, config.check.as_ref().unwrap());
-    let reload = config.reload.as_ref().map(|reload| format!("reload = {reload:?}\n")).unwrap_or_default();
-    let generate = format!("template = {template:?}\ntarget = {target:?}\ncheck = {check:?}\n{reload}");
-    cluster.start("lb", "lb", &format!("[lb]\nmode = \"generate\"\n{}[lb.generate]\n{generate}", via.setting()), &[])
+    cluster.start("lb", "lb", &format!("[lb]\n{}", support::site::generate_mode(template, config, via.setting())), &[])
 }
 
 #[test]

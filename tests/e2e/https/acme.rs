@@ -19,7 +19,7 @@ use support::hosts::Lab;
 use support::nginx::Nginx;
 use support::node::{self, Cluster, Node, http_get, run};
 use support::pebble::{Pebble, use_dns_server, write_hosts};
-use support::tls::{any_client, connect, get, leaf, read_head};
+use support::tls::{Authority, any_client, connect, get, leaf, read_head};
 use support::{Origin, eventually, eventually_within, poll_slowly, promise, short_or_full};
 
 /// Makes a cluster whose nodes find `names` at the balancer, and trust the authority.
@@ -456,13 +456,7 @@ fn taken_port_443_keeps_a_site_on_http() {
 
 /// Returns the settings of a balancer that writes the file of `config`.
 fn generating(pebble: &Pebble, template: &str, config: &scrimp_generate::Config) -> String {
-    let reload = config.reload.as_ref().map(|reload| format!("reload = {reload:?}\n")).unwrap_or_default();
-    format!(
-        "[lb]\nmode = 'generate'\n[lb.generate]\ntemplate = '{template}'\ntarget = {:?}\ncheck = {:?}\n{reload}{}",
-        config.target,
-        config.check.as_ref().unwrap(),
-        settings(pebble)
-    )
+    support::site::generate_mode(template, config, &settings(pebble))
 }
 
 #[test]
@@ -471,6 +465,53 @@ fn taken_port_443_keeps_a_site_on_http_behind_nginx() {
     let ((cluster, pebble), nginx) = (cluster(&[], &[]), Nginx::start());
     let settings = generating(&pebble, "nginx", &nginx.config(TemplateSource::Nginx));
     check_taken_port_443(&cluster, &settings, cluster.ip, take_port_443(cluster.ip));
+}
+
+#[test]
+#[ignore = "needs pebble and nginx"]
+fn own_server_of_nginx_keeps_its_name_on_port_443() {
+    let ((cluster, pebble), mut nginx) = (cluster(&[], &[]), Nginx::prepare());
+    let (config, authority) = (nginx.config(TemplateSource::Nginx), Authority::new());
+    let (own, files) = (config.target.with_file_name("z-own.conf"), authority.site("own", &["shop.test"]).files);
+    let tls = format!("ssl_certificate {:?}; ssl_certificate_key {:?};", files.chain, files.key);
+    std::fs::write(&own, format!("server {{ listen 443 ssl; server_name shop.test; {tls} return 401; }}")).unwrap();
+    nginx.launch();
+    check_taken_port_443(&cluster, &generating(&pebble, "nginx", &config), cluster.ip, |lb| {
+        assert!(!std::fs::read_to_string(&config.target).unwrap().contains("listen 443"));
+        std::fs::remove_file(&own).unwrap();
+        lb.signal(rustix::process::Signal::HUP);
+    });
+}
+
+#[test]
+#[ignore = "needs pebble and nginx"]
+fn claim_of_a_taken_port_443_does_not_stop_the_file() {
+    let ((cluster, pebble), nginx) = (cluster(&[], &[]), Nginx::start());
+    let (_free, origin) = (take_port_443(cluster.ip), Origin::http_line("origin"));
+    let lb = cluster.balancer("lb", &generating(&pebble, "nginx", &nginx.config(TemplateSource::Nginx)));
+    let claim = format!("bad:{},domain=bad.test,listen=443", origin.port());
+    let _bad = cluster.invited_backend("bad", &["bad.test"], &[&claim]);
+    write_hosts(&["shop.test"], &[cluster.ip]);
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    lb.wait_problem(&["port 443 is not served for bad"]);
+    eventually("the site is served", || matches!(http_get((cluster.ip, 80).into(), "shop.test", "/"), Ok((200, _))));
+}
+
+#[test]
+#[ignore = "needs pebble and nginx"]
+fn port_443_that_is_taken_while_nginx_is_stopped_leaves_the_file() {
+    let ((cluster, pebble), mut nginx) = (cluster(&["shop.test".to_owned()], &[]), Nginx::start());
+    let (config, origin) = (nginx.config(TemplateSource::Nginx), Origin::http_line("origin"));
+    let lb = cluster.balancer("lb", &generating(&pebble, "nginx", &config));
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    let has_443 = || std::fs::read_to_string(&config.target).is_ok_and(|text| text.contains("listen 443"));
+    eventually("the file has port 443", has_443);
+    wait_held(&lb, 1);
+    nginx.stop();
+    let _free = take_port_443(cluster.ip);
+    eventually_within(Duration::from_secs(60), "port 443 is left out", || lb.log(), || (!has_443()).then_some(()));
+    nginx.launch();
+    eventually("port 80 answers", || http_get((cluster.ip, 80).into(), "shop.test", "/").is_ok());
 }
 
 #[test]

@@ -20,7 +20,7 @@ fn generated_site(template: &str, config: &Config, app: &str) -> Site {
     // The first configuration has the backend, so that no reload closes a connection of the test.
     let backend = cluster.backend("web", &[&format!("web:{app},listen={}", address.port())]);
     backend.wait_ready();
-    let balancer = cluster.start("lb", "lb", &format!("[lb]\n{}", generate_mode(template, config)), &[]);
+    let balancer = cluster.start("lb", "lb", &format!("[lb]\n{}", generate_mode(template, config, "")), &[]);
     // An open port is not enough, because `nginx -t` listens for a moment too. No backend sees this malformed request.
     let answers = |mut stream: TcpStream| stream.write_all(b"?\r\n\r\n").is_ok() && stream.read_exact(&mut [0]).is_ok();
     eventually("the port answers", || TcpStream::connect(address).is_ok_and(answers));

@@ -17,7 +17,7 @@ use super::{Site, VISITOR, mirrored, ntlm};
 fn generating(template: &str, config: &Config, origin: &Origin) -> Site {
     require::sandbox();
     let (cluster, listen) = (Cluster::new(), SocketAddr::from(([127, 0, 0, 1], free_port())));
-    let lb = cluster.start("lb", "lb", &format!("[lb]\n{}", generate_mode(template, config)), &[]);
+    let lb = cluster.start("lb", "lb", &format!("[lb]\n{}", generate_mode(template, config, "")), &[]);
     let site = Site::around(lb, listen, cluster).with_backend("web-0", origin.port());
     eventually("the application is served", || matches!(http_get(listen, "a", "/"), Ok((200, _))));
     site
