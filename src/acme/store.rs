@@ -51,6 +51,7 @@ impl Document for Certificates {
     const NAME: &'static str = "the certificates";
     const NOT_STORED: Kind = Kind::new("certificates-not-stored", Alerting::Never);
     const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+    const RETRY_WRITE: Update = Update::WriteOnly;
     type Version = Option<DocumentDigest>;
 
     fn version(&self) -> Self::Version {

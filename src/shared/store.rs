@@ -29,8 +29,10 @@ pub trait Document: Send + Sync + 'static {
     const NOT_STORED: Kind;
     /// The delays after failures.
     const RETRY: Backoff;
+    /// How a failed write is repeated. Reading may be costly, and the store may refuse writes for days.
+    const RETRY_WRITE: Update;
 
-    /// Identifies a content. The default stands for an empty document, whose loss is no problem.
+    /// Identifies a content. The default stands for an empty document, whose loss does no harm.
     type Version: Clone + Default + PartialEq + Send + Sync;
 
     /// Returns the present version.
@@ -185,7 +187,7 @@ pub fn keep<D: Document>(
     let index = states.get().len();
     let state = StoreState { name: store.name(), first_read: FirstRead::Pending, tried: None, problem: None };
     states.send_modify(|states| states.push(state));
-    Keeper { document, store, states: states.clone(), index, stored: Vec::new() }.run()
+    Keeper { document, store, states: states.clone(), index, stored: Vec::new(), must_read: true }.run()
 }
 
 struct Keeper<D: Document> {
@@ -196,33 +198,34 @@ struct Keeper<D: Document> {
     index: usize,
     /// The digests of objects that the store is known to have. The objects themselves take megabytes.
     stored: Vec<DocumentDigest>,
+    /// Whether the store must be read before the next write.
+    must_read: bool,
 }
 
 impl<D: Document> Keeper<D> {
     async fn run(mut self) {
-        let mut update = Update::ReadFirst;
-        let mut read_at = Instant::now();
+        let mut read_at = Instant::now() + READ_INTERVAL;
         let mut failures = 0_u32;
         loop {
             let version = self.document.version();
-            let result = self.update(update).await;
-            if result.is_err() {
-                read_at = Instant::now() + D::RETRY.delay(failures);
-                failures = failures.saturating_add(1);
-            } else if update == Update::ReadFirst {
-                read_at = Instant::now() + READ_INTERVAL;
-                failures = 0;
-            }
+            let result = self.update().await;
+            let retry_at = result.is_err().then(|| Instant::now() + D::RETRY.delay(failures));
+            failures = if result.is_err() { failures.saturating_add(1) } else { 0 };
             self.report(version, result);
-            update = tokio::select! {
-                wanted = self.document.changed() => if failures == 0 { wanted } else { Update::ReadFirst },
-                () = sleep_until(read_at) => Update::ReadFirst,
+            let next = tokio::select! {
+                wanted = self.document.changed() => wanted,
+                () = sleep_until(read_at) => {
+                    read_at = Instant::now() + READ_INTERVAL;
+                    Update::ReadFirst
+                }
+                () = sleep_until(retry_at.unwrap_or(read_at)), if retry_at.is_some() => D::RETRY_WRITE,
             };
+            self.must_read |= next == Update::ReadFirst;
         }
     }
 
-    async fn update(&mut self, update: Update) -> Result<(), String> {
-        if update == Update::ReadFirst {
+    async fn update(&mut self) -> Result<(), String> {
+        if self.must_read {
             self.read().await?;
         }
         let Some(object) = self.document.encode() else { return Ok(()) };
@@ -238,6 +241,7 @@ impl<D: Document> Keeper<D> {
         let objects = self.store.read().await?;
         objects.iter().for_each(|object| self.document.merge(object));
         self.stored = objects.iter().map(|object| digest_of(object)).collect();
+        self.must_read = false;
         self.states.send_modify(|states| states[self.index].first_read = FirstRead::Done);
         Ok(())
     }
@@ -279,6 +283,7 @@ mod tests {
         const NAME: &'static str = "the letters";
         const NOT_STORED: Kind = Kind::new("letters", Alerting::Never);
         const RETRY: Backoff = Backoff::new(Duration::from_secs(3600), Duration::from_secs(3600));
+        const RETRY_WRITE: Update = Update::WriteOnly;
         type Version = Letters;
 
         fn version(&self) -> Letters {
@@ -367,6 +372,18 @@ mod tests {
         task.write("me", "a");
         task.add(b'b').await;
         assert_eq!(task.own_object(), "ab");
+    }
+
+    #[tokio::test]
+    async fn failed_write_causes_no_read() {
+        let task = Running::start(Update::WriteOnly);
+        task.write("other", "a");
+        task.wait_for(Letters::is_empty).await;
+        fs::create_dir_all(task.path("me").join("obstacle")).unwrap();
+        assert!(task.add(b'b').await.problem.is_some());
+        fs::remove_dir_all(task.path("me")).unwrap();
+        task.write("other", "ax");
+        assert_eq!((task.add(b'c').await.problem, task.own_object().as_str()), (None, "abc"));
     }
 
     #[tokio::test]

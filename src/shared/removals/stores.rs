@@ -86,6 +86,7 @@ impl Document for List {
     const NAME: &'static str = "the list of removed backends";
     const NOT_STORED: Kind = Kind::new("removals-not-stored", Alerting::Local("removals"));
     const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
+    const RETRY_WRITE: Update = Update::ReadFirst;
     type Version = Arc<Removals>;
 
     fn version(&self) -> Arc<Removals> {
