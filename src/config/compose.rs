@@ -133,8 +133,9 @@ fn value(key: &str, node: &Node) -> String {
         }
         Value::Table(entries) => {
             let pair = |entry: &Entry| match key {
-                "headers" => format!("{} = {}", quote(&entry.key), value("", &entry.node)),
-                _ => format!("{} = {}", entry.key, value(&entry.key, &entry.node)),
+                "health" => format!("{} = {}", entry.key, value(&entry.key, &entry.node)),
+                // The user chooses the names in all other tables.
+                _ => format!("{} = {}", quote(&entry.key), value("", &entry.node)),
             };
             format!("{{ {} }}", entries.iter().map(pair).collect::<Vec<_>>().join(", "))
         }

@@ -11,6 +11,7 @@
 //!    closes its application.
 //! 3. Merge the values of several backends in [`AppSettings::of_pool`], or for a rule in `rules/table.rs`. Give a value of
 //!    variable size a price in `pool/budget.rs`. Add a key that guards access to `protections` and [`Rule::protects`].
+//!    If it must fit other keys or rules, check that in `rules/check.rs`.
 //! 4. Parse it in `config/app.rs`, or for a rule in `config/app/rules.rs`. List it for `--app` in `config/app/spec.rs`, and
 //!    in the help of `config/args.rs`.
 //! 5. Act on it in the proxy: see `proxy/rules.rs`.
