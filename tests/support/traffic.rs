@@ -29,11 +29,20 @@ pub struct Load {
     pub has_posts: bool,
     /// One of this many requests takes [`SLOW`]. 0: none.
     pub slow_every: u64,
+    /// Whether a client of HTTP/1 sends its next request on the same connection.
+    pub keep_alive: bool,
 }
 
 impl Default for Load {
     fn default() -> Self {
-        Self { http1: 12, http2: 4, pause: Duration::from_millis(10), has_posts: true, slow_every: 500 }
+        Self {
+            http1: 12,
+            http2: 4,
+            pause: Duration::from_millis(10),
+            has_posts: true,
+            slow_every: 500,
+            keep_alive: true,
+        }
     }
 }
 
@@ -233,7 +242,7 @@ fn run_http1(shared: &Shared, at: usize) -> Vec<Request> {
     while !shared.is_over() {
         let mut request = shared.request(false);
         // If the balancer has closed the idle connection, the client opens a new one.
-        let kept = connection.take().filter(|wire: &Wire| !wire.is_readable());
+        let kept = connection.take().filter(|wire: &Wire| shared.load.keep_alive && !wire.is_readable());
         match kept.map_or_else(|| shared.connect(at).map(Wire::new), Ok) {
             Ok(wire) => connection = ask_http1(wire, &mut request),
             Err(error) => request.end(Err(error)),

@@ -28,10 +28,7 @@ const LARGE_BYTES: usize = 2_000_000;
 
 /// Starts a balancer that uses only the tunnel, and writes a file for a program with these settings.
 fn generating(cluster: &Cluster, template: &str, settings: scrimp_generate::Config) -> Node {
-    let scrimp_generate::Config { target, check, reload, .. } = settings;
-    let reload = reload.map(|words| format!("reload = {words:?}\n")).unwrap_or_default();
-    let generate = format!("template = {template:?}\ntarget = {target:?}\ncheck = {:?}\n{reload}", check.unwrap());
-    let config = format!("[lb]\nmode = \"generate\"\n{TUNNEL_ONLY}[lb.generate]\n{generate}");
+    let config = format!("[lb]\n{}", support::site::generate_mode(template, &settings, TUNNEL_ONLY));
     // An upgrade keeps only a fixed gossip port.
     cluster.start("lb", "lb", &config, &["--bind", &cluster.listen().to_string()])
 }
@@ -284,7 +281,8 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
     check_bodies(socket);
     eventually("nginx serves", || TcpStream::connect(listen).is_ok());
     let mut websocket = open_websocket(socket);
-    let traffic = Traffic::start(&[listen], Load { http2: 0, slow_every: 0, ..Load::light() });
+    // At a reload, nginx closes idle connections, also one on which a request is on its way.
+    let traffic = Traffic::start(&[listen], Load { http2: 0, slow_every: 0, keep_alive: false, ..Load::light() });
     traffic.wait_for(100);
     let before = file();
 
