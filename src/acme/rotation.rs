@@ -107,7 +107,7 @@ impl Rotation {
             let name = roster.members.iter().find(|member| member.id == node).and_then(|member| member.name.as_ref());
             let name = name.map_or_else(|| node.to_string(), ToString::to_string);
             Reason::new(format!("balancer {name} has another cluster key first")).with_remedy(
-                "give all balancers the same key file and reload them, or delete the old key if that one is lost",
+                "reload all balancers with the same key file, or delete the old key if that balancer is lost",
             )
         });
         let revocations: BTreeMap<String, &Revocation> =

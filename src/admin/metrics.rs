@@ -579,6 +579,7 @@ fn certificates(sources: &Sources) -> Option<Family> {
 fn own_certificates(sources: &Sources) -> Option<Vec<Family>> {
     let (reports, own) = (sources.https.as_ref()?.get(), sources.https_counters.as_ref()?);
     let state = |one: &CertificateReport| match one.state {
+        CertificateState::NotRenewed { .. } if one.problem.is_some() => Some("overdue"),
         CertificateState::Held { .. } | CertificateState::NotRenewed { .. } => Some("held"),
         CertificateState::Overdue { .. } => Some("overdue"),
         CertificateState::Failed { .. } => Some("failed"),

@@ -36,7 +36,7 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
     if !args.lb && !keeps_domains && domains.is_none() {
         log::complain("The machine may claim any domain, and get its requests. --domain DOMAIN limits that.");
     }
-    // The program on that backend can read command lines, so this prints the line without a command.
+    // The program on that backend can read command lines, so this prints the invitation without a command.
     print(&format!("{}{invitation}", if args.renew.is_some() { "" } else { "scrimp join " }))
 }
 

@@ -12,14 +12,14 @@ pub enum Assignment {
     /// The failover is off, so scrimp does not know where clients go.
     #[default]
     Unmanaged,
-    /// It has neither the address nor a record. Resolvers may still have a removed record in their caches until this
-    /// time: the TTL and 5 s more.
+    /// The balancer has neither the address nor a record. Resolvers may still have a removed record in their caches
+    /// until this time: the TTL and 5 s more.
     Released {
         /// `None` if no such record is known.
         cached_until: Option<Instant>,
     },
-    /// It has the address or a record, or may have one. Another balancer is ready.
+    /// The balancer has the address or a record, or may have one. Another balancer is ready.
     Held,
-    /// It has the address or a record, or may have one, and no other balancer is ready to take over.
+    /// The balancer has the address or a record, or may have one. No other balancer is ready to take over.
     Last,
 }

@@ -64,9 +64,9 @@ pub enum Stage {
     Staying,
     /// It should leave, but the failover is off.
     Unmanaged,
-    /// It should leave, but keeps its assignment, because no other balancer is ready.
+    /// The balancer should leave, but keeps its assignment, because no other balancer is ready.
     Last,
-    /// It waits until its assignment is released, at most until this time.
+    /// The balancer waits until its assignment is released, at most until this time.
     Moving(Instant),
     /// Its records are gone. Resolvers may have them until this time.
     Cached(Instant),

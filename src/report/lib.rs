@@ -583,7 +583,7 @@ pub struct CertificateReport {
     pub needs_old_key: bool,
     /// Why clients refuse it now or soon, or why a restart would fail. Set it with [`CertificateReport::set_problem`].
     pub problem: Option<String>,
-    /// What the user can do about the problem.
+    /// The remedy for the problem.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
 }
@@ -624,9 +624,9 @@ pub enum CertificateState {
         #[serde(rename = "waits")]
         reason: String,
     },
-    /// The name has no certificate yet, which is no problem.
+    /// The name has no certificate yet, which is normal.
     Waiting {
-        /// What the name waits for.
+        /// The reason for the wait.
         #[serde(rename = "waits")]
         reason: String,
     },

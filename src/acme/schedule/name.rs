@@ -295,7 +295,9 @@ impl Name {
         if held.is_old && now.clock <= held.not_after {
             let text = format!("{subject} needs the old key");
             match reason {
-                Some(reason) => reason.set_cause_of(&format!("{text} and is not replaced yet"), report),
+                Some(reason) => {
+                    reason.set_cause_of(&format!("{text} in the key file, and is not replaced yet"), report)
+                }
                 None => report.set_problem(text, Some(KEEP_OLD_KEY.to_owned())),
             }
         } else if now.clock > renew_at + held.lifetime / 10 {

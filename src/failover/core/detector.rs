@@ -52,16 +52,16 @@ pub(super) enum RecordOwner {
     Machine(MachineId),
 }
 
-/// What the gossip and the probes say about an owner.
+/// The state of an owner, according to the gossip and the probes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Status {
-    /// It is a present balancer, and is ready.
+    /// The owner is a balancer of this cluster, and is ready.
     Ready(NodeName),
-    /// It answers `ready` with this name, but is no present balancer. The gossip may be cut, or it is a stranger.
+    /// The owner answers `ready` with this name, but is not a member. The gossip may be cut, or it is a stranger.
     Unverified(NodeName),
-    /// It may lose its assignment.
+    /// The owner may lose its assignment.
     Faulty(Reason),
-    /// It holds the floating address, is no balancer of this cluster, and answers on port 80.
+    /// The owner holds the floating address, is not a balancer of this cluster, and answers on port 80.
     Stranger,
 }
 

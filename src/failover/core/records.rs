@@ -28,7 +28,7 @@ const RESTORE_TIME: Duration = Duration::from_secs(60);
 /// Time for which a mark may lack its record. The record may be on its way, and without its mark it would stay for good.
 /// The slowest call, that of a program, takes 30 s.
 const STRAY_WAIT: Duration = Duration::from_secs(35);
-/// Maximum number of entries in a [`Observation`].
+/// Maximum number of entries in an [`Observation`].
 const ENTRIES_MAX: usize = 64;
 
 /// The A or the AAAA records.

@@ -131,8 +131,7 @@ fn problem(roster: &Roster, sources: Vec<String>) -> Option<Problem> {
     let sources = ["another balancer".to_owned()].into_iter().chain(sources).collect::<Vec<_>>().join(" or ");
     let text = "invited backends get no requests while this balancer waits for the list of removals";
     let remedy = format!(
-        "make {sources} reachable (balancers need TCP port 7377), or, if the list is lost, start once without \
-          cluster.seeds and repeat each `scrimp remove`"
+        "make {sources} reachable (TCP port 7377), or start once without cluster.seeds and repeat each `scrimp remove`"
     );
     Some(Problem::new("this balancer", text).with_remedy(remedy))
 }

@@ -216,7 +216,7 @@ fn backends_and_reusable_line_outlive_all_balancers() {
     // The command also succeeds while a slow bucket lacks the removal, but it says so.
     let is_stored = || {
         Some(command(&old[1].0, "remove removed --force"))
-            .filter(|(is_done, text)| *is_done && !text.contains("is not stored"))
+            .filter(|(is_done, text)| *is_done && !text.contains("Warning:"))
     };
     eventually_within(2 * PATIENCE, "the bucket has the removal", || old[1].0.log(), is_stored);
     drop((removed, old));

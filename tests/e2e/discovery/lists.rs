@@ -117,7 +117,7 @@ fn srv_records_have_weights_and_backups() {
         slowest = slowest.max(began.elapsed());
     }
     println!(
-        "the spare answers 180 requests in {} ms, 9 in at most {} ms",
+        "the backup answers 180 requests in {} ms, 9 in at most {} ms",
         killed.elapsed().as_millis(),
         slowest.as_millis()
     );
@@ -125,8 +125,8 @@ fn srv_records_have_weights_and_backups() {
     let _first = start(0);
     let back = Instant::now();
     let has_returned = || (counts(listen, names) == [9, 0, 0]).then_some(());
-    eventually_within(PATIENCE, "the spare gets nothing more", context, has_returned);
-    println!("the spare gets nothing {} ms after the first backend is back", back.elapsed().as_millis());
+    eventually_within(PATIENCE, "the backup gets nothing more", context, has_returned);
+    println!("the backup gets nothing {} ms after the first backend is back", back.elapsed().as_millis());
 }
 
 #[test]

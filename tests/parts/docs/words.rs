@@ -52,9 +52,14 @@ fn has_word(text: &str, word: &str) -> bool {
     })
 }
 
+/// Returns the literals of Rust code without the aliases of flags, which no help shows.
+fn shown(code: &str) -> String {
+    literals(&code.replace("alias = \"", "alias = \"_")).join("\n")
+}
+
 #[test]
 fn no_message_or_page_has_a_private_word() {
-    let messages = sources().into_iter().map(|(file, code)| (format!("src/{file}"), literals(&code).join("\n")));
+    let messages = sources().into_iter().map(|(file, code)| (format!("src/{file}"), shown(&code)));
     let pages = user_pages().into_iter().map(|page| (page.path.display().to_string(), on_one_line(&page.text)));
     let mut found = Vec::new();
     for (file, text) in messages.chain(pages) {

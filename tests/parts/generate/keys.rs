@@ -14,7 +14,7 @@ use support::nginx::{member, pools};
 /// Each key, with an application and the words of `--app` that add the key to it. `USERS` stands for a file.
 const SAMPLES: &[(&str, &str, &str)] = &[
     ("policy", WEB, "policy=hash"),
-    ("proxy-protocol", DB, "proxy-protocol=v1"),
+    ("proxy-protocol", "a:8080/tcp,listen=8000,client=any", "proxy-protocol=v1"),
     ("compress", WEB, "compress=true"),
     ("connections", WEB, "connections=7"),
     ("connections", DB, "connections=7"),
