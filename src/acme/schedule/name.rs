@@ -296,7 +296,7 @@ impl Name {
             let text = format!("{subject} needs the old key");
             match reason {
                 Some(reason) => {
-                    reason.set_cause_of(&format!("{text} in the key file, and is not replaced yet"), report)
+                    reason.set_cause_of(&format!("{text} in the key file, and is not replaced yet"), report);
                 }
                 None => report.set_problem(text, Some(KEEP_OLD_KEY.to_owned())),
             }
