@@ -27,25 +27,31 @@ fn main() -> ExitCode {
     open.retain(|test| names.is_empty() || names.iter().any(|name| test.contains(name)));
     assert!(!open.is_empty(), "no test in tests/bench/promises.txt matches {names:?}");
 
-    let count = open.len();
+    let (count, mut has_failed) = (open.len(), false);
     for (title, threads) in [("side by side", 6), ("alone", 1)] {
         if !open.is_empty() {
-            let results = measure(&open, threads);
+            let (have_passed, results) = measure(&open, threads);
             println!("== measured {title}");
             results.iter().for_each(|(test, figures)| print(test, figures));
+            let silent: Vec<_> = open.extract_if(.., |test| !results.contains_key(test)).collect();
+            silent.iter().for_each(|test| println!("{test}\n    FAILED: it has measured nothing"));
+            has_failed |= !have_passed || !silent.is_empty();
             open.retain(|test| results[test].iter().any(is_broken));
         }
     }
-    println!("promises: {} passed, {} failed", count - open.len(), open.len());
-    if open.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    println!("promises: {} of {count} tests have a figure above its limit", open.len());
+    if has_failed {
+        println!("promises: a test has failed, so its figures mean nothing");
+    }
+    if open.is_empty() && !has_failed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn is_broken(figure: &Figure) -> bool {
     figure.value > figure.limit
 }
 
-/// Runs `tests` and returns the figures of each. Panics if a test fails or reports no figure.
-fn measure(tests: &[String], threads: usize) -> BTreeMap<String, Vec<Figure>> {
+/// Runs `tests`. Returns whether all have passed, and the figures of each one that has reported any.
+fn measure(tests: &[String], threads: usize) -> (bool, BTreeMap<String, Vec<Figure>>) {
     let file = tempfile::NamedTempFile::new().unwrap();
     let mut command = Command::new(support::repository("tests/run"));
     command.args(["--profile", "long", "--test-threads", &threads.to_string(), "--", "--exact"]).args(tests);
@@ -59,16 +65,14 @@ fn measure(tests: &[String], threads: usize) -> BTreeMap<String, Vec<Figure>> {
         .env(FIGURES_VARIABLE, file.path())
         .env("SCRIMP_TEST_FULL", "1")
         .env("SCRIMP_TEST_PROGRAM", support::program());
-    assert!(command.status().unwrap().success(), "a test has failed, so its figures mean nothing");
+    let have_passed = command.status().unwrap().success();
 
     let mut figures = BTreeMap::<_, Vec<_>>::new();
     for line in fs::read_to_string(file.path()).unwrap().lines() {
         let figure: Figure = serde_json::from_str(line).unwrap();
         figures.entry(figure.test.clone()).or_default().push(figure);
     }
-    let silent: Vec<_> = tests.iter().filter(|test| !figures.contains_key(*test)).collect();
-    assert!(silent.is_empty(), "these tests in tests/bench/promises.txt have measured nothing: {silent:#?}");
-    figures
+    (have_passed, figures)
 }
 
 /// Prints the worst figure of each promise that a test has made.

@@ -27,8 +27,8 @@ const TUNNEL_ONLY: &str = "direct = []\n";
 const LARGE_BYTES: usize = 2_000_000;
 
 /// Starts a balancer that uses only the tunnel, and writes a file for a program with these settings.
-fn generating(cluster: &Cluster, template: &str, settings: scrimp_generate::Config) -> Node {
-    let config = format!("[lb]\n{}", support::site::generate_mode(template, &settings, TUNNEL_ONLY));
+fn generating(cluster: &Cluster, template: &str, settings: &scrimp_generate::Config) -> Node {
+    let config = format!("[lb]\n{}", support::site::generate_mode(template, settings, TUNNEL_ONLY));
     // An upgrade keeps only a fixed gossip port.
     cluster.start("lb", "lb", &config, &["--bind", &cluster.listen().to_string()])
 }
@@ -36,7 +36,7 @@ fn generating(cluster: &Cluster, template: &str, settings: scrimp_generate::Conf
 fn with_nginx(cluster: &Cluster) -> (Nginx, Node) {
     require::sandbox();
     let nginx = Nginx::start();
-    let lb = generating(cluster, "nginx", nginx.config(TemplateSource::Nginx));
+    let lb = generating(cluster, "nginx", &nginx.config(TemplateSource::Nginx));
     (nginx, lb)
 }
 
@@ -240,7 +240,7 @@ fn haproxy_sends_http_and_tcp_through_the_tunnel() {
     require::sandbox();
     let (cluster, haproxy, web, db) = (Cluster::new(), Haproxy::start(), web_origin(), Origin::echo());
     let (http, tcp) = (cluster.listen(), cluster.listen());
-    let lb = generating(&cluster, "haproxy", haproxy.config());
+    let lb = generating(&cluster, "haproxy", &haproxy.config());
     let apps =
         [format!("web:{},listen={}", web.port(), http.port()), format!("db:{}/tcp,listen={}", db.port(), tcp.port())];
     let _backend = cluster.backend("b1", &[&apps[0], &apps[1]]);
