@@ -123,9 +123,11 @@ impl Watcher {
     /// Records that the files could not be loaded. This is a problem until an attempt succeeds.
     pub fn set_refused(&mut self, files: Snapshot, error: &str) {
         self.refused = Some((files, Instant::now() + RETRY));
-        let text =
-            format!("certificate files have changed, but the old ones stay in use: {}", error.replace('\n', "; "));
-        CERTIFICATE_CHANGE.set([Problem::new("lb.certificate", text).logged_again_with_text()]);
+        let errors: Vec<&str> = error.lines().collect();
+        let (reasons, remedy) = scrimp_report::list_errors(&errors);
+        let text = format!("certificate files have changed, but the old ones stay in use: {reasons}{remedy}");
+        let problem = Problem::new("lb.certificate", text).with_remedy("correct the files");
+        CERTIFICATE_CHANGE.set([problem.logged_again_with_text()]);
     }
 
     /// Publishes the reports and problems. The text of a certificate that expires soon changes daily, so it is logged daily.

@@ -17,7 +17,7 @@ use scrimp_model::certificate::covers;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Endpoint, Pools, Refused, Route};
-use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, Summary};
+use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, REMEDY_PREFIX, Summary};
 use scrimp_report::{
     CertificateReport, CertificateState, GenerateReport, JoinReport, ListReport, ListenReport, LocalAppReport,
     OfferProblem, StoreReport, log,
@@ -171,9 +171,13 @@ fn set_alone(board: &Board, role: Role, uptime: Duration, roster: &Roster, join:
     let (alone, no_balancer) = match (role, join.alone) {
         (Role::Backend, true) if join.contacts.is_empty() => (None, Some(alone(role, join, stores))),
         (_, true) => (Some(alone(role, join, stores)), None),
-        (Role::Backend, false) if !may_have_balancer => {
-            (None, Some(Problem::new("cluster", "no balancer is in the cluster: this backend gets no requests")))
-        }
+        (Role::Backend, false) if !may_have_balancer => (
+            None,
+            Some(
+                Problem::new("cluster", "no balancer is in the cluster: this backend gets no requests")
+                    .with_remedy("start a balancer, or look at its log"),
+            ),
+        ),
         (_, false) => (None, None),
     };
     board.set(ALONE, alone);
@@ -185,7 +189,7 @@ fn set_stores(board: &Board, stores: &[StoreReport]) {
     let problem = |store: &StoreReport| {
         let error = store.error.as_ref()?;
         let last = store.last_ok.map_or_else(|| "it has never answered".to_owned(), |at| format!("last answer {at}"));
-        let text = format!("seed store {} fails: {error} ({last})", store.url);
+        let text = format!("seed store {} fails ({last}): {error}", store.url);
         Some(Problem::new(&store.url, text).logged_again_with(store.error_code))
     };
     let ending = |ended: &Problem| Some(format!("seed store {} works again", ended.subject()));
@@ -197,7 +201,10 @@ fn set_lists(board: &Board, lists: &[ListReport]) {
     let subject = |list: &ListReport| format!("{}: {}", list.subject(), list.source);
     let problem = |list: &ListReport| {
         let problem = list.problem.as_ref()?;
-        Some(Problem::new(subject(list), format!("{}: {problem}", subject(list))))
+        Some(
+            Problem::new(subject(list), format!("{}: {problem}", subject(list)))
+                .with_remedy("check that source of backends"),
+        )
     };
     let ending = |ended: &Problem| {
         lists.iter().map(subject).find(|list| list == ended.subject()).map(|list| format!("{list} is valid again"))
@@ -213,8 +220,8 @@ fn set_ports(board: &Board, listeners: &[ListenReport]) {
     let problem = |listener: &ListenReport| {
         let error = listener.error.as_ref()?;
         let (port, transport) = (listener.port, listener.transport.clone());
-        let text = format!("port {port} ({transport}) is not open everywhere: {error}");
-        Some(Problem::new(subject(listener), text).with_impact(Impact::ClosedPort { port, transport }))
+        // The error names the port and the address.
+        Some(Problem::new(subject(listener), error).with_impact(Impact::ClosedPort { port, transport }))
     };
     let ending = |ended: &Problem| {
         let open = listeners.iter().find(|one| one.error.is_none() && subject(one) == ended.subject())?;
@@ -247,7 +254,7 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     let name = show::node_names(roster, pools);
     let refused = |Refused { node, app, reason, remedy }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
-        let feedback = OfferProblem::Refused(app.clone(), format!("{reason}: {remedy}").into());
+        let feedback = OfferProblem::Refused(app.clone(), format!("{reason}{REMEDY_PREFIX}{remedy}").into());
         Problem::new(&subject, format!("application {subject} is not served in full: {reason}"))
             .with_remedy(*remedy)
             .alerts_as(app)
@@ -286,9 +293,20 @@ fn set_routes(board: &Board, empty: &[EmptyRouteView], last_resort: &[EmptyRoute
         Problem::new(format_args!("{app} on port {listen}"), format!("application {app} on port {listen} {text}"))
             .alerts_as(app)
     };
-    board.set(NO_BACKEND, empty.iter().map(|route| problem(route, "has no ready backend")));
+    board.set(
+        NO_BACKEND,
+        empty.iter().map(|route| {
+            problem(route, "has no ready backend")
+                .with_remedy("run `scrimp status` on its machines, which `scrimp apps` lists")
+        }),
+    );
     let text = "has no backend that answers this balancer: the remaining backends get requests as a last resort";
-    board.set(LAST_RESORT, last_resort.iter().map(|route| problem(route, text)));
+    board.set(
+        LAST_RESORT,
+        last_resort.iter().map(|route| {
+            problem(route, text).with_remedy("check that the application runs, and that this balancer can reach it")
+        }),
+    );
 }
 
 /// Sets the problems of this node's applications. [`scrimp_report::changes::apps`] logs each result of their health
@@ -299,7 +317,10 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     let not_ready = |LocalAppReport { app, state, reason, .. }: &LocalAppReport| {
         // Without a reason, its health was not checked yet.
         let reason = reason.as_ref().filter(|_| matches!(state, AppState::Starting | AppState::Busy))?;
-        Some(Problem::new(&app.name, format!("application {} is not ready: {reason}", app.name)))
+        Some(
+            Problem::new(&app.name, format!("application {} is not ready: {reason}", app.name))
+                .with_remedy("read the application's log, and check its port and `health`"),
+        )
     };
     board.set(NOT_READY, apps.iter().filter_map(not_ready));
     let drained = apps.iter().filter(|report| report.state.is_draining() && is_drain_manual);
@@ -488,11 +509,14 @@ mod tests {
     #[test]
     fn each_failure_has_its_own_sentence() {
         let store = StoreReport { error: Some("503".into()), ..store() };
-        assert!(only_problem(|board| set_stores(board, &[store])).contains("seed store file:///s fails: 503"));
+        assert!(
+            only_problem(|board| set_stores(board, &[store]))
+                .contains("seed store file:///s fails (it has never answered): 503")
+        );
 
         let (transport, error) = ("http".to_owned(), Some("taken by nginx".to_owned()));
         let taken = ListenReport { port: port(), transport, addresses: Vec::new(), error: error.clone() };
-        assert!(only_problem(|board| set_ports(board, &[taken])).contains("port 80 (http)"));
+        assert!(only_problem(|board| set_ports(board, &[taken])).contains("503"));
 
         let generate = GenerateReport { target: "/etc/x".into(), error, ..GenerateReport::default() };
         assert!(only_problem(|board| set_generate(board, &generate)).contains("not in use in /etc/x"));

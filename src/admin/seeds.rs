@@ -39,7 +39,9 @@ pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Pr
     let tried: Vec<_> =
         join.contacts.iter().take(5).map(|contact| format!("{}: {}", contact.address, contact.outcome)).collect();
     if !tried.is_empty() {
-        problem(&format!(": no seed let it in ({})", tried.join("; ")))
+        let (reasons, remedy) = scrimp_report::list_errors(&tried);
+        problem(&format!(": no seed let it in ({reasons}){remedy}"))
+            .with_remedy("check that a balancer runs there, and that its gossip port is open")
     } else if stores.is_empty() && role == Role::Backend {
         problem(": it has no seed, so it finds no balancer").with_remedy("name a balancer or a store with --seed")
     } else if stores.is_empty() {
@@ -47,7 +49,7 @@ pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Pr
     } else if stores.iter().all(|store| store.contact == Some(Contact::Itself)) {
         problem(": its only seed is its own address").with_remedy("name a balancer on another machine")
     } else if stores.iter().all(|store| !store.ok) {
-        problem(", and no seed store works")
+        problem(", and no seed store works").with_remedy("run `scrimp seeds` to see why")
     } else {
         problem(": the seed stores name no other node").with_remedy(
             "give a running balancer the same store and cluster.name (a directory must be shared by all machines)",

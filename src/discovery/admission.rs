@@ -40,9 +40,11 @@ impl Admission {
             (Some(hosts), Some(name)) if defines(hosts, name.as_str(), ip) => None,
             _ if !self.own.contains(ip) => None,
             (Some(_), Some(_)) => {
-                Some("is this machine, to which a name from the DNS may not lead (write the address)")
+                Some("is this machine, to which a name from the DNS may not lead. What to do: write the address")
             }
-            (None, _) => Some("is this machine, which a remote list may not name (write it into `backends` itself)"),
+            (None, _) => {
+                Some("is this machine, which a remote list may not name. What to do: write it into `backends`")
+            }
         })
     }
 }

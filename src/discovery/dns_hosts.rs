@@ -38,7 +38,7 @@ impl Names {
             Host::Ip(_) => None,
         };
         let names: BTreeSet<Hostname> = list.lines.iter().filter_map(name).collect();
-        let failures = self.look_up(&names).await;
+        let mut failures = self.look_up(&names).await;
         let (mut lines, mut refused) = (Vec::new(), Vec::new());
         for Line { host, port, priority, weight } in list.lines {
             let (ips, name) = match host {
@@ -56,7 +56,11 @@ impl Names {
         }
         lines.sort_unstable();
         lines.dedup_by_key(|line| (line.host, line.port));
-        let summaries = [summary(&refused, "refused addresses"), summary(&failures, "names")];
+        // Only the last problem may end with a remedy.
+        if let Some(first) = failures.first_mut().filter(|_| refused.is_empty()) {
+            first.push_str(". What to do: check the spelling and the DNS");
+        }
+        let summaries = [summary(&failures, "names fail"), summary(&refused, "addresses are refused")];
         let problems: Vec<String> = list.problem.into_iter().chain(summaries.into_iter().flatten()).collect();
         List { lines, problem: Some(problems.join("; ")).filter(|problem| !problem.is_empty()) }
     }
@@ -88,12 +92,12 @@ impl Names {
     }
 }
 
-/// Returns the first problem, and how many more `things` have one.
+/// Returns the first problem, after their number and `things` if there are several.
 fn summary(problems: &[String], things: &str) -> Option<String> {
     match problems {
         [] => None,
         [only] => Some(only.clone()),
-        [first, more @ ..] => Some(format!("{first}; {} more {things}", more.len())),
+        [first, ..] => Some(format!("{} {things}, for example: {first}", problems.len())),
     }
 }
 

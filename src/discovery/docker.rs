@@ -97,8 +97,8 @@ impl Docker {
         let response = self.client.send_idempotent(&request.map_err(|error| error.to_string())?).await;
         response.map_err(|error| match error {
             ExchangeError::Connect(cause) => format!(
-                "cannot connect to {}: {cause}: start Docker or podman.socket, and let scrimp's user use that socket, see \
-                 guides/containers.md",
+                "cannot connect to {}: {cause}. What to do: start Docker or podman.socket, and let scrimp's user use \
+                 that socket, see guides/containers.md",
                 self.engine.socket.display()
             ),
             error => error.to_string(),
@@ -237,7 +237,8 @@ impl Container {
     pub fn apps(&self) -> Result<impl Iterator<Item = &str>, String> {
         if self.is_label_inherited {
             return Err(format!(
-                "the label {LABEL} comes from the image, and is ignored: remove it there, and start the container with --label"
+                "the label {LABEL} comes from the image, and is ignored. What to do: remove it there, and \
+                 start the container with --label"
             ));
         }
         Ok(self.apps.split_whitespace())
@@ -257,7 +258,9 @@ impl Container {
         // A port is listed twice if it is published for IPv4 and IPv6.
         let widest = self.published.iter().filter(is_it).min_by_key(|one| one.address.map(|ip| ip.is_loopback()));
         let suffix = if protocol == "udp" { "/udp" } else { "" };
-        let missing = || format!("port {port} is not published: start the container with -p 127.0.0.1::{port}{suffix}");
+        let missing = || {
+            format!("port {port} is not published. What to do: start the container with -p 127.0.0.1::{port}{suffix}")
+        };
         widest.map(|one| (one.address, one.outside)).ok_or_else(missing)
     }
 }

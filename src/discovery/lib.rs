@@ -190,7 +190,7 @@ impl Answer {
 
     /// Records why the newest list is missing. The last one stays in use.
     fn fail(&mut self, problem: String) {
-        self.problem = Some(if self.lines.is_empty() { problem } else { format!("{problem}; {LIST_STAYS}") });
+        self.problem = Some(if self.lines.is_empty() { problem } else { format!("{LIST_STAYS}: {problem}") });
     }
 }
 

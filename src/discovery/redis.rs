@@ -138,7 +138,7 @@ impl Budget {
         match error.kind() {
             _ if self.left() == 0 => TOO_LONG.to_owned(),
             redis::ErrorKind::Parse => {
-                "the server does not speak the Redis protocol: check the host and the port".to_owned()
+                "the server does not speak the Redis protocol. What to do: check the host and the port".to_owned()
             }
             _ => printable(&error.to_string()),
         }

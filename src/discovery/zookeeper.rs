@@ -184,7 +184,7 @@ impl Session {
 
 fn describe(error: i32) -> String {
     match error {
-        -102 => "only some users may read it: write zookeeper://USER@HOST/PATH?password=FILE".to_owned(),
+        -102 => "only some users may read it. What to do: write zookeeper://USER@HOST/PATH?password=FILE".to_owned(),
         -115 => "ZooKeeper refuses the password".to_owned(),
         _ => format!("ZooKeeper answers with error {error}"),
     }

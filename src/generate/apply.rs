@@ -78,7 +78,7 @@ impl Apply {
         };
         if config.template == TemplateSource::Haproxy && config.target == Path::new(haproxy::MAIN_FILE) {
             return Err(Error::Target(format!(
-                "lb.generate.target {} is your own file, with the settings for the whole program: use \
+                "lb.generate.target {} is your own file, with the settings for the whole program. What to do: use \
                  /etc/haproxy/scrimp.cfg, which HAProxy loads beside it",
                 haproxy::MAIN_FILE
             )));
@@ -179,7 +179,7 @@ impl Apply {
             include::check_include(&dump, &self.target.path, self.block()).map_err(Error::Check)?;
             if let Some(file) = include::conflicting_default_server(&dump, &self.target.path, text) {
                 return Err(Error::Check(format!(
-                    "{file} already is the default server of a port that scrimp needs; remove that file, or remove \
+                    "{file} already is the default server of a port that scrimp needs. What to do: remove that file, or remove \
                      default_server from its listen lines"
                 )));
             }
@@ -360,7 +360,7 @@ impl Apply {
             && let Some((place, port)) = haproxy::conflicting_port(&self.check, &self.target.path, text)
         {
             return Err(Error::Check(format!(
-                "{place} opens port {port}, which scrimp needs, and HAProxy would divide the connections between both: \
+                "{place} opens port {port}, which scrimp needs, and HAProxy would divide the connections between both. What to do: \
                  remove that line, or let lb.allow refuse the port"
             )));
         }
@@ -483,7 +483,7 @@ impl Apply {
 
     fn not_running(&self) -> Error {
         Error::NotRunning(format!(
-            "{0} is not running: start it (systemctl start {1}); it will load the newest file",
+            "{0} is not running. What to do: start it (systemctl start {1}), and it will load the newest file",
             self.program.name(),
             self.program.name().to_lowercase()
         ))
@@ -514,7 +514,7 @@ impl Apply {
             _ => (error.to_string(), None),
         };
         match remedy {
-            Some(remedy) => format!("{}; {remedy}", shorten(&text)),
+            Some(remedy) => format!("{}. What to do: {remedy}", shorten(&text)),
             None => shorten(&text).to_owned(),
         }
     }

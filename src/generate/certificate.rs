@@ -32,7 +32,7 @@ impl CertificateNames {
             Ok(pem) if certificate::lacks_line_end(&pem) => return Err(no_line_end(&files.chain)),
             Ok(pem) => leaf_names(&pem).ok_or_else(|| {
                 Error::Certificate(format!(
-                    "{} does not begin with a certificate in PEM form: \
+                    "{} does not begin with a certificate in PEM form. What to do: \
                      give the path of the full chain, the site's own certificate first",
                     files.chain.display()
                 ))
@@ -41,7 +41,7 @@ impl CertificateNames {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Vec::new(),
             Err(error) => {
                 return Err(Error::Certificate(format!(
-                    "certificate {} cannot be read: {error}; correct lb.certificate",
+                    "certificate {} cannot be read: {error}. What to do: correct lb.certificate",
                     files.chain.display()
                 )));
             }
@@ -115,7 +115,7 @@ pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
     let tls = with_ca_bundle(tls)?;
     if tls.verify && tls.ca.is_none() {
         return Err(Error::Certificate(
-            "this machine has no CA bundle to verify backends' certificates by: install ca-certificates, or set \
+            "this machine has no CA bundle to verify backends' certificates by. What to do: install ca-certificates, or set \
              lb.backend-tls.ca to a PEM file of them"
                 .to_owned(),
         ));
@@ -132,21 +132,21 @@ fn check_ca_bundle(file: &Path) -> Result<(), Error> {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
         Err(error) => {
             return Err(Error::Certificate(format!(
-                "{} cannot be read: {error}; correct lb.backend-tls.ca",
+                "{} cannot be read: {error}. What to do: correct lb.backend-tls.ca",
                 file.display()
             )));
         }
     };
     let chain = chain.ok_or_else(|| {
         Error::Certificate(format!(
-            "{} holds no certificates in PEM form, or something else too; correct lb.backend-tls.ca",
+            "{} holds no certificates in PEM form, or something else too. What to do: correct lb.backend-tls.ca",
             file.display()
         ))
     })?;
     match certificate::position_without_issuer(&chain) {
         Some(at) => Err(Error::Certificate(format!(
             "certificate {} in {} (lb.backend-tls.ca) is not self-signed, and nginx believes it only together with the \
-             authority that signed it: add that CA's certificate to the file",
+             authority that signed it. What to do: add that CA's certificate to the file",
             at + 1,
             file.display()
         ))),
@@ -161,7 +161,7 @@ fn literal_path(path: &Path) -> Result<PathBuf, Error> {
     match absolute.to_str() {
         Some(text) if is_literal(text) => Ok(absolute),
         _ => Err(Error::Certificate(format!(
-            "certificate path {} cannot be used in an nginx configuration: \
+            "certificate path {} cannot be used in an nginx configuration. What to do: \
              use one without quotes, backslashes, dollar signs and braces",
             path.display()
         ))),

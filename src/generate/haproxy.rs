@@ -64,7 +64,7 @@ pub fn reload(target: &Path) -> Result<(), Error> {
     let masters: BTreeSet<u32> = select(&processes, false).iter().map(|worker| worker.master).collect();
     if masters.is_empty() {
         return Err(Error::Reload(
-            "HAProxy can be reloaded only in master-worker mode: start it with the option -W or -Ws, or set \
+            "HAProxy can be reloaded only in master-worker mode. What to do: start it with the option -W or -Ws, or set \
              lb.generate.reload"
                 .to_owned(),
         ));
@@ -72,7 +72,9 @@ pub fn reload(target: &Path) -> Result<(), Error> {
     for master in masters {
         let id = i32::try_from(master).ok().and_then(Pid::from_raw);
         id.map_or(Ok(()), |id| kill_process(id, Signal::USR2)).map_err(|error| {
-            Error::Reload(format!("cannot send a signal to HAProxy (process {master}): {error}; run scrimp as root"))
+            Error::Reload(format!(
+                "cannot send a signal to HAProxy (process {master}): {error}. What to do: run scrimp as root"
+            ))
         })?;
     }
     Ok(())
@@ -88,10 +90,10 @@ fn check_is_loaded_by(processes: &[Process], target: &Path) -> Result<(), String
         return Ok(());
     }
     Err(if processes.is_empty() {
-        format!("HAProxy is not running: start it as root with -f {target} (systemctl start haproxy)")
+        format!("HAProxy is not running. What to do: start it as root with -f {target} (systemctl start haproxy)")
     } else {
         format!(
-            "HAProxy runs without {target}: write EXTRAOPTS=\"-S /run/haproxy-master.sock -f {target}\" to \
+            "HAProxy runs without {target}. What to do: write EXTRAOPTS=\"-S /run/haproxy-master.sock -f {target}\" to \
              /etc/default/haproxy, then systemctl restart haproxy"
         )
     })

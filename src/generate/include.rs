@@ -52,7 +52,7 @@ pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<
     let is_wrong = |name: &&str| block.is_some_and(|block| block.name() != *name);
     match includes.iter().find_map(|include| include.blocks.first().filter(|name| is_wrong(name))) {
         Some(name) => Err(format!(
-            "nginx loads {} in its {name} block, but lb.generate.template writes a file for another block; {}",
+            "nginx loads {} in its {name} block, but lb.generate.template writes a file for another block. What to do: {}",
             target.display(),
             remedy(target, block)
         )),
@@ -61,7 +61,11 @@ pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<
 }
 
 fn not_loaded(target: &Path, main: &str, block: Option<Block>) -> String {
-    format!("nginx does not load {}: no include in {main} reaches it; {}", target.display(), remedy(target, block))
+    format!(
+        "nginx does not load {}: no include in {main} reaches it. What to do: {}",
+        target.display(),
+        remedy(target, block)
+    )
 }
 
 fn remedy(target: &Path, block: Option<Block>) -> String {
@@ -106,7 +110,7 @@ pub fn conflicting_servers(dump: &str, name: &str) -> String {
         .collect();
     files.dedup();
     format!(
-        "nginx ignores one of two servers for {name}: both have this server_name on the same port, in {}; remove one",
+        "nginx ignores one of two servers for {name}: both have this server_name on the same port, in {}. What to do: remove one",
         files.join(" and ")
     )
 }

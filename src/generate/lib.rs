@@ -508,6 +508,11 @@ impl Run {
         {
             (outcome, warnings) = written;
         }
+        if let Err(Error::Reload(error)) = &mut outcome {
+            for port in self.ports_in_use(rejected::tcp_ports(&pools)).await {
+                *error += &format!(", and check which program has port {port}");
+            }
+        }
         if outcome != Ok(Outcome::Unchanged) {
             self.limiter.take_token(Instant::now());
         }
@@ -636,7 +641,7 @@ impl Run {
             Err(error) => {
                 let reason = match &error {
                     Error::NotRunning(reason) => reason.clone(),
-                    other => format!("{other}; the last good file stays in use"),
+                    other => format!("the last good file stays in use: {other}"),
                 };
                 next.error = Some(reason);
             }

@@ -75,7 +75,10 @@ impl CertificateDirectory {
             return Ok(own);
         }
         let error = |error: io::Error| {
-            Error::Certificate(format!("cannot write certificates into {}: {error}; check its disk", self.0.display()))
+            Error::Certificate(format!(
+                "cannot write certificates into {}: {error}. What to do: check its disk",
+                self.0.display()
+            ))
         };
         self.create_placeholder().map_err(error)?;
         for one in &managed.certificates {

@@ -29,7 +29,7 @@ pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
 /// Returns the warning for a route that is left out because it [`is_forgeable`].
 fn forgeable_warning(route: &Route) -> String {
     format!(
-        "application {} is not served: it needs the tunnel, where each user of this machine can forge nginx's datagrams; \
+        "application {} is not served: it needs the tunnel, where each user of this machine can forge nginx's datagrams. What to do: \
          add 127.0.0.1 to its `clients` if you accept that, or use lb.mode = \"proxy\"",
         route.pool.app
     )
@@ -125,7 +125,7 @@ fn haproxy_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
     let warning = || {
         format!(
             "max-body of application {} does not hold for chunked uploads: HAProxy limits only bodies with a \
-             Content-Length; use lb.mode = \"proxy\" or the template nginx",
+             Content-Length. What to do: use lb.mode = \"proxy\" or the template nginx",
             pool.app
         )
     };
@@ -136,7 +136,7 @@ fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
     let app = &pool.app;
     let rate = rule.rate.iter().filter(|rate| rate.is_rounded).map(|rate| {
         format!(
-            "rate of application {app} is rounded up to {}: nginx counts whole requests in a minute; write it as N/m, or \
+            "rate of application {app} is rounded up to {}: nginx counts whole requests in a minute. What to do: write it as N/m, or \
              use lb.mode = \"proxy\"",
             rate.nginx
         )
@@ -144,12 +144,12 @@ fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
     let headers = rule.headers.iter().filter(|header| !header.fits_nginx).map(|header| {
         format!(
             "header {} of application {app} has no effect: nginx cannot set or remove Server, Date, names of over 46 bytes \
-             and values of over 4000 bytes; use lb.mode = \"proxy\"",
+             and values of over 4000 bytes. What to do: use lb.mode = \"proxy\"",
             header.name
         )
     });
     let strip = rule.strip.iter().filter(|_| ["h2c", "h2"].contains(&pool.protocol)).map(|_| {
-        format!("strip-path of application {app} decodes %2F: nginx rewrites paths for HTTP/2; use lb.mode = \"proxy\"")
+        format!("strip-path of application {app} decodes %2F: nginx rewrites paths for HTTP/2. What to do: use lb.mode = \"proxy\"")
     });
     rate.chain(headers).chain(strip).collect()
 }
@@ -167,7 +167,7 @@ fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) ->
         missing.iter().filter(|key| key.is_required).map(|key| format!("`{}`", key.name)).collect();
     (!required.is_empty()).then(|| {
         format!(
-            "application {app} is not served: the template does not apply {}; {}",
+            "application {app} is not served: the template does not apply {}. What to do: {}",
             required.join(", "),
             remedy(source)
         )
@@ -177,7 +177,7 @@ fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) ->
 fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) -> String {
     if key == COOKIE.name {
         return format!(
-            "application {app} gets no cookie for its sticky sessions: the template uses the policy hash instead; set policy = \
+            "application {app} gets no cookie for its sticky sessions: the template uses the policy hash instead. What to do: set policy = \
              \"hash\", or use lb.mode = \"proxy\" or the template haproxy"
         );
     }
@@ -186,13 +186,15 @@ fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) 
         "drain-grace" => "set worker_shutdown_timeout in nginx or hard-stop-after in HAProxy",
         _ => remedy(source),
     };
-    format!("the setting `{key}` of application {app} has no effect: the template does not apply it; {remedy}")
+    format!(
+        "the setting `{key}` of application {app} has no effect: the template does not apply it. What to do: {remedy}"
+    )
 }
 
 fn remedy(source: &TemplateSource) -> &'static str {
     match source {
         TemplateSource::File(_) => {
-            "use lb.mode = \"proxy\", or do as the built-in templates do and add the name to your template's `applies:`"
+            "use lb.mode = \"proxy\", or extend your template as nginx.md says, and only then its `applies:`"
         }
         _ => "use lb.mode = \"proxy\", or remove the setting",
     }
@@ -200,7 +202,7 @@ fn remedy(source: &TemplateSource) -> &'static str {
 
 fn udp(listen: u16, app: &str) -> String {
     format!(
-        "UDP port {listen} of application {app} is not served: HAProxy cannot forward UDP; run a second balancer with lb.mode = \
+        "UDP port {listen} of application {app} is not served: HAProxy cannot forward UDP. What to do: run a second balancer with lb.mode = \
          \"proxy\" or with the template nginx-stream"
     )
 }
@@ -212,7 +214,7 @@ fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = String> {
     pools.filter(|pool| pool.backends.iter().any(|backend| backend.backup)).map(|pool| {
         format!(
             "nginx does not retry requests of application {} at backends with a larger `priority`: it has no backup servers \
-             with the policy {}; use round-robin or least-connections",
+             with the policy {}. What to do: use round-robin or least-connections",
             pool.app, pool.policy
         )
     })
@@ -221,7 +223,10 @@ fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = String> {
 /// Names a pool that has `buffer-requests = true`, although its bodies are not buffered for this `reason`.
 fn buffering(pool: &PoolModel, reason: &str) -> Option<String> {
     (pool.settings.settings.buffer_requests == Some(true)).then(|| {
-        format!("buffer-requests of application {} does not hold: {reason}; use lb.mode = \"proxy\"", pool.app)
+        format!(
+            "buffer-requests of application {} does not hold: {reason}. What to do: use lb.mode = \"proxy\"",
+            pool.app
+        )
     })
 }
 
@@ -229,7 +234,7 @@ fn buffering(pool: &PoolModel, reason: &str) -> Option<String> {
 fn tls_beside_names(port: &StreamPort) -> Option<String> {
     (port.protocol == "tls" && !port.names.is_empty()).then(|| {
         format!(
-            "application {} is not served: nginx cannot use TLS for only some backends of TCP port {}; give the \
+            "application {} is not served: nginx cannot use TLS for only some backends of TCP port {}. What to do: give the \
              application a port of its own",
             port.app, port.listen
         )
@@ -246,14 +251,14 @@ fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<String> {
         || (!port.names.is_empty() && expects_header(&port.settings.access.pool))
     {
         return Some(format!(
-            "no application on TCP port {} gets a PROXY protocol header: nginx cannot send it only to some of them; give \
+            "no application on TCP port {} gets a PROXY protocol header: nginx cannot send it only to some of them. What to do: give \
              the application a port of its own",
             port.listen
         ));
     }
     (port.proxy_protocol == "v2").then(|| {
         format!(
-            "application {} on TCP port {} expects version 2 of the PROXY protocol, and nginx sends version 1: set \
+            "application {} on TCP port {} expects version 2 of the PROXY protocol, and nginx sends version 1. What to do: set \
              proxy-protocol to \"v1\" if the application can read it",
             port.app, port.listen
         )

@@ -48,7 +48,7 @@ pub(crate) fn warning(nodes: &Nodes) -> String {
     let names: Vec<&str> = nodes.iter().map(NodeName::as_str).collect();
     let whose = if names.is_empty() { "service discovery".to_owned() } else { names.join(", ") };
     format!(
-        "the applications of {whose} are not served: with them, the file would have more than {} MiB; give them fewer domains, \
+        "the applications of {whose} are not served: with them, the file would have more than {} MiB. What to do: give them fewer domains, \
          paths and rules, or use lb.mode = \"proxy\"",
         RENDERED_BYTES_MAX >> 20
     )

@@ -33,7 +33,10 @@ pub(crate) fn write(directory: &Path, lists: &[UserList], text: &str) -> Result<
     let mut missing =
         lists.iter().filter(|list| !Path::new(&list.names.file).exists() && text.contains(&list.names.file));
     missing.try_for_each(write).map_err(|error| {
-        Error::Target(format!("cannot write the files of users into {}: {error}; check its disk", directory.display()))
+        Error::Target(format!(
+            "cannot write the files of users into {}: {error}. What to do: check its disk",
+            directory.display()
+        ))
     })
 }
 

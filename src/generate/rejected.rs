@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::app::IpProtocol;
 use scrimp_model::name::{NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Pools, Route};
+use scrimp_report::problem::REMEDY_PREFIX;
 
 /// Maximum number of checks in one search. It finds one of 128 backends. Each check can take 10 s.
 const CHECKS_MAX: usize = 15;
@@ -59,6 +60,11 @@ pub(crate) fn claimed_ports(pools: &Pools) -> BTreeSet<Port> {
     let (claimed, others): (Vec<&Route>, Vec<&Route>) = tcp.partition(is_claimed);
     let ports = |routes: Vec<&Route>| routes.iter().map(|route| route.listen).collect::<BTreeSet<_>>();
     &ports(claimed) - &ports(others)
+}
+
+/// Returns the TCP ports of all routes.
+pub(crate) fn tcp_ports(pools: &Pools) -> BTreeSet<Port> {
+    pools.routes.iter().filter_map(tcp_port).collect()
 }
 
 /// Whether an application asks for port 443. Otherwise the port is open only for certificates.
@@ -150,19 +156,21 @@ impl Rejected {
     /// Returns a warning for each backend and each port.
     pub(crate) fn warnings(&self, pools: &Pools) -> Vec<String> {
         let backends = self.backends.iter().map(|(backend, (error, _))| {
+            // Its remedy is for the operator's own files.
+            let error = error.split(REMEDY_PREFIX).next().unwrap_or_default();
             let whose = if let Group::Backend(name) = backend { name.as_str() } else { "backends that are down" };
-            format!("the applications of {whose} are not served: change them, or use lb.mode = \"proxy\"; with them, {error}")
+            format!("the applications of {whose} are not served: with them, {error}. What to do: change them, or use lb.mode = \"proxy\"")
         });
         let ports = self.ports.keys().map(|port| {
             if *port == HTTPS && !claims_https_port(pools) {
-                return "HTTPS is not served, because another program or your own configuration has port 443: free the \
+                return "HTTPS is not served, because another program or your own configuration has port 443. What to do: free the \
                         port, or set lb.https.mode = \"off\" and restart scrimp"
                     .to_owned();
             }
             let nodes = pools.routes.iter().filter(|route| tcp_port(route) == Some(*port)).flat_map(|route| route.nodes.iter());
             let names = Vec::from_iter(nodes.map(NodeName::as_str).collect::<BTreeSet<_>>()).join(", ");
             format!(
-                "port {port} is not served for {names}, because another program has it: stop that program, or change `listen`"
+                "port {port} is not served for {names}, because another program has it. What to do: stop that program, or change `listen`"
             )
         });
         backends.chain(ports).collect()

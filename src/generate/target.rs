@@ -70,7 +70,7 @@ impl Target {
         let directory = self.directory.display();
         let metadata = fs::metadata(&self.directory).map_err(|error| {
             Error::Target(format!(
-                "cannot use {directory}, the directory of lb.generate.target: {error}; \
+                "cannot use {directory}, the directory of lb.generate.target: {error}. What to do: \
                  create it (mkdir -p {directory}) or correct the path"
             ))
         })?;
@@ -108,13 +108,13 @@ impl Target {
         };
         if metadata.is_symlink() {
             return Err(Error::Target(format!(
-                "{path} is a symbolic link, and writing it would replace the link instead of the file behind it; \
+                "{path} is a symbolic link, and writing it would replace the link instead of the file behind it. What to do: \
                  set lb.generate.target to the path of the file itself, or remove the link"
             )));
         }
         if !metadata.is_file() || metadata.len() > 4 * RENDERED_BYTES_MAX as u64 {
             return Err(Error::Target(format!(
-                "{path} is not a file that scrimp wrote: set lb.generate.target to another path"
+                "{path} is not a file that scrimp wrote. What to do: set lb.generate.target to another path"
             )));
         }
         fs::read(&self.path).map(Some).map_err(|error| self.failed("read", &error))
@@ -149,7 +149,11 @@ impl Target {
     pub fn stage(&self, text: &str) -> Result<(), Error> {
         write_whole(&self.candidate, text.as_bytes(), self.mode()).map_err(|error| {
             let _ = fs::remove_file(&self.candidate);
-            Error::Target(format!("cannot write {}: {error}; {}", self.candidate.display(), self.remedy(&error)))
+            Error::Target(format!(
+                "cannot write {}: {error}. What to do: {}",
+                self.candidate.display(),
+                self.remedy(&error)
+            ))
         })
     }
 
@@ -228,7 +232,11 @@ impl Target {
 
     /// Builds the error for a failed `operation` on the target, such as "read".
     fn failed(&self, operation: &str, error: &io::Error) -> Error {
-        Error::Target(format!("cannot {operation} {}: {error}; {}", self.path.display(), self.remedy(error)))
+        Error::Target(format!(
+            "cannot {operation} {}: {error}. What to do: {}",
+            self.path.display(),
+            self.remedy(error)
+        ))
     }
 
     /// Returns what the administrator can do about an error in the directory.

@@ -64,8 +64,8 @@ impl fmt::Display for TemplateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, line, what, remedy } = self;
         match line {
-            Some(line) => write!(f, "template {file}, line {line}: {what}; {remedy}"),
-            None => write!(f, "template {file}: {what}; {remedy}"),
+            Some(line) => write!(f, "template {file}, line {line}: {what}. What to do: {remedy}"),
+            None => write!(f, "template {file}: {what}. What to do: {remedy}"),
         }
     }
 }

@@ -126,7 +126,7 @@ impl Workers {
         }
         Err(format!(
             "{} received the reload signal but went on with its old configuration (no new worker process within \
-             {limit:.0?}): see its error log for the reason; another program may be using a listen port",
+             {limit:.0?}). What to do: see its error log for the reason",
             self.program.name()
         ))
     }

@@ -159,16 +159,22 @@ pub(super) async fn diagnose_seed(addr: SocketAddr, credentials: &Credentials, c
     let port = addr.port();
     match ask(addr, credentials, Request::Hello(cluster.as_str())).await {
         Ok(_) => format!(
-            "it answers over TCP but not over UDP: allow UDP port {port} in both directions between the machines, and check \
-             that the address that this node advertises (node.advertise) leads to it"
+            "it answers over TCP but not over UDP. What to do: allow UDP port {port} in both directions between the \
+             machines, and check node.advertise"
         ),
         Err(Failure::Unreachable(error)) if error.kind() == ErrorKind::ConnectionRefused => {
-            "it refuses connections: no scrimp balancer runs there, or a firewall rejects them".to_owned()
+            format!(
+                "it refuses connections. What to do: start a balancer there, or allow TCP and UDP port {port} to it"
+            )
         }
         Err(Failure::Unreachable(error)) => {
-            format!("it does not answer ({error}): if it is up, allow UDP and TCP port {port} between the machines")
+            format!(
+                "it does not answer ({error}). What to do: if it is up, allow UDP and TCP port {port} between the machines"
+            )
         }
-        Err(Failure::Timeout) => "it accepts connections but does not respond: is it a scrimp node?".to_owned(),
+        Err(Failure::Timeout) => {
+            "it accepts connections but does not respond. What to do: check that it is a scrimp node".to_owned()
+        }
         Err(Failure::Closed(error)) => explain_refusal(Refusal::of(&error), credentials, port),
     }
 }
@@ -179,17 +185,17 @@ fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u1
     let other = if port == USUAL_PORT {
         String::new()
     } else {
-        format!(". Or port {port} belongs to another program: the gossip of scrimp usually has {USUAL_PORT}")
+        format!(", or port {port} belongs to another program (scrimp usually has {USUAL_PORT})")
     };
     match refusal {
-        Some(Refusal::Removed) => format!("it says that this node was removed from the cluster: {renew}"),
+        Some(Refusal::Removed) => format!("it says that this node was removed from the cluster. What to do: {renew}"),
         _ if credentials.pass.origin != Origin::ClusterKey => format!(
             "it closes the connection, so it has another cluster key or cluster name than the balancer that has invited \
-             this node: {renew}{other}"
+             this node{other}. What to do: {renew}"
         ),
         _ => format!(
-            "it closes the connection, so it has another cluster key or cluster name: give both nodes the same \
-             cluster.key file and the same cluster.name{other}"
+            "it closes the connection, so it has another cluster key or cluster name{other}. What to do: give both \
+             nodes the same cluster.key file and the same cluster.name"
         ),
     }
 }

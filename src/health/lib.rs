@@ -415,7 +415,7 @@ async fn check_directory(directory: &Path) -> Result<(), ProbeError> {
     // The final dot needs the permission to enter the directory.
     let list = move || std::fs::read_dir(Resolved::new(&path, Purpose::Publish)?.stable_path().join(".")).map(drop);
     tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into())).map_err(|error| {
-        let remedy = if Refused::is_in(&error) { "" } else { ": scrimp's user must be able to read it" };
+        let remedy = if Refused::is_in(&error) { "" } else { ". What to do: let scrimp's user read it" };
         ProbeError::Failed(format!("cannot read the directory {}: {error}{remedy}", directory.display()))
     })
 }

@@ -50,7 +50,7 @@ pub(super) async fn find(
     }
     let sockets = if is_udp { procfs::udp_listeners(port) } else { procfs::tcp_listeners(port) }.map_err(|error| {
         ProbeError::Failed(format!(
-            "cannot read the sockets in /proc/self/net: {error}: set the application's `address`"
+            "cannot read the sockets in /proc/self/net: {error}. What to do: set the application's `address`"
         ))
     })?;
     if is_udp && sockets.is_empty() {
@@ -121,20 +121,20 @@ impl Search {
         let address = SocketAddr::new(last.map(|last| last.ip).or(self.own).unwrap_or(LOOPBACKS[0]), port);
         Err(ProbeError::Failed(match foreign {
             Some((other, user)) => format!(
-                "nothing listens at {address} any more, and {other} belongs to another user ({user}): if that is the \
-                 application, set its `address`, or restart scrimp"
+                "nothing listens at {address} any more, and {other} belongs to another user ({user}). What to do: if \
+                 that is the application, set its `address`, or restart scrimp"
             ),
             None => {
                 let names_both = last.is_none() && !LOOPBACKS.contains(&address.ip());
                 let tried =
                     if names_both { format!("{}:{port} or {address}", LOOPBACKS[0]) } else { address.to_string() };
                 let hint = if self.has_auto_port {
-                    "the program must listen at the port in the variable PORT (with several applications: PORT_NAME)"
+                    "make the program listen at the port in the variable PORT (with several applications: PORT_NAME)"
                         .to_owned()
                 } else {
-                    format!("does it run, and is its port {port}?")
+                    format!("check that it runs, and that its port is {port}")
                 };
-                format!("cannot connect to {tried}: connection refused: {hint}")
+                format!("cannot connect to {tried}: connection refused. What to do: {hint}")
             }
         }))
     }

@@ -141,14 +141,14 @@ impl fmt::Display for Obstacle {
             Self::NoPort => f.write_str("it has no open port"),
             Self::NoCertificate(name, other) => write!(f, "it has no certificate for {name}, but {other} has one"),
             Self::NotOnInterface(address) => {
-                write!(f, "no interface has the floating address: run `{}`", interface_command(*address))
+                write!(f, "no interface has the floating address. What to do: run `{}`", interface_command(*address))
             }
-            Self::NoPublicAddress => f.write_str("it has no public address: set lb.public-addresses"),
+            Self::NoPublicAddress => f.write_str("it has no public address. What to do: set lb.public-addresses"),
             Self::NotProbed(address) => {
-                write!(f, "no other balancer has reached it yet: open TCP port {PORT} of {address}")
+                write!(f, "no other balancer has reached it yet. What to do: open TCP port {PORT} of {address}")
             }
             Self::Unreached(address) => {
-                write!(f, "the other balancers cannot reach it: open TCP port {PORT} of {address}")
+                write!(f, "the other balancers cannot reach it. What to do: open TCP port {PORT} of {address}")
             }
             Self::Waiting(wait) => write!(f, "it has been able to serve for less than {} s", wait.as_secs()),
         }

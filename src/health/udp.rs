@@ -21,7 +21,8 @@ pub(super) fn is_bound(address: SocketAddr) -> io::Result<bool> {
 /// Returns the error for a port at which no program waits for datagrams.
 pub(super) fn not_bound(port: u16) -> ProbeError {
     ProbeError::Failed(format!(
-        "no program has UDP port {port}: does the application run? If a container has the port, set health = \"none\""
+        "no program has UDP port {port}. What to do: start the application, or set health = \"none\" if a \
+         container has the port"
     ))
 }
 

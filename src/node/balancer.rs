@@ -309,7 +309,9 @@ impl Balancer {
             }
             Err(error) => {
                 let problem = format!("{path} could not replace this process, which goes on as before: {error:#}");
-                UPGRADE_FAILED.set([Problem::new(&path, &problem).logged_again_with_text()]);
+                let failed =
+                    Problem::new(&path, &problem).with_remedy("read the log, correct the cause, and try again");
+                UPGRADE_FAILED.set([failed.logged_again_with_text()]);
                 (Err(problem), None)
             }
         };

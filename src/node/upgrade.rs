@@ -101,7 +101,7 @@ impl Successor {
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(
             std::process::id() != 1,
-            "this is the first process of a container, which ends with it: start a new container instead"
+            "this is the first process of a container, which ends with it. What to do: start a new container instead"
         );
         let (ours, theirs) = UnixStream::pair()?;
         inherited::send(&ours, sockets).context("cannot pass on the sockets")?;

@@ -173,7 +173,7 @@ impl AwsSession {
         Err(match self.token {
             Some(_) => format!("{endpoint} refuses its own token"),
             None => format!(
-                "{endpoint} wants a token, but gives none: if scrimp runs in a container, set the hop limit to 2 (aws ec2 \
+                "{endpoint} wants a token, but gives none. What to do: in a container, set the hop limit to 2 (aws ec2 \
                  modify-instance-metadata-options --http-put-response-hop-limit 2 --instance-id ID)"
             ),
         })

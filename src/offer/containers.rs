@@ -28,7 +28,8 @@ pub async fn run(
             let (apps, mut problems) = apps(&all);
             let backends = apps.len();
             problems.extend(offering.set_containers(apps).err());
-            let problem = problem.or_else(|| (!problems.is_empty()).then(|| problems.join("; ")));
+            let (reasons, remedy) = scrimp_report::list_errors(&problems);
+            let problem = problem.or_else(|| (!problems.is_empty()).then(|| format!("{reasons}{remedy}")));
             let report =
                 ListReport { app: None, source: source.clone(), backends, read_at: read_at.map(Into::into), problem };
             reports.send_replace(Arc::new(vec![report]));

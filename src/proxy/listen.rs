@@ -228,10 +228,12 @@ pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> String
     let taken = format!("port {port} is taken at {ip}");
     match SocketOwner::of(&sockets) {
         Some(owner) if owner.id == std::process::id() || owner.name == "scrimp" => {
-            format!("{taken} by {owner}: if that is its gossip or admin port, change node.bind or admin.listen")
+            format!(
+                "{taken} by {owner}. What to do: if that is its gossip or admin port, change node.bind or admin.listen"
+            )
         }
-        Some(owner) => format!("{taken} by {owner}: stop that program"),
-        None => format!("{taken}: stop the program that has it (ss -l{flag}np 'sport = :{port}')"),
+        Some(owner) => format!("{taken} by {owner}. What to do: stop that program"),
+        None => format!("{taken}. What to do: stop the program that has it (ss -l{flag}np 'sport = :{port}')"),
     }
 }
 
@@ -250,12 +252,15 @@ fn explain(address: SocketAddr, error: &io::Error) -> ListenError {
     }
     ListenError::Failed(match error.kind() {
         io::ErrorKind::PermissionDenied => format!(
-            "port {port} may not be opened at {}: ports below 1024 need the capability CAP_NET_BIND_SERVICE \
-             (AmbientCapabilities=CAP_NET_BIND_SERVICE in a systemd unit), or use a higher listen port",
+            "port {port} may not be opened at {}: ports below 1024 need the capability CAP_NET_BIND_SERVICE. What to do: set \
+             AmbientCapabilities=CAP_NET_BIND_SERVICE in the systemd unit, or use a higher listen port",
             address.ip()
         ),
         io::ErrorKind::AddrNotAvailable => {
-            format!("port {port} cannot be opened at {}: this machine does not have that address", address.ip())
+            format!(
+                "port {port} cannot be opened at {}: this machine does not have that address. What to do: correct lb.bind",
+                address.ip()
+            )
         }
         _ => format!("port {port} cannot be opened at {}: {error}", address.ip()),
     })

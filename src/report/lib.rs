@@ -440,12 +440,26 @@ impl fmt::Display for OfferProblem {
                 write!(f, "cannot connect to application {app} at {address}: {reason}")
             }
             Self::Silent(app, address) => {
-                write!(f, "gets no answer from application {app} at {address}: is it busy, stopped or stuck?")
+                let remedy = "check whether it is busy, stopped or stuck";
+                write!(f, "gets no answer from application {app} at {address}. What to do: {remedy}")
             }
             Self::NotFetched(reason) => write!(f, "cannot fetch the applications of this node: {reason}"),
             Self::More(count) => write!(f, "has {count} more problems with the applications of this node"),
         }
     }
+}
+
+/// Lists errors without their remedies. Also returns the first remedy with its prefix, or "" if none has one.
+#[must_use]
+pub fn list_errors(errors: &[impl AsRef<str>]) -> (String, &str) {
+    let (mut reasons, mut remedy) = (Vec::new(), "");
+    for error in errors {
+        let error: &str = error.as_ref();
+        let (reason, rest) = error.split_at(error.find(crate::problem::REMEDY_PREFIX).unwrap_or(error.len()));
+        reasons.push(reason);
+        remedy = if remedy.is_empty() { rest } else { remedy };
+    }
+    (reasons.join("; "), remedy)
 }
 
 /// A text for people, perhaps from another machine. It has no control characters and at most 400
@@ -758,7 +772,8 @@ impl ProgramReport {
         };
         let left = self.next_start.map(|next| next.get().duration_since(now).unwrap_or_default().as_secs());
         let next = left.map_or_else(String::new, |left| format!(", next start in {left} s"));
-        Some(format!("{}{restarts}{next}", self.failure.as_ref()?))
+        let remedy = "read its log, and correct the program or its command";
+        Some(format!("{}{restarts}{next}. What to do: {remedy}", self.failure.as_ref()?))
     }
 }
 

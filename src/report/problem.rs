@@ -103,10 +103,15 @@ impl Kind {
     }
 }
 
+/// The text between a problem and its remedy.
+pub const REMEDY_PREFIX: &str = ". What to do: ";
+
 /// Something that the operator should look at. It is displayed as `TEXT` or `TEXT. What to do: REMEDY`.
 ///
 /// The text is one short sentence, and the remedy is another: at most 18 words each, apart from a quoted error.
 /// `tests/parts/docs/words.rs` checks that in each function that creates a problem.
+///
+/// An error that knows its remedy ends in the same form. Quote it last, and its remedy becomes that of the problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     subject: String,
@@ -125,10 +130,12 @@ impl Problem {
     /// kind and subject as before is the same problem, even if its text has changed.
     #[must_use]
     pub fn new(subject: impl fmt::Display, text: impl Into<String>) -> Self {
+        let whole = text.into();
+        let (text, remedy) = whole.split_once(REMEDY_PREFIX).map_or((&*whole, None), |(text, rest)| (text, Some(rest)));
         Self {
             subject: cut(subject.to_string()),
-            text: cut(text.into()),
-            remedy: None,
+            text: cut(text.to_owned()),
+            remedy: remedy.map(|remedy| cut(remedy.to_owned())),
             revision: 0,
             impact: None,
             reporter: None,
@@ -136,10 +143,10 @@ impl Problem {
         }
     }
 
-    /// Adds what the operator should do.
+    /// Adds what the operator should do, unless a quoted error has said it.
     #[must_use]
     pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
-        Self { remedy: Some(cut(remedy.into())), ..self }
+        Self { remedy: self.remedy.or_else(|| Some(cut(remedy.into()))), ..self }
     }
 
     /// Tells the affected backends about the problem.
@@ -204,7 +211,7 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.remedy {
-            Some(remedy) => write!(f, "{}. What to do: {remedy}", self.text),
+            Some(remedy) => write!(f, "{}{REMEDY_PREFIX}{remedy}", self.text),
             None => f.write_str(&self.text),
         }
     }
@@ -238,7 +245,7 @@ pub struct ProblemView {
     pub subject: String,
     /// The description of the problem.
     pub text: String,
-    /// The remedy. `None` if none is known, or if the text quotes an error that names its own remedy.
+    /// The remedy. `None` if none is known.
     pub remedy: Option<String>,
     /// When the node noticed it.
     pub since: Time,
@@ -512,6 +519,12 @@ mod tests {
 
     fn full(percent: u8) -> Problem {
         Problem::new("/var", format!("/var is {percent} % full")).with_remedy("free some space")
+    }
+
+    #[test]
+    fn quoted_error_brings_its_remedy() {
+        let problem = Problem::new("a", "a fails: it is full. What to do: free it").with_remedy("read the log");
+        assert_eq!((&*problem.text, problem.remedy.as_deref()), ("a fails: it is full", Some("free it")));
     }
 
     #[test]

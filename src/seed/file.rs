@@ -117,8 +117,8 @@ fn check_exists(root: &Path) -> Result<(), SeedError> {
         Err(error) if is_absent(&error) => {
             let root = root.display();
             let message = format_args!(
-                "the directory {root} does not exist on this machine: mount the disk that all machines share, or create the \
-                 folder (mkdir -p {root}) and let the user that scrimp runs as write to it"
+                "the directory {root} does not exist on this machine. What to do: mount the shared disk, or run \
+                 `mkdir -p {root}` and let scrimp's user write there"
             );
             Err(SeedError::new(SeedErrorKind::Missing, message))
         }
@@ -214,12 +214,14 @@ fn explain(operation: &str, path: &Path, error: &io::Error) -> SeedError {
             SeedErrorKind::Forbidden,
             "make the file system writable (for a systemd unit, add the directory to ReadWritePaths=)",
         ),
-        ErrorKind::NotADirectory | ErrorKind::IsADirectory => (
-            SeedErrorKind::Missing,
-            "there is a file in the place of a directory, or a directory in the place of a file; use another directory",
-        ),
+        ErrorKind::NotADirectory | ErrorKind::IsADirectory => {
+            (SeedErrorKind::Missing, "remove what is in the way, or use another directory")
+        }
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => (SeedErrorKind::Failing, "free some disk space"),
         _ => (SeedErrorKind::Failing, RETRIED),
     };
-    SeedError::new(kind, format_args!("cannot {operation} {}: {error}; {remedy}", path.display()))
+    // The remedy of a refused path does not fit a store.
+    let error = error.to_string();
+    let error = error.split(". What to do: ").next().unwrap_or_default();
+    SeedError::new(kind, format_args!("cannot {operation} {}: {error}. What to do: {remedy}", path.display()))
 }

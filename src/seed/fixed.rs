@@ -41,7 +41,9 @@ impl FixedStore {
         let unreachable = |problem: &str| {
             SeedError::new(
                 SeedErrorKind::Unreachable,
-                format_args!("cannot resolve the host name {name}: {problem}; check the spelling and the DNS"),
+                format_args!(
+                    "cannot resolve the host name {name}: {problem}. What to do: check the spelling and the DNS"
+                ),
             )
         };
         match timeout(RESOLVE_TIMEOUT, answer).await {

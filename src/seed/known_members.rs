@@ -126,7 +126,7 @@ impl Writer {
         }
         STATE_DIRECTORY.set(outcome.err().map(|error| {
             let path = self.file.path().display();
-            Problem::new(&path, format!("cannot write {path} ({error}), so this node needs its seeds after a reboot"))
+            Problem::new(&path, format!("cannot write {path}, so this node needs its seeds after a reboot: {error}"))
                 .with_remedy(
                     "let the user of scrimp write there, or set the variable STATE_DIRECTORY to another directory",
                 )

@@ -194,7 +194,7 @@ impl SeedStore {
             listing?.objects.into_iter().map(|stored| stored.object.node).partition(|name| name == node);
         removed.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))?;
         if own.is_empty() {
-            let message = "the store has accepted an object, but does not return it: allow listing and reading too";
+            let message = "the store has accepted an object, but does not return it. What to do: allow reading too";
             return Err(SeedError::new(SeedErrorKind::Failing, message));
         }
         Ok(others)
@@ -395,13 +395,14 @@ impl SeedError {
     }
 
     fn slow(limit: Duration) -> Self {
-        let message = format_args!("the seed store did not respond within {} s; {RETRIED}", limit.as_secs());
+        let message =
+            format_args!("the seed store did not respond within {} s. What to do: {RETRIED}", limit.as_secs());
         Self::new(SeedErrorKind::Slow, message)
     }
 }
 
-/// Part of messages about problems that may be temporary.
-const RETRIED: &str = "a running node retries by itself";
+/// The remedy for problems that may be temporary.
+const RETRIED: &str = "check the store if this lasts, since a running node retries by itself";
 
 /// Makes text from a store or its library safe for one line of a log: replaces control characters and cuts the text
 /// after `chars_max` characters.

@@ -257,8 +257,8 @@ impl Bucket {
         location.url.endpoint = location.url.endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
         let url = &location.url;
         let Some(region) = shared.region().cloned().or_else(|| default_region(url)) else {
-            let problem = "was not contacted: the bucket's region is unknown; add ?region=REGION to the seed's address \
-                           or set AWS_REGION; for a store that is not Amazon's, add ?endpoint=http://HOST:PORT";
+            let problem = "was not contacted: the bucket's region is unknown. What to do: add ?region=REGION to the \
+                           seed's address, or ?endpoint=http://HOST:PORT for a store that is not Amazon's";
             return Err(location.error(SeedErrorKind::Settings, problem));
         };
         let mut config = aws_sdk_s3::config::Builder::from(&shared)
@@ -316,7 +316,8 @@ impl Bucket {
         match timeout(OPERATION_TIMEOUT, read_body(response.body, bytes_max)).await {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
             Ok(Err(error)) => {
-                let problem = format!("closed the connection in the middle of a response; {RETRIED}; {error}");
+                let problem =
+                    format!("closed the connection in the middle of a response: {error}. What to do: {RETRIED}");
                 Err(self.location.error(SeedErrorKind::Failing, &problem))
             }
             Err(_) => Err(SeedError::slow(OPERATION_TIMEOUT)),
@@ -413,7 +414,9 @@ impl Location {
             SdkError::ServiceError(response) if !response.raw().status().is_success() => {
                 self.explain_response(operation, error)
             }
-            SdkError::ServiceError(_) | SdkError::ResponseError(_) => self.error(SeedErrorKind::Settings, NOT_S3),
+            SdkError::ServiceError(_) | SdkError::ResponseError(_) => {
+                self.error(SeedErrorKind::Settings, &format!("{NOT_S3}. What to do: {CHECK_ENDPOINT}"))
+            }
             _ => self.explain_no_response(operation, error),
         }
     }
@@ -422,17 +425,18 @@ impl Location {
     fn explain_response<E: ProvideErrorMetadata>(&self, operation: &str, error: &SdkError<E>) -> SeedError {
         let response = error.raw_response();
         let status = response.map_or(0, |response| response.status().as_u16());
-        let details =
-            format!("{} ({status}: {})", error.code().unwrap_or("error"), error.message().unwrap_or("no reason given"));
+        // A long message would push the remedy beyond the length limit of the error.
+        let message = crate::printable(error.message().unwrap_or("no reason given"), 200);
+        let details = format!("{} ({status}: {message})", error.code().unwrap_or("error"));
         let bucket = &self.url.bucket;
         match (error.code().unwrap_or_default(), status) {
             ("NoSuchBucket", _) => self.error(
                 SeedErrorKind::Missing,
-                &format!("has no bucket {bucket}; create it, or correct the name in the seed's address; {details}"),
+                &format!("has no bucket {bucket}: {details}. What to do: create it, or correct the seed's address"),
             ),
             ("RequestTimeTooSkewed" | "RequestExpired" | "RequestInTheFuture", _) => self.error(
                 SeedErrorKind::Clock,
-                &format!("refuses requests because this machine's clock is wrong; set it (is NTP running?); {details}"),
+                &format!("finds this machine's clock wrong: {details}. What to do: set the clock, and start NTP"),
             ),
             (
                 "InvalidAccessKeyId"
@@ -446,16 +450,19 @@ impl Location {
             | (_, 301) => {
                 let region =
                     response.and_then(|response| response.headers().get("x-amz-bucket-region")).unwrap_or("REGION");
-                let problem =
-                    format!("has the bucket in another region; add ?region={region} to the seed's address; {details}");
+                let problem = format!(
+                    "has the bucket in another region: {details}. What to do: add ?region={region} to the seed's address"
+                );
                 self.error(SeedErrorKind::Settings, &problem)
             }
             (_, 401 | 403) => self.error(SeedErrorKind::Forbidden, &self.missing_permission(operation, &details)),
             // A real S3 service always gives a reason.
             ("" | "NotFound", 400..=499) if error.message().is_none() => {
-                self.error(SeedErrorKind::Settings, &format!("{NOT_S3}; {details}"))
+                self.error(SeedErrorKind::Settings, &format!("{NOT_S3}: {details}. What to do: {CHECK_ENDPOINT}"))
             }
-            _ => self.error(SeedErrorKind::Failing, &format!("failed to {operation}; {RETRIED}; {details}")),
+            _ => {
+                self.error(SeedErrorKind::Failing, &format!("failed to {operation}: {details}. What to do: {RETRIED}"))
+            }
         }
     }
 
@@ -463,13 +470,13 @@ impl Location {
         let S3Url { bucket, prefix, .. } = &self.url;
         let directory = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         let hint = match operation {
-            "read" => "; without s3:ListBucket, S3 also refuses to read an object that does not exist",
+            "read" => " (without s3:ListBucket, S3 also refuses to read an object that does not exist)",
             _ => "",
         };
         format!(
-            "refused to {operation}: allow this machine s3:ListBucket on arn:aws:s3:::{bucket} and s3:GetObject (for a \
-             balancer also s3:PutObject and s3:DeleteObject) on arn:aws:s3:::{bucket}/{directory}clusters/*{hint}; \
-             {details}"
+            "refused to {operation}{hint}: {details}. What to do: allow this machine s3:ListBucket on \
+             arn:aws:s3:::{bucket} and s3:GetObject (for a balancer also s3:PutObject and s3:DeleteObject) on \
+             arn:aws:s3:::{bucket}/{directory}clusters/*"
         )
     }
 
@@ -480,9 +487,9 @@ impl Location {
         };
         let endpoint = match self.url.endpoint {
             Some(_) => "",
-            None => ", or, if they are for another store, add ?endpoint=http://HOST:PORT to the seed's address",
+            None => ", or add ?endpoint=http://HOST:PORT to the seed's address if they are for another store",
         };
-        format!("refused the credentials {source}; replace them{endpoint}; {details}")
+        format!("refused the credentials {source}: {details}. What to do: replace them{endpoint}")
     }
 
     /// Explains an error without a response: there were no credentials, or the store was not reached or too slow.
@@ -495,13 +502,10 @@ impl Location {
         let is_timeout = matches!(error, SdkError::TimeoutError(_))
             || matches!(error, SdkError::DispatchFailure(failure) if failure.is_timeout());
         if is_timeout && !chain.contains("connect") {
-            let problem = format!("took too long to {operation}; {RETRIED}; {cause}");
+            let problem = format!("took too long to {operation}: {cause}. What to do: {RETRIED}");
             return self.error(SeedErrorKind::Slow, &problem);
         }
-        let problem = format!(
-            "cannot be reached; check the endpoint, this machine's DNS and the network{}; {cause}",
-            connection_hint(&chain)
-        );
+        let problem = format!("cannot be reached: {cause}. What to do: {}", connection_hint(&chain));
         self.error(SeedErrorKind::Unreachable, &problem)
     }
 
@@ -509,19 +513,19 @@ impl Location {
         if let Some(file) = &self.url.credentials {
             let (file, profile) = (file.display(), self.url.profile.as_deref().unwrap_or("default"));
             return format!(
-                "was not contacted: no credentials in {file} (credentials= in the seed's address); check that {file} \
-                 exists, that the user that scrimp runs as may read it, and that it has aws_access_key_id and \
-                 aws_secret_access_key below [{profile}]; {cause}"
+                "was not contacted: no credentials in {file} (credentials= in the seed's address): {cause}. \
+                 What to do: check that {file} exists, is readable for scrimp, and has aws_access_key_id and \
+                 aws_secret_access_key below [{profile}]"
             );
         }
         // In this case the SDK's message lists every source that it tried and is too long to be useful.
         let is_long = cause.contains("no credentials found in chain");
-        let cause = if is_long { String::new() } else { format!("; {cause}") };
+        let cause = if is_long { String::new() } else { format!(": {cause}") };
         let profile = self.url.profile.as_ref().map(|profile| format!(" {profile}")).unwrap_or_default();
         format!(
             "was not contacted: no credentials were found in the environment, the AWS profile{profile} or this \
-             machine's role; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, give this machine a role, or add a file \
-             to the seed's address: ?credentials=/etc/scrimp/s3.credentials{cause}"
+             machine's role{cause}. What to do: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, give this machine a \
+             role, or add ?credentials=/etc/scrimp/s3.credentials to the seed's address"
         )
     }
 
@@ -532,18 +536,18 @@ impl Location {
     }
 }
 
-const NOT_S3: &str =
-    "sent a response that does not come from an S3 service; check the endpoint and any proxy in front of it";
+const NOT_S3: &str = "sent a response that does not come from an S3 service";
+const CHECK_ENDPOINT: &str = "check the endpoint and any proxy in front of it";
 
-/// Returns a hint about a likely error in the endpoint, found from words in the SDK's error messages.
+/// Returns the remedy for a store that cannot be reached, found from words in the SDK's error messages.
 fn connection_hint(messages: &str) -> &'static str {
     if messages.contains("invalidcontenttype") {
-        "; the server does not use TLS: write endpoint=http://…"
+        "write endpoint=http://…, because the server does not use TLS"
     } else if messages.contains("certificate") {
-        "; the server's certificate is not trusted: check this machine's clock and its ca-certificates package"
+        "check this machine's clock and its ca-certificates package, because the server's certificate is not trusted"
     } else if messages.contains("invalid http") || messages.contains("unexpected message") {
-        "; the server does not use plain HTTP: check the port, or write endpoint=https://…"
+        "check the port, or write endpoint=https://…, because the server does not use plain HTTP"
     } else {
-        ""
+        "check the endpoint, this machine's DNS and the network"
     }
 }

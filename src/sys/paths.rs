@@ -131,18 +131,21 @@ pub async fn connect(path: &Path) -> io::Result<UnixStream> {
     let (peer, real) = (stream.peer_cred()?, socket.path());
     if let Some((link, _)) = socket.link.as_ref().filter(|(_, maker)| *maker != Maker::User(peer.uid())) {
         return Err(refuse(format!(
-            "the link {} leads to {}, a socket of another user ({}): if that is the application, name the socket without \
-             the link",
+            "the link {} leads to {}, a socket of another user ({}). What to do: if that is the application, \
+             name the socket without the link",
             link.display(),
             real.display(),
             users::name_of(peer.uid())
         )));
     }
     if peer.pid().is_some_and(|id| is_node(id.cast_unsigned())) {
-        return Err(refuse(format!("{} is a socket of scrimp itself: name that of the application", real.display())));
+        return Err(refuse(format!(
+            "{} is a socket of scrimp itself. What to do: name that of the application",
+            real.display()
+        )));
     }
     if socket.link.is_none() && !socket.last.ancestors().any(|part| part.is(directory.metadata())) {
-        let text = "outside of its directory: if that is the application, name the socket without the link";
+        let text = "outside of its directory. What to do: if that is the application, name the socket without the link";
         return Err(refuse(format!("the link {} leads to {}, {text}", path.display(), real.display())));
     }
     Ok(stream)
@@ -303,7 +306,8 @@ impl Resolved {
                 Component::RootDir if self.floor.is_none() => self.last = Arc::new(Part::open(None, name.as_os_str())?),
                 Component::ParentDir if !is_at_floor => self.go_up()?,
                 Component::RootDir | Component::ParentDir => {
-                    let text = "is behind a link that is absolute or leaves the directory: put the file itself there";
+                    let text =
+                        "is behind a link that is absolute or leaves the directory. What to do: put the file there";
                     return Err(refuse(format!("{} {text}", path.display())));
                 }
                 Component::Normal(name) => {
@@ -366,7 +370,7 @@ impl Resolved {
     fn check_last(&self, path: &Path) -> io::Result<()> {
         // The files of /proc/self are readable by all, but show this process.
         if self.purpose == Purpose::Publish && self.metadata().len() == 0 && self.is_in_proc()? {
-            return Err(refuse(format!("{} leads into /proc: name a file of the site", path.display())));
+            return Err(refuse(format!("{} leads into /proc. What to do: name a file of the site", path.display())));
         }
         if self.purpose == Purpose::Write && self.metadata().is_dir() {
             self.check(&self.last, Mode::WOTH)
@@ -400,10 +404,11 @@ impl Resolved {
         let path = path.display();
         Err(refuse(match self.link.as_ref().filter(|_| !is_for_visitors) {
             Some((link, _)) => format!(
-                "the link {} leads to {path}, which is closed to other users: remove the link, or name the path without it",
+                "the link {} leads to {path}, which is closed to other users. What to do: remove the link, or \
+                 name the path without it",
                 link.display()
             ),
-            None => format!("{path} is closed to other users: if it is not secret, open it with `chmod o+rX`"),
+            None => format!("{path} is closed to other users. What to do: if it is not secret, run `chmod o+rX`"),
         }))
     }
 }

@@ -48,9 +48,9 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
     let shown = path.display();
     let failed = |error: std::io::Error| {
         let remedy = match error.kind() {
-            ErrorKind::NotFound => ": correct lb.certificate, or put the file there",
+            ErrorKind::NotFound => ". What to do: correct lb.certificate, or put the file there",
             ErrorKind::PermissionDenied => {
-                ": the user that scrimp runs as must be able to read it (with its group: chgrp scrimp, chmod 640)"
+                ". What to do: let scrimp's user read it (with its group: chgrp scrimp, chmod 640)"
             }
             _ => "",
         };

@@ -744,7 +744,7 @@ fn stopped_nginx_is_reported_and_starts_with_the_newest_file() {
     let mut place = Place::prepare();
     let lb = place.balancer("lb");
     let _a = place.backend("a", &["site.example"]);
-    await_problem(&lb, &["nginx is not running: start it (systemctl start nginx)"]);
+    await_problem(&lb, &["nginx is not running. What to do: start it (systemctl start nginx)"]);
     place.await_text(&lb, "the newest file is in place", |text| text.contains("# a\n"));
     // A reload of the balancer does not hide the problem.
     let renders = lb.metric("scrimp_generate_renders_total");

@@ -105,7 +105,7 @@ async fn node_with_other_key_stays_outside_and_learns_why() {
     let report = timeout(TIMEOUT, report).await.expect("the node reports the wrong key").unwrap().clone();
     assert!(report.alone);
     let outcome = &report.contacts[0].outcome;
-    assert!(outcome.contains(&format!("Or port {} belongs to another program", lb_address.port())), "{outcome}");
+    assert!(outcome.contains(&format!("or port {} belongs to another program", lb_address.port())), "{outcome}");
     assert!(lb.counters.dropped_unknown_key.get() > 0);
     let refused = || lb.counters.questions_refused.get() > 0;
     let counted = async {

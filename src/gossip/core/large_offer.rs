@@ -37,8 +37,9 @@ impl Core {
         peer.apps_delay = Some(REQUEST_BACKOFF.after(delay));
         let (addr, is_active) = (peer.addr, peer.state.0.is_active());
         if delay > OVERDUE_DELAY && peer.apps_error.is_none() {
-            peer.apps_error =
-                Some(format!("nothing arrives over TCP: allow TCP port {port} from the backends to the balancers"));
+            peer.apps_error = Some(format!(
+                "nothing arrives over TCP. What to do: allow TCP port {port} from the backends to the balancers"
+            ));
             self.send_feedback(node, false);
             self.schedule_publish(now);
         }

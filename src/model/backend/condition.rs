@@ -193,22 +193,28 @@ impl ConnectFailure {
     pub fn explain(self, from: IpAddr, to: SocketAddr) -> String {
         let port = to.port();
         match self {
-            Self::Refused if to.ip().is_loopback() => "connection refused: does it listen on that port?".to_owned(),
-            Self::Refused => "connection refused: does it listen on that address? (127.0.0.1 is not reachable from \
-                              other machines)"
+            Self::Refused if to.ip().is_loopback() => {
+                "connection refused. What to do: check that it listens on that port".to_owned()
+            }
+            Self::Refused => "connection refused. What to do: make it listen on that address, because other \
+                              machines cannot reach 127.0.0.1"
                 .to_owned(),
             Self::NoAnswer => {
                 let limit = CONNECT_PROBE_TIMEOUT.as_secs();
-                format!("no answer within {limit} s: a firewall drops the port: allow TCP {port} from {from}")
+                format!(
+                    "no answer within {limit} s: a firewall drops the port. What to do: allow TCP {port} from {from}"
+                )
             }
             Self::Unreachable => {
-                format!("unreachable: a firewall rejects the port, or a route is missing: allow TCP {port} from {from}")
+                format!("a firewall rejects the port, or a route is missing. What to do: allow TCP {port} from {from}")
             }
-            Self::Forbidden => format!("forbidden by the firewall of {from}: allow outgoing TCP to {to}"),
-            Self::Blocked => format!("a firewall blocks the port: allow TCP {port} from {from}"),
+            Self::Forbidden => format!("forbidden by the firewall of {from}. What to do: allow outgoing TCP to {to}"),
+            Self::Blocked => format!("a firewall blocks the port. What to do: allow TCP {port} from {from}"),
             Self::NoTunnel => format!("its node has no tunnel to {from}"),
             Self::Silent => {
-                "the connection opens, but the application answers nothing: is it busy, stopped or stuck?".to_owned()
+                "the connection opens, but the application answers nothing. What to do: check whether it is busy, \
+                 stopped or stuck"
+                    .to_owned()
             }
         }
     }

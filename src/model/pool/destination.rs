@@ -149,7 +149,7 @@ impl<'a> ClusterMap<'a> {
             return refuse(reason, CHOOSE_OWN_PORT);
         }
         if app.port == app.listen && self.balancers.contains(&ip) {
-            let reason = format!("{ip} is a balancer too, whose listen port {} is the application's own", app.listen);
+            let reason = format!("the application and the balancer on {ip} both need port {}", app.listen);
             return refuse(reason, CHOOSE_OWN_PORT);
         }
         Ok(Destination(SocketAddr::new(member.address.ip(), app.port.get())))

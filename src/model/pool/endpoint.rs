@@ -105,10 +105,10 @@ impl Unreachable {
     pub fn reason(&self) -> String {
         match self.failure {
             ConnectFailure::Refused if self.is_tunnelled => {
-                "connection refused at the other end of the tunnel: does it run?".to_owned()
+                "connection refused at the other end of the tunnel. What to do: check that it runs".to_owned()
             }
             ConnectFailure::NoAnswer if self.is_tunnelled => {
-                "no answer through the tunnel: is its machine or its network overloaded?".to_owned()
+                "no answer through the tunnel. What to do: check the load of its machine and its network".to_owned()
             }
             failure => failure.explain(self.from, self.address),
         }

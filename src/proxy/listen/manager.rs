@@ -246,11 +246,10 @@ impl Manager {
     fn alternative(&self, port: Port, transport: Transport) -> &'static str {
         let pools = self.pools.get();
         let mut routes = pools.routes.iter().filter(|route| route.listen == port && route.transport == transport);
-        let is_for_acme = routes.all(|route| route.https == AutoHttps::Copy) && !self.shared.tls.has_files();
-        if is_for_acme {
-            "set lb.https.mode = \"off\" and restart scrimp"
-        } else {
-            "give the application another listen port"
+        match (routes.all(|route| route.https == AutoHttps::Copy), self.shared.tls.has_files()) {
+            (true, false) => "set lb.https.mode = \"off\" and restart scrimp",
+            (true, true) => "remove lb.certificate to serve only HTTP",
+            (false, _) => "give the application another listen port",
         }
     }
 
@@ -320,7 +319,8 @@ impl Manager {
         if addresses.is_empty() && reasons.is_empty() {
             reasons.push("this machine supports none of the addresses in lb.bind".to_owned());
         }
-        let error = (!reasons.is_empty()).then(|| reasons.join("; "));
+        // IPv4 and IPv6 mostly fail for the same reason.
+        let error = reasons.into_iter().next();
         ListenReport { port, transport: transport.as_str().to_owned(), addresses, error }
     }
 }

@@ -323,14 +323,13 @@ fn port_of_another_program_is_logged() {
     let origin = Origin::http_line("web");
     let lb = cluster.balancer("lb", "");
     let backend = cluster.backend("a", &[&format!("web:{},listen={}", origin.port(), at.port())]);
-    let taken =
-        format!(" WARN port {0} (http) is not open everywhere: port {0} is taken at {1} by ", at.port(), at.ip());
-    wait_line(&lb, &[&taken, &format!("(process {}): stop that program", std::process::id())]);
+    let taken = format!(" WARN port {0} is taken at {1} by ", at.port(), at.ip());
+    wait_line(&lb, &[&taken, &format!("(process {}). What to do: stop that program", std::process::id())]);
     let refused = format!("balancer lb refuses application web: its port {} is not open there", at.port());
     eventually("the backend knows it", || backend.problems().contains(&refused));
     let metric = || lb.metric("scrimp_problems{kind=\"listen-port\"}");
     assert_eq!(metric(), Some(1.0));
-    assert_eq!(lb.json("/v1/events").to_string().matches("is not open everywhere").count(), 1);
+    assert_eq!(lb.json("/v1/events").to_string().matches(" is taken at ").count(), 1);
     drop(program);
     lb.signal(Signal::HUP);
     wait_line(&lb, &[&format!(" INFO port {} is open now", at.port())]);

@@ -115,7 +115,7 @@ fn balancers_with_each_others_listen_port_make_no_loop() {
         let expected =
             ["db", "dns", "web"].map(|app| format!("application {app} of {host}-apps is not served in full"));
         expected.iter().for_each(|text| drop(lb.wait_problem(&[text])));
-        lb.wait_problem(&["is a balancer too", "choose another `listen` or `port`"]);
+        lb.wait_problem(&["both need port", "choose another `listen` or `port`"]);
     }
 }
 

@@ -64,7 +64,7 @@ fn kill_program(via: Via) {
     let problem = site.backend.wait_problem(&["sh exited with status 137 (signal 9)"]);
     // The status counts down. The log has the whole pause.
     let ends = [", next start in 1 s", ", next start in 0 s", ", started again once"];
-    assert!(ends.iter().any(|end| problem.ends_with(end)), "{problem}");
+    assert!(ends.iter().any(|end| problem.contains(&format!("{end}. What to do: "))), "{problem}");
     eventually("the log names the pause", || site.backend.log().contains("(signal 9), next start in 1 s"));
     eventually("the program runs again", || pid(&site.backend).is_some());
     site.balancers[0].wait_ready_backends("web", 1);
@@ -182,7 +182,7 @@ fn failed_restart_changes_nothing() {
     let (status, text) = site.run(&["restart", "--deadline", "3s"]);
     let reason = "nothing has changed: web does not answer within 3s: cannot connect to 127.0.0.1:";
     assert!(status == 1 && text.contains(reason), "{status} {text}");
-    assert!(text.contains("must listen at the port in the variable PORT"), "{text}");
+    assert!(text.contains("listen at the port in the variable PORT"), "{text}");
     assert_eq!(pid(&site.backend), old);
     traffic.wait_for(50);
     traffic.stop([&site.application]).check_all_answered();

@@ -106,7 +106,7 @@ fn running_cluster_survives_s3_outage() {
 
     server.stop();
     let client = Client::start(listen);
-    let status = wait_status(&first, "fails:", NEXT_READ);
+    let status = wait_status(&first, "fails (", NEXT_READ);
     for words in [server.endpoint().as_str(), "cannot be reached", "last answer 20"] {
         assert!(status.contains(words), "{words} is not in: {status}");
     }
@@ -121,7 +121,7 @@ fn running_cluster_survives_s3_outage() {
     // A node that knows only the bucket cannot join, and its status says why.
     let newcomer = cluster.backend("web-4", &[&spec]);
     let status = wait_status(&newcomer, "this node is alone", NEXT_READ);
-    for words in ["fails:", &server.endpoint(), "cannot be reached", "it has never answered"] {
+    for words in ["fails (", &server.endpoint(), "cannot be reached", "it has never answered"] {
         assert!(status.contains(words), "{words} is not in: {status}");
     }
     for node in [&first, &second, &staying] {
@@ -210,7 +210,7 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
             bucket.keys(prefix) == [object.clone()]
         });
         wait_within(NEXT_READ, "the status has no seed store problem", &balancer, || {
-            !status(&balancer).contains("fails:")
+            !status(&balancer).contains("fails (")
         });
         assert!(balancer.end().success());
     };

@@ -240,7 +240,7 @@ fn balancer_with_closed_port_80_is_not_ready() {
     wait_readiness(b, "ready");
 
     close_port_80(&lab, "b");
-    wait_readiness(b, "the other balancers cannot reach it: open TCP port 80 of 203.0.113.2");
+    wait_readiness(b, "the other balancers cannot reach it. What to do: open TCP port 80 of 203.0.113.2");
     b.wait_problem(&["open TCP port 80 of 203.0.113.2"]);
     a.wait_problem(&["balancer b does not answer", "open TCP port 80 of 203.0.113.2"]);
     assert_eq!(readiness(a), "ready");
@@ -263,7 +263,7 @@ fn balancers_that_do_not_reach_each_other_stay_ready() {
     });
     // Each has had the other's result for a while when `a` notices that only its own port is still closed.
     lab.filter("b", &[]);
-    wait_readiness(lab.node("a"), "the other balancers cannot reach it: open TCP port 80 of 203.0.113.1");
+    wait_readiness(lab.node("a"), "the other balancers cannot reach it. What to do: open TCP port 80 of 203.0.113.1");
     assert_eq!(readiness(lab.node("b")), "ready");
     assert!(!lab.node("b").log().contains("cannot reach it"), "{}", lab.node("b").log());
 }
@@ -304,7 +304,7 @@ fn public_address_comes_from_the_interfaces_or_the_cloud() {
     // No address leads to `b`, so it names the first one that `a` has not reached.
     let b = lab.node("b");
     b.wait_problem(&["finds no public address"]);
-    wait_readiness(b, "it has no public address: set lb.public-addresses");
+    wait_readiness(b, "it has no public address. What to do: set lb.public-addresses");
     lab.ip(
         "b",
         "address add 2001:db8::2/64 dev eth0 nodad\naddress add 2001:db8::1/64 dev eth0 nodad preferred_lft 0\n",

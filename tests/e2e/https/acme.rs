@@ -515,6 +515,19 @@ fn port_443_that_is_taken_while_nginx_is_stopped_leaves_the_file() {
 }
 
 #[test]
+#[ignore = "needs nginx"]
+fn taken_port_443_is_named_for_certificate_files_behind_nginx() {
+    support::require::sandbox();
+    let (cluster, nginx, authority) = (Cluster::new(), Nginx::start(), Authority::new());
+    let (_free, origin) = (take_port_443(cluster.ip), Origin::http_line("origin"));
+    let files = support::tls::setting(&authority.site("shop", &["shop.test"]).files);
+    let config = nginx.config(TemplateSource::Nginx);
+    let lb = cluster.balancer("lb", &support::site::generate_mode("nginx", &config, &files));
+    let _backend = cluster.backend("one", &[&format!("web:{},domain=shop.test", origin.port())]);
+    lb.wait_problem(&["What to do: see its error log", "which program has port 443"]);
+}
+
+#[test]
 #[ignore = "needs pebble and haproxy"]
 fn own_frontend_on_port_443_keeps_a_site_on_http_behind_haproxy() {
     let ((cluster, pebble), mut haproxy) = (cluster(&[], &[]), Haproxy::prepare());

@@ -77,8 +77,10 @@ fn problems_and_remedies_are_one_short_sentence() {
     for (file, code) in sources() {
         let declares = |function: &&str| function.contains("Problem::new(") || function.contains(".with_remedy(");
         for text in code.split(" fn ").flat_map(|part| part.split("\nfn ")).filter(declares).flat_map(literals) {
-            let words = text.split(' ').count();
-            if words > WORDS_MAX || [". ", "? ", "; "].iter().any(|end| text.contains(end)) {
+            let is_long = |part: &str| {
+                part.split(' ').count() > WORDS_MAX || [". ", "? ", "; "].iter().any(|end| part.contains(end))
+            };
+            if text.split(". What to do: ").any(is_long) {
                 found.push(format!("src/{file}: write one sentence of at most {WORDS_MAX} words: {text}"));
             }
             checked += 1;

@@ -204,11 +204,11 @@ fn application_on_its_listen_port_is_refused_beside_a_balancer() {
         let mut nodes = vec![balancer(7, "10.0.0.1"), balancer(0, me)];
         nodes.extend(offers.clone());
         let pools = pools(&nodes);
-        let own: Vec<String> = refused(&pools).into_iter().filter(|text| text.contains("a balancer too")).collect();
+        let own: Vec<String> = refused(&pools).into_iter().filter(|text| text.contains("both need port")).collect();
         assert_eq!(
             own,
             [("db", 5432), ("other", 5353), ("web", 8080)].map(|(app, port)| format!(
-                "1 {app}: 10.0.0.1 is a balancer too, whose listen port {port} is the application's own"
+                "1 {app}: the application and the balancer on 10.0.0.1 both need port {port}"
             ))
         );
         let destinations = pools.endpoints.keys().map(|(app, address)| format!("{app} {address}"));

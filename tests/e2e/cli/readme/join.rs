@@ -106,7 +106,7 @@ fn join_names_what_is_in_the_way() {
     machines.start(WEB, &format!("env {} {line} {app}", clock.join(" ")));
     let log = || fs::read_to_string(machines.log(WEB)).unwrap_or_default();
     eventually_within(PATIENCE, "the closed port is named", log, || {
-        log().contains("it answers over TCP but not over UDP: allow UDP port 7377").then_some(())
+        log().contains("it answers over TCP but not over UDP. What to do: allow UDP port 7377").then_some(())
     });
     assert!(log().contains("the clock of this machine is 60 min behind that of the balancer"));
     let configured = "/etc/scrimp/scrimp.toml exists, so this machine is configured already";

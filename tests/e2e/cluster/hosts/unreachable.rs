@@ -41,7 +41,7 @@ fn firewalled_application_delays_no_request() {
     }
     promise::time("the first four requests behind a firewall", began.elapsed(), Duration::from_secs(10));
     let (address, lb) = (lab.at("web1", APP_PORT), lab.address("lb"));
-    let cause = format!("no answer within 2 s: a firewall drops the port: allow TCP {APP_PORT} from {lb}");
+    let cause = format!("no answer within 2 s: a firewall drops the port. What to do: allow TCP {APP_PORT} from {lb}");
     wait_named(&lab, "lb", &[&format!("cannot connect to web of web1 at {address}: {cause}")]);
     wait_named(&lab, "web1", &[&format!("balancer lb cannot connect to application web at {address}: {cause}")]);
     let apps = lab.node("lb").json("/v1/apps").to_string();
@@ -85,7 +85,11 @@ fn application_on_another_port_is_named() {
     lab.start("lb", "lb", &[]);
     lab.start("web", "backend", &["--app", &format!("web:{APP_PORT}")]);
     let address = lab.at("web", APP_PORT);
-    wait_named(&lab, "web", &[&format!("{address}: connection refused: does it run, and is its port {APP_PORT}?")]);
+    wait_named(
+        &lab,
+        "web",
+        &[&format!("{address}: connection refused. What to do: check that it runs, and that its port is {APP_PORT}")],
+    );
     wait_named(&lab, "lb", &["application web on port 80 has no ready backend"]);
     let _application = lab.inside("web", || TcpListener::bind(lab.any(APP_PORT)).unwrap());
     wait_well(&lab, "web");
