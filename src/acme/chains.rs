@@ -73,7 +73,7 @@ pub enum ChainError {
 
 /// The certificate of each name. Certificates from any source can be added: the key must be derived from the cluster's,
 /// and the newest certificate stays.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(super) struct Chains {
     /// The keys in use. The first ones are for new certificates.
     keys: Vec<Arc<Keys>>,
@@ -106,13 +106,7 @@ impl fmt::Debug for Chains {
 
 impl Chains {
     pub(super) fn new(keys: Vec<Arc<Keys>>) -> Self {
-        Self {
-            keys,
-            deleted_keys: Vec::new(),
-            all: BTreeMap::new(),
-            replaced: BTreeMap::new(),
-            revoked: BTreeSet::new(),
-        }
+        Self { keys, ..Self::default() }
     }
 
     /// Replaces the keys. Existing certificates stay in use.

@@ -210,7 +210,7 @@ impl Https {
 
     /// Starts the tasks that the schedule asks for, and publishes their results.
     async fn manage(&self, mut sources: Sources, tasks: &mut JoinSet<Done>) {
-        let (mut core, mut rotation) = (Core::new(), Rotation::default());
+        let (mut core, mut rotation) = (Core::default(), Rotation::default());
         let (mut redirects, mut had_conflict) = (Redirects::default(), false);
         let mut chains = self.chains.subscribe();
         chains.mark_changed();

@@ -146,10 +146,10 @@ fn is_public(name: &Hostname) -> bool {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::{Instant, SystemTime};
+    use std::time::Instant;
 
     use scrimp_model::app::{App, AppState, Offer, Protocol};
-    use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+    use scrimp_model::member::{Member, NodeId, Reach, Role, Roster};
     use scrimp_model::name::Port;
     use scrimp_model::pass::{IssuedName, Origin, Pass};
     use scrimp_model::pool::{Allow, AllowRule, PoolInputs, PoolSettings};
@@ -177,18 +177,12 @@ mod tests {
 
     fn pools_of(id: NodeId, pass: Option<Arc<Pass>>, apps: Vec<(App, AppState)>, allow: Allow) -> Pools {
         let member = Member {
-            id,
             name: Some("web".parse().unwrap()),
             role: Some(Role::Backend),
-            address: ([10, 0, 0, 1], 7377).into(),
-            state: MemberState::Alive,
-            since: SystemTime::UNIX_EPOCH,
             reach: Reach::Answers,
-            is_stopping: false,
-            deploys: Default::default(),
             pass,
-            is_behind_nat: false,
             offer: Some(Arc::new(Offer { apps })),
+            ..Member::new(id, ([10, 0, 0, 1], 7377).into())
         };
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: vec![member] };
         Pools::default().next(

@@ -48,7 +48,7 @@ const ERRORS_MAX: u32 = 16;
 pub(super) type Window = (SystemTime, SystemTime);
 
 /// The reason why an order has failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct OrderError {
     pub(super) reason: Reason,
     /// The minimum delay before a retry, usually the CA's `Retry-After`.
@@ -84,14 +84,7 @@ struct Progress {
 
 impl OrderError {
     pub(super) fn new(reason: impl Into<String>) -> Self {
-        Self {
-            reason: Reason::new(reason),
-            retry_after: None,
-            is_outage: false,
-            is_of_provider: false,
-            unfinished: None,
-            manual_step: None,
-        }
+        Self { reason: Reason::new(reason), ..Self::default() }
     }
 
     /// Adds what the user should do.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// One sentence that says what is wrong, and perhaps one that says what to do. Both are cut and cleaned, because they may
 /// quote a CA or another balancer.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Reason {
     text: Remark,
     remedy: Option<Remark>,

@@ -107,7 +107,7 @@ fn entries(others: &Others) -> impl Iterator<Item = &Entry> {
 }
 
 /// The scheduler: the state of all names and balancers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Core {
     names: BTreeMap<CertificateName, Name>,
     me: NodeId,
@@ -128,21 +128,6 @@ pub(super) struct Core {
 }
 
 impl Core {
-    pub(super) fn new() -> Self {
-        Self {
-            names: BTreeMap::new(),
-            me: NodeId(0),
-            balancers: BTreeMap::new(),
-            owners: Vec::new(),
-            others: Arc::default(),
-            no_https: false,
-            may_order: false,
-            quota: Quota::default(),
-            outage: None,
-            date_requested: None,
-        }
-    }
-
     /// Sets whether orders may begin.
     pub(super) fn set_may_order(&mut self, may_order: bool) {
         self.may_order = may_order;

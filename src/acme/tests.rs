@@ -10,7 +10,7 @@ use rcgen::{CertificateParams, KeyPair};
 use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::Documents;
 use scrimp_model::key::ClusterKey;
-use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_shared::Reader as _;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -90,7 +90,7 @@ impl Balancer {
         let written = inbox.chains.get();
         Self {
             id: NodeId(id),
-            core: Core::new(),
+            core: Core::default(),
             inbox,
             ca_date: None,
             error: 0,
@@ -121,20 +121,8 @@ fn secs(count: u64) -> Duration {
 }
 
 fn roster(me: NodeId, count: usize) -> Roster {
-    let member = |id: usize| Member {
-        id: NodeId(id as u64 + 1),
-        name: None,
-        role: Some(Role::Balancer),
-        address: ([10, 0, 0, 1], 7377).into(),
-        state: MemberState::Alive,
-        since: UNIX_EPOCH,
-        reach: Reach::Unknown,
-        is_stopping: false,
-        deploys: Default::default(),
-        pass: None,
-        is_behind_nat: false,
-        offer: None,
-    };
+    let address = ([10, 0, 0, 1], 7377).into();
+    let member = |id: usize| Member { role: Some(Role::Balancer), ..Member::new(NodeId(id as u64 + 1), address) };
     Roster { cluster: "test".parse().unwrap(), me, members: (0..count).map(member).collect() }
 }
 

@@ -355,10 +355,10 @@ fn certificate(certificates: &[CertificateReport], host: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Instant, SystemTime};
+    use std::time::Instant;
 
     use scrimp_model::app::{App, AppState, Offer, Protocol};
-    use scrimp_model::member::{MemberState, NodeId, Reach, Role};
+    use scrimp_model::member::{NodeId, Role};
     use scrimp_model::pool::PoolInputs;
 
     use super::*;
@@ -373,18 +373,10 @@ mod tests {
     /// Returns the pools of a balancer with one backend, which offers these applications.
     fn pools(apps: impl IntoIterator<Item = App>) -> Pools {
         let backend = Member {
-            id: NodeId(2),
             name: Some("w1".parse().unwrap()),
             role: Some(Role::Backend),
-            address: ([10, 0, 0, 2], 7377).into(),
-            state: MemberState::Alive,
-            since: SystemTime::UNIX_EPOCH,
-            reach: Reach::Unknown,
-            is_stopping: false,
-            deploys: Default::default(),
-            pass: None,
-            is_behind_nat: false,
             offer: Some(Arc::new(Offer { apps: apps.into_iter().map(|app| (app, AppState::Ready)).collect() })),
+            ..Member::new(NodeId(2), ([10, 0, 0, 2], 7377).into())
         };
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members: vec![backend] };
         Pools::default().next(&roster, &PoolInputs::default(), Instant::now())

@@ -59,27 +59,12 @@ pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Pr
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
-    use scrimp_model::member::{Member, MemberState, NodeId, Reach};
+    use scrimp_model::member::{Member, NodeId};
 
     use super::*;
 
     fn member(id: u64, address: &str) -> Member {
-        Member {
-            id: NodeId(id),
-            name: None,
-            role: None,
-            address: address.parse().unwrap(),
-            state: MemberState::Alive,
-            since: SystemTime::UNIX_EPOCH,
-            reach: Reach::Unknown,
-            is_stopping: false,
-            deploys: Default::default(),
-            pass: None,
-            is_behind_nat: false,
-            offer: None,
-        }
+        Member::new(NodeId(id), address.parse().unwrap())
     }
 
     /// Returns what the status says about a fixed address.

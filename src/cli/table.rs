@@ -576,7 +576,22 @@ mod tests {
         }
     }
 
-    fn backend(node: &str, reason: Option<&str>) -> BackendView {
+    pub(super) fn web(backends: Vec<BackendView>) -> AppView {
+        AppView {
+            clients: None,
+            domains_hidden: false,
+            name: "web".into(),
+            protocol: "http".into(),
+            listen: 80,
+            https: false,
+            domains: Vec::new(),
+            path: "/".into(),
+            more_paths: Vec::new(),
+            backends,
+        }
+    }
+
+    pub(super) fn backend(node: &str, reason: Option<&str>) -> BackendView {
         BackendView {
             node: node.into(),
             address: "10.0.0.2:8080".into(),
@@ -643,16 +658,10 @@ mod tests {
         let draining = BackendView { state: "draining".into(), since, ..backend("d", Some("it gets no new requests")) };
         let view = AppsView {
             apps: vec![AppView {
-                clients: None,
-                domains_hidden: false,
-                name: "web".into(),
-                protocol: "http".into(),
-                listen: 80,
                 https: true,
                 domains: (0..30).map(|i| format!("d{i}.example.com")).collect(),
                 path: "/api".into(),
-                more_paths: Vec::new(),
-                backends: vec![backend("a", reason), backend("b", None), backend("c", reason), draining],
+                ..web(vec![backend("a", reason), backend("b", None), backend("c", reason), draining])
             }],
         };
         let text = apps(&view, now(), 100);
@@ -692,18 +701,6 @@ mod tests {
         ");
 
         let backend = |node: &str, address: &str| BackendView { address: address.into(), ..backend(node, None) };
-        let app = |backends| AppView {
-            clients: None,
-            domains_hidden: false,
-            name: "web".into(),
-            protocol: "http".into(),
-            listen: 80,
-            https: false,
-            domains: Vec::new(),
-            path: "/".into(),
-            more_paths: Vec::new(),
-            backends,
-        };
         let uncounted = BackendView {
             recent_failures: None,
             recent_errors: None,
@@ -711,7 +708,7 @@ mod tests {
             weight: 50,
             ..backend("web.example", "10.0.12.2:8080")
         };
-        let view = AppsView { apps: vec![app(vec![backend(&name(1), "10.0.12.1:8080"), uncounted])] };
+        let view = AppsView { apps: vec![web(vec![backend(&name(1), "10.0.12.1:8080"), uncounted])] };
         insta::assert_snapshot!(apps(&view, now(), 80), @"
         web: http on port 80 for any host
           NODE          ADDRESS         VIA     STATE  FOR   WEIGHT  ACTIVE  REQUESTS
@@ -721,7 +718,7 @@ mod tests {
           web           10.0.12.2:8080  direct  ready  -         50       -         -
                     -         -
         ");
-        let view = AppsView { apps: vec![app(vec![backend(&name(1), long)])] };
+        let view = AppsView { apps: vec![web(vec![backend(&name(1), long)])] };
         let text = apps(&view, now(), 80);
         assert!(text.lines().all(|line| line.len() <= 80) && text.contains(long) && text.contains("12034"), "{text}");
     }

@@ -2,10 +2,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use scrimp_model::app::{App, AppState, Offer};
-use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::pool::{Allow, AllowRule, PoolInputs, PoolSettings, Pools};
 
 /// The address of the sample backend (RFC 5737).
@@ -14,18 +14,10 @@ const BACKEND: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 /// Returns the pools for one ready backend that offers `app`.
 pub(crate) fn pools(app: &App, now: Instant) -> Pools {
     let member = Member {
-        id: NodeId(1),
         name: "sample".parse().ok(),
         role: Some(Role::Backend),
-        address: SocketAddr::from((BACKEND, 1)),
-        state: MemberState::Alive,
-        since: SystemTime::UNIX_EPOCH,
-        reach: Reach::Unknown,
-        is_stopping: false,
-        deploys: Default::default(),
-        pass: None,
-        is_behind_nat: false,
         offer: Some(Arc::new(Offer { apps: vec![(app.clone(), AppState::Ready)] })),
+        ..Member::new(NodeId(1), SocketAddr::from((BACKEND, 1)))
     };
     let Ok(cluster) = "sample".parse() else { return Pools::default() };
     let roster = Roster { cluster, me: NodeId(0), members: [member].into() };

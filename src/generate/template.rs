@@ -286,8 +286,6 @@ impl Model {
                 ..LbModel::new(&LbSettings::default())
             },
             restricted_pools: vec![restricted],
-            guarded_pools: Vec::new(),
-            shared: Shared::default(),
             pools: vec![
                 sample_pool("scrimp-443-web-0", "http", "http"),
                 sample_pool("scrimp-443-shop-0", "http", "https"),
@@ -297,7 +295,6 @@ impl Model {
             protocols: BTreeSet::from(["http", "https", "tls", "udp"]),
             backend_tls: BackendTlsModel { verify: true, ca: "/authorities.pem".to_owned() },
             thumbprint: "thumb".to_owned(),
-            ready: ReadyModel::new(Address::default(), None),
             path_maps: vec![PathMap {
                 number: 1,
                 rules: vec![PathRule { pattern: "^/rpc/".to_owned(), path: "/rpc".to_owned() }],
@@ -312,6 +309,7 @@ impl Model {
             udp: vec![stream(53, "scrimp-53-dns-0"), stream(54, "")],
             names_bucket_bytes: 128,
             stream_names_bucket_bytes: 128,
+            ..Self::empty_sample()
         }
     }
 }

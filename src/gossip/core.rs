@@ -369,18 +369,8 @@ impl Core {
         random_seed: u64,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(random_seed);
-        let record = Record {
-            node: settings.identity.node,
-            version: 1,
-            name: keyring.credentials.pass.node.name.clone(),
-            role: settings.role,
-            presence: Presence::Staying,
-            other_address: None,
-            holder: Holder::of(&keyring),
-            deploys: Deploys::default(),
-            states: Vec::new(),
-            apps: Apps::Inline(Vec::new()),
-        };
+        let (node, name) = (settings.identity.node, keyring.credentials.pass.node.name.clone());
+        let record = Record { version: 1, holder: Holder::of(&keyring), ..Record::new(node, name, settings.role) };
         let mut core = Self {
             foca: Foca::new(settings.identity, foca_config(|_| true), StdRng::from_rng(&mut rng), Codec),
             runtime: AccumulatingRuntime::new(),

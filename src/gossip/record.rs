@@ -90,6 +90,22 @@ pub(crate) enum Apps {
 }
 
 impl Record {
+    /// Creates version 0 of the record of a node that stays and has no applications.
+    pub(crate) fn new(node: NodeId, name: NodeName, role: Role) -> Self {
+        Self {
+            node,
+            version: 0,
+            name,
+            role,
+            presence: Presence::Staying,
+            other_address: None,
+            holder: None,
+            deploys: Deploys::default(),
+            states: Vec::new(),
+            apps: Apps::Inline(Vec::new()),
+        }
+    }
+
     /// Encodes the record for a datagram. Replaces the applications by their digest if they do not fit.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let whole = postcard_bytes(self);
@@ -209,16 +225,10 @@ mod tests {
 
     fn record(apps: Vec<App>) -> Record {
         Record {
-            node: NodeId(7),
             version: 3,
-            name: "web-1".parse().unwrap(),
-            role: Role::Backend,
-            presence: Presence::Staying,
-            other_address: None,
-            holder: None,
-            deploys: Deploys::default(),
             states: vec![AppState::Ready; apps.len()],
             apps: Apps::Inline(apps),
+            ..Record::new(NodeId(7), "web-1".parse().unwrap(), Role::Backend)
         }
     }
 

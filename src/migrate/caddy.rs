@@ -59,7 +59,7 @@ pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
 }
 
 /// Reports a value that was not translated exactly, with its path in the JSON.
-fn list(plan: &mut Plan, json: &Json, message: impl Into<String>) {
+pub(super) fn list(plan: &mut Plan, json: &Json, message: impl Into<String>) {
     plan.notes.list(&json.position, &json.setting(), message);
 }
 

@@ -5,6 +5,7 @@ use scrimp_model::name::{DomainPattern, Port};
 
 use super::MigrateError;
 use super::backend::{Backend, Host};
+use super::caddy::list;
 use super::json::Json;
 use super::notes::{UNKNOWN, shown};
 use super::plan::{HTTP, Origin, Plan, Setting};
@@ -20,10 +21,6 @@ pub(super) fn is_known(json: &Json) -> bool {
     ["lb", "provider", "backend-config", "load-balancer-config", "application-port"]
         .iter()
         .any(|key| json.get(key).is_some())
-}
-
-fn list(plan: &mut Plan, json: &Json, message: impl Into<String>) {
-    plan.notes.list(&json.position, &json.setting(), message);
 }
 
 pub(super) fn read(documents: &[Json], plan: &mut Plan) -> Result<(), MigrateError> {

@@ -17,6 +17,25 @@
 //!
 //! This crate does no I/O. The current time is an argument.
 
+/// Implements the conversions that `#[serde(try_from = "String", into = "String")]` needs, with the type's `FromStr`
+/// and `Display`. `FromStr` must be in scope.
+macro_rules! string_conversions {
+    ($name:ident) => {
+        impl TryFrom<String> for $name {
+            type Error = <Self as FromStr>::Err;
+            fn try_from(text: String) -> Result<Self, Self::Error> {
+                text.parse()
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(value: $name) -> Self {
+                value.to_string()
+            }
+        }
+    };
+}
+
 pub mod alert;
 pub mod app;
 pub mod backend;

@@ -14,7 +14,7 @@ use crate::name::{ClusterName, NodeName};
 use crate::pass::Pass;
 
 /// Identifies one run of a node. Random, and new at each start.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
 impl fmt::Display for NodeId {
@@ -138,6 +138,25 @@ pub struct Member {
 }
 
 impl Member {
+    /// Creates a member that is alive, and of which only the address is known.
+    #[must_use]
+    pub fn new(id: NodeId, address: SocketAddr) -> Self {
+        Self {
+            id,
+            name: None,
+            role: None,
+            address,
+            state: MemberState::Alive,
+            since: SystemTime::UNIX_EPOCH,
+            reach: Reach::Unknown,
+            is_stopping: false,
+            deploys: Deploys::default(),
+            pass: None,
+            is_behind_nat: false,
+            offer: None,
+        }
+    }
+
     /// Whether its pass allows only certain domains. Other sites do not trust such a backend.
     #[must_use]
     pub fn is_limited(&self) -> bool {
@@ -203,29 +222,17 @@ mod testing {
         pub fn of_one(backend: SocketAddr, protocol: Protocol, listen: Port, reach: Reach) -> Self {
             let app = App::new("web".parse().unwrap(), protocol, Port::new(backend.port()).unwrap(), listen);
             let member = Member {
-                id: NodeId(1),
                 name: Some("n1".parse().unwrap()),
                 role: Some(Role::Backend),
-                address: SocketAddr::new(backend.ip(), 7377),
-                state: MemberState::Alive,
-                since: SystemTime::UNIX_EPOCH,
                 reach,
-                is_stopping: false,
-                deploys: Deploys::default(),
-                pass: None,
-                is_behind_nat: false,
                 offer: Some(Arc::new(Offer { apps: vec![(app, AppState::Ready)] })),
+                ..Member::new(NodeId(1), SocketAddr::new(backend.ip(), 7377))
             };
             let beside = if backend.ip().is_loopback() { [127, 0, 0, 99] } else { [10, 0, 0, 99] };
             let me = Member {
-                id: NodeId(0),
                 name: Some("lb".parse().unwrap()),
                 role: Some(Role::Balancer),
-                address: SocketAddr::from((beside, 7377)),
-                reach: Reach::Unknown,
-                is_stopping: false,
-                offer: None,
-                ..member.clone()
+                ..Member::new(NodeId(0), SocketAddr::from((beside, 7377)))
             };
             Self { cluster: "test".parse().unwrap(), me: me.id, members: vec![me, member] }
         }

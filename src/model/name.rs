@@ -55,18 +55,7 @@ macro_rules! checked_word {
             }
         }
 
-        impl TryFrom<String> for $name {
-            type Error = NameError;
-            fn try_from(text: String) -> Result<Self, NameError> {
-                text.parse()
-            }
-        }
-
-        impl From<$name> for String {
-            fn from(word: $name) -> Self {
-                word.0.into()
-            }
-        }
+        string_conversions!($name);
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -109,6 +98,12 @@ checked_word!(
     is_path_prefix,
     "start with / and use A-Z, a-z, 0-9, _ - . ~ in its segments, without //, /./ or /../, at most 256 bytes"
 );
+
+impl Default for PathPrefix {
+    fn default() -> Self {
+        Self::root()
+    }
+}
 
 impl PathPrefix {
     /// Returns `/`, which covers every path.
@@ -232,18 +227,7 @@ impl FromStr for Hostname {
     }
 }
 
-impl TryFrom<String> for Hostname {
-    type Error = NameError;
-    fn try_from(text: String) -> Result<Self, NameError> {
-        text.parse()
-    }
-}
-
-impl From<Hostname> for String {
-    fn from(name: Hostname) -> Self {
-        name.0.into()
-    }
-}
+string_conversions!(Hostname);
 
 impl fmt::Display for Hostname {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -297,18 +281,7 @@ impl FromStr for DomainPattern {
     }
 }
 
-impl TryFrom<String> for DomainPattern {
-    type Error = NameError;
-    fn try_from(text: String) -> Result<Self, NameError> {
-        text.parse()
-    }
-}
-
-impl From<DomainPattern> for String {
-    fn from(pattern: DomainPattern) -> Self {
-        pattern.to_string()
-    }
-}
+string_conversions!(DomainPattern);
 
 impl fmt::Display for DomainPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

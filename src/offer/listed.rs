@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use scrimp_config::AppConfig;
 use scrimp_discovery::saved_lists::{self, SavedLists};
 use scrimp_discovery::{Answer, Answers, Source};
 use scrimp_health::Target;
 use scrimp_model::app::{App, AppState, Offer};
-use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
+use scrimp_model::member::{Member, NodeId, Reach, Role};
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::pool::{ListedApp, ListedBackend};
 use scrimp_report::{ListReport, LocalAppReport};
@@ -166,17 +166,10 @@ fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
         _ => (Reach::Unknown, AppState::Ready),
     };
     Member {
-        id: NodeId(hasher.finish()),
         name: ip.to_string().replace(':', "-").parse().ok(),
         role: Some(Role::Backend),
-        address: SocketAddr::new(ip, 0),
-        state: MemberState::Alive,
-        since: UNIX_EPOCH,
         reach,
-        is_stopping: false,
-        deploys: Default::default(),
-        pass: None,
-        is_behind_nat: false,
         offer: Some(Arc::new(Offer { apps: vec![(app.clone(), state)] })),
+        ..Member::new(NodeId(hasher.finish()), SocketAddr::new(ip, 0))
     }
 }

@@ -464,7 +464,7 @@ pub fn list_errors(errors: &[impl AsRef<str>]) -> (String, &str) {
 
 /// A text for people, perhaps from another machine. It has no control characters and at most 400
 /// bytes; a longer text is cut.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub struct Remark(String);
 

@@ -175,27 +175,15 @@ impl MemberList {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
-
-    use scrimp_model::member::{Member, MemberState, NodeId, Reach};
+    use scrimp_model::member::{Member, NodeId};
 
     use super::*;
 
     /// Returns the roster of a backend. Each number is a port. Those below 100 are balancers.
     fn roster(ports: impl IntoIterator<Item = u16>) -> Roster {
         let member = |port: u16| Member {
-            id: NodeId(port.into()),
-            name: None,
             role: Some(if port < 100 { Role::Balancer } else { Role::Backend }),
-            address: SocketAddr::from(([10, 0, 0, 1], port)),
-            state: MemberState::Alive,
-            since: SystemTime::UNIX_EPOCH,
-            reach: Reach::Unknown,
-            is_stopping: false,
-            deploys: Default::default(),
-            pass: None,
-            is_behind_nat: false,
-            offer: None,
+            ..Member::new(NodeId(port.into()), SocketAddr::from(([10, 0, 0, 1], port)))
         };
         let members = ports.into_iter().chain([999]).map(member).collect();
         Roster { cluster: "test".parse().unwrap(), me: NodeId(999), members }

@@ -1,6 +1,5 @@
 //! The state directory of a node, and atomic writes of files.
 
-use std::fmt::Display;
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
@@ -89,11 +88,6 @@ impl StateFile {
     pub fn read_lines<T: FromStr>(&self, count_max: usize) -> Vec<T> {
         self.read().lines().filter_map(|line| line.parse().ok()).take(count_max).collect()
     }
-
-    /// Replaces the file by one with a line for each value.
-    pub fn write_lines(&self, values: impl IntoIterator<Item = impl Display>) {
-        self.write(&values.into_iter().map(|value| format!("{value}\n")).collect::<String>());
-    }
 }
 
 /// Replaces or creates a file, and waits for the disk. Readers see either the old content or the new one, even after a
@@ -134,7 +128,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = StateDirectory { path: directory.path().join("new/state"), prefix: "a".into() }.file("numbers");
         assert_eq!(file.read(), "");
-        file.write_lines(["1", "x", "2", "3"]);
+        file.write("1\nx\n2\n3\n");
         assert_eq!(file.read_lines::<u8>(2), [1, 2]);
         fs::write(file.path(), b"\xff\0\n7\n").unwrap();
         assert_eq!(file.read_lines::<u8>(2), [7]);

@@ -1,8 +1,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use scrimp_model::member::{Member, MemberState, Reach};
-
+use scrimp_model::member::{Member, MemberState};
 use scrimp_report::CertificateState;
 
 use super::*;
@@ -50,20 +49,8 @@ fn offers(names: &[&str]) -> Names {
 }
 
 fn roster(balancers: &[u64]) -> Roster {
-    let member = |id: &u64| Member {
-        id: NodeId(*id),
-        name: None,
-        role: Some(Role::Balancer),
-        address: ([10, 0, 0, 1], 7377).into(),
-        state: MemberState::Alive,
-        since: SystemTime::UNIX_EPOCH,
-        reach: Reach::Unknown,
-        is_stopping: false,
-        deploys: Default::default(),
-        pass: None,
-        is_behind_nat: false,
-        offer: None,
-    };
+    let address = ([10, 0, 0, 1], 7377).into();
+    let member = |id: &u64| Member { role: Some(Role::Balancer), ..Member::new(NodeId(*id), address) };
     Roster {
         cluster: "test".parse().unwrap(),
         me: NodeId(balancers[0]),
@@ -79,7 +66,7 @@ impl World {
     fn new(names: &Names) -> Self {
         let clock = SystemTime::UNIX_EPOCH + 20_000 * DAY;
         let now = Now { instant: Instant::now(), clock, is_from_ca: true };
-        let mut core = Core::new();
+        let mut core = Core::default();
         core.set_balancers(&roster(&[1]), Arc::default(), now);
         core.set_names(names.clone(), now);
         core.set_may_order(true);

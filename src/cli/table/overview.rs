@@ -141,25 +141,18 @@ mod tests {
     use scrimp_admin::view::{HistoryView, NodeView};
 
     use super::*;
+    use crate::table::tests::{backend, web};
 
     fn view() -> OverviewView {
         let backend = |node: &str, port: u16| BackendView {
-            node: node.into(),
             address: format!("10.0.0.2:{port}"),
             via: None,
-            state: "ready".into(),
-            reason: None,
             since: None,
-            weight: 100,
-            priority: 0,
-            policy: None,
-            settings: std::sync::Arc::default(),
             active: 2,
             requests: 100,
             failures: 0,
             recent_failures: Some(0),
-            errors: 9,
-            recent_errors: Some(7),
+            ..backend(node, None)
         };
         let traffic = |address: Option<&str>, most: u32| TrafficView {
             app: "web".into(),
@@ -182,18 +175,7 @@ mod tests {
             problem_details: Vec::new(),
             certificates: Vec::new(),
             failover: Vec::new(),
-            apps: vec![AppView {
-                clients: None,
-                domains_hidden: false,
-                name: "web".into(),
-                protocol: "http".into(),
-                listen: 80,
-                https: false,
-                domains: Vec::new(),
-                path: "/".into(),
-                more_paths: Vec::new(),
-                backends: vec![backend("web-1", 1), backend("web-2", 2)],
-            }],
+            apps: vec![web(vec![backend("web-1", 1), backend("web-2", 2)])],
             members: Vec::new(),
             machines: 0,
             history: HistoryView {

@@ -49,20 +49,8 @@ impl Core {
     pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
         for Member { id: node, name, role, address, since, deploys, .. } in vanished {
             let (Some(name), Some(role), false) = (name, role, self.peers.contains_key(&node)) else { continue };
-            let (presence, apps) = (Presence::Staying, Apps::Inline(Vec::new()));
             let peer = self.peer_entry(now, node, address);
-            peer.record = Some(Record {
-                node,
-                version: 0,
-                name,
-                role,
-                presence,
-                other_address: None,
-                holder: None,
-                deploys,
-                states: Vec::new(),
-                apps,
-            });
+            peer.record = Some(Record { deploys, ..Record::new(node, name, role) });
             (peer.state, peer.was_in_roster) = ((MemberState::Down, since), true);
         }
         self.schedule_publish(now);

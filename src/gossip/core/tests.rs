@@ -65,18 +65,7 @@ pub(super) fn introduce(core: &mut Core, now: Instant, from: Identity, members: 
 pub(super) fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
     let (apps, states) = apps.apps.iter().cloned().unzip();
     let name = format!("n{}", id.node.0).parse().unwrap();
-    Record {
-        node: id.node,
-        version,
-        name,
-        role: Role::Backend,
-        presence: Presence::Staying,
-        other_address: None,
-        holder: None,
-        deploys: Deploys::default(),
-        states,
-        apps: Apps::Inline(apps),
-    }
+    Record { version, states, apps: Apps::Inline(apps), ..Record::new(id.node, name, Role::Backend) }
 }
 
 /// Returns the newest roster after 30 ms.

@@ -6,6 +6,7 @@ use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Member;
 use scrimp_model::pass::PassDigest;
 
+use super::nat_tests::converge;
 use super::scenario::offer;
 use super::site::Site;
 use super::*;
@@ -34,12 +35,6 @@ fn start(sim: &mut Simulation, host: u32) {
     sim.begin(host, 2, Seeds::Fixed(vec![0]));
 }
 
-#[track_caller]
-fn converge(sim: &mut Simulation, limit: Duration) {
-    let took = sim.wait(limit, |sim| sim.has_converged() && sim.has_all_offers());
-    assert!(took.is_some(), "seed {}: no cluster within {limit:?}", sim.seed);
-}
-
 fn identity(sim: &Simulation, host: u32) -> Identity {
     sim.host(host).unwrap().identity
 }
@@ -65,9 +60,8 @@ fn forge(sim: &mut Simulation, from: Identity, to: u32, message: Message<'_>) {
 
 fn record(node: NodeId, role: Role, presence: Presence) -> Vec<u8> {
     let (apps, states) = offer(1, 1, 999).apps.into_iter().unzip();
-    let (name, deploys, apps) = ("boss".parse().unwrap(), Default::default(), Apps::Inline(apps));
-    Record { node, version: 1000, name, role, presence, other_address: None, holder: None, deploys, states, apps }
-        .encode()
+    let name = "boss".parse().unwrap();
+    Record { version: 1000, presence, states, apps: Apps::Inline(apps), ..Record::new(node, name, role) }.encode()
 }
 
 fn packet(src: Identity, dst: Identity, updates: &[(Identity, State)]) -> Vec<u8> {

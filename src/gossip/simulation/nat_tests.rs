@@ -37,7 +37,7 @@ fn start(sim: &mut Simulation, host: u32, balancers: u32) {
 }
 
 #[track_caller]
-fn converge(sim: &mut Simulation, limit: Duration) {
+pub(super) fn converge(sim: &mut Simulation, limit: Duration) {
     let took = sim.wait(limit, |sim| sim.has_converged() && sim.has_all_offers());
     assert!(took.is_some(), "seed {}: no cluster within {limit:?}", sim.seed);
 }

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// How the store responds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Health {
     /// Answers after 30 to 100 ms.
+    #[default]
     Works,
     /// Answers after this time.
     Slow(Duration),
@@ -16,17 +17,11 @@ pub(super) enum Health {
 }
 
 /// The seed store.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Store {
     pub(super) health: Health,
     /// One object for each host: its address and when it was written. `None` stands for a time before the simulation.
     objects: BTreeMap<u32, (SocketAddr, Option<Instant>)>,
-}
-
-impl Default for Store {
-    fn default() -> Self {
-        Self { health: Health::Works, objects: BTreeMap::new() }
-    }
 }
 
 impl Store {

@@ -44,12 +44,11 @@ const SAME_HEADERS: &[(&str, &[&str])] = &[
 impl<'a> Scope<'a> {
     /// Returns the scope outside of `http`, with the defaults of nginx.
     pub(super) fn new(definitions: &'a Definitions<'a>) -> Self {
-        let (values, root) = (Values::default(), String::new());
         Self {
             definitions,
             depth: 0,
-            values,
-            root,
+            values: Values::default(),
+            root: String::new(),
             compress: false,
             streams_requests: false,
             host: None,

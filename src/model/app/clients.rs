@@ -78,19 +78,7 @@ impl fmt::Display for ClientRange {
     }
 }
 
-impl TryFrom<String> for ClientRange {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<ClientRange> for String {
-    fn from(range: ClientRange) -> Self {
-        range.to_string()
-    }
-}
+string_conversions!(ClientRange);
 
 /// The clients that may use an application: sorted entries, at least one. `any` and `none` stand alone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

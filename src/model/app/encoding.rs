@@ -236,7 +236,7 @@ impl From<App> for EncodedApp {
     fn from(app: App) -> Self {
         let App { name, protocol, port, listen, domains, paths, weight, settings } = app;
         let mut paths = paths.into_iter();
-        let path = paths.next().unwrap_or_else(PathPrefix::root);
+        let path = paths.next().unwrap_or_default();
         let (mut more_paths, mut settings): (Vec<PathPrefix>, _) = (paths.collect(), Arc::unwrap_or_clone(settings));
         let unknown = settings.unknown.take().into_iter().chain(settings.ignored.drain(..)).collect();
         let fields = encode_fields(all_fields(&mut settings, &mut more_paths), unknown);

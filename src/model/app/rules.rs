@@ -84,7 +84,8 @@ impl<T: fmt::Display> fmt::Display for Switch<T> {
 }
 
 /// One `[[app.rule]]`. A key that is `None` has the value of the next shorter rule, or else that of the application.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+/// The default is a rule for `/` that sets nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Rule {
     /// The client's path, before `strip-path`. It matches whole segments, in any case.
     #[serde(skip_serializing, default = "PathPrefix::root")]
@@ -119,29 +120,11 @@ pub struct Rule {
     pub unknown: Vec<RawField>,
 }
 
-/// A rule for `/` that sets nothing.
-impl Default for Rule {
-    fn default() -> Self {
-        Self::new(PathPrefix::root())
-    }
-}
-
 impl Rule {
     /// Creates a rule that sets nothing.
     #[must_use]
     pub fn new(path: PathPrefix) -> Self {
-        Self {
-            path,
-            max_body: None,
-            response_timeout_ms: None,
-            headers: ResponseHeaders::default(),
-            rate: None,
-            burst: None,
-            clients: None,
-            users: None,
-            redirect: None,
-            unknown: Vec::new(),
-        }
+        Self { path, ..Self::default() }
     }
 
     /// Whether the rule itself admits only some clients or users.

@@ -127,18 +127,7 @@ impl FromStr for CertificateName {
     }
 }
 
-impl TryFrom<String> for CertificateName {
-    type Error = NameError;
-    fn try_from(text: String) -> Result<Self, NameError> {
-        text.parse()
-    }
-}
-
-impl From<CertificateName> for String {
-    fn from(name: CertificateName) -> Self {
-        name.to_string()
-    }
-}
+string_conversions!(CertificateName);
 
 impl fmt::Display for CertificateName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -52,18 +52,15 @@ fn node(id: u8, apps: &[App]) -> Node {
 impl Node {
     fn member(&self) -> Member {
         Member {
-            id: NodeId(self.id),
             name: Some(self.name.parse().unwrap()),
             role: Some(self.role),
-            address: SocketAddr::new(self.ip, 7377),
             state: self.state,
             since: SystemTime::UNIX_EPOCH + Duration::from_secs(self.since),
             reach: self.reach,
-            is_stopping: false,
-            deploys: Default::default(),
             pass: Some(Arc::new(self.pass())),
             is_behind_nat: self.is_behind_nat,
             offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
+            ..Member::new(NodeId(self.id), SocketAddr::new(self.ip, 7377))
         }
     }
 

@@ -3,8 +3,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use scrimp_model::deploy::Deploys;
-use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
+use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
 
 /// The beginning of each word, as in `vanished,17,backend,web-1,10.0.0.11:7377,1800000000`. The last field is the Unix
 /// time since which the member is down.
@@ -27,18 +26,11 @@ pub(super) fn read(text: &str) -> Vec<Member> {
         let fields: Vec<&str> = word.strip_prefix(PREFIX)?.split(',').collect();
         let [id, role, name, address, since] = fields[..] else { return None };
         Some(Member {
-            id: NodeId(id.parse().ok()?),
             name: Some(name.parse().ok()?),
             role: [Role::Balancer, Role::Backend].into_iter().find(|known| known.as_str() == role),
-            address: address.parse().ok()?,
             state: MemberState::Down,
             since: UNIX_EPOCH.checked_add(Duration::from_secs(since.parse().ok()?))?,
-            reach: Reach::Unknown,
-            is_stopping: false,
-            offer: None,
-            deploys: Deploys::default(),
-            pass: None,
-            is_behind_nat: false,
+            ..Member::new(NodeId(id.parse().ok()?), address.parse().ok()?)
         })
     };
     text.split(' ').filter_map(member).collect()

@@ -107,25 +107,18 @@ fn member_line(member: &Member, last: Option<Status>, now: Status) -> Line {
 #[cfg(test)]
 mod tests {
     use std::net::SocketAddr;
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     use super::*;
     use crate::changes::{LINES_MAX, WINDOW};
 
     fn roster(members: &[(u64, MemberState, Reach)]) -> Roster {
         let member = |(id, state, reach): &(u64, MemberState, Reach)| Member {
-            id: NodeId(*id),
             name: Some(format!("n{id}").parse().unwrap()),
             role: Some(Role::Backend),
-            address: SocketAddr::from(([10, 0, 0, 1], 7377)),
             state: *state,
-            since: SystemTime::UNIX_EPOCH,
             reach: *reach,
-            is_stopping: false,
-            deploys: Default::default(),
-            pass: None,
-            is_behind_nat: false,
-            offer: None,
+            ..Member::new(NodeId(*id), SocketAddr::from(([10, 0, 0, 1], 7377)))
         };
         Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members: members.iter().map(member).collect() }
     }

@@ -93,19 +93,7 @@ impl fmt::Display for ResponseHeader {
     }
 }
 
-impl TryFrom<String> for ResponseHeader {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<ResponseHeader> for String {
-    fn from(header: ResponseHeader) -> Self {
-        header.to_string()
-    }
-}
+string_conversions!(ResponseHeader);
 
 /// The value of `headers`: sorted by name, each name once, at most 64 and 4 KiB.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

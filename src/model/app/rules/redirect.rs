@@ -106,16 +106,4 @@ impl fmt::Display for Redirect {
     }
 }
 
-impl TryFrom<String> for Redirect {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
-
-impl From<Redirect> for String {
-    fn from(redirect: Redirect) -> Self {
-        redirect.0.into()
-    }
-}
+string_conversions!(Redirect);

@@ -41,13 +41,7 @@ impl FromStr for UserName {
     }
 }
 
-impl TryFrom<String> for UserName {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
-    }
-}
+string_conversions!(UserName);
 
 impl fmt::Display for UserName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

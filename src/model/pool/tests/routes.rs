@@ -433,11 +433,8 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
     let ssh = stream("a", Protocol::Tcp, 22);
     let served = |last: &Pools, backends: &[Node]| {
         let listed = ListedApp { app: ssh.clone(), backends: backends.iter().map(Node::listed).collect() };
-        next_with(
-            last,
-            &[balancer(0, "10.0.0.9")],
-            &PoolInputs { listed: Arc::new(vec![listed]), ..PoolInputs::default() },
-        )
+        let inputs = PoolInputs { listed: Arc::new(vec![listed]), ..PoolInputs::default() };
+        next_with(last, &[balancer(0, "10.0.0.9")], &inputs)
     };
     // The route stands without a backend.
     let empty = served(&Pools::default(), &[]);
@@ -467,11 +464,8 @@ fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
             ListedBackend { priority, ..node.clone().reached(reach(is_well)).listed() }
         });
         let listed = ListedApp { app: app("web", &[], "/"), backends: backends.collect() };
-        next_with(
-            last,
-            &[balancer(0, "10.0.0.9")],
-            &PoolInputs { listed: Arc::new(vec![listed]), ..PoolInputs::default() },
-        )
+        let inputs = PoolInputs { listed: Arc::new(vec![listed]), ..PoolInputs::default() };
+        next_with(last, &[balancer(0, "10.0.0.9")], &inputs)
     };
     let pools = served(&Pools::default(), [true; 4]);
     let pool = Arc::clone(found(&pools, "h", "/").unwrap());
