@@ -3,7 +3,7 @@
 //! ```text
 //!  Ready ──► Finishing ── no balancer has a long request open ──► Draining or Pausing ── nothing is open ──► drained
 //!               │  ▲                                                       │
-//!               │  └────────────── something is still open after 3 s ──────┘
+//!               │  └────────────── something is still open after 2 s ──────┘
 //!               └── shortly before the deadline ──► Closing
 //! ```
 //!
@@ -31,9 +31,9 @@ use super::{Offering, PROBE_TIMEOUT, target};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for the balancers to confirm that the applications are offered again.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the last backend of a route gets no requests while its drain waits. Balancers hold requests for 5 s by default,
-/// and generate mode may need 2 s for a reload.
-const PAUSE_MAX: Duration = Duration::from_secs(3);
+/// How long a drain waits for open requests, after all balancers have stopped using the last backend of a route. Balancers
+/// hold requests for 5 s by default, and generate mode may need 2 s of that for its reload.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time before the deadline at which balancers end the TCP connections that are in use. At most half of the whole time.
 const CLOSING_TIME: Duration = Duration::from_secs(2);
 
@@ -130,6 +130,8 @@ impl Offering {
         self.publish().await;
         while self.wait_until_unused(schedule.closing).await.is_ok() {
             self.step(names, |state| if state == AppState::Draining { state } else { goal }).await;
+            // A slow reload of nginx is no reason to step back: each step would need another reload.
+            let _ = self.wait_for_counts(schedule.closing, |open| open.is_some()).await;
             if self.wait_until_unused(schedule.closing.min(Instant::now() + PAUSE_MAX)).await.is_ok() {
                 return Ok(());
             }
@@ -167,14 +169,19 @@ impl Offering {
 
     /// Waits until all balancers report that nothing is open at the draining applications. The error names the others.
     async fn wait_until_unused(&self, deadline: Instant) -> Result<(), String> {
+        self.wait_for_counts(deadline, |open| open == Some(0)).await
+    }
+
+    /// Waits until `accepts` is true for each balancer's count. A count is `None` until that balancer acts on this step.
+    async fn wait_for_counts(&self, deadline: Instant, accepts: fn(Option<u32>) -> bool) -> Result<(), String> {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let report = self.gossip.wait_for_feedback(left).await;
             let open_here = self.open_here();
-            let is_unused = |report: &JoinReport| {
-                open_here == Some(0) && report.feedback.values().all(|feedback| feedback.open == Some(0))
+            let is_done = |report: &JoinReport| {
+                accepts(open_here) && report.feedback.values().all(|feedback| accepts(feedback.open))
             };
-            if !self.offered.get().iter().any(|app| app.state.is_draining()) || report.as_ref().is_some_and(is_unused) {
+            if !self.offered.get().iter().any(|app| app.state.is_draining()) || report.as_ref().is_some_and(is_done) {
                 return Ok(());
             }
             if left.is_zero() {

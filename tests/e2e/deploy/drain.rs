@@ -260,6 +260,23 @@ fn drain_behind_haproxy(via: Via) {
     drain_and_kill("HAProxy", via, &cluster, &lb, SocketAddr::from(([127, 0, 0, 1], cluster.listen().port())));
 }
 
+/// A drain steps back if a request stays open. It must not take a slow reload for such a request.
+#[test]
+#[ignore = "needs nginx"]
+fn last_backend_is_drained_although_each_reload_is_slow() {
+    let (cluster, mut nginx, machine) = (Cluster::new(), nginx::Nginx::prepare(), Machine::new("a"));
+    let (listen, mut config) = (cluster.listen(), nginx.config(TemplateSource::Nginx));
+    std::fs::write(&config.target, "# from before\n").unwrap();
+    nginx.launch();
+    config.check = Some(["sleep", "4"].map(str::to_owned).to_vec());
+    let lb = generating(&cluster, &config, "nginx", Via::Direct);
+    let node = cluster.backend("a", &[&format!("web:{},listen={}", machine.origin.port(), listen.port())]);
+    let answers = || http_get(listen, "x", "/").is_ok_and(|answer| answer.0 == 200).then_some(());
+    eventually_within(PATIENCE, "nginx uses the backend", || lb.log(), answers);
+    let (status, text) = command(&node, &["drain"]);
+    assert_eq!(status, Some(0), "{text}{}", lb.log());
+}
+
 // ---- balancers that do not confirm ----------------------------------------------------------------------------------
 
 #[test]
