@@ -116,7 +116,8 @@ impl Outcome {
             Some(failure) => format!("first failure: {failure}\nThe demo did not succeed."),
             None => format!("No request failed, apart from the {} that the bad version answered.", counts.bad_version),
         };
-        let build = if cfg!(debug_assertions) { " (a debug build; the packages take much less)" } else { "" };
+        // Only the packages are built for musl. A program cannot ask whether it is optimized.
+        let build = if cfg!(target_env = "musl") { "" } else { " (the optimized build of the packages takes less)" };
         format!(
             "\n{}\nserved by {}\nidle memory: balancer {balancer:.1} MB, backend {backend:.1} MB{build}\n{verdict}",
             counts.to_text(),
