@@ -110,10 +110,12 @@ fn tunnel_costs_little_processor_time() {
         let mut wire = connect(HTTP);
         (0..short_or_full(200, 5000)).for_each(|_| ask(&mut wire));
     };
+    // The direct path only splices a download. The tunnel decrypts it, which takes twice as long without VAES.
+    let download_limit = if std::fs::read_to_string("/proc/cpuinfo").unwrap().contains(" vaes") { 4.0 } else { 8.0 };
     let rows: [(&str, fn(), f64); 3] = [
         ("a request with keep-alive", keep_alive, 1.5),
         ("a new connection", || (0..short_or_full(10, 500)).for_each(|_| ask(&mut connect(TCP))), 5.0),
-        ("a download", || (0..short_or_full(1, 8)).for_each(|_| download()), 4.0),
+        ("a download", || (0..short_or_full(1, 8)).for_each(|_| download()), download_limit),
     ];
     for (number, (what, load, limit)) in rows.into_iter().enumerate() {
         let rounds: Vec<_> = (0..ROUNDS).map(|_| (direct.cpu(load), tunnel.cpu(load))).collect();

@@ -1,7 +1,7 @@
 //! Clients that flood the proxy with useless frames. The proxy must close their connections within 1 s or 1 MiB, and
 //! other clients must not notice them.
 
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use support::frames::*;
 use support::http_proxy::HttpProxy;
+use support::node::Cluster;
 use support::{PATIENCE, SOON, promise, until};
 
 use super::{counting_origin, origin, without_timeouts};
@@ -128,8 +129,8 @@ const FLOODS: &[Flood] = &[
 ];
 
 /// Sends requests as an ordinary client and returns their durations.
-fn request_times(proxy: &HttpProxy, count: usize) -> Vec<Duration> {
-    let mut client = proxy.http2_client();
+fn request_times(listen: SocketAddr, count: usize) -> Vec<Duration> {
+    let mut client = Client::new(connect(listen));
     let mut times = Vec::new();
     while times.len() < count {
         let start = Instant::now();
@@ -137,6 +138,12 @@ fn request_times(proxy: &HttpProxy, count: usize) -> Vec<Duration> {
         times.push(start.elapsed());
     }
     times
+}
+
+fn connect(listen: SocketAddr) -> TcpStream {
+    let stream = TcpStream::connect(listen).unwrap();
+    stream.set_write_timeout(Some(SOON)).unwrap();
+    stream
 }
 
 fn p99(mut times: Vec<Duration>) -> Duration {
@@ -235,25 +242,29 @@ fn expect_closed(is_chosen: fn(&Flood) -> bool) {
 #[ignore = "benchmark: compares response times"]
 fn floods_do_not_delay_other_clients() {
     let (origin, _) = origin();
-    let proxy = Arc::new(HttpProxy::new(&[origin.address]));
-    let measure = || p99(request_times(&proxy, 500));
+    // A proxy in this process would be a debug build, in which each flood takes many times as long.
+    let cluster = Cluster::new();
+    let (listen, lb) = (cluster.listen(), cluster.balancer("lb", "workers = 1"));
+    let _backend = cluster.backend("one", &[&format!("web:{},listen={}", origin.port(), listen.port())]);
+    lb.wait_ready_backends("web", 1);
+    let measure = || p99(request_times(listen, 500));
     // Other programs take the processor now and then. So measure in turns, and compare the best times.
-    let times = [(); 3].map(|()| (measure(), under_attack(&proxy, measure)));
+    let times = [(); 3].map(|()| (measure(), under_attack(listen, measure)));
     let alone = times.iter().map(|(alone, _)| *alone).min().unwrap();
     let flooded = times.iter().map(|(_, flooded)| *flooded).min().unwrap();
     promise::time("p99 of requests during floods", flooded, alone * 2);
 }
 
 /// Runs `measure` while two attackers flood the proxy. It begins after they were closed twice.
-fn under_attack(proxy: &Arc<HttpProxy>, measure: impl Fn() -> Duration) -> Duration {
+fn under_attack(listen: SocketAddr, measure: impl Fn() -> Duration) -> Duration {
     let (is_over, floods) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
     let attackers = [0, 1].map(|half| {
-        let (proxy, is_over, floods) = (Arc::clone(proxy), Arc::clone(&is_over), Arc::clone(&floods));
+        let (is_over, floods) = (Arc::clone(&is_over), Arc::clone(&floods));
         thread::spawn(move || {
             // Real attackers use other machines, so theirs must not take processor time from the proxy.
             rustix::process::setpriority_process(None, 19).unwrap();
             for flood in FLOODS.iter().skip(half).step_by(2).cycle().take_while(|_| !is_over.load(Ordering::SeqCst)) {
-                run(flood, proxy.connect(proxy.port));
+                run(flood, connect(listen));
                 floods.fetch_add(1, Ordering::SeqCst);
             }
         })
