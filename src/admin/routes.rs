@@ -262,7 +262,8 @@ async fn apps(State(shared): Node) -> Response {
 async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
     let Some(pools) = &shared.sources.pools else { return Json(None) };
     let pools = pools.get();
-    let sentence = |one: &Refused| format!("application {} is left out: {}: {}", one.app, one.reason, one.remedy);
+    let sentence =
+        |one: &Refused| format!("application {} is left out: {}. What to do: {}", one.app, one.reason, one.remedy);
     let left_out = pools.refused.iter().map(sentence).collect();
     Json(Some(RoutingView {
         snapshot: pools.snapshot(),

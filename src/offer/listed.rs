@@ -48,8 +48,8 @@ pub fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()>
     let reads_input = apps.iter().any(|app| app.backends.contains(&Source::Input));
     anyhow::ensure!(
         !(is_successor && reads_input),
-        "the list of backends comes from standard input (`backends = \"-\"`), which a new process cannot take over: restart \
-         scrimp instead"
+        "the list of backends comes from standard input (`backends = \"-\"`), which a new process cannot take over. \
+         What to do: restart scrimp instead"
     );
     Ok(())
 }

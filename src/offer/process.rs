@@ -48,24 +48,29 @@ const KILLED_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, thiserror::Error)]
 pub enum CommandError {
     /// The command line has no program.
-    #[error("the command after -- is missing; add it, or remove the --")]
+    #[error("the command after -- is missing. What to do: add it, or remove the --")]
     Empty,
     /// The program does not exist.
-    #[error("cannot start {0}: there is no such program; check the spelling and PATH, or use the full path")]
+    #[error(
+        "cannot start {0}: there is no such program. What to do: check the spelling and PATH, or use the full path"
+    )]
     NotFound(String),
     /// The program is a script whose interpreter does not exist.
-    #[error("cannot start {0}: the interpreter in its first line (#!) does not exist; correct that line or install it")]
+    #[error(
+        "cannot start {0}: the interpreter in its first line (#!) does not exist. What to do: correct that line or install it"
+    )]
     NoInterpreter(String),
     /// The program's user, which the second field describes, may not execute it.
     #[error(
-        "cannot start {0}: permission denied; make it executable (chmod +x) for {1}, in a directory that this user can enter"
+        "cannot start {0}: permission denied. What to do: make it executable (chmod +x) for {1}, in a directory that this \
+         user can enter"
     )]
     NotAllowed(String, String),
     /// The configuration has errors.
     #[error("{0}")]
     Config(String),
     /// The node and the launcher have read different settings.
-    #[error("[program] was edited while scrimp read it: try again when the file is complete")]
+    #[error("[program] was edited while scrimp read it. What to do: try again when the file is complete")]
     Edited,
     /// The program's user cannot be used.
     #[error("program.user: {0}")]

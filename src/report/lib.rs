@@ -455,7 +455,7 @@ pub fn list_errors(errors: &[impl AsRef<str>]) -> (String, &str) {
     let (mut reasons, mut remedy) = (Vec::new(), "");
     for error in errors {
         let error: &str = error.as_ref();
-        let (reason, rest) = error.split_at(error.find(crate::problem::REMEDY_PREFIX).unwrap_or(error.len()));
+        let (reason, rest) = error.split_at(error.find(problem::REMEDY_PREFIX).unwrap_or(error.len()));
         reasons.push(reason);
         remedy = if remedy.is_empty() { rest } else { remedy };
     }

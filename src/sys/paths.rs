@@ -287,7 +287,7 @@ impl Resolved {
         if self.metadata().file_type().is_fifo() && (self.link.is_some() || self.last.holder().is_some()) {
             let path = self.path();
             return Err(refuse(format!(
-                "{} is a named pipe that another user controls: put a file there",
+                "{} is a named pipe that another user controls. What to do: put a file there",
                 path.display()
             )));
         }

@@ -886,7 +886,7 @@ fn backend_exits_with_the_status_of_its_program() {
     let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", "no-such-program-here"]);
     assert_eq!(backend.wait_end().code(), Some(127), "{}", backend.log());
     assert!(
-        backend.log().contains("cannot start no-such-program-here: there is no such program; check"),
+        backend.log().contains("cannot start no-such-program-here: there is no such program. What to do: check"),
         "{}",
         backend.log()
     );
