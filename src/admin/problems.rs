@@ -516,7 +516,7 @@ mod tests {
 
         let (transport, error) = ("http".to_owned(), Some("taken by nginx".to_owned()));
         let taken = ListenReport { port: port(), transport, addresses: Vec::new(), error: error.clone() };
-        assert!(only_problem(|board| set_ports(board, &[taken])).contains("503"));
+        assert!(only_problem(|board| set_ports(board, &[taken])).contains("taken by nginx"));
 
         let generate = GenerateReport { target: "/etc/x".into(), error, ..GenerateReport::default() };
         assert!(only_problem(|board| set_generate(board, &generate)).contains("not in use in /etc/x"));

@@ -333,8 +333,8 @@ server {
         let server = "server { listen 80; server_name b.example a.example; }\n";
         let file = |name: &str| format!("# configuration file {name}:\n{server}");
         let warning = conflicting_servers(&(file("/a.conf") + &file("/b.conf")), "a.example");
-        assert!(warning.contains("in /a.conf and /b.conf;"), "{warning}");
-        assert!(conflicting_servers(&file("/a.conf"), "b.example").contains("in /a.conf;"));
+        assert!(warning.contains("in /a.conf and /b.conf. "), "{warning}");
+        assert!(conflicting_servers(&file("/a.conf"), "b.example").contains("in /a.conf. "));
     }
 
     #[test]

@@ -512,7 +512,7 @@ async fn status_lists_all_problems() {
     let text = table::status(&status, SystemTime::now(), 100);
     for words in [
         "10.9.9.9:7377: it has another cluster key",
-        "s3://b/p fails (it has never answered): 403 Forbidden",
+        "s3://b/p fails (last answer 2027-01-15T08:00:00Z): 403 Forbidden",
         "in use",
         "the new configuration is not in use in /etc/nginx/x.conf",
         "application smtp of node-2 is not served in full: lb.allow",

@@ -130,7 +130,7 @@ impl Offering {
         self.publish().await;
         while self.wait_until_unused(schedule.closing).await.is_ok() {
             self.step(names, |state| if state == AppState::Draining { state } else { goal }).await;
-            // A slow reload of nginx is no reason to step back: each step would need another reload.
+            // Do not step back during a slow reload of nginx: each step would need another reload.
             let _ = self.wait_for_counts(schedule.closing, |open| open.is_some()).await;
             if self.wait_until_unused(schedule.closing.min(Instant::now() + PAUSE_MAX)).await.is_ok() {
                 return Ok(());

@@ -181,8 +181,8 @@ fn refused_offer_is_named_at_the_backend() {
     assert!(!reload(&lab, "web").contains("refuse"));
     // The owner of the backend claims a domain that the balancer does not allow.
     std::fs::write(&lab.node("web").config, config("example.org")).unwrap();
-    let refusal = "balancer lb refuses application shop: lb.allow does not let backends claim example.org on port 80: \
-                   allow it in lb.allow of the balancer";
+    let refusal = "balancer lb refuses application shop: lb.allow does not let backends claim example.org on port 80. \
+                   What to do: allow it in lb.allow of the balancer";
     let answer = reload(&lab, "web");
     assert!(answer.contains(refusal), "{answer}");
     wait_named(&lab, "web", &[refusal]);

@@ -217,7 +217,7 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
     // Both cases mostly wait for the backoff of their balancer.
     std::thread::scope(|scope| {
         scope.spawn(|| check("wrong", "w", "refused the credentials in"));
-        check("reader", "r", "refused to write: allow this machine");
+        check("reader", "r", "refused to write: AccessDenied");
     });
 }
 
