@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use super::budget::Prices;
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
-use super::routes::by_port;
 use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, slow_start};
 use crate::app::{AppSettings, IpProtocol, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
@@ -277,20 +276,13 @@ impl<'a> Assignment<'a> {
         }
         let heard = roster.members.iter().filter(|member| member.offer.is_some() || member.state == MemberState::Left);
         let heard: HashSet<&NodeName> = heard.filter_map(|member| member.name.as_ref()).collect();
-        let ports = by_port(&self.routes, false);
-        let hides_another = |route: &Route| {
-            let Some(PortRoutes::Http(others)) = ports.get(&(route.listen, IpProtocol::Tcp)) else { return false };
-            // As a host, `*.example` finds only routes that cover the whole wildcard.
-            let host = route.domain.as_ref().map(ToString::to_string).unwrap_or_default();
-            others.find(&host, route.path.as_str()).is_some_and(|pool| pool.all_backends().next().is_some())
-        };
         for route in kept {
             let (offered, first_domain) = (vec![Arc::clone(&route.pool.settings)], route.pool.site.clone());
             let claim = Claim { offered, first_domain, ..Claim::default() };
             let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
-            // A route of an earlier process stays longer while one of its nodes is not heard. That node may be gone for
-            // good, so the route must not keep requests from another one for long.
-            let ends_soon = route.nodes.iter().all(|node| heard.contains(node)) || hides_another(route);
+            // A route of an earlier process stays longer while one of its nodes is not heard. A broader route
+            // would otherwise get its requests.
+            let ends_soon = route.nodes.iter().all(|node| heard.contains(node));
             let soon = now + ROUTE_KEPT;
             let ends_at = Some(route.ends_at.map_or(soon, |end| if ends_soon { end.min(soon) } else { end }));
             self.routes.push(Route { pool, ends_at, https: AutoHttps::None, ..route.clone() });

@@ -2,7 +2,6 @@
 //!
 //! A new process knows no offer of a backend that does not answer. It keeps these routes without backends, so that their
 //! clients wait and then get 503. They would otherwise get 404, or the answer of an application with a broader route.
-//! The text may be old, so a broader route with backends takes over after a minute.
 //!
 //! Each route is one line: port, host, path, application, trust, end and nodes. The end is a Unix time, or `-` for a route
 //! that a member offers.

@@ -32,12 +32,14 @@ fn known_route_stays_for_an_hour_across_restarts() {
 }
 
 #[test]
-fn known_route_hides_a_broader_one_only_for_a_minute() {
+fn broader_route_gets_no_request_of_a_known_one_for_an_hour() {
     let (now, inputs) = (Instant::now(), PoolInputs::default());
     let (text, nodes) = saved(now);
     let second = next_at(&restart(&text, now, Duration::ZERO), &nodes[1..], &inputs, now);
     assert_eq!([served(&second, "shop.example", "/api"), served(&second, "shop.example", "/")], ["shop", "any 2"]);
-    assert_eq!(served(&next_at(&second, &nodes[1..], &inputs, now + MINUTE), "shop.example", "/api"), "any 2");
+    let later = next_at(&second, &nodes[1..], &inputs, now + 59 * MINUTE);
+    assert_eq!(served(&later, "shop.example", "/api"), "shop");
+    assert_eq!(served(&next_at(&later, &nodes[1..], &inputs, now + 60 * MINUTE), "shop.example", "/api"), "any 2");
 }
 
 #[test]
