@@ -11,6 +11,7 @@ use http::header::{CONNECTION, HOST, USER_AGENT};
 use http_body_util::Full;
 use rustls_pki_types::CertificateDer;
 use scrimp_model::certificate::{CertificateName, Managed};
+use scrimp_model::name::HTTPS_PORT;
 use scrimp_sys::dns::txt_records;
 use scrimp_sys::local_address::is_public;
 use scrimp_sys::{http_client, tls_client};
@@ -26,8 +27,6 @@ use crate::reason::Reason;
 
 /// The port of HTTP-01 challenges (RFC 8555, 8.3).
 const CHALLENGE_PORT: u16 = 80;
-/// The port of TLS-ALPN-01 challenges (RFC 8737).
-const TLS_PORT: u16 = 443;
 /// Maximum number of addresses that are probed for one name.
 const ADDRESSES_MAX: usize = 16;
 /// Timeout for a DNS lookup.
@@ -107,7 +106,7 @@ async fn probe_over_http(host: &str, address: IpAddr, thumbprint: &str) -> Resul
 }
 
 async fn probe_over_tls(host: &str, address: IpAddr, thumbprint: &str) -> Result<Answer, String> {
-    let stream = TcpStream::connect((address, TLS_PORT)).await.map_err(|error| error.to_string())?;
+    let stream = TcpStream::connect((address, HTTPS_PORT.get())).await.map_err(|error| error.to_string())?;
     probe(tls_client::connect(stream, host).await?, host, thumbprint).await
 }
 
@@ -177,7 +176,7 @@ pub(super) async fn check_tls(
 }
 
 async fn leaf_at(host: &str, address: IpAddr) -> Result<CertificateDer<'static>, String> {
-    let stream = TcpStream::connect((address, TLS_PORT)).await.map_err(|error| error.to_string())?;
+    let stream = TcpStream::connect((address, HTTPS_PORT.get())).await.map_err(|error| error.to_string())?;
     let stream = tls_client::connect(stream, host).await?;
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     leaf.cloned().ok_or_else(|| "no certificate".to_owned())

@@ -6,20 +6,20 @@
 //! This module does no I/O.
 
 use scrimp_model::app::{IpProtocol, Transport};
-use scrimp_model::name::Port;
+use scrimp_model::name::HTTPS_PORT;
 use scrimp_model::pool::{Pools, Route};
 use scrimp_report::CertificateReport;
 
 use crate::reason::Reason;
 
-const HTTPS: Port = const { Port::new(443).unwrap() };
-
 /// Returns which application has port 443, with a remedy. Returns `None` if the port is free for HTTPS.
 pub(super) fn conflict(pools: &Pools) -> Option<Reason> {
-    let is_tcp = |route: &&Route| route.listen == HTTPS && route.transport == Transport::Tcp;
+    let is_tcp = |route: &&Route| route.listen == HTTPS_PORT && route.transport == Transport::Tcp;
     let owner = match pools.routes.iter().find(is_tcp) {
         Some(route) => format!("the TCP application {}", route.pool.app),
-        None => format!("the application {} of this machine", pools.local_ports.get(&(HTTPS, IpProtocol::Tcp))?.name),
+        None => {
+            format!("the application {} of this machine", pools.local_ports.get(&(HTTPS_PORT, IpProtocol::Tcp))?.name)
+        }
     };
     let remedy = "give it another port, or set lb.https.mode = \"off\" and restart scrimp";
     Some(Reason::new(format!("{owner} has port 443")).with_remedy(remedy))

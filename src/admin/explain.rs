@@ -12,7 +12,7 @@ use http::uri::InvalidUri;
 use scrimp_model::app::Transport;
 use scrimp_model::certificate;
 use scrimp_model::member::{Member, Roster};
-use scrimp_model::name::{DomainPattern, Hostname, Port};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, Hostname, Port};
 use scrimp_model::path::{RequestPath, merge_first_slashes};
 use scrimp_model::pool::{AutoHttps, Pool, Pools, PortRoutes, Refused, Route, TcpRoutes};
 use scrimp_model::redact;
@@ -22,9 +22,6 @@ use scrimp_sys::watch::Watched as _;
 use super::view::{AppView, BackendView, ExplainView};
 use super::{Sources, show};
 
-/// The ports for HTTP and for HTTPS.
-const CLEAR: Port = const { Port::new(80).unwrap() };
-const TLS: Port = const { Port::new(443).unwrap() };
 /// A name is suggested if it is at least this similar.
 const SIMILAR: f64 = 0.7;
 
@@ -71,8 +68,8 @@ impl FromStr for Target {
         let has_port = authority.rsplit_once(url.host().unwrap_or_default()).is_some_and(|(_, port)| port.len() > 1);
         let port = match url.port_u16() {
             None if has_port => return Err(wrong("its port is not a number from 1 to 65535")),
-            None if is_tls => TLS,
-            None => CLEAR,
+            None if is_tls => HTTPS_PORT,
+            None => HTTP_PORT,
             Some(port) => Port::new(port).ok_or_else(|| wrong("its port is not a number from 1 to 65535"))?,
         };
         let path = url.path_and_query().map_or("/", |path| path.as_str());
@@ -105,7 +102,7 @@ pub enum Verdict {
 #[must_use]
 pub fn decide(pools: &Pools, target: &Target, serves_tls: bool) -> Verdict {
     let Some(PortRoutes::Http(routes)) = pools.stream(target.port) else { return Verdict::NoHttp };
-    if serves_tls && target.port == CLEAR && pools.redirects(CLEAR, TLS, &target.host, &target.path) {
+    if serves_tls && target.port == HTTP_PORT && pools.redirects(HTTP_PORT, HTTPS_PORT, &target.host, &target.path) {
         return Verdict::Redirect;
     }
     // The proxy does this before it looks for the application.
@@ -176,7 +173,7 @@ fn add_port_problem(view: &mut ExplainView, listeners: &[ListenReport], target: 
 
 /// Whether this balancer has port 443. Another program on the machine may have it. nginx opens it in any case.
 fn serves_tls(sources: &Sources) -> bool {
-    let is_open = |report: &ListenReport| report.port == TLS && !report.addresses.is_empty();
+    let is_open = |report: &ListenReport| report.port == HTTPS_PORT && !report.addresses.is_empty();
     sources.listeners.as_ref().is_none_or(|listeners| listeners.get().iter().any(is_open))
 }
 
@@ -209,7 +206,7 @@ fn served(pools: &Pools, target: &Target, pool: &Arc<Pool>) -> String {
 fn backends(apps: &[AppView], pools: &Pools, target: &Target, pool: &Arc<Pool>) -> Vec<BackendView> {
     let is_copy =
         |route: &Route| route.listen == target.port && Arc::ptr_eq(&route.pool, pool) && route.https == AutoHttps::Copy;
-    let listen = if pools.routes.iter().any(is_copy) { CLEAR } else { target.port };
+    let listen = if pools.routes.iter().any(is_copy) { HTTP_PORT } else { target.port };
     // Applications of one name may have different domains, and then have different pools.
     let has_route = |app: &&AppView| {
         let mut routes = pools.routes.iter().filter(|route| Arc::ptr_eq(&route.pool, pool));
@@ -240,8 +237,8 @@ fn next_backend(pool: &Pool) -> String {
 
 fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport], serves_tls: bool) -> String {
     let Target { host, port, path, .. } = target;
-    let at_tls = match pools.stream(TLS) {
-        Some(PortRoutes::Http(routes)) if *port == CLEAR => matches!(routes.route(host, path), Ok(Some(_))),
+    let at_tls = match pools.stream(HTTPS_PORT) {
+        Some(PortRoutes::Http(routes)) if *port == HTTP_PORT => matches!(routes.route(host, path), Ok(Some(_))),
         _ => false,
     };
     let is_redirected = |one: &CertificateReport| one.state.why_missing().is_none() && one.no_redirect.is_none();
@@ -317,7 +314,7 @@ fn similar_host(pools: &Pools, target: &Target) -> Option<String> {
 fn refused(pools: &Pools, roster: &Roster, target: &Target) -> Vec<String> {
     let host = target.host.parse::<Hostname>().ok().map(DomainPattern::Exact);
     let is_for = |domain: &DomainPattern| host.as_ref().is_some_and(|host| domain.covers(host));
-    let ports = if target.port == TLS { [TLS, CLEAR] } else { [target.port; 2] };
+    let ports = if target.port == HTTPS_PORT { [HTTPS_PORT, HTTP_PORT] } else { [target.port; 2] };
     let sentence = |refused: &Refused| {
         let member: &Member = roster.members.iter().find(|member| member.id == refused.node)?;
         let mut apps = member.offer.iter().flat_map(|offer| &offer.apps).map(|(app, _)| app);

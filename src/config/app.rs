@@ -19,7 +19,7 @@ use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
     App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
 };
-use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
+use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, PathPrefix, Port, Weight};
 use scrimp_model::tunnel::SOCKET_PORT;
 pub(super) use spec::spec_table;
 
@@ -125,7 +125,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
     section.finish_keys();
 
     let port = port.filter(|_| !section.is_wrong("domains") && !section.is_wrong("path"))?;
-    let listen = listen?.or_else(|| port.filter(|_| !is_http)).unwrap_or(const { Port::new(80).unwrap() });
+    let listen = listen?.or_else(|| port.filter(|_| !is_http)).unwrap_or(HTTP_PORT);
     let mut app = App {
         name: name?,
         protocol: protocol?,

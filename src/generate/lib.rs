@@ -53,14 +53,14 @@ use std::time::{Duration, Instant, SystemTime};
 use apply::{Apply, Outcome};
 use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
-use rejected::{Check, Group, Groups, HTTPS, Rejected, Search};
+use rejected::{Check, Group, Groups, Rejected, Search};
 use reload_limiter::ReloadLimiter;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::Drain;
 use scrimp_model::backoff::Backoff;
 pub use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::certificate::{Managed, ManagedSummary};
-use scrimp_model::name::Port;
+use scrimp_model::name::{HTTPS_PORT, Port};
 use scrimp_model::pool::{Pools, Route};
 use scrimp_report::{GenerateCounters, GenerateReport};
 use scrimp_sys::time::sleep_until;
@@ -209,7 +209,7 @@ impl Renderer {
         let mut environment = self.environment.clone();
         environment.certificates.extend_from_slice(&own.certificates);
         (environment.thumbprint, environment.everywhere) = (own.thumbprint.clone(), own.everywhere.clone());
-        environment.is_https_port_taken = left_out.contains(&Group::Port(HTTPS));
+        environment.is_https_port_taken = left_out.contains(&Group::Port(HTTPS_PORT));
         let (forgeable, mut routes): (Vec<&Route>, Vec<&Route>) =
             rejected::routes(pools, left_out).into_iter().partition(|route| omitted::is_forgeable(route, pools));
         let (declaration, mut omitted) = (&self.template.declaration, Vec::new());
@@ -562,8 +562,8 @@ impl Run {
     fn ports_for_acme(&self, pools: &Pools, managed: &Managed) -> BTreeSet<Port> {
         let has_names = !managed.certificates.is_empty() || !managed.pending.is_empty();
         let has_files = !self.generator.renderer.environment.certificates.is_empty();
-        let is_optional = !rejected::claims_https_port(pools) || rejected::claimed_ports(pools).contains(&HTTPS);
-        (has_names && !has_files && is_optional).then_some(HTTPS).into_iter().collect()
+        let is_optional = !rejected::claims_https_port(pools) || rejected::claimed_ports(pools).contains(&HTTPS_PORT);
+        (has_names && !has_files && is_optional).then_some(HTTPS_PORT).into_iter().collect()
     }
 
     /// Like [`Run::write`], without the `taken` ports. Returns `None` if that does not help.
@@ -634,7 +634,7 @@ impl Run {
         let last = self.report.get();
         let mut next = GenerateReport { ok: outcome.is_ok(), error: None, warnings, ..GenerateReport::clone(&last) };
         next.is_down = matches!(outcome, Err(Error::NotRunning(_)));
-        next.lacks_https = self.rejected.ports().contains(&HTTPS);
+        next.lacks_https = self.rejected.ports().contains(&HTTPS_PORT);
         match outcome {
             Ok(outcome) => {
                 next.last_ok = Some(SystemTime::now().into());

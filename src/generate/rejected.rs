@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::IpProtocol;
-use scrimp_model::name::{NodeName, Port};
+use scrimp_model::name::{HTTPS_PORT, NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Pools, Route};
 use scrimp_report::problem::REMEDY_PREFIX;
 
@@ -26,9 +26,6 @@ const RETRY_PAUSE: Duration = Duration::from_secs(10);
 const RETRY_FACTOR: u32 = 6;
 /// Time until a port is tried again although it is still in use. nginx itself may have it, and then it does no harm.
 const PORT_RETRY_PAUSE: Duration = Duration::from_secs(600);
-
-/// The port of automatic HTTPS.
-pub(crate) const HTTPS: Port = const { Port::new(443).unwrap() };
 
 /// Routes that are left out together.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +66,7 @@ pub(crate) fn tcp_ports(pools: &Pools) -> BTreeSet<Port> {
 
 /// Whether an application asks for port 443. Otherwise the port is open only for certificates.
 pub(crate) fn claims_https_port(pools: &Pools) -> bool {
-    pools.routes.iter().any(|route| tcp_port(route) == Some(HTTPS) && route.https != AutoHttps::Copy)
+    pools.routes.iter().any(|route| tcp_port(route) == Some(HTTPS_PORT) && route.https != AutoHttps::Copy)
 }
 
 /// Returns the routes in which none of `left_out` has a part. A route that is shared goes too: without the backend's other
@@ -162,7 +159,7 @@ impl Rejected {
             format!("the applications of {whose} are not served: with them, {error}. What to do: change them, or use lb.mode = \"proxy\"")
         });
         let ports = self.ports.keys().map(|port| {
-            if *port == HTTPS && !claims_https_port(pools) {
+            if *port == HTTPS_PORT && !claims_https_port(pools) {
                 return "HTTPS is not served, because another program or your own configuration has port 443. What to do: free the \
                         port, or set lb.https.mode = \"off\" and restart scrimp"
                     .to_owned();

@@ -25,9 +25,8 @@ use scrimp_model::backend::BackendHealth;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, Managed, covers};
 use scrimp_model::document::digest_of;
-use scrimp_model::name::{DomainPattern, NodeName};
+use scrimp_model::name::{DomainPattern, HTTPS_PORT, NodeName};
 use scrimp_model::pool::{Pool, Pools, Route};
-use scrimp_model::ready_path::HTTPS_PORT;
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
 use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 

@@ -12,12 +12,12 @@ use std::collections::HashSet;
 
 use keys::{Change, Effect};
 use matcher::{Matched, PathRule, matched};
-use scrimp_model::name::{DomainPattern, Port};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, Port};
 
 use super::Disk;
 use super::json::Json;
 use super::notes::UNKNOWN;
-use super::plan::{HTTP, HTTPS, ONE_ADDRESS, Origin, Plan, Redirect, Setting};
+use super::plan::{ONE_ADDRESS, Origin, Plan, Redirect, Setting};
 use super::protection::LineId;
 use super::site::Site;
 
@@ -68,7 +68,7 @@ fn port_of(app: &Json, key: &str, default: Port) -> Port {
 }
 
 fn http<'j>(app: &'j Json, tls: Option<&Json>, disk: &dyn Disk, plan: &mut Plan) {
-    let clear = port_of(app, "http_port", HTTP);
+    let clear = port_of(app, "http_port", HTTP_PORT);
     for (key, value) in app.entries() {
         match key.as_str() {
             "servers" => {
@@ -242,7 +242,7 @@ impl<'j> Context<'j> {
             }
             let options = self.server.get("automatic_https");
             let redirects = options.is_none_or(|options| options.text_of("disable_redirects") != Some("true"));
-            if redirects && site.ports.contains(&(HTTPS, true)) {
+            if redirects && site.ports.contains(&(HTTPS_PORT, true)) {
                 let (position, setting, domains) = (hosts.position.clone(), hosts.path.clone(), site.domains.clone());
                 plan.redirects.push(Redirect { position, setting, from: domains.clone(), to: domains });
             }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use canonical::Alias;
 use scrimp_model::app::{App, AppState, Offer, PATHS_MAX, Rule, Transport, Users};
-use scrimp_model::name::{AppName, DomainPattern, PathPrefix, Port};
+use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Port};
 
 use super::backend::Backend;
 use super::layout::{Draft, arrange};
@@ -18,8 +18,6 @@ use super::notes::{Notes, SourceLine};
 use super::protection::Protection;
 use super::site::{Health, Local, Route, Site, Upstream};
 
-pub(super) const HTTP: Port = const { Port::new(80).unwrap() };
-pub(super) const HTTPS: Port = const { Port::new(443).unwrap() };
 /// Maximum number of backends that one application gets.
 const BACKENDS_MAX: usize = 64;
 /// The longest `connect` timeout that is copied. A request waits that long before it tries another backend.
@@ -311,13 +309,13 @@ impl Plan {
     /// Drops applications on port 443 that duplicate one on port 80: scrimp serves that on both ports if there is a
     /// certificate for its domain.
     fn join_ports(&mut self) {
-        let clear: Vec<Service> = self.services.iter().filter(|one| one.app.listen == HTTP).cloned().collect();
+        let clear: Vec<Service> = self.services.iter().filter(|one| one.app.listen == HTTP_PORT).cloned().collect();
         self.services.retain(|one| {
             let is_twin = |other: &Service| {
                 one.has_backends_of(other)
-                    && other.app == App { name: other.app.name.clone(), listen: HTTP, ..one.app.clone() }
+                    && other.app == App { name: other.app.name.clone(), listen: HTTP_PORT, ..one.app.clone() }
             };
-            !(one.is_secure && one.app.listen == HTTPS && !one.app.domains.is_empty() && clear.iter().any(is_twin))
+            !(one.is_secure && one.app.listen == HTTPS_PORT && !one.app.domains.is_empty() && clear.iter().any(is_twin))
         });
     }
 
@@ -330,7 +328,8 @@ impl Plan {
                        port 80 with another host name, or a balancer of its own";
         let (notes, has_lost) = (&mut self.notes, &mut self.has_lost_backends);
         self.services.retain(|one| {
-            let is_clear = !one.is_secure && one.app.listen != HTTP && one.app.protocol.transport() == Transport::Http;
+            let is_clear =
+                !one.is_secure && one.app.listen != HTTP_PORT && one.app.protocol.transport() == Transport::Http;
             if is_clear {
                 notes.list(&one.position, &format!("{} (port {})", one.setting, one.app.listen), message);
                 *has_lost |= !one.serves_files();
@@ -416,7 +415,8 @@ impl Plan {
         let secure: Vec<&App> = self.services.iter().filter(|one| one.is_secure).map(|one| &one.app).collect();
         let is_served = |domain: &DomainPattern| {
             secure.iter().any(|app| {
-                app.listen == HTTPS && (app.domains.is_empty() || app.domains.iter().any(|mine| mine.covers(domain)))
+                app.listen == HTTPS_PORT
+                    && (app.domains.is_empty() || app.domains.iter().any(|mine| mine.covers(domain)))
             })
         };
         // Caddy's redirects are implicit, so there is no line to report.
@@ -429,7 +429,7 @@ impl Plan {
         }
         // scrimplb always redirects.
         let is_scrimplb = matches!(self.origin, Origin::ScrimplbBalancer | Origin::ScrimplbBackend);
-        if !is_scrimplb && self.redirects.is_empty() && secure.iter().any(|app| app.listen == HTTPS) {
+        if !is_scrimplb && self.redirects.is_empty() && secure.iter().any(|app| app.listen == HTTPS_PORT) {
             self.settings.entry("lb").or_default().insert("https-redirect", Setting::Flag(false));
         }
     }
@@ -489,7 +489,7 @@ impl Service {
     /// Whether this application may get requests of `other`, if that is left out.
     fn may_replace(&self, other: &App) -> bool {
         let App { listen, domains, paths, .. } = &self.app;
-        let has_port = *listen == other.listen || (*listen, other.listen) == (HTTP, HTTPS);
+        let has_port = *listen == other.listen || (*listen, other.listen) == (HTTP_PORT, HTTPS_PORT);
         let is_mine = |host| domains.iter().any(|own| own.covers(host));
         let covers = |path: &PathPrefix| other.paths.iter().any(|other| path.covers(other.as_str()));
         has_port && paths.iter().any(covers) && (domains.is_empty() || other.domains.iter().any(is_mine))

@@ -11,10 +11,10 @@
 mod tests;
 
 use scrimp_model::app::Transport;
-use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Port};
 
 use crate::notes::{Notes, SourceLine, shown};
-use crate::plan::{HTTP, HTTPS, Redirect};
+use crate::plan::Redirect;
 use crate::site::{Route, Site};
 
 /// Maximum number of guards that the notes name for one application.
@@ -187,8 +187,9 @@ impl<'p> Protection<'p> {
         let from = || self.redirects.iter().flat_map(|redirect| &redirect.from);
         let is_redirected = |host: &DomainPattern| from().any(|redirected| redirected.covers(host));
         // scrimp serves the domains of port 80 on port 443 too, and redirects only hosts without an application on 80.
-        let is_reached = || !site.domains.is_empty() || site.has_port(HTTPS) || other.domains.iter().any(is_redirected);
-        other.has_port(listen) || (listen == HTTP && other.has_port(HTTPS) && is_reached())
+        let is_reached =
+            || !site.domains.is_empty() || site.has_port(HTTPS_PORT) || other.domains.iter().any(is_redirected);
+        other.has_port(listen) || (listen == HTTP_PORT && other.has_port(HTTPS_PORT) && is_reached())
     }
 }
 

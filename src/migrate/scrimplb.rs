@@ -1,14 +1,14 @@
 //! Translates scrimplb's JSON configuration: that of a balancer or a backend, and the files with single applications.
 
 use scrimp_model::app::Protocol;
-use scrimp_model::name::{DomainPattern, Port};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, Port};
 
 use super::MigrateError;
 use super::backend::{Backend, Host};
 use super::caddy::list;
 use super::json::Json;
 use super::notes::{UNKNOWN, shown};
-use super::plan::{HTTP, Origin, Plan, Setting};
+use super::plan::{Origin, Plan, Setting};
 use super::site::{Route, Site, Upstream};
 
 /// The port of scrimplb's gossip.
@@ -184,7 +184,7 @@ fn application(app: &Json, plan: &mut Plan) {
     if domains.is_empty() {
         return list(plan, app, "this application is left out: it has no domain");
     }
-    if listen == HTTP {
+    if listen == HTTP_PORT {
         let message = "this application is left out: scrimplb refuses port 80, and scrimp would serve it without TLS. Set \
                        listen-port to 443 and run this again";
         return list(plan, app, message);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use scrimp_model::app::{App, Clients, PolicyName, Protocol, ProxyProtocol, Redirect, Rule};
-use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, PathPrefix, Port};
 
 use crate::backend::{Backend, Host};
 use crate::keys::Keys;
 use crate::notes::{Notes, SourceLine};
-use crate::plan::{HTTP, app_name};
+use crate::plan::app_name;
 use crate::protection::{Extent, Guard, LineId};
 
 /// The message for a redirect that was not permanent.
@@ -57,7 +57,11 @@ impl Upstream {
 
     /// Returns this upstream with a local destination. Its one backend is a placeholder.
     pub(super) fn with_local(self, local: Local) -> Self {
-        Self { backends: vec![Backend { host: Host::LOOPBACK, port: HTTP, weight: 1 }], local: Some(local), ..self }
+        Self {
+            backends: vec![Backend { host: Host::LOOPBACK, port: HTTP_PORT, weight: 1 }],
+            local: Some(local),
+            ..self
+        }
     }
 
     /// Returns the upstream for a directory. Returns `None` unless that is a fixed, absolute path, and the fallback is an
@@ -180,7 +184,8 @@ impl Site {
 
     /// Adds a redirect of a path, unless scrimp would refuse it, for example as a loop. Returns whether it did.
     pub(super) fn add_move(&mut self, one: Move) -> bool {
-        let mut app = App { domains: self.domains.clone(), ..App::new(app_name(""), Protocol::Http, HTTP, HTTP) };
+        let mut app =
+            App { domains: self.domains.clone(), ..App::new(app_name(""), Protocol::Http, HTTP_PORT, HTTP_PORT) };
         app.settings_mut().rules.push(Rule { redirect: Some(one.to.clone()), ..Rule::new(one.path.clone()) });
         let is_valid = app.check().is_empty() && !(one.path.is_root() && one.to.keeps_rest());
         self.moves.extend(is_valid.then_some(one));

@@ -295,6 +295,11 @@ impl fmt::Display for DomainPattern {
 /// A port number, 1 to 65535.
 pub type Port = NonZeroU16;
 
+/// The default port of HTTP.
+pub const HTTP_PORT: Port = Port::new(80).unwrap();
+/// The default port of HTTPS.
+pub const HTTPS_PORT: Port = Port::new(443).unwrap();
+
 /// The share of a backend in its pool, relative to the others: 1 to 1000, 100 by default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "u16", into = "u16")]

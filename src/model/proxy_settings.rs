@@ -8,7 +8,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use crate::certificate::{BackendTls, Certificate};
-use crate::name::{AppName, Port};
+use crate::name::{AppName, HTTP_PORT, HTTPS_PORT, Port};
 pub use crate::timeouts::Timeouts;
 
 /// Settings of the proxy.
@@ -85,8 +85,7 @@ pub struct Https {
 
 impl Default for Https {
     fn default() -> Self {
-        let [clear_port, tls_port] = const { [Port::new(80).unwrap(), Port::new(443).unwrap()] };
-        Self { redirect: true, hsts: None, clear_port, tls_port }
+        Self { redirect: true, hsts: None, clear_port: HTTP_PORT, tls_port: HTTPS_PORT }
     }
 }
 

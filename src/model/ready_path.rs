@@ -6,14 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::name::{ClusterName, NodeName, Port};
+use crate::name::{ClusterName, HTTP_PORT, HTTPS_PORT, NodeName, Port};
 
 /// The path.
 pub const PATH: &str = "/.well-known/scrimp-ready";
 /// The port at which balancers probe each other.
-pub const PORT: Port = Port::new(80).unwrap();
-/// The port that they also test at a balancer that serves HTTPS.
-pub const HTTPS_PORT: Port = Port::new(443).unwrap();
+pub const PORT: Port = HTTP_PORT;
 /// Maximum length of a response's body. Two names take at most 128 bytes.
 pub const BODY_BYTES_MAX: usize = 256;
 

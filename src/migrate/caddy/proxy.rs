@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use scrimp_model::app::{PolicyName, Protocol};
+use scrimp_model::name::HTTP_PORT;
 
 use super::{BY_ITSELF, NO_CHANGES, list};
 use crate::backend::{Backend, OWN_COOKIE, SOCKET};
 use crate::json::Json;
 use crate::notes::UNKNOWN;
-use crate::plan::{HTTP, Plan, Setting};
+use crate::plan::{Plan, Setting};
 use crate::site::{Health, Local, Upstream};
 
 const NO_LIMIT: &str = "this is not copied: scrimp has no such limit";
@@ -62,7 +63,7 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
         }
         member.note_unknown_keys(&["dial", "max_requests"], &mut plan.notes);
         let dial = member.text_of("dial").unwrap_or_default();
-        let backend = Backend::read(&member.position, dial, HTTP, weight, &mut plan.notes);
+        let backend = Backend::read(&member.position, dial, HTTP_PORT, weight, &mut plan.notes);
         // With a weight of 0, Caddy does not use it.
         upstream.backends.extend(backend.filter(|_| weight > 0));
     }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use scrimp_model::name::Port;
+use scrimp_model::name::{HTTP_PORT, Port};
 
 use super::parse::Directive;
-use crate::plan::{HTTP, ONE_ADDRESS, Plan, Setting};
+use crate::plan::{ONE_ADDRESS, Plan, Setting};
 
 /// A port at which a server listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ fn listen(directive: &Directive) -> Option<Listen> {
         Ok(port) => ("*", port),
         Err(_) => match text.rsplit_once(':') {
             Some((host, port)) if !port.contains(']') => (host, port.parse().ok()?),
-            _ => (text, HTTP),
+            _ => (text, HTTP_PORT),
         },
     };
     let ip: Option<IpAddr> = match host.trim_matches(['[', ']']) {
@@ -53,7 +53,7 @@ impl Listen {
     const IMPLICIT: Self = Self {
         ip: None,
         is_ipv6: false,
-        port: HTTP,
+        port: HTTP_PORT,
         is_tls: false,
         is_default: false,
         is_udp: false,

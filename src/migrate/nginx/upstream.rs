@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 
 use scrimp_model::app::{PolicyName, Protocol, Transport};
-use scrimp_model::name::Port;
+use scrimp_model::name::{HTTP_PORT, HTTPS_PORT, Port};
 
 use super::parse::Directive;
 use crate::backend::Backend;
 use crate::notes::shown;
-use crate::plan::{HTTP, HTTPS, Plan};
+use crate::plan::Plan;
 use crate::site::{Local, Upstream};
 
 /// The `upstream` blocks, by name.
@@ -29,7 +29,7 @@ pub(super) fn upstream(
     protocol: Protocol,
     plan: &mut Plan,
 ) -> Option<Upstream> {
-    let port = if protocol.is_tls() { HTTPS } else { HTTP };
+    let port = if protocol.is_tls() { HTTPS_PORT } else { HTTP_PORT };
     let mut upstream = Upstream {
         name: if all.contains_key(target) { target.to_owned() } else { String::new() },
         ..Upstream::new(protocol)

@@ -1,8 +1,8 @@
 //! Translates redirects of whole hosts into `canonical`.
 
-use scrimp_model::name::{DomainPattern, Hostname};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, Hostname};
 
-use super::{HTTP, HTTPS, Plan, Service};
+use super::{Plan, Service};
 use crate::notes::SourceLine;
 use crate::site::{PERMANENT, Site};
 
@@ -31,7 +31,7 @@ impl Plan {
         to: &str,
         is_permanent: bool,
     ) {
-        let has_usual_ports = site.ports.iter().all(|(port, _)| [HTTP, HTTPS].contains(port));
+        let has_usual_ports = site.ports.iter().all(|(port, _)| [HTTP_PORT, HTTPS_PORT].contains(port));
         let Some(to) = to.parse::<Hostname>().ok().filter(|_| has_usual_ports && !site.domains.is_empty()) else {
             return self.notes.list(position, setting, OTHER_HOST);
         };
@@ -54,7 +54,7 @@ impl Plan {
         for Alias { position, setting, from, to, is_permanent, .. } in &aliases {
             let target = DomainPattern::Exact(to.clone());
             let is_target =
-                |one: &Service| [HTTP, HTTPS].contains(&one.app.listen) && one.app.domains.contains(&target);
+                |one: &Service| [HTTP_PORT, HTTPS_PORT].contains(&one.app.listen) && one.app.domains.contains(&target);
             let fits = |one: &Service| {
                 let is_redirecting = one.app.settings.canonical.as_ref() == Some(to);
                 let is_free = !from.iter().any(|host| one.app.domains.contains(host));

@@ -12,7 +12,7 @@ use super::destination::Refusal;
 use super::{LocalPorts, Pools, PortRoutes, Refused, Route};
 use crate::app::{IpProtocol, Transport};
 use crate::certificate::CertificateName;
-use crate::name::{AppName, DomainPattern, PathPrefix, Port};
+use crate::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Port};
 
 /// An HTTP route on port 80 or 443 that is claimed or kept, and its application.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -44,9 +44,8 @@ pub struct SecureHosts {
 
 impl Default for SecureHosts {
     fn default() -> Self {
-        let [clear_port, tls_port] = const { [Port::new(80).unwrap(), Port::new(443).unwrap()] };
         let (names, issued, in_files, everywhere) = Default::default();
-        Self { clear_port, tls_port, names, has_address: false, issued, in_files, everywhere }
+        Self { clear_port: HTTP_PORT, tls_port: HTTPS_PORT, names, has_address: false, issued, in_files, everywhere }
     }
 }
 
