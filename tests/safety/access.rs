@@ -12,7 +12,7 @@ use scrimp_model::app::{AppState, Offer, RawField};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Role;
 use support::hosts::Lab;
-use support::nginx::{at_path, web};
+use support::nginx::{at_path, wait_for_old_workers, web};
 use support::node::{self, Cluster, http_get};
 use support::site::{
     Mode, NEIGHBOUR, OFFICE, OFFICE_V6, PROXY, STRANGER, STRANGER_V6, Site, app, ask, connect, get, listen_address,
@@ -104,6 +104,7 @@ fn tcp_ports_serve_only_their_clients(mode: Mode) {
             && (echoes(OFFICE, 5003) && echoes(OFFICE_V6, 5005) && echoes_after(PROXY, 5006, &header(NEIGHBOUR)))
             && (greets(OFFICE, "a.example") && greets(OFFICE, "b.example"))
     });
+    wait_for_old_workers();
     let sources = [STRANGER, STRANGER_V6, OFFICE, OFFICE_V6, NEIGHBOUR, "::1"];
     for (port, admitted) in [
         (5001, &[NEIGHBOUR, "::1"][..]),

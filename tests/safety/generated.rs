@@ -5,6 +5,7 @@ use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use support::nginx::wait_for_old_workers;
 use support::node::{self, Cluster};
 use support::site::{Mode, NEIGHBOUR, PROXY, STRANGER, Site, app, connect, get, wait_status};
 use support::{Origin, Wire, eventually, ok, tls};
@@ -17,15 +18,6 @@ fn forwarded_headers() -> Origin {
         let value = |name| request.field(name).unwrap_or_default();
         Some(ok(&["x-real-ip", "x-forwarded-proto", "x-forwarded-for"].map(value).join(" | ")))
     })
-}
-
-/// Waits until only the master of nginx and its two newest workers are active. After a reload, the old workers accept clients
-/// for a moment beside the new ones.
-fn wait_for_old_workers() {
-    eventually("the old workers of nginx accept no clients", || {
-        let titles = scrimp_sys::procfs::processes().map(|process| process.command_line().join(" "));
-        titles.filter(|title| title.starts_with("nginx: ") && !title.contains("shutting down")).count() <= 3
-    });
 }
 
 fn headers_of_trusted_proxies_count(mode: Mode) {
@@ -82,9 +74,11 @@ fn hash_and_timeouts_work_behind_a_proxy(mode: Mode) {
         (1..=60).map(backend).collect::<BTreeSet<_>>().len()
     };
     eventually("60 clients reach all backends", || reached(&|client| format!("203.0.113.{client}")) == 3);
+    wait_for_old_workers();
     assert_eq!(reached(&|proxy| format!("203.0.113.7, 10.0.1.{proxy}")), 1);
     wait_status(PROXY, 8003, "/", 200);
     eventually("both backends serve", || get(PROXY, 8003, "/", "").body != get(PROXY, 8003, "/", "").body);
+    wait_for_old_workers();
     let mut wire = Wire::new(connect(PROXY, 8003).unwrap());
     wire.send("DELETE / HTTP/1.1\r\nHost: site.example\r\n\r\n");
     assert_eq!((wire.response().status(), deletes.load(Ordering::SeqCst)), (504, 1));

@@ -16,6 +16,7 @@ use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::Port;
 use scrimp_model::pool::{PoolInputs, PoolSettings, Pools};
 use scrimp_report::{GenerateCounters, GenerateReport};
+use scrimp_sys::procfs;
 use scrimp_sys::watch::Watched as _;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -135,6 +136,7 @@ impl Running {
             reloads if reloads >= count => Ok(()),
             reloads => Err((reloads, self.report())),
         });
+        wait_for_old_workers();
     }
 
     /// Waits for an error that contains `part`, and returns it.
@@ -202,6 +204,8 @@ impl Script {
 // ---- nginx ----------------------------------------------------------------------------------------------------------
 
 const STREAM_MODULE: &str = "/usr/lib/nginx/modules/ngx_stream_module.so";
+/// Number of worker processes.
+const WORKERS: usize = 2;
 
 /// A real nginx with its own directory. It neither reads nor writes files of the system's nginx.
 pub struct Nginx {
@@ -223,7 +227,7 @@ impl Nginx {
             .map(|part| format!("    {part}_temp_path {}/{part};\n", at.display()))
             .collect();
         let main = format!(
-            "{user}\nload_module {STREAM_MODULE};\nworker_processes 2;\nworker_shutdown_timeout 10s;\npid {0}/nginx.pid;\n\
+            "{user}\nload_module {STREAM_MODULE};\nworker_processes {WORKERS};\nworker_shutdown_timeout 10s;\npid {0}/nginx.pid;\n\
              error_log {0}/error.log;\nevents {{ worker_connections 4096; }}\n\
              http {{\n    access_log off;\n{temporary}    include {0}/conf.d/*.conf;\n}}\n\
              stream {{\n    include {0}/stream.d/*.conf;\n}}\n",
@@ -389,6 +393,20 @@ pub fn get(port: u16, host: &str, path: &str) -> std::io::Result<Response> {
     Client::connect(port)?.get(host, path)
 }
 
+/// Waits until only the newest workers of each nginx in this sandbox accept clients. After a reload, the old workers do so for
+/// a moment too. So one answer from a new configuration does not prove that the next one comes from it.
+pub fn wait_for_old_workers() {
+    until_ok("the old workers of nginx accept no clients", || {
+        let mut by_master = BTreeMap::<u32, usize>::new();
+        for worker in procfs::processes().filter(|one| one.command_line().join(" ").trim() == "nginx: worker process") {
+            if let Some(stat) = worker.stat() {
+                *by_master.entry(stat.parent).or_default() += 1;
+            }
+        }
+        if by_master.values().all(|count| *count <= WORKERS) { Ok(()) } else { Err(by_master) }
+    });
+}
+
 /// Waits until exactly these origins answer requests for a host.
 pub fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]) {
     until_ok(&format!("{host}{path} is answered by {expected:?}"), || {
@@ -399,12 +417,15 @@ pub fn await_origins(port: u16, host: &str, path: &str, expected: &[&str]) {
         seen.dedup();
         if seen == expected { Ok(()) } else { Err(seen) }
     });
+    wait_for_old_workers();
 }
 
 /// Waits until requests for a host get this status.
 pub fn await_status(port: u16, host: &str, path: &str, expected: u16) -> Response {
-    until_ok(&format!("{host}{path} is answered with {expected}"), || match get(port, host, path) {
+    let response = until_ok(&format!("{host}{path} is answered with {expected}"), || match get(port, host, path) {
         Ok(response) if response.status == expected => Ok(response),
         other => Err(other),
-    })
+    });
+    wait_for_old_workers();
+    response
 }

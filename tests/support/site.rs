@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use scrimp_generate::{Config, TemplateSource};
 
 use crate::haproxy::Haproxy;
-use crate::nginx::Nginx;
+use crate::nginx::{Nginx, wait_for_old_workers};
 use crate::node::{Cluster, Node, http_get};
 use crate::{Message, Origin, Wire, connect_from, frames, require, until_ok};
 
@@ -199,4 +199,5 @@ pub fn wait_status(source: &str, port: u16, path: &str, status: u16) {
         let head = wire.head().ok_or("closed")?;
         if head.status() == status { Ok(()) } else { Err(head.line) }
     });
+    wait_for_old_workers();
 }

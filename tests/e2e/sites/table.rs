@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use support::nginx::wait_for_old_workers;
 use support::node::{self, Cluster};
 use support::site::{Mode, NEIGHBOUR, OFFICE, PROXY, STRANGER, Site, app, connect};
 use support::{Message, Origin, Wire, eventually, free_port, until_ok};
@@ -231,6 +232,7 @@ fn answers_follow_the_table(mode: Mode) {
             .or_else(|| mistake(STRANGER, &["GET /admin/plain"], 200, &[]));
         wrong.map_or(Ok(()), |wrong| Err((wrong, site.lb.log())))
     });
+    wait_for_old_workers();
 
     let mut wrong: Vec<String> = CASES.iter().filter_map(|case| mistake(case.0, case.1, case.2, case.3)).collect();
     // Long paths could exhaust the stack of a regular expression, which then would not match.

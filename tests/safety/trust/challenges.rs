@@ -1,5 +1,6 @@
 //! A backend cannot answer a CA while automatic HTTPS is on.
 
+use support::nginx::wait_for_old_workers;
 use support::node::http_get;
 use support::pebble::write_hosts;
 use support::site::{Mode, Site, app};
@@ -24,6 +25,7 @@ fn backend_answers_no_ca(mode: Mode) {
     for path in [FILE, "/.well-known/pki-validation/other.txt", "/.well-known/acme-challenge/no.token"] {
         eventually(path, || get("shop.test", path).0 == 404);
     }
+    wait_for_old_workers();
     assert!(get("shop.test", "/.well-known/security.txt").1.contains("backend"));
     // This domain gets no automatic certificate.
     eventually("the other domain is protected", || get("nowhere.test", FILE).0 == 404);

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use support::nginx::wait_for_old_workers;
 use support::site::{Mode, NEIGHBOUR, STRANGER, Site, app, connect};
 use support::{Origin, Wire, eventually};
 
@@ -36,6 +37,7 @@ fn sites_share_no_limit(mode: Mode) {
     for host in ["own.example", "shop.example", "bad.example"] {
         eventually(host, || (0..20).all(|_| status(NEIGHBOUR, host, "/", "") == 200));
     }
+    wait_for_old_workers();
 
     eventually("the rate is used up", || status(STRANGER, "bad.example", "/api", "") == 429);
     assert_eq!(status(STRANGER, "www.bad.example", "/api", ""), 429, "the domains of one site share it");
