@@ -248,7 +248,7 @@ fn problems(results: &BTreeMap<SocketAddr, Reachability>, others: &[OtherBalance
 fn floating_problem(socket: SocketAddr) -> Problem {
     let (address, port) = (socket.ip(), socket.port());
     Problem::new(address, format!("no balancer answers on port {port} of the floating IP {address}"))
-        .with_remedy("check lb.bind and the firewall of its holder, and the assignment at the provider")
+        .with_remedy("check where the provider routes it, and lb.bind and the firewall of that machine")
 }
 
 /// Probes port 80 or 443.

@@ -145,8 +145,8 @@ fn check_ca_bundle(file: &Path) -> Result<(), Error> {
     })?;
     match certificate::position_without_issuer(&chain) {
         Some(at) => Err(Error::Certificate(format!(
-            "certificate {} in {} (lb.backend-tls.ca) is not self-signed, and nginx believes it only together with the \
-             authority that signed it. What to do: add that CA's certificate to the file",
+            "certificate {} in {} (lb.backend-tls.ca) is not self-signed, so nginx needs its issuer too. \
+             What to do: add that CA's certificate to the file",
             at + 1,
             file.display()
         ))),

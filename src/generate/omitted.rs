@@ -29,7 +29,7 @@ pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
 /// Returns the warning for a route that is left out because it [`is_forgeable`].
 fn forgeable_warning(route: &Route) -> String {
     format!(
-        "application {} is not served: it needs the tunnel, where each user of this machine can forge nginx's datagrams. What to do: \
+        "application {} is not served: in the tunnel, each user of this machine can forge nginx's datagrams. What to do: \
          add 127.0.0.1 to its `clients` if you accept that, or use lb.mode = \"proxy\"",
         route.pool.app
     )
@@ -143,8 +143,8 @@ fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
     });
     let headers = rule.headers.iter().filter(|header| !header.fits_nginx).map(|header| {
         format!(
-            "header {} of application {app} has no effect: nginx cannot set or remove Server, Date, names of over 46 bytes \
-             and values of over 4000 bytes. What to do: use lb.mode = \"proxy\"",
+            "header {} of application {app} has no effect: nginx cannot change Server, Date or very long headers. \
+             What to do: use lb.mode = \"proxy\", or at most 46 bytes for names and 4000 for values",
             header.name
         )
     });
@@ -213,8 +213,8 @@ fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = String> {
     let pools = pools.filter(|pool| !["round-robin", "least-connections"].contains(&pool.policy));
     pools.filter(|pool| pool.backends.iter().any(|backend| backend.backup)).map(|pool| {
         format!(
-            "nginx does not retry requests of application {} at backends with a larger `priority`: it has no backup servers \
-             with the policy {}. What to do: use round-robin or least-connections",
+            "nginx does not retry requests of application {} at backups (a larger `priority`) with the policy {}. \
+             What to do: use round-robin or least-connections",
             pool.app, pool.policy
         )
     })
@@ -251,7 +251,7 @@ fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<String> {
         || (!port.names.is_empty() && expects_header(&port.settings.access.pool))
     {
         return Some(format!(
-            "no application on TCP port {} gets a PROXY protocol header: nginx cannot send it only to some of them. What to do: give \
+            "no application on TCP port {} gets a PROXY protocol header: nginx sends it to all or none. What to do: give \
              the application a port of its own",
             port.listen
         ));

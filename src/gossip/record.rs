@@ -176,7 +176,7 @@ pub(crate) fn decode_apps(bytes: &[u8], digest: &AppsDigest) -> Result<Vec<App>,
         return Err(format!("the applications take {} bytes, but at most {OFFER_BYTES_MAX} are allowed", bytes.len()));
     }
     if digest_of(bytes) != *digest {
-        return Err("the applications do not match the digest in the node's record".to_owned());
+        return Err("the applications do not match the digest that the node has announced".to_owned());
     }
     let mut apps: Vec<App> =
         postcard::from_bytes(bytes).map_err(|error| format!("the list of applications is malformed: {error}"))?;

@@ -190,8 +190,8 @@ fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u1
     match refusal {
         Some(Refusal::Removed) => format!("it says that this node was removed from the cluster. What to do: {renew}"),
         _ if credentials.pass.origin != Origin::ClusterKey => format!(
-            "it closes the connection, so it has another cluster key or cluster name than the balancer that has invited \
-             this node{other}. What to do: {renew}"
+            "it closes the connection, so it has another cluster key or cluster name than this node's \
+             invitation{other}. What to do: {renew}"
         ),
         _ => format!(
             "it closes the connection, so it has another cluster key or cluster name{other}. What to do: give both \

@@ -186,7 +186,7 @@ async fn printed_holder(program: &Program, address: &str) -> Result<Option<Holde
     if name.len() > NAME_BYTES_MAX || !name.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(program
             .failure(&arguments, "has printed something else than one name")
-            .with_remedy("let it print only the node name of the holder, or nothing if there is none"));
+            .with_remedy("let it print only the name of the node that has the address, or nothing"));
     }
     Ok((!name.is_empty()).then(|| Holder { machine: MachineId(name.to_owned()), address: None }))
 }

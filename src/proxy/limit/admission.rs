@@ -168,8 +168,8 @@ impl Admission {
             return Ok(());
         }
         Err(format!(
-            "there are too few file descriptors: with this port, listening sockets would take {descriptors} of {}, and \
-             clients need the others; raise the limit (LimitNOFILE= in a systemd unit), or lower lb.workers",
+            "listening sockets would take {descriptors} of {} file descriptors, which leaves too few for clients. What to do: \
+             raise the limit (LimitNOFILE= in a systemd unit), or lower lb.workers",
             self.descriptors_max
         ))
     }

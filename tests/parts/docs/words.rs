@@ -1,5 +1,7 @@
 //! Checks the wording of the texts that users read.
 
+use scrimp_report::problem::REMEDY_PREFIX;
+
 use super::{assert_none, user_pages};
 use crate::invariants::sources;
 
@@ -8,6 +10,7 @@ const PRIVATE_WORDS: &[(&str, &str)] = &[
     ("seat", "entry"),
     ("hearsay", "unverified update"),
     ("occupant", "owner"),
+    ("assignment", "floating IP or DNS record"),
     ("spare", "backup, or idle connection"),
     ("roster", "members"),
     ("expel", "remove"),
@@ -70,17 +73,19 @@ fn no_message_or_page_has_a_private_word() {
     assert_none(found);
 }
 
-/// Checks every text in each function that creates a problem or a remedy. The errors that they quote are not checked.
+/// Checks every text in each function that creates a problem or a remedy, and each error that has a remedy.
 #[test]
 fn problems_and_remedies_are_one_short_sentence() {
     let (mut found, mut checked) = (Vec::new(), 0);
     for (file, code) in sources() {
-        let declares = |function: &&str| function.contains("Problem::new(") || function.contains(".with_remedy(");
-        for text in code.split(" fn ").flat_map(|part| part.split("\nfn ")).filter(declares).flat_map(literals) {
+        let declares = |function: &&str| ["Problem::new(", ".with_remedy("].iter().any(|call| function.contains(call));
+        let functions = code.split(" fn ").flat_map(|part| part.split("\nfn "));
+        let errors = literals(&code).into_iter().filter(|text| text.contains(REMEDY_PREFIX));
+        for text in functions.filter(declares).flat_map(literals).chain(errors) {
             let is_long = |part: &str| {
                 part.split(' ').count() > WORDS_MAX || [". ", "? ", "; "].iter().any(|end| part.contains(end))
             };
-            if text.split(". What to do: ").any(is_long) {
+            if text.split(REMEDY_PREFIX).any(is_long) {
                 found.push(format!("src/{file}: write one sentence of at most {WORDS_MAX} words: {text}"));
             }
             checked += 1;
