@@ -22,8 +22,10 @@ use crate::rotation::KEEP_OLD_KEY;
 /// Before that, the answer may come from a balancer that has not learned the name or the new cluster key yet.
 const CHECKS_BEFORE_REPORT: u32 = 6;
 /// How long the domain checks must fail before a valid certificate is replaced by `dns-01`. They also fail while the
-/// balancers restart with another CA, and the TXT record can hide the name from a DNS wildcard.
+/// balancers restart, and the TXT record can hide the name from a DNS wildcard.
 const RENEWAL_WAIT: Duration = minutes(60);
+/// Replaces [`RENEWAL_WAIT`] for a certificate from another CA or an old cluster key. It outlasts a restart of the balancers.
+const REPLACEMENT_WAIT: Duration = minutes(2);
 
 /// A task in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -251,7 +253,8 @@ impl Name {
     pub(super) fn history(&self, now: Now) -> History {
         let is_due = self.until_renewal(now).is_none_or(|wait| wait.is_zero());
         let is_urgent = self.held.is_none_or(|held| held.not_after < now.clock);
-        let has_waited = self.failing_since.is_some_and(|since| now.instant >= since + RENEWAL_WAIT);
+        let wait = if self.held.is_some_and(|held| held.fit == Fit::Current) { RENEWAL_WAIT } else { REPLACEMENT_WAIT };
+        let has_waited = self.failing_since.is_some_and(|since| now.instant >= since + wait);
         History {
             is_failure_lasting: is_due && self.checks >= CHECKS_BEFORE_REPORT - 1 && (is_urgent || has_waited),
             is_provider_usable: is_due && self.provider_failure.is_none(),

@@ -251,15 +251,17 @@ fn name_in_a_zone_uses_dns_01_after_port_80_has_failed_for_3_s() {
 }
 
 #[test]
-fn valid_certificate_is_replaced_by_dns_01_only_after_an_hour() {
-    let (mut world, shop) = (World::new(&offers(&["shop.de"])), name("shop.de"));
-    (world.has_zone, world.points_here) = (true, false);
-    let held = (&shop, world.now.clock - DAY, world.now.clock + 89 * DAY, Fit::OtherCa);
-    world.core.set_certificates(std::iter::once(held), world.now);
-    world.run(minutes(59));
-    assert_eq!(world.issued, 0);
-    world.run(minutes(3));
-    assert_eq!((world.issued, world.core.uses_dns_01(&shop)), (1, true));
+fn valid_certificate_waits_for_dns_01_longer_than_a_wrong_one() {
+    for (fit, wait) in [(Fit::Current, 60), (Fit::OtherCa, 2), (Fit::OldKey, 2)] {
+        let (mut world, shop) = (World::new(&offers(&["shop.de"])), name("shop.de"));
+        (world.has_zone, world.points_here) = (true, false);
+        let held = (&shop, world.now.clock - 80 * DAY, world.now.clock + 10 * DAY, fit);
+        world.core.set_certificates(std::iter::once(held), world.now);
+        world.run(minutes(wait - 1));
+        assert_eq!(world.issued, 0, "{fit:?}");
+        world.run(minutes(wait + 1));
+        assert_eq!((world.issued, world.core.uses_dns_01(&shop)), (1, true), "{fit:?}");
+    }
 }
 
 #[test]
