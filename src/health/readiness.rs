@@ -20,12 +20,12 @@ use std::time::{Duration, Instant};
 
 use failover::FailoverCheck;
 pub use failover::FailoverFacts;
-use scrimp_model::app::{AppState, Transport};
+use scrimp_model::app::{AppState, IpProtocol, Transport};
 use scrimp_model::backend::BackendHealth;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, Managed, covers};
 use scrimp_model::document::digest_of;
-use scrimp_model::name::{DomainPattern, HTTPS_PORT, NodeName};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, NodeName};
 use scrimp_model::pool::{Pool, Pools, Route};
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
 use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
@@ -119,13 +119,16 @@ impl Https {
         let has_certificate = |route: &Route| {
             route.domain.as_ref().map_or(!certificates.names.is_empty(), |name| certificates.covers(name))
         };
+        // No route is copied to port 443 while an application of this machine has it.
+        let is_reserved = pools.local_ports.contains_key(&(HTTPS_PORT, IpProtocol::Tcp));
+        let listen = if is_reserved { HTTP_PORT } else { HTTPS_PORT };
         let mut routes =
-            pools.routes.iter().filter(|route| (route.listen, route.transport) == (HTTPS_PORT, Transport::Http));
+            pools.routes.iter().filter(|route| (route.listen, route.transport) == (listen, Transport::Http));
         let is_closed =
             |port: &ListenReport| port.port == HTTPS_PORT && port.transport == "http" && port.error.is_some();
         if !routes.any(has_certificate) {
             Self::Unused
-        } else if generate.lacks_https || ports.iter().any(is_closed) {
+        } else if is_reserved || generate.lacks_https || ports.iter().any(is_closed) {
             Self::Closed
         } else {
             Self::Open
@@ -574,6 +577,17 @@ pub(crate) mod tests {
         assert_eq!(upgraded().due(at(0)), Some(at(5)));
         assert_eq!(upgraded().update(&unknown, at(5)), Err(Obstacle::NoBackend));
         assert_eq!(upgraded().update(&Facts { is_leaving: true, ..FINE }, at(0)), Err(Obstacle::Leaving));
+    }
+
+    #[test]
+    fn local_application_at_port_443_closes_https() {
+        let roster = Roster::of_one(([10, 0, 0, 1], 443).into(), Protocol::Http, HTTP_PORT, Reach::Answers);
+        let mut inputs = PoolInputs::default();
+        inputs.machine.addresses.push([10, 0, 0, 1].into());
+        let pools = Pools::default().next(&roster, &inputs, at(0));
+        let state = |certificates| Https::new(&pools, certificates, &[], &GenerateReport::default());
+        let shop = ServedNames { names: ["shop.example".parse().unwrap()].into(), has_unknown: false };
+        assert_eq!([state(&NO_NAMES), state(&shop)], [Https::Unused, Https::Closed]);
     }
 
     #[test]
