@@ -183,6 +183,8 @@ pub enum Obstacle {
     NotOnInterface(IpAddr),
     /// An interface has the floating address, but `lb.bind` leaves it out.
     NotBound(IpAddr),
+    /// The provider delivers packets for the floating address to an anchor address, and `lb.bind` leaves that out.
+    NotAtAnchor(IpAddr),
     /// The balancer is a newcomer, and has no address that another balancer could probe.
     NoPublicAddress,
     /// The balancer is a newcomer, and no probe has reached this address.
@@ -213,6 +215,11 @@ impl fmt::Display for Obstacle {
                 f,
                 "the balancer does not listen at the floating address {address}. What to do: add it to lb.bind, and restart \
                  scrimp"
+            ),
+            Self::NotAtAnchor(address) => write!(
+                f,
+                "the balancer does not listen at the anchor address of {address}. What to do: add the Droplet's anchor \
+                 address to lb.bind, and restart scrimp"
             ),
             Self::NoPublicAddress => f.write_str("it has no public address. What to do: set lb.public-addresses"),
             Self::NotProbed(at) => {

@@ -49,6 +49,16 @@ impl FloatingSettings {
         matches!(self.provider, FloatingProvider::Hetzner(_))
     }
 
+    /// Whether a balancer with this `lb.bind` certainly gets no packet for the address. DigitalOcean delivers them to the
+    /// Droplet's anchor address, which is private.
+    #[must_use]
+    pub fn misses_anchor(&self, bind: &[IpAddr]) -> bool {
+        let may_be_anchor = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_unspecified() || ip.is_private());
+        matches!(self.provider, FloatingProvider::DigitalOcean(_))
+            && self.address.is_ipv4()
+            && !bind.iter().any(may_be_anchor)
+    }
+
     /// Whether the address replaces the own public address of its holder.
     #[must_use]
     pub fn replaces_own_address(&self) -> bool {
@@ -189,4 +199,20 @@ async fn printed_holder(program: &Program, address: &str) -> Result<Option<Holde
             .with_remedy("let it print only the name of the node that has the address, or nothing"));
     }
     Ok((!name.is_empty()).then(|| Holder { machine: MachineId(name.to_owned()), address: None }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn droplet_must_listen_at_a_private_address() {
+        let misses = |provider, bind: &str| {
+            let settings = FloatingSettings { address: [203, 0, 113, 100].into(), provider, endpoint: None };
+            settings.misses_anchor(&[bind.parse().unwrap()])
+        };
+        let droplet = |bind| misses(FloatingProvider::DigitalOcean(TokenFile("token".into())), bind);
+        assert_eq!(["0.0.0.0", "10.17.0.5", "203.0.113.1", "::"].map(droplet), [false, false, true, true]);
+        assert!(!misses(FloatingProvider::Aws, "203.0.113.1"));
+    }
 }

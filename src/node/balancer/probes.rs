@@ -179,6 +179,8 @@ impl Finder {
             let ip = floating.address;
             let obstacle = if local_addresses().ok()?.iter().any(|local| local.ip == ip) {
                 (!self.listens_at(ip)).then_some(Obstacle::NotBound(ip))
+            } else if self.bind.as_ref().is_some_and(|bind| floating.misses_anchor(bind)) {
+                Some(Obstacle::NotAtAnchor(ip))
             } else {
                 floating.needs_interface().then_some(Obstacle::NotOnInterface(ip))
             };
