@@ -6,12 +6,13 @@ use scrimp_model::member::{Role, Roster};
 use scrimp_report::problem::Problem;
 use scrimp_report::{Contact, JoinReport, SeedReport, StoreReport};
 
-/// Returns the reports of all seed stores. A fixed address needs no read, so its report tells whether a node has answered
-/// there.
+/// Returns the reports of all seed stores. A fixed address needs no read, so its report tells whether an active member has
+/// answered there.
 pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roster) -> Vec<StoreReport> {
     let me = roster.members.iter().find(|member| member.id == roster.me).map(|member| member.address);
     let has_answered = |address: &SocketAddr| {
-        join.answered.contains(address) || roster.members.iter().any(|member| member.address == *address)
+        let mut active = roster.members.iter().filter(|member| member.state.is_active());
+        active.any(|member| member.address == *address || join.answered.get(address) == Some(&member.address))
     };
     let is_own = |address: &SocketAddr| {
         let is_here =
@@ -60,7 +61,7 @@ pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Pr
 
 #[cfg(test)]
 mod tests {
-    use scrimp_model::member::{Member, NodeId};
+    use scrimp_model::member::{Member, MemberState, NodeId};
 
     use super::*;
 
@@ -70,9 +71,12 @@ mod tests {
 
     /// Returns what the status says about a fixed address.
     fn contact(seed: &str) -> &'static str {
-        let members = vec![member(1, "10.0.0.1:7377"), member(2, "10.0.0.2:7377")];
+        let retired = Member { state: MemberState::Left, ..member(4, "10.0.0.4:7377") };
+        let members = vec![member(1, "10.0.0.1:7377"), member(2, "10.0.0.2:7377"), retired];
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members };
-        let join = JoinReport { answered: vec!["10.0.0.3:7377".parse().unwrap()], ..JoinReport::default() };
+        let answered =
+            [(3, 2), (5, 4)].map(|(seed, member)| (([10, 0, 0, seed], 7377).into(), ([10, 0, 0, member], 7377).into()));
+        let join = JoinReport { answered: answered.into(), ..JoinReport::default() };
         let store = StoreReport { addresses: vec![seed.parse().unwrap()], ..StoreReport::default() };
         seed_stores(&SeedReport { stores: vec![store] }, &join, &roster).remove(0).contact.unwrap().as_str()
     }
@@ -81,7 +85,7 @@ mod tests {
     fn fixed_address_counts_as_answering_only_if_a_node_has_answered() {
         assert_eq!(contact("10.0.0.2:7377"), "has answered");
         assert_eq!(contact("10.0.0.3:7377"), "has answered");
-        assert_eq!(contact("10.0.0.99:7377"), "no answer from there yet");
+        assert_eq!(["10.0.0.4:7377", "10.0.0.5:7377", "10.0.0.99:7377"].map(contact), ["no answer from there"; 3]);
         assert_eq!(contact("10.0.0.1:7377"), "this node itself");
         assert_eq!(contact("127.0.0.1:7377"), "this node itself");
     }

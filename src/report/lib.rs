@@ -318,8 +318,8 @@ pub enum Contact {
     /// Another node has answered there.
     #[serde(rename = "has answered")]
     Answered,
-    /// No node has answered there.
-    #[serde(rename = "no answer from there yet")]
+    /// No node has answered there, or that node is down or has left.
+    #[serde(rename = "no answer from there")]
     Silent,
 }
 
@@ -330,7 +330,7 @@ impl Contact {
         match self {
             Self::Itself => "this node itself",
             Self::Answered => "has answered",
-            Self::Silent => "no answer from there yet",
+            Self::Silent => "no answer from there",
         }
     }
 }
@@ -362,9 +362,9 @@ pub struct JoinReport {
     /// The results for all seeds that were tried while alone.
     #[serde(default)]
     pub contacts: Vec<ContactReport>,
-    /// The addresses at which a node has answered a request to join.
+    /// The addresses at which a node has answered a request to join, each with the address of that member.
     #[serde(skip)]
-    pub answered: Vec<SocketAddr>,
+    pub answered: BTreeMap<SocketAddr, SocketAddr>,
     /// Problems between this node and others.
     #[serde(skip)]
     pub problems: Vec<Problem>,

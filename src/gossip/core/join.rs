@@ -7,7 +7,7 @@
 //! This module does no I/O.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -85,8 +85,9 @@ pub(super) struct Joining {
     renewals: (u32, Instant),
     session_began: Instant,
     seeds: BTreeMap<SocketAddr, Seed>,
-    /// The addresses at which a node has answered a join request, at most [`ANSWERED_MAX`].
-    answered: BTreeSet<SocketAddr>,
+    /// The addresses at which a node has answered a join request, at most [`ANSWERED_MAX`]. Each has the address of that
+    /// member, which differs if it has several.
+    answered: BTreeMap<SocketAddr, SocketAddr>,
     /// The backoff before the next join request.
     delay: Duration,
 }
@@ -117,7 +118,7 @@ impl Joining {
             renewals: (0, now),
             session_began: now,
             seeds: BTreeMap::new(),
-            answered: BTreeSet::new(),
+            answered: BTreeMap::new(),
             delay: JOIN_BACKOFF.initial,
         }
     }
@@ -300,8 +301,8 @@ impl Core {
     /// Records which member answered at a seed's address.
     pub(super) fn note_seed_reply(&mut self, from: SocketAddr, stamp: &Stamp) {
         let from = plain(from);
-        if self.joining.answered.len() < ANSWERED_MAX {
-            self.joining.answered.insert(from);
+        if self.joining.answered.len() < ANSWERED_MAX || self.joining.answered.contains_key(&from) {
+            self.joining.answered.insert(from, stamp.addr);
         }
         if let Some(seed) = self.joining.seeds.get_mut(&from) {
             seed.member = Some(stamp.node);
@@ -425,7 +426,7 @@ impl Core {
         problems.extend(self.peers.values().filter_map(Peer::fetch_problem).chain(self.firewall_problems()));
         problems.extend(self.key_problems());
         problems.sort_by_cached_key(ToString::to_string);
-        let answered = self.joining.answered.iter().copied().collect();
+        let answered = self.joining.answered.clone();
         let misses_balancers = self.joining.misses_balancers;
         JoinReport {
             alone,
