@@ -122,3 +122,16 @@ fn backend_serves_again_after_its_router_gets_a_new_address() {
     eventually("the backend serves again", || home.request("GET") == 200);
     promise::time("from a new NAT address to the next response", began.elapsed(), Duration::from_secs(4));
 }
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn get_is_repeated_after_the_router_has_forgotten_its_connection() {
+    let home = Home::start(60);
+    assert_eq!(home.request("GET"), 200);
+    // Linux forgets the connections that it has masqueraded when their address is deleted.
+    let address = home.lab.address("router");
+    home.lab.ip("router", &format!("address flush dev eth0\naddress add {address}/24 dev eth0\n"));
+    let began = Instant::now();
+    assert_eq!(home.request("GET"), 200, "{}", home.lab.node("lb").log());
+    promise::time("a GET on a forgotten connection", began.elapsed(), Duration::from_secs(12));
+}

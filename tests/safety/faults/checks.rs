@@ -169,6 +169,10 @@ pub(super) fn wait_recoveries(world: &World) -> Vec<Violation> {
                 open.retain(|alert: &&str| !alert.starts_with(subject));
             } else if line.starts_with("Further messages may be late") {
                 // The tenth message of an hour says that the rest must wait.
+                println!(
+                    "seed {}: recoveries are not checked, because the limit of messages is reached",
+                    world.history.seed
+                );
                 return Vec::new();
             } else {
                 open.insert(line);
