@@ -261,6 +261,23 @@ async fn partial_response_is_not_an_unassigned_address() {
     }
 }
 
+/// The shapes in the tests of hcloud-python, godo and pydo: no next page is named, and a machine has no addresses.
+#[tokio::test]
+async fn machine_without_addresses_is_no_error() {
+    let servers = r#"{"servers":[{"id":7,"public_net":{},"iso":null},
+        {"id":8,"public_net":{"ipv4":{"ip":"203.0.113.2"},"floating_ips":[9]}}]}"#;
+    let droplets = r#"{"droplets":[{"id":6},{"id":7,"status":"new","networks":{"v4":[],"v6":[]}},
+        {"id":8,"networks":{"v4":[{"ip_address":"203.0.113.2","type":"public"}]}}],"links":{"pages":{}}}"#;
+    for (provider, body) in [(Provider::Hetzner, servers), (Provider::DigitalOcean, droplets)] {
+        let Account { cloud, client, .. } = Account::new(provider);
+        cloud.set_fault(Some(Fault::Body(body)));
+        assert_eq!(client.own_machine(&[ip(2)]).await.unwrap().0, "8");
+    }
+    let Account { cloud, client, .. } = Account::new(Provider::DigitalOcean);
+    cloud.set_fault(Some(Fault::Body(r#"{"reserved_ip":{"ip":"203.0.113.100","droplet":{"id":6},"locked":false}}"#)));
+    assert_eq!(client.holder().await, Ok(Some(Holder { machine: MachineId("6".to_owned()), address: Some(FLOATING) })));
+}
+
 #[tokio::test]
 async fn rate_limit_tells_how_long_to_wait() {
     for (provider, until_reset) in [(Provider::Hetzner, 10..=10), (Provider::DigitalOcean, 500..=600)] {

@@ -1,5 +1,6 @@
 //! Fakes of the APIs of Hetzner and DigitalOcean, with one floating IP address. They follow the providers' references:
-//! lists have pages, and an assignment is an action that ends after its response.
+//! lists have pages, and an assignment is an action that ends after its response. The bodies have the shapes in the
+//! tests of hcloud-python, godo and pydo, with fewer fields.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -281,7 +282,9 @@ impl State {
             (DigitalOcean, "GET", ["reserved_ips", ip]) if *ip == ours => {
                 let droplet = self.holder.map(|index| self.server(index));
                 let locked = self.actions.contains(&None);
-                (200, json!({ "reserved_ip": { "ip": ours, "droplet": droplet, "locked": locked } }))
+                let reserved =
+                    json!({ "ip": ours, "droplet": droplet, "region": { "slug": "fra1" }, "locked": locked });
+                (200, json!({ "reserved_ip": reserved }))
             }
             (Hetzner, "POST", ["floating_ips", id, "actions", "assign"])
             | (DigitalOcean, "POST", ["reserved_ips", id, "actions"])
@@ -350,7 +353,13 @@ impl State {
         };
         let status = self.actions[id].map_or(running, |succeeded| if succeeded { done } else { failed });
         let error = (status == "error").then(|| json!({ "code": "action_failed", "message": "Action failed" }));
-        json!({ "action": { "id": id, "status": status, "error": error } })
+        let mut action = json!({ "id": id, "status": status });
+        if self.provider == Provider::Hetzner {
+            action["error"] = json!(error);
+            action["finished"] = json!(self.actions[id].map(|_| "2025-03-04T05:06:07+00:00"));
+            action["resources"] = json!([{ "id": ADDRESS_ID, "type": "floating_ip" }]);
+        }
+        json!({ "action": action })
     }
 
     fn floating_ip(&self) -> Value {
@@ -359,25 +368,33 @@ impl State {
             IpAddr::V6(ip) => (network(ip), "ipv6"),
         };
         let server = self.holder.map(|index| FIRST_SERVER_ID + index);
-        json!({ "id": ADDRESS_ID, "name": ADDRESS_NAME, "ip": ip, "type": kind, "server": server, "blocked": false })
+        json!({
+            "id": ADDRESS_ID, "name": ADDRESS_NAME, "ip": ip, "type": kind, "server": server, "blocked": false,
+            "dns_ptr": [{ "ip": self.floating, "dns_ptr": "www.example.com" }], "labels": {},
+            "home_location": { "id": 3, "name": "hel1", "latitude": 60.17 }, "protection": { "delete": true },
+        })
     }
 
     fn server(&self, index: usize) -> Value {
         let (id, (name, address)) = (FIRST_SERVER_ID + index, &self.servers[index]);
         if self.provider == Provider::Hetzner {
-            let public = match *address {
-                IpAddr::V4(ip) => json!({ "ipv4": { "ip": ip }, "ipv6": null }),
-                IpAddr::V6(ip) => json!({ "ipv4": null, "ipv6": { "ip": network(ip) } }),
+            let mut public = match *address {
+                IpAddr::V4(ip) => json!({ "ipv4": { "ip": ip, "dns_ptr": "lb.example.com" }, "ipv6": null }),
+                IpAddr::V6(ip) => json!({ "ipv4": null, "ipv6": { "ip": network(ip), "dns_ptr": [] } }),
             };
+            public["floating_ips"] = json!(Vec::from_iter((self.holder == Some(index)).then_some(ADDRESS_ID)));
             return json!({ "id": id, "name": name, "status": "running", "public_net": public, "private_net": [] });
         }
-        let entry = |ip: IpAddr, kind: &str| json!({ "ip_address": ip, "type": kind });
+        let entry = |ip: IpAddr, kind: &str| {
+            let netmask = if ip.is_ipv4() { json!("255.255.240.0") } else { json!(64) };
+            json!({ "ip_address": ip, "netmask": netmask, "gateway": "nil", "type": kind })
+        };
         // All Droplets have the same private address, as in separate VPCs. The holder lists the reserved address too.
         let (mut v4, mut v6) = (vec![entry([10, 114, 0, 2].into(), "private")], Vec::new());
         v4.extend((self.holder == Some(index)).then(|| entry(self.floating, "public")));
         let family = if address.is_ipv4() { &mut v4 } else { &mut v6 };
         family.push(entry(*address, "public"));
-        json!({ "id": id, "name": name, "status": "active", "networks": { "v4": v4, "v6": v6 } })
+        json!({ "id": id, "name": name, "status": "active", "kernel": null, "networks": { "v4": v4, "v6": v6 } })
     }
 
     fn page(&self, key: &str, all: &[Value], query: &str) -> Reply {

@@ -48,7 +48,14 @@ async fn values_are_added_listed_and_removed() {
     assert_error(&error, ErrorKind::Refused, "has several public zones example.com", SECRET);
 }
 
-/// A fake with one zone and two A records.
+fn response(action: &str, content: &str) -> Vec<u8> {
+    ok(&format!(
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
+         <{action}Response xmlns=\"https://route53.amazonaws.com/doc/2013-04-01/\">\n{content}\n</{action}Response>"
+    ))
+}
+
+/// A fake with one public zone and two A records. Its responses have the shapes in the tests of boto and lego.
 struct Fake {
     dns: Dns,
     /// The method, the path and the body of each request.
@@ -66,17 +73,28 @@ impl Fake {
             Some(if request.line.starts_with("POST") {
                 format!("HTTP/1.1 {status} X\r\ncontent-length: {}\r\n\r\n{body}", body.len()).into_bytes()
             } else if request.line.contains("/change/") {
-                ok("<R><ChangeInfo><Id>/change/C1</Id><Status>INSYNC</Status></ChangeInfo></R>")
+                let change = "<Id>C1</Id><Status>INSYNC</Status><SubmittedAt>2025-03-04T05:06:07.089Z</SubmittedAt>";
+                response("GetChange", &format!("<ChangeInfo>{change}</ChangeInfo>"))
             } else if request.line.contains("/rrset") {
-                ok(&format!(
-                    "<R><ResourceRecordSets><ResourceRecordSet><Name>example.com.</Name><Type>A</Type>{extra}\
-                     <TTL>300</TTL><ResourceRecords><ResourceRecord><Value>192.0.2.1</Value></ResourceRecord>\
-                     <ResourceRecord><Value>192.0.2.2</Value></ResourceRecord></ResourceRecords></ResourceRecordSet>\
-                     </ResourceRecordSets></R>"
-                ))
+                let sets = format!(
+                    "<ResourceRecordSets>
+                     <ResourceRecordSet><Name>example.com.</Name><Type>A</Type>{extra}<TTL>300</TTL><ResourceRecords>
+                     <ResourceRecord><Value>192.0.2.1</Value></ResourceRecord>
+                     <ResourceRecord><Value>192.0.2.2</Value></ResourceRecord></ResourceRecords></ResourceRecordSet>
+                     <ResourceRecordSet><Name>eu.example.com.</Name><Type>A</Type><SetIdentifier>eu</SetIdentifier>
+                     <Region>eu-north-1</Region><AliasTarget><HostedZoneId>Z9</HostedZoneId>
+                     <DNSName>lb.example.net.</DNSName></AliasTarget></ResourceRecordSet>
+                     </ResourceRecordSets>"
+                );
+                response("ListResourceRecordSets", &sets)
             } else {
-                ok("<R><HostedZones><HostedZone><Id>/hostedzone/Z1</Id><Name>example.com.</Name></HostedZone>\
-                    </HostedZones></R>")
+                let zones = "<HostedZones>
+                    <HostedZone><Id>/hostedzone/Z0</Id><Name>example.com.</Name>
+                    <Config><Comment></Comment><PrivateZone>true</PrivateZone></Config></HostedZone>
+                    <HostedZone><Id>/hostedzone/Z1</Id><Name>example.com.</Name><CallerReference>1</CallerReference>
+                    <Config/><ResourceRecordSetCount>4</ResourceRecordSetCount></HostedZone>
+                    </HostedZones><IsTruncated>true</IsTruncated><NextDNSName>example.net</NextDNSName>";
+                response("ListHostedZonesByName", zones)
             })
         });
         let dns = client(DnsProvider::Route53(Some(format!("http://{}", server.address).parse().unwrap())));
@@ -103,6 +121,28 @@ async fn change_is_conditional_on_the_set_that_was_read() {
     assert_eq!(elements(batch, "Action"), ["DELETE", "CREATE"]);
     assert_eq!(elements(batch, "TTL"), ["300", "300"]);
     assert_eq!(elements(batch, "Value"), ["192.0.2.1", "192.0.2.2", "192.0.2.2"]);
+}
+
+/// The shapes in the tests of boto and of the AWS SDK for Go.
+#[tokio::test]
+async fn recorded_conflicts_are_tried_again() {
+    if !has_environment("route53::recorded_conflicts_are_tried_again", &ENVIRONMENT) {
+        return;
+    }
+    let busy = r#"<?xml version="1.0"?>
+        <ErrorResponse xmlns="https://route53.amazonaws.com/doc/2013-04-01/"><Error><Type>Sender</Type>
+        <Code>PriorRequestNotComplete</Code><Message>Busy</Message></Error><RequestId>1</RequestId></ErrorResponse>"#;
+    let exists = r#"<?xml version="1.0" encoding="UTF-8"?>
+        <InvalidChangeBatch xmlns="https://route53.amazonaws.com/doc/2013-04-01/"><Messages><Message>
+        Tried to create resource record set example.com. type A,
+        but it already exists
+        </Message></Messages></InvalidChangeBatch>"#;
+    for body in [busy, exists] {
+        let fake = Fake::start("", 400, body);
+        let error = fake.dns.add(&a(ZONE), "192.0.2.3").await.unwrap_err();
+        assert_error(&error, ErrorKind::Conflict, "has made another change first", SECRET);
+        assert_eq!(fake.requests("POST /2013-04-01/hostedzone/Z1/").len(), 3);
+    }
 }
 
 #[tokio::test]

@@ -77,6 +77,39 @@ fn elastic_ip_moves_between_instances() {
     assert_eq!(moto.holder(FLOATING), Some(b));
 }
 
+/// The shapes in the tests of botocore: a value that is not set is empty or missing, and other lists have items too.
+#[test]
+fn recorded_shapes_of_ec2_are_read() {
+    let addresses = "<addressesSet>
+        <item><publicIp>203.0.113.99</publicIp><domain>standard</domain><instanceId/></item>
+        <item><publicIp>203.0.113.100</publicIp><allocationId>eipalloc-1</allocationId><domain>vpc</domain></item>
+        </addressesSet>";
+    let instances = "<reservationSet><item>
+        <reservationId>r-1</reservationId><groupSet><item><groupId>sg-1</groupId></item></groupSet>
+        <instancesSet><item><instanceId>i-1</instanceId><dnsName/><networkInterfaceSet/></item></instancesSet>
+        </item><item><instancesSet><item>
+        <instanceId>i-2</instanceId><instanceState><code>16</code><name>running</name></instanceState><reason/>
+        <privateIpAddress>10.0.0.2</privateIpAddress><ipAddress>203.0.113.2</ipAddress>
+        <tagSet><item><key>lb</key><value/></item></tagSet>
+        </item></instancesSet></item></reservationSet>";
+    let api = Origin::http(move |request| {
+        let (action, content) = [
+            ("DescribeAddresses", addresses),
+            ("DescribeInstances", instances),
+            ("AssociateAddress", "<return>true</return><associationId>eipassoc-1</associationId>"),
+        ]
+        .into_iter()
+        .find(|case| request.text().contains(case.0))?;
+        Some(ok(&format!(
+            "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n\
+             <{action}Response xmlns=\"http://ec2.amazonaws.com/doc/2016-11-15/\">\n\
+             <requestId>1</requestId>\n{content}\n</{action}Response>\n"
+        )))
+    });
+    let results = call(&format!("http://{}", api.address), "holder,find 10.0.0.2,take i-2", &[]);
+    assert_eq!(results, ["free", "i-2", "taken"]);
+}
+
 #[test]
 fn errors_of_ec2_are_named_without_credentials() {
     // The id of the instance chooses the error.
