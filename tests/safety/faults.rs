@@ -144,8 +144,9 @@ fn campaign() {
 #[test]
 #[ignore = "needs root, nginx, pebble, Knot and SeaweedFS"]
 fn three_short_histories_keep_the_invariants() {
-    let histories = [6, 10, 14].map(History::random);
-    assert!(histories.iter().any(|history| history.has_nginx) && histories.iter().any(History::is_planned));
+    let histories = [6, 11, 19].map(History::random);
+    let kinds = histories.each_ref().map(|history| (history.has_nginx, history.is_planned()));
+    assert_eq!(kinds, [(false, false), (true, false), (false, true)]);
     let outcomes = run_all(&histories, &Bucket::start());
     print_totals(&histories, &outcomes);
     let violations: Vec<_> = outcomes.iter().flat_map(|outcome| &outcome.violations).map(ToString::to_string).collect();
