@@ -170,7 +170,6 @@ impl Core {
             Some(best) => {
                 self.observed.changes += 1;
                 self.observed.lost.clear();
-                self.observed.by_member.clear();
                 self.change_address(now, best);
                 self.schedule_join_attempt(now, Duration::ZERO);
             }

@@ -194,6 +194,8 @@ impl Core {
     /// Starts to send join requests, the first ones at short intervals.
     pub(super) fn begin_joining(&mut self, now: Instant) {
         self.joining.has_joined = false;
+        // A reply can arrive before the first request. Older ones may name an address that this machine has lost.
+        self.observed.forget_replies();
         self.joining.delay = JOIN_BACKOFF.initial;
         self.schedule_join_attempt(now, JOIN_BACKOFF.initial);
     }

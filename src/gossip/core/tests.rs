@@ -428,6 +428,16 @@ fn private_address_is_preferred_if_all_members_see_it() {
 }
 
 #[test]
+fn earlier_replies_do_not_bring_a_lost_address_back() {
+    let (now, one, other) = (Instant::now(), identity(1, 1), identity(2, 1));
+    let mut core = joining_balancer(now);
+    [one, other].into_iter().for_each(|by| receive(&mut core, now, by, Message::JoinReply).unwrap());
+    core.handle(now, Input::LocalAddresses(vec![[203, 0, 113, 8].into()])).unwrap();
+    observe(&mut core, now, one, [203, 0, 113, 8]);
+    assert_eq!(core.identity().addr, ([203, 0, 113, 8], 7377).into());
+}
+
+#[test]
 fn public_address_of_another_machine_is_reported_not_taken() {
     let now = Instant::now();
     let mut core = joining_balancer(now);
