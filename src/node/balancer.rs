@@ -350,6 +350,8 @@ impl Balancer {
     async fn finish_replaced(self, new: Successor) -> anyhow::Result<()> {
         let Self { mut node, output, pools, mut elsewhere, .. } = self;
         node.replaced.cancel();
+        // These copies would keep scrimp from starting again after a crash of the new process.
+        node.admin_sockets.clear();
         node.tunnels.close_spares();
         node.closed.cancel();
         let parts = std::mem::take(&mut node.parts).join();

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
 use support::application::Application;
-use support::node::{self, Cluster, Node, Via, http_get};
+use support::node::{self, Cluster, Node, Successor, Via, http_get};
 use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, Wire, eventually, program, require, short_or_full};
 
@@ -583,4 +583,22 @@ fn traefik_9891_sockets_from_systemd_are_known_by_their_address() {
     assert_eq!(unused.join().unwrap().unwrap().0, 404, "no application uses this port");
     assert!(lb.end().success());
     assert!(cluster.path("lb.sock").exists(), "the file of systemd's admin socket is gone");
+}
+
+#[test]
+fn balancer_starts_after_a_crash_while_a_replaced_process_has_connections() {
+    let (cluster, echo) = (Cluster::new(), Origin::echo());
+    let (listen, lb) = (cluster.listen(), cluster.balancer("lb", ""));
+    let _backend = cluster.backend("a", &[&format!("echo:{}/tcp,listen={}", echo.port(), listen.port())]);
+    let connect = || {
+        let mut stream = TcpStream::connect(listen).ok()?;
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(b"?").and_then(|()| stream.read_exact(&mut [0])).ok().map(|()| stream)
+    };
+    eventually("the application is served", || connect().is_some());
+    let _open = connect().unwrap();
+    drop(Successor::beside(&lb));
+    eventually("no process listens", || TcpStream::connect(listen).is_err());
+    let _restarted = cluster.balancer("lb", "");
+    eventually("the application is served again", || connect().is_some());
 }
