@@ -57,9 +57,12 @@ impl World {
                         .iter()
                         .any(|own| [set, &ipv4].iter().any(|set| has_seen(set, &own.to_string())));
                     assert!(has_added, "{index} removes {value} before it has added itself");
+                    // A machine without IPv6 cannot probe such an address. Only the gossip tells it whose that is.
+                    let can_probe = machine.addresses.iter().any(|own| own.is_ipv4() == address.is_ipv4());
+                    let victim = self.machines.iter().position(|one| one.addresses.contains(&address));
                     self.check_replacement(
                         index,
-                        self.machines.iter().position(|one| one.addresses.contains(&address)),
+                        victim.filter(|victim| can_probe || self.links[index][*victim].gossip),
                     );
                 }
             }
