@@ -126,16 +126,22 @@ impl<'t> RequestPath<'t> {
         is_whole.then_some(rest)
     }
 
-    /// Returns the path for servers that decode it any number of times, take `\` for a slash and cut off parameters:
-    /// `/admin` for `/;x/%61dmin;y`. They cut before they decode, after they have decoded once, or at the end.
-    pub(crate) fn loose_readings(&self) -> [String; 3] {
-        fn without_parameters<'a>(segments: impl Iterator<Item = &'a str>) -> String {
-            let names = segments.filter_map(|segment| segment.split(';').next());
-            names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect()
-        }
-        let cut = |path: &str| without_parameters(path.split('/'));
-        [cut(self.written), cut(self.resolved()), self.resolved().to_owned()]
-            .map(|path| without_parameters(String::from_utf8_lossy(&decode_fully(path.as_bytes())).split(['/', '\\'])))
+    /// Returns the path for servers that decode it any number of times, take `\` for a slash and then cut off parameters:
+    /// `/admin` for `/;x/%61dmin;y`.
+    pub(crate) fn loose_reading(&self) -> String {
+        let decoded = decode_fully(self.resolved.as_bytes());
+        let decoded = String::from_utf8_lossy(&decoded);
+        let names = decoded.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
+        names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect()
+    }
+
+    /// Whether a parameter has an escaped slash. Servers then disagree on where it ends: `/;%2fx/admin` is `/admin` or
+    /// `/x/admin`.
+    pub(crate) fn has_slash_in_parameter(&self) -> bool {
+        self.written.split('/').any(|segment| {
+            let decoded = decode_fully(decode(segment.as_bytes()).as_deref().unwrap_or_default());
+            decoded.iter().skip_while(|byte| **byte != b';').any(|byte| matches!(byte, b'/' | b'\\'))
+        })
     }
 }
 

@@ -151,7 +151,7 @@ const EVASIONS: [(u16, &str); 2] = [
          /ADMIN%3bx /admin\\x /admin%5cx /admin%252fx /;x/admin /;/;/;/%2561dmin /%5cadmin /%252fadmin /.;/admin /%2fadmin \
          /admin/open/../x /admin/%6fpen /%2egit /api;x/v1/keys /api%2fv1/keys /api/./v1/keys /api/;/v1/keys /api/v1%5ckeys \
          /admin%00 /static/x/../private /static/%70rivate /static/;/private /;%2fx/admin /%3b%252fx/%61dmin \
-         /api/;%5cx/v1/keys /admin%2fx /api//V1///keys /admin//open /admin/open%2fx",
+         /;x%252fy%5c%61dmin;y /api/;%5cx/v1/keys /admin%2fx /api//V1///keys /admin//open /admin/open%2fx",
     ),
 ];
 

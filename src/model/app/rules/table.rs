@@ -175,18 +175,22 @@ impl RuleTable {
     }
 
     /// Whether a backend could read the path as one of another rule. Unlike with routes, it is the same backend behind
-    /// both, so the loose readings count too. So does the literal one, as of Express: a rule may lift a protection.
+    /// both, so the loose reading counts too. So does the literal one, as of Express: a rule may lift a protection.
     pub(crate) fn is_unclear(&self, path: &RequestPath<'_>) -> bool {
         if self.below.is_empty() {
             return false;
         }
         let resolved = &self.first(|rule| rule.covers_any_case(path.resolved())).path;
+        let loose = path.loose_reading();
+        // If it is unknown which segments a server drops, any of them may be the last of a rule's path.
+        let may_reach = |rule: &PathPrefix| {
+            let is_last = |name: &str| rule.segments().last().is_some_and(|last| last.eq_ignore_ascii_case(name));
+            !rule.covers_any_case(path.resolved()) && loose.split('/').any(is_last)
+        };
         *resolved != self.first(|rule| rule.covers_any_case(path.written())).path
             || *resolved != self.first(|rule| path.rest(rule).is_some()).path
-            || path
-                .loose_readings()
-                .iter()
-                .any(|loose| *resolved != self.first(|rule| rule.covers_any_case(loose)).path)
+            || *resolved != self.first(|rule| rule.covers_any_case(&loose)).path
+            || (path.has_slash_in_parameter() && self.below.iter().any(|values| may_reach(&values.path)))
     }
 
     fn first(&self, is_for: impl Fn(&PathPrefix) -> bool) -> &PathValues {

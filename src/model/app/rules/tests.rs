@@ -178,11 +178,12 @@ fn each_backend_keeps_its_own_response_values() {
 fn path_that_a_backend_could_read_as_another_rule_is_unclear() {
     let table = merge(&["rule=/admin users=ann rule=/a/b users=ann"], 1);
     let unclear = "/%61dmin /admin;x /%61dmin;x /;x/admin /.;/admin /;%2fx/admin /%3b%252fx/admin /ADMIN%5cx /a%5cb \
-                   /%61;%2fx/b /x/../admin /admin/../x /./admin /a/./b /a%2fb /%2561dmin /a//b /admin%2fx";
+                   /%61;%2fx/b /x/../admin /admin/../x /./admin /a/./b /a%2fb /%2561dmin /a//b /admin%2fx \
+                   /;x%252fy%5c%61dmin;y /;x%25252fy%252fadmin";
     for target in unclear.split_whitespace() {
         assert!(table.is_unclear(&RequestPath::read(target)), "{target}");
     }
-    for target in ["/x%20y", "/ADMIN/x%2fy", "/admin//x;y", "/a/b//", "/x;y/admin", "/x/../y", "/a/c%2fb"] {
+    for target in ["/x%20y", "/ADMIN/x%2fy", "/admin//x;y", "/a/b//", "/x;y/admin", "/x/../y", "/a/c%2fb", "/;id=%2f"] {
         assert!(!table.is_unclear(&RequestPath::read(target)), "{target}");
     }
 }
