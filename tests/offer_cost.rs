@@ -280,6 +280,18 @@ fn changing_routes_take_at_most_16_mb() {
     }
 }
 
+/// Each route has its own copy of the list.
+#[test]
+fn long_lists_of_clients_take_at_most_16_mb() {
+    let _alone = alone();
+    let values = [Values { clients: 256, ..Values::default() }, Values::default()];
+    for paths in [11, 20, 28] {
+        let bytes = cost(&[Shape { apps: APPS_MAX, paths, values, ..Shape::plain() }], None, RUNS_MAX, 1);
+        println!("{bytes} bytes for {paths} paths");
+        assert!(bytes <= BYTES_MAX, "{bytes} bytes");
+    }
+}
+
 /// Returns an application with headers, a protected path, a rate and a redirect.
 fn ordinary(name: &str, domains: &[String]) -> App {
     let mut app = web(name, 8080, 80, &domains.iter().map(String::as_str).collect::<Vec<_>>());

@@ -30,8 +30,10 @@ pub(super) struct Prices {
     block: usize,
     /// An entry of a table.
     rule: usize,
-    /// A header, a user or a network in an entry.
+    /// A header or a user in an entry.
     item: usize,
+    /// A network of `clients` in an entry.
+    network: usize,
     /// A byte of a name, a path or a header.
     byte: usize,
     /// The counters of one `rate` in nginx or HAProxy. `None` for the proxy, which has one table for all, and no copies.
@@ -41,14 +43,24 @@ pub(super) struct Prices {
 }
 
 impl Prices {
-    pub(super) const PROXY: Self =
-        Self { endpoint: 8000, route: 3200, block: 1000, rule: 1000, item: 200, byte: 4, zone: None, bundle: 0 };
+    pub(super) const PROXY: Self = Self {
+        endpoint: 8000,
+        route: 3200,
+        block: 1000,
+        rule: 1000,
+        item: 200,
+        network: 64,
+        byte: 4,
+        zone: None,
+        bundle: 0,
+    };
     pub(super) const GENERATE: Self = Self {
         endpoint: 8000,
         route: 3200,
         block: 6000,
         rule: 9000,
         item: 1500,
+        network: 190,
         byte: 12,
         zone: Some(256 << 10),
         bundle: 0,
@@ -177,10 +189,11 @@ impl Prices {
     ) -> usize {
         let headers = headers.as_slice();
         let users = users.map_or(0, |users| users.as_slice().len());
-        let items = headers.len() + users + clients.map_or(0, |clients| clients.ranges().len().div_ceil(8));
+        let networks = clients.map_or(0, |clients| clients.ranges().len());
         let texts = headers.iter().flat_map(|header| [header.name(), header.value()]).chain([path.as_str()]);
         let texts = texts.chain(redirect.into_iter().flat_map(|to| [to.base(), to.query(), to.fragment()]));
-        let values = items * self.item + texts.map(str::len).sum::<usize>() * self.byte;
+        let bytes: usize = texts.map(str::len).sum();
+        let values = (headers.len() + users) * self.item + networks * self.network + bytes * self.byte;
         // A redirect of only the path itself makes a second block.
         if redirect.is_some() { values + self.rule } else { values }
     }
