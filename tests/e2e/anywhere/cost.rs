@@ -110,8 +110,10 @@ fn tunnel_costs_little_processor_time() {
         let mut wire = connect(HTTP);
         (0..short_or_full(200, 5000)).for_each(|_| ask(&mut wire));
     };
-    // The direct path only splices a download. The tunnel decrypts it, which takes twice as long without VAES.
-    let download_limit = if std::fs::read_to_string("/proc/cpuinfo").unwrap().contains(" vaes") { 4.0 } else { 8.0 };
+    // The direct path only splices a download. The tunnel decrypts it, which takes twice as long unless the processor has
+    // both VAES and AVX-512: see `crypto_gcm_avx512_enabled` in aws-lc.
+    let flags = std::fs::read_to_string("/proc/cpuinfo").unwrap();
+    let download_limit = if flags.contains(" vaes") && flags.contains(" avx512f") { 4.0 } else { 8.0 };
     let rows: [(&str, fn(), f64); 3] = [
         ("a request with keep-alive", keep_alive, 1.5),
         ("a new connection", || (0..short_or_full(10, 500)).for_each(|_| ask(&mut connect(TCP))), 5.0),

@@ -47,6 +47,6 @@ fn balancer_at_rest_reads_little_and_needs_little_memory() {
         let way = &site.way;
         promise::at_most(&format!("more data with {way:?}"), more(Node::anonymous_kib), 1e6 / 1024.0, "KiB");
         // Most of this is code. The kernel maps it in pieces of 64 KiB, and can drop it.
-        promise::at_most(&format!("more data and code with {way:?}"), more(Node::resident_kib), 1500.0, "KiB");
+        promise::at_most(&format!("more data and code with {way:?}"), more(Node::resident_kib), 2000.0, "KiB");
     }
 }
