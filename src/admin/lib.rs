@@ -9,6 +9,7 @@ mod config_files;
 pub mod explain;
 mod history;
 mod invitations;
+mod maintenance;
 mod metrics;
 mod outliers;
 mod page;

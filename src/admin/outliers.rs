@@ -15,38 +15,34 @@ const APP_ERRORS: Kind = Kind::new("app-errors", Alerting::Application);
 
 /// Sets the problems of the backends and applications that answer with errors.
 pub(super) fn set_problems(board: &Board, pools: &Pools) {
-    let ejected = pools.routes.iter().flat_map(|route| &route.pool.ejection.ejected);
-    let ejected: BTreeSet<(&AppName, SocketAddr)> = ejected.map(|backend| (&backend.app, backend.address)).collect();
+    let in_use = pools.routes.iter().flat_map(|route| route.pool.all_backends());
+    let in_use: BTreeSet<(&AppName, SocketAddr)> = in_use.map(|backend| (&backend.app, backend.address)).collect();
     let backends = pools.findings.outliers.iter().filter_map(|(key @ (app, address), outlier)| {
         let endpoint = pools.endpoints.get(key)?;
         let node = &endpoint.node_name;
         let subject = format!("{app} of {node} at {}", endpoint.shown_address(*address));
-        let text = match ejected.contains(&(app, *address)) {
-            true => format!("{subject} is ejected: {}", errors(outlier)),
-            false => format!("{subject} is broken, but still gets requests: {}", errors(outlier)),
+        let text = match in_use.contains(&(app, *address)) {
+            false => format!("{subject} is ejected: {}", outlier.reason),
+            true => format!("{subject} is broken, but still gets requests: {}", outlier.reason),
         };
         let remedy = format!("read the application's log on {node}");
         Some(Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}")))
     });
     board.set(BACKEND_ERRORS, backends);
-    let apps = pools.findings.failing_apps.iter().map(|(app, percent)| {
-        Problem::new(app, format!("application {app} is failing: {percent} % of its requests got 5xx"))
-            .with_remedy("read the application's log, and check its last deployment and the services that it needs")
+    let apps = pools.findings.failing_apps.iter().map(|(app, reason)| {
+        Problem::new(app, format!("application {app} is failing: {reason}"))
+            .with_remedy("read `scrimp errors` and its log, and check its last deploy and the services that it needs")
     });
     board.set(APP_ERRORS, apps);
 }
 
 /// The outlook for an ejected backend.
-const TRIED: &str = "a few requests try it again, at least every 20 s";
+const TRIED: &str = "it is tried again at least every 20 s";
 /// Why an outlier is not ejected.
 const STAYS: &str = "it still gets requests, because at most half of the backends are ejected";
 
 /// Returns the state of an outlier, and the reason.
 pub(super) fn state(outlier: &Outlier, is_ejected: bool) -> (&'static str, Option<String>) {
     let (state, outlook) = if is_ejected { ("ejected", TRIED) } else { ("ready", STAYS) };
-    (state, Some(format!("{}; {outlook}", errors(outlier))))
-}
-
-fn errors(Outlier { percent, others_percent, .. }: &Outlier) -> String {
-    format!("it answered {percent} % of requests with 5xx, the other backends {others_percent} %")
+    (state, Some(format!("{}; {outlook}", outlier.reason)))
 }

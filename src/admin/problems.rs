@@ -29,7 +29,7 @@ use tokio::time::sleep;
 
 use super::seeds::{alone, seed_stores};
 use super::view::EmptyRouteView;
-use super::{Lifecycle, Sources, config_files, outliers, show};
+use super::{Lifecycle, Sources, config_files, maintenance, outliers, show};
 
 /// Time that a new node has to find others. Until then, missing members are not a problem.
 const JOIN_TIME: Duration = Duration::from_secs(5);
@@ -46,6 +46,10 @@ const START_DELAY: Duration = Duration::from_secs(10);
 pub async fn follow(mut sources: Sources) {
     loop {
         update(&sources, SystemTime::now());
+        if let Some(balancers) = &sources.balancers {
+            let has_problems = !sources.problems.summary().sentences.is_empty();
+            balancers.publish(|state| state.has_problems = has_problems);
+        }
         let due = sources.problems.log_due(Instant::now());
         tokio::select! {
             () = changed(Some(&mut sources.roster)) => {}
@@ -117,7 +121,8 @@ fn update(sources: &Sources, now: SystemTime) {
         set_offers(board, &roster, &pools);
         paths::set(board, &roster, &pools, Instant::now());
         rules::set(board, &pools);
-        let empty = show::routes(&pools, |pool| pool.backends.is_empty());
+        let empty = show::empty_routes(&pools);
+        maintenance::set_problems(board, &pools, Instant::now());
         set_routes(board, &empty, &show::routes(&pools, |pool| pool.is_last_resort));
         board.set(FAILING_APP, failing(&pools, Instant::now()));
         outliers::set_problems(board, &pools);
@@ -323,7 +328,9 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
         )
     };
     board.set(NOT_READY, apps.iter().filter_map(not_ready));
-    let drained = apps.iter().filter(|report| report.state.is_draining() && is_drain_manual);
+    // A plain `scrimp drain` is no problem. The balancers name a maintenance that lasts too long.
+    let is_paused = |report: &&LocalAppReport| report.state.is_draining() && !report.app.settings.stays_drained;
+    let drained = apps.iter().filter(is_paused).filter(|_| is_drain_manual);
     let drained = drained.map(|LocalAppReport { app, .. }| {
         let text = format!("application {} is drained", app.name);
         Problem::new(&app.name, text).with_remedy("run `scrimp undrain` to offer it again")

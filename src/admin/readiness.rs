@@ -25,10 +25,13 @@ pub(super) fn of_member(sources: &Sources, member: NodeId) -> ReadinessView {
         return view(Some(&balancers.own().get().readiness));
     }
     let others = balancers.others().get();
-    view(others.iter().find(|other| other.id == member).and_then(OtherBalancer::readiness).as_ref())
+    let other = others.iter().find(|other| other.id == member);
+    let state = other.filter(|other| other.is_present()).and_then(|other| other.state.as_ref());
+    let has_problems = state.is_some_and(|state| state.has_problems);
+    ReadinessView { has_problems, ..view(other.and_then(OtherBalancer::readiness).as_ref()) }
 }
 
 fn view(readiness: Option<&Readiness>) -> ReadinessView {
     let not_ready_reason = readiness.and_then(Readiness::reason).map(ToString::to_string);
-    ReadinessView { ready: readiness.map(Readiness::is_ready), not_ready_reason }
+    ReadinessView { ready: readiness.map(Readiness::is_ready), not_ready_reason, has_problems: false }
 }

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use super::history::Range;
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
-use super::view::{DoneView, ErrorView, RoutingView};
+use super::view::{DoneView, ErrorView, ErrorsView, RoutingView};
 use super::{Lifecycle, Sources, explain, invitations, page, removals, show};
 
 /// Maximum size of a request body. No request needs a body so far.
@@ -37,8 +37,8 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(50);
 const DRAIN_LIMITS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(24 * 3600)];
 
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
-                     /v1/explain, /v1/routing, /v1/invitations; POST /v1/reload, /v1/drain, /v1/undrain, /v1/restart, \
-                     /v1/invite, /v1/invitations/revoke, /v1/remove";
+                     /v1/errors, /v1/explain, /v1/routing, /v1/invitations; POST /v1/reload, /v1/drain, /v1/undrain, \
+                     /v1/restart, /v1/invite, /v1/invitations/revoke, /v1/remove";
 
 /// The kind of address at which a request arrived. It decides whether the request may change something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,6 +126,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/apps", get(apps))
         .route("/v1/overview", get(overview))
         .route("/v1/events", get(events))
+        .route("/v1/errors", get(errors))
         .route("/v1/explain", get(explain))
         .route("/v1/routing", get(routing))
         .route("/v1/reload", post(reload))
@@ -292,6 +293,15 @@ async fn events(State(shared): Node, RawQuery(query): RawQuery) -> Response {
     Json(events.view(after, started, SystemTime::now())).into_response()
 }
 
+async fn errors(State(shared): Node) -> Response {
+    let reason = match (&shared.sources.proxy_counters, shared.sources.node.role) {
+        (Some(counters), _) => return Json(ErrorsView { errors: counters.failed_requests.list() }).into_response(),
+        (None, Role::Backend) => "this node is a backend: ask a balancer for its failed requests",
+        (None, Role::Balancer) => "nginx or HAProxy serves the requests: read its log",
+    };
+    failure(StatusCode::UNPROCESSABLE_ENTITY, reason)
+}
+
 /// The query of `/v1/explain`.
 #[derive(serde::Deserialize)]
 struct Url {
@@ -369,8 +379,11 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
         Some("failover") => Scope::Failover,
         _ => Scope::All,
     };
-    let is_pause = action == BackendAction::Drain && purpose == Some("restart");
-    let action = if is_pause { BackendAction::Pause } else { action };
+    let action = match (action, purpose) {
+        (BackendAction::Drain, Some("restart")) => BackendAction::Pause,
+        (BackendAction::Undrain, Some("restart")) => BackendAction::Resume,
+        _ => action,
+    };
     let (answer, answered) = oneshot::channel();
     let _ = requests.send(BackendRequest { action, scope, apps, limit: limit.min(max), watch, answer }).await;
     match answered.await {

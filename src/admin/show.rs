@@ -23,7 +23,7 @@ use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
     MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, StatusView,
 };
-use super::{Lifecycle, Sources, outliers, problems, readiness};
+use super::{Lifecycle, Sources, maintenance, outliers, problems, readiness};
 
 /// Why an application of another machine is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
@@ -73,7 +73,12 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         refused: pools.as_ref().map_or_else(Vec::new, |pools| refused(&roster, pools)),
         routes: pools.as_ref().map(|pools| pools.routes.len()),
         traffic: pools.as_deref().map(path_counts),
-        empty_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.backends.is_empty())),
+        empty_routes: pools.as_deref().map_or_else(Vec::new, empty_routes),
+        maintenance: pools
+            .iter()
+            .flat_map(|pools| maintenance::apps(pools).into_keys())
+            .map(ToString::to_string)
+            .collect(),
         last_resort_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.is_last_resort)),
         all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),
@@ -97,6 +102,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         problem_details,
         certificates,
         failover,
+        maintenance,
         ..
     } = status(sources, now);
     let roster = sources.roster.get();
@@ -112,6 +118,8 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         problem_details,
         certificates: certificates.unwrap_or_default(),
         failover,
+        maintenance,
+        errors: sources.proxy_counters.as_ref().map(|counters| counters.failed_requests.list()).unwrap_or_default(),
         apps: apps(sources).apps,
         members: members(sources).members,
         machines: active
@@ -253,6 +261,9 @@ impl Context<'_> {
             (None, AppState::Starting) => ("starting", Some(FAILS_CHECK.into())),
             (None, AppState::Finishing) => {
                 ("draining", Some("it finishes open requests, and gets new ones only if no other can".into()))
+            }
+            (None, AppState::Draining) if app.settings.stays_drained => {
+                ("draining", Some("it gets no new requests until `scrimp undrain`".into()))
             }
             (None, AppState::Draining | AppState::Pausing | AppState::Closing) => {
                 ("draining", Some("it gets no new requests, and finishes those that are open".into()))
@@ -403,6 +414,11 @@ pub(super) fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<Empt
     names.into_iter().collect()
 }
 
+/// Returns the routes that lack a ready backend against the user's will.
+pub(super) fn empty_routes(pools: &Pools) -> Vec<EmptyRouteView> {
+    routes(pools, |pool| pool.backends.is_empty() && !pool.is_in_maintenance())
+}
+
 fn local_app(report: &LocalAppReport) -> LocalAppView {
     LocalAppView {
         name: report.app.name.to_string(),
@@ -412,6 +428,7 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
             _ => None,
         },
         state: report.state.as_str().to_owned(),
+        stays_drained: report.app.settings.stays_drained,
         reason: report.reason.clone(),
     }
 }
@@ -423,6 +440,7 @@ fn member(member: &Member) -> MemberView {
         name: member.name.as_ref().map(ToString::to_string),
         role: member.role.map(|role| role.as_str().to_owned()),
         address: member.address.to_string(),
+        version: member.version.as_ref().map(ToString::to_string),
         state: member.state.as_str().to_owned(),
         reach: member.reach.as_str().to_owned(),
         since: member.since.into(),

@@ -9,6 +9,7 @@ use scrimp_model::app::{AppSettings, Clients, shared};
 use scrimp_model::certificate::ManagedSummary;
 use scrimp_model::pool::Snapshot;
 use scrimp_report::events::EventsView;
+use scrimp_report::failed_requests::FailedRequest;
 use scrimp_report::failover::FailoverReport;
 use scrimp_report::problem::ProblemView;
 use scrimp_report::{
@@ -72,6 +73,9 @@ pub struct StatusView {
     /// Routes without a ready backend.
     #[serde(default)]
     pub empty_routes: Vec<EmptyRouteView>,
+    /// The applications whose backends are all drained until `scrimp undrain`. Left out of the JSON if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub maintenance: Vec<String>,
     /// Routes whose backends are all suspected or down. Requests still go to them as a last resort.
     #[serde(default)]
     pub last_resort_routes: Vec<EmptyRouteView>,
@@ -128,6 +132,9 @@ pub struct ReadinessView {
     /// Why it is not ready, such as "it reaches no ready backend".
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_ready_reason: Option<String>,
+    /// Whether it is another balancer, and its own status has a problem.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_problems: bool,
 }
 
 /// The memory budget of a proxy (`lb.limits.memory`).
@@ -224,6 +231,9 @@ pub struct LocalAppView {
     pub socket: Option<String>,
     /// `starting`, `ready` or `draining`.
     pub state: String,
+    /// Whether it is drained until `scrimp undrain`. Left out of the JSON if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stays_drained: bool,
     /// The reason why it is not ready.
     pub reason: Option<String>,
 }
@@ -248,6 +258,9 @@ pub struct MemberView {
     pub role: Option<String>,
     /// Its address for gossip.
     pub address: String,
+    /// Its version of scrimp. Left out of the JSON until it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// `alive`, `suspect`, `down` or `left`.
     pub state: String,
     /// Result of this node's own probes: `answers`, `silent`, or `unknown` if the member is not probed.
@@ -398,6 +411,12 @@ pub struct OverviewView {
     /// See [`StatusView::failover`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub failover: Vec<FailoverReport>,
+    /// See [`StatusView::maintenance`].
+    #[serde(default)]
+    pub maintenance: Vec<String>,
+    /// See [`ErrorsView::errors`].
+    #[serde(default)]
+    pub errors: Vec<FailedRequest>,
     /// The applications and their backends.
     pub apps: Vec<AppView>,
     /// The members.
@@ -462,6 +481,13 @@ pub struct TrafficView {
     pub p50: Vec<Option<f64>>,
     /// The 99th percentile of the same times.
     pub p99: Vec<Option<f64>>,
+}
+
+/// `GET /v1/errors`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorsView {
+    /// The last 100 failed requests since this process started, the oldest first.
+    pub errors: Vec<FailedRequest>,
 }
 
 /// `GET /v1/explain?url=URL`.

@@ -1,9 +1,9 @@
-//! `scrimp status`, `members`, `apps`, `reload`, `remove` and `healthcheck`: commands that call the admin API of the
+//! `scrimp status`, `members`, `apps`, `errors`, `reload`, `remove` and `healthcheck`: commands that call the admin API of the
 //! running node.
 
 use std::time::SystemTime;
 
-use scrimp_admin::view::{AppView, RoutingView};
+use scrimp_admin::view::{AppView, ErrorsView, RoutingView};
 use scrimp_config::{Sources, args};
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +50,18 @@ pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
     }
     let all = AppsWithRouting { apps: view.apps, routing: node.routing().await.map_err(anyhow::Error::new)? };
     print(&serde_json::to_string_pretty(&all).map_err(anyhow::Error::new)?)
+}
+
+pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
+    let mut view: ErrorsView = client(&args.show.client).await?.get("/v1/errors").await.map_err(anyhow::Error::new)?;
+    if let Some(id) = &args.id {
+        view.errors.retain(|request| request.id == *id);
+        if view.errors.is_empty() {
+            let message = "this id is not among the last 100 failed requests of this balancer: ask the other balancers";
+            return Err(anyhow::anyhow!(message).into());
+        }
+    }
+    show(&args.show, &view, |view| table::errors(view, columns()))
 }
 
 pub(super) async fn reload(args: &args::Client) -> Result<(), End> {

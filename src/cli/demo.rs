@@ -1,6 +1,6 @@
 //! `scrimp demo`: runs a cluster on this machine. A balancer and some backends run as processes on loopback, with
 //! encrypted gossip and a temporary directory as seed store. While requests run, the demo replaces a killed backend,
-//! deploys a good version, and deploys a bad one that scrimp rolls back.
+//! deploys a good version, and deploys two bad ones. scrimp rolls back the first, and refuses the second.
 
 pub mod app;
 mod load;
@@ -39,8 +39,9 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 const FIRST: Release = Release { version: 1, fault: None };
 const GOOD: Release = Release { version: 2, fault: None };
 const BAD_VERSION: u8 = 3;
+const BROKEN: Release = Release { version: 4, fault: Some(Fault::Home) };
 
-/// Runs the demo. Returns whether no request failed, apart from those that the bad version answered before its rollback.
+/// Runs the demo. Returns whether no request failed, apart from those that the bad version answered through nginx.
 ///
 /// # Errors
 /// If a signal comes before the last step has ended. Or if a node does not start or a step fails: then the error
@@ -144,10 +145,15 @@ impl Tour<'_> {
         // A balancer in generate mode sees no responses. Only the health check can find the bad version there.
         let (fault, how) = match has_nginx {
             true => (Fault::PagesThenHealth, "answers with 500, and then fails its health check"),
-            false => (Fault::Pages, "passes its health check, but answers with 500"),
+            false => (Fault::Pages, "fails one page, so version 2 answers that"),
         };
         self.begin(&format!("3. Automatic rollback: version {BAD_VERSION} {how}")).await?;
+        if has_nginx {
+            self.load.expect_bad_version();
+        }
         let rolled_back = self.deploy_bad(fault).await?;
+        self.begin("4. Smoke test: version 4 passes its health check, but its home page answers with 500").await?;
+        self.deploy_broken(&rolled_back).await?;
         Ok(Steps { killed, replacement, deployed, rolled_back })
     }
 
@@ -193,10 +199,9 @@ impl Tour<'_> {
         let name = self.oldest_backend()?;
         self.processes.install(&name, Release { version: BAD_VERSION, fault: Some(fault) })?;
         self.printer.print(&format!("{name}: scrimp restart --watch {BAD_WATCH:?}"))?;
-        self.load.expect_bad_version();
         let reason = match post_restart(&self.processes.node(&name), Some(BAD_WATCH), TIMEOUT).await {
             Ok(text) => anyhow::bail!("{name} has kept the bad version: {text}"),
-            Err(ClientError::Refused { message, .. }) if self.load.counts().bad_version > 0 => message,
+            Err(ClientError::Refused { message, .. }) if message.contains("serves again") => message,
             Err(error) => return Err(error).context(format!("the bad version got no request on {name}")),
         };
         self.processes.install(&name, GOOD)?;
@@ -207,6 +212,19 @@ impl Tour<'_> {
             .print(&format!("{name}: rolled back to version 2; no other backend got the bad one\n  {reason}"))?;
         self.print_counts()?;
         Ok(name)
+    }
+
+    /// Deploys a version that fails its smoke test, so that no client reaches it.
+    async fn deploy_broken(&self, name: &str) -> anyhow::Result<()> {
+        self.processes.install(name, BROKEN)?;
+        let reason = match post_restart(&self.processes.node(name), None, TIMEOUT).await {
+            Ok(text) => anyhow::bail!("{name} has kept the broken version: {text}"),
+            Err(ClientError::Refused { message, .. }) => message,
+            Err(error) => return Err(error).context(format!("the deploy to {name} has failed")),
+        };
+        self.processes.install(name, GOOD)?;
+        self.printer.print(&format!("{name}: scrimp restart\n  {}", reason.lines().next().unwrap_or_default()))?;
+        self.print_counts()
     }
 
     fn oldest_backend(&self) -> anyhow::Result<String> {

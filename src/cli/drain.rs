@@ -23,11 +23,13 @@ use crate::client::{Client, ClientError};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a program to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
+/// Time for the smoke tests of a restart. With `response-timeout`, each of three rounds may take minutes.
+const SMOKE_TIMEOUT: Duration = Duration::from_mins(10);
 /// Time between two requests for the progress of a restart.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How long `undrain` waits for the applications.
 const UNDRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The end of a drain for a restart. It leaves a drained balancer as it is.
+/// The end of a drain for a restart. It leaves a drained balancer and a maintenance as they are.
 const RESUME: &str = "undrain?for=restart&";
 /// Timeout for a drain, however long the node says that its clients move. It is above each TTL.
 const LEAVE_TIMEOUT: Duration = Duration::from_hours(24 * 30);
@@ -165,7 +167,10 @@ pub(super) async fn post_restart(
     deadline: Duration,
 ) -> Result<String, ClientError> {
     // First the new program may take that long to answer, then the balancers to finish with the old one.
-    let limit = deadline.saturating_mul(2).saturating_add(EXIT_TIMEOUT).saturating_add(watch.unwrap_or_default());
+    let limit = deadline
+        .saturating_mul(2)
+        .saturating_add(EXIT_TIMEOUT + SMOKE_TIMEOUT)
+        .saturating_add(watch.unwrap_or_default());
     let action = watch.map_or_else(|| "restart?".to_owned(), |watch| format!("restart?watch={}ms&", watch.as_millis()));
     post_within(node, &action, deadline, limit).await
 }

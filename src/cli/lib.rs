@@ -78,6 +78,7 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Ui(args) => ui::run(&args).await,
         Command::Top(args) => top::run(&args).await,
         Command::Explain(args) => explain::explain(&args).await,
+        Command::Errors(args) => ask::errors(&args).await,
         Command::Events(args) => explain::events(&args).await,
         Command::Alert(args) => alert::run(&args).await,
         Command::Reload(args) => {

@@ -1,4 +1,4 @@
-//! Formats the output of `scrimp status`, `members` and `apps` as plain text.
+//! Formats the output of `scrimp status`, `members`, `apps` and `errors` as plain text.
 //!
 //! `width` is the number of columns of the terminal, or [`FULL`]. Long lists are shortened with the number of missing
 //! entries (`+3 more`). Long sentences and the rows of wide tables continue in the next line. Control characters are
@@ -15,7 +15,10 @@ use std::time::SystemTime;
 use comfy_table::CellAlignment;
 use comfy_table::presets::NOTHING;
 pub use overview::{Choice, event, explain, period, top};
-use scrimp_admin::view::{AppView, AppsView, BackendView, BalancerView, KeyView, MemberView, MembersView, StatusView};
+use scrimp_admin::view::{
+    AppView, AppsView, BackendView, BalancerView, ErrorsView, KeyView, MemberView, MembersView, StatusView,
+};
+use scrimp_model::name::{NodeName, Release};
 use scrimp_model::tunnel::SOCKET_PORT;
 use scrimp_report::{CertificateReport, CertificateState, ListReport, ListenReport, StoreReport};
 use scrimp_sys::time::Time;
@@ -59,6 +62,9 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     if let Some(routes) = view.routes {
         fact("routes", &routes.to_string());
     }
+    if !view.maintenance.is_empty() {
+        fact("maintenance", &format!("{}, until `scrimp undrain`", view.maintenance.join(", ")));
+    }
     if let Some(paths) = view.traffic.filter(|paths| paths.tunnel + paths.direct > 0) {
         fact("traffic", &format!("{} by tunnel, {} direct", paths.tunnel, paths.direct));
     }
@@ -82,7 +88,8 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
     }
     for (at, app) in view.local_apps.iter().flatten().enumerate() {
         let place = app.socket.as_ref().map_or_else(|| format!("port {}", app.port), |path| format!("socket {path}"));
-        fact(if at == 0 { "apps" } else { "" }, &format!("{} on {place}, {}", app.name, app.state));
+        let end = if app.stays_drained { " for maintenance, until `scrimp undrain`" } else { "" };
+        fact(if at == 0 { "apps" } else { "" }, &format!("{} on {place}, {}{end}", app.name, app.state));
     }
     text.push_str(&problems(&view.problems, view.problem_count, width));
     clean(&text)
@@ -92,7 +99,7 @@ pub fn status(view: &StatusView, now: SystemTime, width: usize) -> String {
 #[must_use]
 pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
     let mut table = Table::default();
-    table.row(["NODE", "ROLE", "ADDRESS", "STATE", "SINCE", "APPS"]);
+    table.row(["NODE", "ROLE", "ADDRESS", "STATE", "SINCE", "VERSION", "APPS"]);
     for member in &view.members {
         let unknown = || format!("({})", member.id);
         table.row([
@@ -101,6 +108,7 @@ pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
             &member.address,
             &state(member),
             &ago(member.since, now),
+            member.version.as_deref().unwrap_or("-"),
             "",
         ]);
     }
@@ -108,7 +116,7 @@ pub fn members(view: &MembersView, now: SystemTime, width: usize) -> String {
     // The applications get the rest of the line, or a line of their own.
     let room = width.checked_sub(table.width()).filter(|room| *room >= 12).unwrap_or(40);
     for (row, member) in table.rows.iter_mut().skip(1).zip(&view.members) {
-        row[5] = shorten(&member.apps, room, "-");
+        row[6] = shorten(&member.apps, room, "-");
     }
     let text = if view.members.is_empty() { "no members\n".to_owned() } else { table.to_text(&[], width) };
     clean(&(text + &unready_balancers(view, width) + &rights(view, width) + &keys_in_use(view, width)))
@@ -284,8 +292,40 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
         // Weights say nothing if all are the same.
         table.rows.iter_mut().for_each(|row| drop(row.remove(5)));
     }
+    let right: Vec<usize> = (5..table.rows.first().map_or(0, Vec::len)).collect();
+    if all.iter().any(|backend| backend.settings.release.is_some()) {
+        let releases = all.iter().map(|backend| backend.settings.release.as_ref().map_or("-", Release::as_str));
+        table
+            .rows
+            .iter_mut()
+            .zip(["RELEASE"].into_iter().chain(releases))
+            .for_each(|(row, cell)| row.push(cell.into()));
+    }
     table.shorten_names(width);
-    table.to_text(&[5, 6, 7, 8, 9], width) + &reasons(all, width)
+    table.to_text(&right, width) + &reasons(all, width)
+}
+
+/// Formats the answer of `scrimp errors`.
+#[must_use]
+pub fn errors(view: &ErrorsView, width: usize) -> String {
+    if view.errors.is_empty() {
+        return "no failed requests\n".to_owned();
+    }
+    let mut table = Table::default();
+    table.row(["TIME", "APP", "STATUS", "BACKEND", "DURATION", "ID", "REQUEST"]);
+    for request in &view.errors {
+        let note = if request.is_repeated { " (then sent to the old program)" } else { "" };
+        table.row([
+            &request.at.to_string(),
+            request.app.as_str(),
+            &request.status.to_string(),
+            request.backend.as_ref().map_or("-", NodeName::as_str),
+            &format!("{} ms", request.duration_ms),
+            &request.id,
+            &format!("{} {}{}{note}", request.method, request.host, request.path),
+        ]);
+    }
+    table.to_text(&[4], width)
 }
 
 /// Returns the reasons for the states of the backends, as lines below the table. A reason that several backends have is
@@ -565,6 +605,7 @@ mod tests {
             name: Some(name.into()),
             role: Some("backend".into()),
             address: "10.0.0.2:7377".into(),
+            version: Some("0.1.0".into()),
             state: "alive".into(),
             reach: "answers".into(),
             readiness: scrimp_admin::view::ReadinessView::default(),
@@ -622,18 +663,18 @@ mod tests {
         let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
         view.members = vec![seen("a", "suspect", "silent"), seen("b", "down", "answers"), seen("c", "down", "silent")];
         insta::assert_snapshot!(members(&view, now(), 100), @"
-        NODE  ROLE     ADDRESS        STATE            SINCE          APPS
-        a     backend  10.0.0.2:7377  suspect, silent  2 h 5 min ago  -
-        b     backend  10.0.0.2:7377  down, answers    2 h 5 min ago  -
-        c     backend  10.0.0.2:7377  down             2 h 5 min ago  -
+        NODE  ROLE     ADDRESS        STATE            SINCE          VERSION  APPS
+        a     backend  10.0.0.2:7377  suspect, silent  2 h 5 min ago  0.1.0    -
+        b     backend  10.0.0.2:7377  down, answers    2 h 5 min ago  0.1.0    -
+        c     backend  10.0.0.2:7377  down             2 h 5 min ago  0.1.0    -
         ");
         view.members = vec![member("web-1", 2), member("web-10", 50)];
         let text = members(&view, now(), 100);
         assert!(text.ends_with("more\n"), "{text}");
         insta::assert_snapshot!(text, @"
-        NODE    ROLE     ADDRESS        STATE  SINCE          APPS
-        web-1   backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1
-        web-10  backend  10.0.0.2:7377  alive  2 h 5 min ago  app-0, app-1, app-2, app-3 +46 more
+        NODE    ROLE     ADDRESS        STATE  SINCE          VERSION  APPS
+        web-1   backend  10.0.0.2:7377  alive  2 h 5 min ago  0.1.0    app-0, app-1
+        web-10  backend  10.0.0.2:7377  alive  2 h 5 min ago  0.1.0    app-0, app-1, app-2 +47 more
         ");
     }
 
@@ -686,18 +727,18 @@ mod tests {
         let mut view = MembersView { cluster: "default".into(), members: Vec::new() };
         view.members = vec![member(1, "10.0.12.1:7377"), member(2, "10.0.12.2:7377")];
         insta::assert_snapshot!(members(&view, now(), 80), @"
-        NODE          ROLE     ADDRESS         STATE  SINCE          APPS
-        ip-10-0-12-1  backend  10.0.12.1:7377  alive  2 h 5 min ago  app-0
-        ip-10-0-12-2  backend  10.0.12.2:7377  alive  2 h 5 min ago  app-0
+        NODE          ROLE     ADDRESS         STATE  SINCE          VERSION  APPS
+        ip-10-0-12-1  backend  10.0.12.1:7377  alive  2 h 5 min ago  0.1.0    app-0
+        ip-10-0-12-2  backend  10.0.12.2:7377  alive  2 h 5 min ago  0.1.0    app-0
         ");
         assert!(members(&view, now(), FULL).contains(&name(1)));
         view.members.truncate(1);
         view.members[0].address = long.into();
         insta::assert_snapshot!(members(&view, now(), 80), @"
         NODE          ROLE     ADDRESS                                        STATE
-            SINCE          APPS
+            SINCE          VERSION  APPS
         ip-10-0-12-1  backend  [2a05:d014:abc:de00:1234:5678:9abc:def0]:7377  alive
-            2 h 5 min ago  app-0
+            2 h 5 min ago  0.1.0    app-0
         ");
 
         let backend = |node: &str, address: &str| BackendView { address: address.into(), ..backend(node, None) };

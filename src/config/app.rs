@@ -19,7 +19,7 @@ use scrimp_health::{Check, CheckOptions};
 use scrimp_model::app::{
     App, AppLimits, AppSettings, AppState, Offer, OfferError, PolicyName, Protocol, ProxyProtocol, Transport,
 };
-use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, PathPrefix, Port, Weight};
+use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, PathPrefix, Port, SmokePath, Weight};
 use scrimp_model::tunnel::SOCKET_PORT;
 pub(super) use spec::spec_table;
 
@@ -136,7 +136,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
         weight: weight?,
         settings: Arc::new(AppSettings { serves_files: files.is_some(), ..settings? }),
     };
-    app.normalize();
+    normalize(&mut app);
     let users_files = rule_reader.finish(&app, &section);
     let (health, health_options, health_interval) = health?;
     let config = AppConfig {
@@ -152,6 +152,31 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
         users_files,
     };
     Some((section.own_position().clone(), config))
+}
+
+/// Normalizes an application. Its checks keep the first domain and the first path, as they were written.
+fn normalize(app: &mut App) {
+    let (host, path) = (app.check_host(), app.paths.first().cloned());
+    app.normalize();
+    if app.protocol.transport() != Transport::Http {
+        return;
+    }
+    if app.check_host() != host {
+        app.settings_mut().first_domain = host.and_then(|host| host.parse().ok());
+    }
+    if app.settings.smoke_test.is_none() && app.paths.first() != path.as_ref() {
+        app.settings_mut().smoke_test = path.and_then(|path| path.as_str().parse().ok()).map(|path| vec![path]);
+    }
+}
+
+/// Reads `smoke-test`: a list of paths, or `"off"`.
+fn smoke_test(section: &mut Section<'_>) -> Option<Vec<SmokePath>> {
+    let path = |node: &Node| if rules::is_off(node) { Ok(None) } else { value::word(node).map(Some) };
+    let given = section.take_list("smoke-test", path)?;
+    if let Some((position, _)) = given.iter().find(|(_, path)| path.is_none() && given.len() > 1) {
+        section.note(position.clone(), "\"off\" cannot be combined with paths: remove it, or the paths");
+    }
+    Some(given.into_iter().filter_map(|(_, path)| path).collect())
 }
 
 /// Records the keys that do not go with the protocol, with `socket` or with `files`. Call it after all keys were taken.
@@ -227,6 +252,7 @@ fn read_settings<'n>(
     let drain_grace_ms = grace.and_then(|grace| u32::try_from(grace.as_millis()).ok());
     let canonical = section.take("canonical", value::word);
     let strip_path = section.take_or("strip-path", false, value::boolean);
+    let smoke_test = smoke_test(section);
     let root = rule_reader.values(section);
     let rules = rule_reader.rules(section);
     section.take::<()>("redirect", |_| {
@@ -246,6 +272,7 @@ fn read_settings<'n>(
         canonical,
         strip_path: strip_path?,
         rules,
+        smoke_test,
         ..AppSettings::default()
     })
 }

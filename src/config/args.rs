@@ -33,7 +33,7 @@ pub struct Cli {
 /// The headings of `--help` and their commands, in the order in which a new user needs them.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "init", "invite", "join", "migrate"]),
-    ("Look at the cluster", &["status", "apps", "members", "ui", "top", "explain", "events"]),
+    ("Look at the cluster", &["status", "apps", "members", "ui", "top", "explain", "errors", "events"]),
     ("Deploy and configure", &["restart", "drain", "undrain", "check", "reload"]),
     ("Manage access", &["remove", "keygen", "password"]),
     ("Run a node in the foreground", &["lb", "backend"]),
@@ -140,6 +140,8 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   health-status
              a status of a healthy application, such as 401 or 200-299;
              repeatable (default: 200-399)
+  smoke-test a page that must answer below 500 before a deploy, and after a
+             visitor's error; repeatable, or off (default: its first path)
   address    where it listens (default: this node's address, 127.0.0.1 or ::1)
   socket     its Unix socket, in place of PORT: web,socket=/run/web.sock
   proxy-protocol
@@ -229,6 +231,13 @@ Examples:
   scrimp explain https://example.com/api
   scrimp explain example.com:8080")]
     Explain(Explain),
+    /// List the last 100 failed requests of this balancer
+    #[command(after_help = "\
+A request has failed if it got a status of 500 or more. Status 499 means that its client gave up
+after 2 s without a response. The id is on the error page, and in the header X-Request-Id.
+
+Exit status: 1 if this balancer does not have the REQUEST-ID. Another balancer may have it.")]
+    Errors(Errors),
     /// List what happened in the last day: members that came and went, applications, ports, certificates
     Events(Events),
     /// Send a test message to the webhook in [lb.alerts]
@@ -262,7 +271,10 @@ its clients have moved to other balancers. The deadline counts from then on.
 Exit status: 0 if no balancer uses the applications any more, 1 if a request is still open at the
 deadline, or if no other balancer takes over. With a COMMAND, its status; it runs at the deadline
 at the latest.
-The applications stay drained until `scrimp undrain`, or until the backend is started again.")]
+
+Without a COMMAND, the applications stay drained until `scrimp undrain`, also after a reboot. If all
+backends of an application are drained, it is in maintenance: visitors get the error page at once.
+A balancer's own drain ends at its next start.")]
     Drain(Drain),
     /// Offer the applications of this machine again, as soon as they answer
     Undrain(Undrain),
@@ -273,15 +285,16 @@ Examples:
   scrimp restart --watch 30s       goes back to the old program if the new one answers with errors
   scrimp restart --deadline 2m     for a program that starts slowly, or for long downloads
 
-With port auto, a new program is started beside the old one. When it answers its health check, it
-gets all new requests. The old one gets the signal TERM when its last request has ended, or at the
-deadline. If the new program does not answer, nothing has changed. The old one takes over again if,
-within 4 s, the new one ends, fails its health check, or a balancer cannot connect to it. WebSockets
-and other streams are closed as by `scrimp drain`.
+With port auto, a new program is started beside the old one. When it has passed its health check and
+its smoke test, it gets all new requests. If it does not pass, nothing has changed. The old one gets
+the signal TERM when its last request has ended, or at the deadline. It takes over again if, within
+4 s, the new one ends, fails its health check, or a balancer cannot connect to it. WebSockets and
+other streams are closed as by `scrimp drain`.
 
-With --watch, that trial lasts as long as you say, and all balancers count the new program's 5xx
-responses and failed connections. The rollback happens if there are at least 5, and their share is
-above twice the old program's plus 5 %.
+With --watch, that trial lasts as long as you say. A GET that the new program fails goes to the old
+one, whose answer the visitor gets. If the old one serves it, that is a regression. The rollback
+comes at 5 regressions, if their share is above twice the old program's share of errors plus 5 %.
+It also comes at the end, if most requests were regressions.
 
 With a fixed port, both cannot run at the same time. The old program is drained and ended first.
 Meanwhile, other machines serve its requests. If there are none, the requests wait for up to 5 s.
@@ -732,6 +745,17 @@ pub struct Explain {
     /// The URL of the request; without `https://`, it is http
     #[arg(value_name = "URL", value_hint = ValueHint::Url)]
     pub url: String,
+    /// The arguments of all commands that show something.
+    #[command(flatten)]
+    pub show: Show,
+}
+
+/// Arguments of `errors`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct Errors {
+    /// Only the request with this id
+    #[arg(value_name = "REQUEST-ID")]
+    pub id: Option<String>,
     /// The arguments of all commands that show something.
     #[command(flatten)]
     pub show: Show,

@@ -232,6 +232,7 @@ fn pool_key(route: &Route) -> PoolKey {
         backups: _,
         balancer: _,
         is_last_resort: _,
+        drained_since: _,
         ejection: _,
     } = &*route.pool;
     let key = |backend: &Arc<Backend>| {

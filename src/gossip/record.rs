@@ -15,7 +15,7 @@ use scrimp_model::deploy::Deploys;
 pub(crate) use scrimp_model::document::digest_of;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Role};
-use scrimp_model::name::{AppName, NodeName, Port, Weight};
+use scrimp_model::name::{AppName, NodeName, Port, Release, Weight};
 use scrimp_model::pass::Pass;
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +39,8 @@ pub(crate) struct Record {
     pub(crate) name: NodeName,
     /// Whether it is a balancer or a backend.
     pub(crate) role: Role,
+    /// Its version of scrimp.
+    pub(crate) scrimp_version: Option<Release>,
     /// Whether the node stays in the cluster.
     pub(crate) presence: Presence,
     /// The address of a balancer in the IP family that it does not advertise.
@@ -97,6 +99,7 @@ impl Record {
             version: 0,
             name,
             role,
+            scrimp_version: env!("CARGO_PKG_VERSION").parse().ok(),
             presence: Presence::Staying,
             other_address: None,
             holder: None,
@@ -278,7 +281,13 @@ mod tests {
         record.holder = Holder::of(&Keyring::new("a".parse().unwrap(), credentials));
         let (port, apps) = (Port::new(u16::MAX).unwrap(), vec![name(0).parse().unwrap(); DEPLOY_APPS_MAX]);
         record.deploys.watched = vec![Takeover { old: port, new: port }; DEPLOY_APPS_MAX];
-        record.deploys.last = Some(Deploy { number: u32::MAX, apps, outcome: DeployOutcome::Failed });
+        record.deploys.last = Some(Deploy {
+            number: u32::MAX,
+            apps,
+            outcome: DeployOutcome::Failed,
+            release: None,
+            only_check: Some(scrimp_model::deploy::OnlyCheck::SmokeTest),
+        });
         assert!(record.encode().len() <= RECORD_BYTES_MAX, "{} bytes", record.encode().len());
         assert_eq!(Record::decode(&record.encode()).unwrap().deploys, record.deploys);
         assert!(record.encode_outline().len() <= RECORD_BYTES_MAX);

@@ -496,6 +496,7 @@ impl Live {
                     presence: if script.byte() == 1 { Presence::Leaving } else { Presence::Staying },
                     other_address: number.is_multiple_of(3).then(|| address(253)),
                     holder: Holder::of(&self.keyring),
+                    scrimp_version: None,
                     deploys: Default::default(),
                     states,
                     apps,

@@ -1,6 +1,6 @@
 //! Active health checks: a node probes its own applications (this file and `udp.rs`), and a balancer probes the
 //! backends ([`connect_probes`], [`open_ports`]). A balancer also judges their responses ([`outliers`]), itself
-//! ([`readiness`]) and the other balancers ([`silence`]).
+//! ([`readiness`]) and the other balancers ([`silence`]). Both send [`smoke`] tests.
 //!
 //! [`Health`] decides whether an application is up, and when to probe it again. It does no I/O. [`run`] sends the
 //! probes. An application is up (healthy) after the first successful probe, and down after two failures in a row, so
@@ -16,6 +16,7 @@ mod options;
 pub mod outliers;
 pub mod readiness;
 pub mod silence;
+pub mod smoke;
 mod udp;
 
 use std::collections::HashMap;
@@ -30,7 +31,7 @@ use http::Request;
 use http::header::{CONNECTION, HOST, USER_AGENT};
 use http_body_util::Full;
 use scrimp_model::app::{App, AppState, Protocol};
-use scrimp_model::name::{AppName, DomainPattern, Port};
+use scrimp_model::name::{AppName, Port};
 use scrimp_model::redact;
 use scrimp_model::tunnel::{LocalAddress, Location};
 use scrimp_report::LocalAppReport;
@@ -457,7 +458,7 @@ async fn check_path(
     if target.app.protocol != Protocol::Https {
         return get(stream, target, address, path).await.map_err(ProbeError::Failed);
     }
-    let name = domain(&target.app).unwrap_or_else(|| match address {
+    let name = target.app.check_host().unwrap_or_else(|| match address {
         LocalAddress::Ip(address) => address.ip().to_string(),
         LocalAddress::Unix(_) => "localhost".to_owned(),
     });
@@ -500,19 +501,9 @@ async fn get(
 
 /// Returns the value for the `Host` header. Many applications answer only requests for their own domains.
 fn host(app: &App, address: &LocalAddress) -> String {
-    domain(app).unwrap_or_else(|| match address {
+    app.check_host().unwrap_or_else(|| match address {
         LocalAddress::Ip(address) => address.to_string(),
         LocalAddress::Unix(_) => "localhost".to_owned(),
-    })
-}
-
-/// Returns a host name for the `Host` header and SNI, if the application has domains. For a wildcard, it is a
-/// subdomain.
-fn domain(app: &App) -> Option<String> {
-    let exact = app.domains.iter().find(|domain| matches!(domain, DomainPattern::Exact(_)));
-    exact.or_else(|| app.domains.first()).map(|domain| match domain {
-        DomainPattern::Exact(name) => name.to_string(),
-        DomainPattern::Wildcard(name) => format!("scrimp-health.{name}"),
     })
 }
 

@@ -67,7 +67,7 @@ pub struct Facts<'a> {
     pub failover: Option<&'a FailoverFacts>,
 }
 
-/// Returns whether a route has a backend that is ready and answers this balancer.
+/// Returns whether a route has a backend that is ready and answers this balancer. A route in maintenance needs none.
 #[must_use]
 pub fn reaches_backend(pools: &Pools) -> bool {
     pools.routes.iter().any(|route| is_reached(&route.pool, pools))
@@ -89,7 +89,9 @@ pub fn reached_apps(pools: &Pools) -> Option<BTreeSet<u32>> {
 fn is_reached(pool: &Pool, pools: &Pools) -> bool {
     let mut endpoints =
         pool.all_backends().filter_map(|backend| pools.endpoints.get(&(backend.app.clone(), backend.address)));
-    endpoints.any(|one| one.condition.app_state == AppState::Ready && one.condition.health() == BackendHealth::Healthy)
+    pool.drained_since.is_some()
+        || endpoints
+            .any(|one| one.condition.app_state == AppState::Ready && one.condition.health() == BackendHealth::Healthy)
 }
 
 /// Returns `false` if the proxy could open no port of an application, or if nginx or HAProxy is not running.

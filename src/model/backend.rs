@@ -2,6 +2,7 @@
 
 mod app_load;
 mod bandwidth;
+mod comparison;
 mod condition;
 mod last_minute;
 mod outcomes;
@@ -18,9 +19,11 @@ use std::time::{Duration, Instant};
 
 pub use app_load::AppLoad;
 pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
+pub use comparison::{Comparison, Overdue};
 pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
 use last_minute::LastMinute;
-pub(crate) use outcomes::{ClientSet, Counts, Outcomes, Tally};
+pub use outcomes::ClientSet;
+pub(crate) use outcomes::{Counts, Outcomes, Tally};
 pub use refusals::Refusals;
 pub use responses::{BOUNDS_MICROS, ResponseCounts, ResponseTimes, Responses};
 use serde::{Deserialize, Serialize};
@@ -51,6 +54,10 @@ pub struct Load {
     /// HTTP requests that ended with an error: see [`Lease::record_outcome`].
     pub errors: AtomicU64,
     recent_errors: LastMinute,
+    /// HTTP requests that their clients have given up: see [`Lease::record_abandoned`].
+    abandoned: AtomicU64,
+    /// How its failures compare with those of the program that it replaces.
+    pub comparison: Comparison,
     /// The responses that outlier detection has not read yet.
     pub(crate) outcomes: Tally,
     /// Cancelled by [`Load::mark_removed`]: no member offers the application at this address any more, or its node went
@@ -160,6 +167,8 @@ impl Load {
     /// Marks the backend as removed and wakes all tasks that wait for [`Load::removed`].
     pub fn mark_removed(&self) {
         self.is_removed.store(true, Ordering::Release);
+        // Two programs that name each other as the old one would never be freed.
+        self.comparison.set_old(None);
         self.removed.cancel();
     }
 
@@ -239,6 +248,11 @@ impl Load {
     #[must_use]
     pub fn recent_errors(&self, now: Instant) -> u64 {
         self.recent_errors.get(now)
+    }
+
+    /// Returns the number of requests that were a reason for a smoke test.
+    pub(crate) fn troubles(&self) -> u64 {
+        self.errors.load(Ordering::Relaxed) + self.abandoned.load(Ordering::Relaxed)
     }
 
     /// Returns the time since the last [`Load::record_success`], or `None` if there was none.
@@ -414,6 +428,12 @@ impl Lease {
             load.errors.fetch_add(1, Ordering::Relaxed);
             load.recent_errors.add(now);
         }
+    }
+
+    /// Counts an HTTP request that `client` has given up after 2 s without a response.
+    pub fn record_abandoned(&self, client: IpAddr) {
+        self.backend.load.abandoned.fetch_add(1, Ordering::Relaxed);
+        self.backend.load.comparison.record_abandoned(client);
     }
 
     /// Ends the use before the lease is dropped, because the backend has done its part.

@@ -1,8 +1,11 @@
 //! Deploys: what a backend tells the cluster about `scrimp restart`, and what the balancers answer.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
-use crate::name::{AppName, Port};
+use crate::backend::ClientSet;
+use crate::name::{AppName, Port, Release};
 
 /// Maximum number of applications that a deploy watches or names. With more, a record might not fit into a datagram.
 pub const DEPLOY_APPS_MAX: usize = 8;
@@ -42,6 +45,30 @@ pub struct Deploy {
     pub apps: Vec<AppName>,
     /// How it has ended.
     pub outcome: DeployOutcome,
+    /// The release of the new program.
+    pub release: Option<Release>,
+    /// The only evidence for a watched deploy that has succeeded without a judged request.
+    pub only_check: Option<OnlyCheck>,
+}
+
+/// The best check of a new program that got no request. Gossip encodes the position in this list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnlyCheck {
+    /// The program has passed a smoke test.
+    SmokeTest,
+    /// The program has no smoke test, or fails it like the old one.
+    HealthCheck,
+}
+
+impl OnlyCheck {
+    /// Returns the remark for messages and events.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::SmokeTest => "checked only by the smoke test",
+            Self::HealthCheck => "checked only by the health check",
+        }
+    }
 }
 
 /// How a deploy has ended.
@@ -76,19 +103,58 @@ pub struct TakeoverTraffic {
     pub port: Port,
     /// The last requests of the old program.
     pub old: RequestCounts,
-    /// All requests of the new program.
+    /// The number of requests that the new program got.
+    pub begun: u64,
+    /// The requests that the new program has served, and as errors those that only the old one has served.
     pub new: RequestCounts,
+    /// The failures of the new program that the old one did not get.
+    pub uncompared: Uncompared,
+    /// The number of further regressions if the clients that have waited for 2 s gave up now.
+    pub waiting: u8,
     /// Whether the new program is an outlier among the backends of its application, and the old one was not.
     pub is_outlier: bool,
+}
+
+/// The clients with failed requests that have no comparison: such a request was not repeated, or its client gave up.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Uncompared {
+    once: ClientSet,
+    twice: ClientSet,
+}
+
+impl Uncompared {
+    /// The number of clients from which their failures count, so that no stranger undoes a deploy.
+    const CLIENTS_MIN: u32 = 3;
+
+    /// Counts a failure of `client`.
+    pub fn add(&mut self, client: IpAddr) {
+        *self = self.and(Self::of(ClientSet::of(client)));
+    }
+
+    /// Returns one failure for each of `clients`.
+    pub(crate) fn of(clients: ClientSet) -> Self {
+        Self { once: clients, twice: ClientSet::default() }
+    }
+
+    /// Adds the failures at another balancer.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        let both = ClientSet(self.once.0 & other.once.0);
+        Self { once: self.once | other.once, twice: self.twice | other.twice | both }
+    }
+
+    /// Returns how many failures count as regressions: at most two for each client.
+    #[must_use]
+    pub fn regressions(self) -> u64 {
+        if self.once.count() < Self::CLIENTS_MIN { 0 } else { (self.once.count() + self.twice.count()).into() }
+    }
 }
 
 /// Numbers of requests. For TCP and UDP, connections and flows count as requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RequestCounts {
-    /// The requests that have begun.
+    /// The requests, with those that have failed.
     pub requests: u64,
-    /// The HTTP responses, with any status.
-    pub responses: u64,
     /// The responses with a status of 500 or more, and the connections that failed.
     pub errors: u64,
 }
@@ -97,7 +163,6 @@ impl std::iter::Sum for RequestCounts {
     fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
         all.fold(Self::default(), |sum, more| Self {
             requests: sum.requests.saturating_add(more.requests),
-            responses: sum.responses.saturating_add(more.responses),
             errors: sum.errors.saturating_add(more.errors),
         })
     }

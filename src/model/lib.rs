@@ -7,6 +7,7 @@
 //! - [`balance`]: the load balancing policies, which pick one backend of a pool.
 //! - [`deploy`]: what a backend tells the cluster about `scrimp restart`.
 //! - [`outlier`]: finds the backends and applications that answer with errors.
+//! - [`smoke`]: the requests of a smoke test.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
 //! - [`alert`]: the record of alerts that balancers share.
@@ -58,6 +59,7 @@ pub mod proxy_settings;
 pub mod ready_path;
 pub mod redact;
 pub mod shared_settings;
+pub mod smoke;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod timeouts;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::app::Offer;
 use crate::deploy::Deploys;
-use crate::name::{ClusterName, NodeName};
+use crate::name::{ClusterName, NodeName, Release};
 use crate::pass::Pass;
 
 /// Identifies one run of a node. Random, and new at each start.
@@ -127,6 +127,8 @@ pub struct Member {
     pub reach: Reach,
     /// Whether it is a balancer that still serves, but is about to stop.
     pub is_stopping: bool,
+    /// Its version of scrimp, or `None` until the member's record has arrived.
+    pub version: Option<Release>,
     /// The deploys of its program.
     pub deploys: Deploys,
     /// Its pass, or `None` until its key has proved it. Listed backends have none.
@@ -150,6 +152,7 @@ impl Member {
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
             is_stopping: false,
+            version: None,
             deploys: Deploys::default(),
             pass: None,
             is_behind_nat: false,

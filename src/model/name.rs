@@ -75,6 +75,27 @@ checked_word!(
 );
 
 checked_word!(
+    /// The path of a page in a smoke test, perhaps with a query.
+    SmokePath,
+    "path",
+    |text| text.starts_with('/') && is_word(text, 256, b"-._~/?=&%+,:@!*()[]"),
+    "write a path like /products, in at most 256 characters, with escapes such as %20"
+);
+
+checked_word!(
+    /// The name of a release of the user's program, or a version of scrimp.
+    Release,
+    "release",
+    |text| is_word(text, 40, b"-._+:@"),
+    "use 1 to 40 of a-z, A-Z, 0-9 and -._+:@"
+);
+
+/// Whether `text` has from 1 to `length_max` letters, digits and `signs`.
+fn is_word(text: &str, length_max: usize, signs: &[u8]) -> bool {
+    (1..=length_max).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || signs.contains(&b))
+}
+
+checked_word!(
     /// The name of a node: `[A-Za-z0-9._-]{1,64}`, not starting with a dot.
     NodeName,
     "node name",

@@ -20,11 +20,14 @@
 //! - The pools eject outliers, but at most half of their backends.
 //! - If all backends fail alike, none is an outlier. If most fail, the application is named (`alarm`).
 //!
+//! These rules need many requests, but they see all pages. On a quiet site, smoke tests decide (`smoke`).
+//!
 //! A backend that is replaced, restarted or unhealthy for a moment begins as a normal one. Each balancer decides alone.
 
 mod alarm;
 mod experiment;
 mod record;
+mod smoke;
 mod window;
 
 use std::collections::BTreeMap;
@@ -36,6 +39,7 @@ use alarm::Alarm;
 pub use experiment::Experiment;
 pub(crate) use experiment::Side;
 use record::Record;
+pub use smoke::SmokeTests;
 
 use crate::app::{AppState, Transport};
 use crate::backend::{BackendHealth, Outcomes};
@@ -55,21 +59,19 @@ const ALL_FAIL_SHARE: f64 = 0.9;
 pub struct Findings {
     /// The backends that fail requests which the others serve.
     pub outliers: BTreeMap<EndpointKey, Outlier>,
-    /// The applications that fail on most backends, with their share of errors in percent when that was found.
-    pub failing_apps: BTreeMap<AppName, u8>,
+    /// The applications that fail on most backends, each with the evidence as a clause.
+    pub failing_apps: BTreeMap<AppName, String>,
     /// The comparisons and trials in progress.
     pub experiments: BTreeMap<EndpointKey, Arc<Experiment>>,
 }
 
 /// A backend that fails requests which the others serve.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outlier {
-    /// When its comparison ended.
+    /// When it was found.
     pub since: Instant,
-    /// Its share of errors in the comparison, in percent.
-    pub percent: u8,
-    /// The share of errors of the other backends in the comparison, in percent.
-    pub others_percent: u8,
+    /// The evidence as a clause, such as `its smoke test fails: GET / answers 500`.
+    pub reason: String,
 }
 
 /// The state of outlier detection for all applications.
@@ -79,6 +81,8 @@ pub struct Detector {
     /// tells them apart. The records keep it allocated.
     apps: BTreeMap<(AppName, usize), AppRecords>,
     random: fastrand::Rng,
+    /// The smoke tests. The caller sends them.
+    pub smoke_tests: SmokeTests,
 }
 
 /// The backends of one application that are ready and healthy.
@@ -92,31 +96,36 @@ impl Detector {
     /// Creates a detector. `seed` decides the coins of comparisons, so clients must not be able to guess it.
     #[must_use]
     pub fn new(seed: u64) -> Self {
-        Self { apps: BTreeMap::new(), random: fastrand::Rng::with_seed(seed) }
+        Self { apps: BTreeMap::new(), random: fastrand::Rng::with_seed(seed), smoke_tests: SmokeTests::default() }
     }
 
     /// Takes the responses that the backends of `pools` have counted since the last call, and judges them.
     pub fn update(&mut self, pools: &Pools, now: Instant) -> Findings {
-        self.collect(pools, now);
-        let mut findings = Findings::default();
+        let mut findings = self.smoke_tests.findings(pools);
+        self.collect(pools, &findings, now);
         for ((name, _), app) in &mut self.apps {
             app.judge(&mut self.random, now);
             for (address, record) in &app.backends {
                 let key = || (name.clone(), *address);
-                findings.outliers.extend(record.outlier().map(|outlier| (key(), outlier)));
+                findings.outliers.extend(record.outlier().map(|outlier| (key(), outlier.clone())));
                 findings.experiments.extend(record.experiment().map(|experiment| (key(), Arc::clone(experiment))));
             }
-            findings.failing_apps.extend(app.alarm.percent().map(|percent| (name.clone(), percent)));
+            if let Some(percent) = app.alarm.percent() {
+                findings.failing_apps.insert(name.clone(), format!("{percent} % of its requests got 5xx"));
+            }
         }
         findings
     }
 
-    /// Keeps a record for each endpoint that is judged, and adds its new responses.
-    fn collect(&mut self, pools: &Pools, now: Instant) {
+    /// Keeps a record for each endpoint that is judged, and adds its new responses. An outlier in `by_smoke_tests` gets no
+    /// record, so that no experiment sends it a visitor.
+    fn collect(&mut self, pools: &Pools, by_smoke_tests: &Findings, now: Instant) {
         for ((name, _), app) in &mut self.apps {
             app.backends.retain(|address, record| {
-                let endpoint = pools.endpoints.get(&(name.clone(), *address));
-                let stays = endpoint.is_some_and(|endpoint| record.is_of(endpoint));
+                let key = (name.clone(), *address);
+                let endpoint = pools.endpoints.get(&key);
+                let stays = endpoint.is_some_and(|endpoint| record.is_of(endpoint))
+                    && !by_smoke_tests.outliers.contains_key(&key);
                 // The last errors of an old program must not count for the new one.
                 if let Some(endpoint) = endpoint.filter(|_| !stays) {
                     endpoint.load.outcomes.take();
@@ -124,9 +133,9 @@ impl Detector {
                 stays
             });
         }
-        for ((name, address), endpoint) in &pools.endpoints {
+        for (key @ (name, address), endpoint) in &pools.endpoints {
             let new = endpoint.load.outcomes.take();
-            if is_judged(endpoint) {
+            if is_judged(endpoint) && !by_smoke_tests.outliers.contains_key(key) {
                 let key = (name.clone(), Arc::as_ptr(endpoint.load.app()).addr());
                 let backends = &mut self.apps.entry(key).or_default().backends;
                 backends.entry(*address).or_insert_with(|| Record::new(endpoint, now)).window.add(new, now);

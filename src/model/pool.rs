@@ -30,7 +30,7 @@
 //! copies, the redirects on port 80 and the ACME challenges there are protected like an offered route.
 //!
 //! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404. It also
-//! outlives the balancer's process (`known`).
+//! outlives the balancer's process (`known`). A route in maintenance stays for a week: see [`Pool::is_in_maintenance`].
 //!
 //! A backend is reached directly or through the tunnel ([`Path`]). It is suspected while it lacks a tunnel that it needs.
 //!
@@ -94,7 +94,7 @@ use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PRIVATE_NETWORK
 use crate::backend::{AppLoad, Backend, BackendHealth, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::{Balancer, CookieKey};
 use crate::member::{Member, NodeId, Role, Roster};
-use crate::name::{AppName, DomainPattern, Port};
+use crate::name::{AppName, DomainPattern, NodeName, Port};
 use crate::outlier::Findings;
 use crate::pass::{Pass, PassDigest};
 use crate::ready_path::Identity;
@@ -173,6 +173,8 @@ pub struct PoolInputs {
     pub secure_hosts: SecureHosts,
     /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
+    /// The nodes that `scrimp remove` has removed since the last pools.
+    pub removed: BTreeSet<NodeName>,
 }
 
 /// An application whose backends run no scrimp. This balancer gets their addresses from a list (service discovery).
@@ -213,6 +215,8 @@ pub struct Pool {
     pub backups: Vec<Arc<Backend>>,
     /// Whether `backends` are busy, suspected or down, and used only because the route has no healthy one.
     pub is_last_resort: bool,
+    /// The time since which all its backends are drained until `scrimp undrain`. The last one may still serve for a moment.
+    pub drained_since: Option<Instant>,
     /// The backends that are ejected from `backends`, and the experiments of outlier detection.
     pub ejection: Ejection,
     /// The load balancing policy and its state.
@@ -228,6 +232,12 @@ impl Pool {
     #[must_use]
     pub fn scope(&self) -> Scope<'_> {
         (&self.app, self.site.as_ref())
+    }
+
+    /// Whether the user has taken the application out of service, so that no request waits for a backend.
+    #[must_use]
+    pub fn is_in_maintenance(&self) -> bool {
+        self.drained_since.is_some() && self.backends.is_empty()
     }
 
     /// Returns how many requests and connections of the application are open, at all its addresses.
@@ -464,7 +474,7 @@ impl Pools {
         }
         hosts.refuse_rivals(self, &mut assignment, &mut offers.claims, &mut local_ports, https_redirect);
         assignment.add_routes(offers.claims, &local_ports);
-        assignment.keep_routes(roster, &local_ports, inputs.settings.prices());
+        assignment.keep_routes(roster, &local_ports, inputs);
         let Assignment { mut routes, mut refused, recheck_at: grows_at, .. } = assignment;
         hosts.add_copies(&mut routes, &local_ports);
         if https_redirect {

@@ -39,6 +39,7 @@ pub async fn run(config: Config, starter: Option<Starter>, read_config: ReadConf
     let apps = choose_ports(std::mem::take(&mut node.config.apps), |_| None)?;
     let mut file_servers = FileServers::default().next(&apps).map_err(anyhow::Error::msg)?;
     let offering = node.start_offering(apps, None);
+    let offering = offering.with_saved_drains(node.config.state.file("drained"));
     let events = Arc::clone(&node.events);
     let keeper = ProgramSupervisor::start(starter, node.config.node.restart, offering.clone(), events)?;
     node.spawn(offering.clone().follow(node.stopping.clone()));

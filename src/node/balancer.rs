@@ -184,7 +184,7 @@ impl Balancer {
         node.spawn(connect_probes::run(pools.clone(), connect_failures, tunnels, is_generating, node.closed.clone()));
         node.spawn(open_ports::run(pools.clone(), open_ports, node.closed.clone()));
         if !is_generating {
-            node.spawn(outliers::run(pools.clone(), findings, node.closed.clone()));
+            node.spawn(outliers::run(pools.clone(), findings, Arc::clone(&node.tunnels), node.closed.clone()));
         }
         let events = Arc::clone(&node.events);
         let mut sources = node.sources(Role::Balancer);
@@ -438,7 +438,7 @@ async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OpenHere>) 
         // The other balancers use the applications all the time, so they must not hear that these are starting.
         offering.wait_until_checked().await;
         if let Some(names) = &old.drained {
-            offering.set(names, Some(AppState::Draining)).await;
+            offering.continue_drain(names).await;
         }
     }
     node.spawn(offering.clone().follow(node.closed.clone()));

@@ -1,6 +1,7 @@
 //! The applications that a node offers to the cluster, and their states. `drain` takes them out of rotation and back.
 //!
-//! A user and a termination notice can each drain a backend. It serves again when neither wants that.
+//! A user and a termination notice can each drain a backend. It serves again when neither wants that. A plain
+//! `scrimp drain` lasts until `scrimp undrain`.
 //!
 //! A balancer can offer applications of its own machine too. If a backend runs on the same machine and offers them, the
 //! balancer leaves them to it.
@@ -9,7 +10,7 @@ mod deploy;
 mod drain;
 mod overrides;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -21,10 +22,11 @@ use scrimp_health::Target;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
-use scrimp_model::name::{AppName, NodeName, Port};
+use scrimp_model::name::{AppName, NodeName, Port, Release};
 use scrimp_model::tunnel::LocalApps;
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
 use scrimp_report::{LocalAppReport, NoticeReport, OfferProblem, Reaction};
+use scrimp_sys::state_file::StateFile;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -48,6 +50,10 @@ pub struct Offering {
     reports: watch::Receiver<Arc<Vec<LocalAppReport>>>,
     /// The states that replace those of the health checks.
     overrides: watch::Sender<Overrides>,
+    /// The part of `overrides` that lasts until `scrimp undrain`.
+    lasting: watch::Sender<Overrides>,
+    /// Keeps `lasting` for the next start. `None` on a balancer.
+    saved_drains: Option<StateFile>,
     /// The termination notices for this machine.
     notices: watch::Receiver<Arc<NoticeReport>>,
     /// The applications with the states that are offered.
@@ -75,6 +81,8 @@ struct Apps {
     containers: Vec<AppConfig>,
     /// Applications that a backend on this machine offers.
     left_to_backend: Vec<(AppName, Port)>,
+    /// The release of the program at each port.
+    releases: BTreeMap<Port, Release>,
 }
 
 impl Apps {
@@ -134,6 +142,8 @@ impl Offering {
             targets: watch::Sender::default(),
             reports: reports_rx,
             overrides: watch::Sender::default(),
+            lasting: watch::Sender::default(),
+            saved_drains: None,
             notices,
             offered: watch::Sender::default(),
             local_apps: watch::Sender::default(),
@@ -337,9 +347,18 @@ impl Offering {
         for report in reports.iter_mut().filter(|report| report.location.as_ref().is_some_and(|at| at.is_local_only)) {
             report.app.settings_mut().is_local_only = true;
         }
+        let (mut labelled, lasting) = (reports.clone(), self.lasting.get());
+        for LocalAppReport { app, .. } in &mut labelled {
+            app.settings_mut().release = apps.releases.get(&app.port).cloned();
+            app.settings_mut().stays_drained = lasting.of(&app.name).is_some();
+        }
+        // The balancers would refuse an offer that has grown beyond its limit.
+        if offer_of(&labelled).check().is_ok() {
+            reports = labelled;
+        }
         self.local_apps.send_replace(Arc::new(local_apps(&reports)));
         note_changes(&mut reports, &self.offered.get(), SystemTime::now());
-        let offer = Offer { apps: reports.iter().map(|report| (report.app.clone(), report.state)).collect() };
+        let offer = offer_of(&reports);
         self.offered.send_replace(Arc::new(reports));
         self.gossip.offer(offer).await;
     }
@@ -444,6 +463,10 @@ pub fn target(app: &AppConfig) -> Target {
         options: app.health_options.clone(),
         interval: app.health_interval,
     }
+}
+
+fn offer_of(reports: &[LocalAppReport]) -> Offer {
+    Offer { apps: reports.iter().map(|report| (report.app.clone(), report.state)).collect() }
 }
 
 /// Returns the addresses of the applications that were found.

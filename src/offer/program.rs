@@ -2,6 +2,7 @@
 //! and replaces it without downtime.
 
 mod restart;
+mod smoke;
 mod verdict;
 
 use std::ffi::OsStr;
@@ -11,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context as _;
 use scrimp_config::{AppConfig, ProgramConfig, RestartPolicy};
 use scrimp_model::backoff::Backoff;
-use scrimp_model::name::Port;
+use scrimp_model::name::{Port, Release};
 use scrimp_report::ProgramReport;
 use scrimp_report::events::EventLog;
 use scrimp_report::requests::BackendRequest;
@@ -170,7 +171,19 @@ impl ProgramSupervisor {
 
     fn start_program(&mut self) -> Result<(), CommandError> {
         self.set_program(self.starter()?.start(&variables(&self.apps()), false)?);
+        self.label(&self.apps(), false);
         Ok(())
+    }
+
+    /// Offers the release of a program that was just started with `apps`, and returns it. `is_next` is as for
+    /// [`Starter::start`]. Beside ports `auto`, a fixed port may belong to another program.
+    fn label(&self, apps: &[AppConfig], is_next: bool) -> Option<Release> {
+        let directory = self.starter.as_ref().and_then(|starter| starter.config(is_next)?.directory.as_ref());
+        let release = directory.and_then(|path| path.canonicalize().ok()?.file_name()?.to_str()?.parse().ok());
+        let has_auto = apps.iter().any(|app| app.has_auto_port && app.files.is_none());
+        let own = apps.iter().filter(|app| app.files.is_none() && (app.has_auto_port || !has_auto));
+        self.offering.set_release(&own.cloned().collect::<Vec<_>>(), release.as_ref());
+        release
     }
 
     fn starter(&self) -> Result<&Starter, CommandError> {

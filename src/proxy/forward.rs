@@ -22,6 +22,7 @@
 //! An attempt (`attempt`) runs the exchange of the backend's HTTP version (`http1`, `http2`), whose timeouts are in
 //! `progress`. `compress` and `bandwidth` are body filters (`filter`). `queue` holds a request while no backend can take
 //! it, and `backlog` buffers the response for a slow client. `stream` ends endless responses during a drain.
+//! `fallback` asks the old program during a watched deploy.
 
 pub(crate) mod attempt;
 mod backlog;
@@ -29,6 +30,7 @@ mod bandwidth;
 pub(crate) mod client;
 mod compress;
 pub(crate) mod downstream;
+mod fallback;
 pub(crate) mod filter;
 mod http1;
 pub(crate) mod http2;

@@ -56,6 +56,8 @@ pub struct BalancerState {
     pub generates: bool,
     /// Whether it wants its clients to move to other balancers: after a stop signal, `scrimp drain` or a notice.
     pub is_leaving: bool,
+    /// Whether its status has a problem.
+    pub has_problems: bool,
     /// Its part in the failover.
     pub failover: FailoverState,
 }

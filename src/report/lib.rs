@@ -6,6 +6,7 @@
 pub mod balancers;
 pub mod changes;
 pub mod events;
+pub mod failed_requests;
 pub mod failover;
 pub mod log;
 pub mod problem;
@@ -199,6 +200,8 @@ pub struct ProxyCounters {
     pub loops: Counter,
     /// Responses 5xx of the proxy by application, because its backends could not answer.
     pub unanswered: AppCounters,
+    /// The last failed requests.
+    pub failed_requests: failed_requests::FailedRequests,
     /// Attempts that were repeated on another backend.
     pub retries: Counter,
     /// Failed connects to backends.

@@ -50,12 +50,14 @@ pub enum BackendError {
 /// A change of a backend that balancers must confirm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendAction {
-    /// `POST /v1/drain`: take the applications out of use.
+    /// `POST /v1/drain`: take the applications out of use until [`BackendAction::Undrain`].
     Drain,
     /// `POST /v1/drain?for=restart`: take them out of use for the time of a restart.
     Pause,
     /// `POST /v1/undrain`: offer them again.
     Undrain,
+    /// `POST /v1/undrain?for=restart`: end a [`BackendAction::Pause`], but not a [`BackendAction::Drain`].
+    Resume,
     /// `POST /v1/restart`: replace the program of the backend by a new one.
     Restart,
 }

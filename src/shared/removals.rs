@@ -26,6 +26,7 @@ pub use effect::{Effect, Senders};
 use scrimp_gossip::Gossip;
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::ClusterName;
+use scrimp_model::name::NodeName;
 use scrimp_model::pass::{Credentials, Generations, Origin, Pass, Removals};
 use scrimp_model::pool::Pools;
 use scrimp_report::SeedReport;
@@ -183,13 +184,15 @@ pub struct Trust {
     is_known: watch::Receiver<bool>,
     /// The roster of the last call of [`Trust::apply`].
     last: Option<Arc<Roster>>,
+    /// The removals at the last call of [`Trust::newly_removed`].
+    reported: Option<Arc<Removals>>,
 }
 
 impl Trust {
     /// Follows the removals, and whether the balancer has loaded them since its start.
     #[must_use]
     pub fn new(removals: watch::Receiver<Arc<Removals>>, is_known: watch::Receiver<bool>) -> Self {
-        Self { removals, is_known, last: None }
+        Self { removals, is_known, last: None, reported: None }
     }
 
     /// Cuts the connections of `pools` to removed nodes. Returns the roster without the offers that must not be used.
@@ -207,6 +210,14 @@ impl Trust {
             barred.for_each(|member| member.offer = None);
         }
         roster
+    }
+
+    /// Returns the names that were removed since the last call. Those that a start learns are not new.
+    pub fn newly_removed(&mut self) -> BTreeSet<NodeName> {
+        let removals = self.removals.get();
+        let last = std::mem::replace(&mut self.reported, self.is_known.get().then(|| Arc::clone(&removals)));
+        let last = last.filter(|last| !Arc::ptr_eq(last, &removals));
+        last.map(|last| Arc::unwrap_or_clone(last).merge(&removals)).unwrap_or_default()
     }
 
     /// Waits until [`Trust::apply`] may have another result.

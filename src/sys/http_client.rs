@@ -27,8 +27,10 @@ use url::{Host, Url};
 use crate::local_address::OwnAddresses;
 use crate::tls_client::Trust;
 
-/// Maximum size of the response head of a probe.
-const HEAD_BYTES_MAX: usize = 16 * 1024;
+/// Maximum size of the response head of a probe, as in the proxy. A smoke test asks for real pages.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+/// Maximum number of headers in the response to a probe.
+const HEADERS_MAX: usize = 1000;
 /// Maximum number of redirects in a row, as in Go's `net/http`.
 const REDIRECTS_MAX: usize = 10;
 /// Maximum number of idle connections to one server: one for reads and one for a watch.
@@ -290,8 +292,11 @@ pub async fn send<S>(stream: S, request: Request<Full<Bytes>>) -> Result<Respons
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    let (mut sender, connection) =
-        http1::Builder::new().max_buf_size(HEAD_BYTES_MAX).handshake(TokioIo::new(stream)).await?;
+    let (mut sender, connection) = http1::Builder::new()
+        .max_buf_size(HEAD_BYTES_MAX)
+        .max_headers(HEADERS_MAX)
+        .handshake(TokioIo::new(stream))
+        .await?;
     let connection = AbortOnDropHandle::new(tokio::spawn(async {
         // The request or the body reports the error.
         let _ = connection.await;

@@ -65,12 +65,25 @@ impl Trust {
 /// # Errors
 /// The host is neither a name nor an address, or the handshake fails.
 pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(tcp: S, host: &str) -> Result<TlsStream<S>, String> {
-    let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    connect_with_alpn(tcp, host, None).await
+}
+
+/// Like [`connect`], and offers an application protocol such as `h2`.
+///
+/// # Errors
+/// As for [`connect`].
+pub async fn connect_with_alpn<S: AsyncRead + AsyncWrite + Unpin>(
+    tcp: S,
+    host: &str,
+    protocol: Option<&str>,
+) -> Result<TlsStream<S>, String> {
+    let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AcceptAll))
         .with_no_client_auth();
+    config.alpn_protocols.extend(protocol.map(Vec::from));
     handshake(config, tcp, host).await
 }
 

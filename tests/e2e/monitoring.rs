@@ -4,6 +4,7 @@ mod alerts;
 mod history;
 mod outliers;
 mod page;
+mod quiet;
 mod ready;
 mod status;
 mod watch;

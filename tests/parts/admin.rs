@@ -67,6 +67,7 @@ fn member(id: u64, role: Role, state: MemberState, apps: Vec<(App, AppState)>) -
         since: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),
         reach: Reach::Unknown,
         is_stopping: false,
+        version: None,
         deploys: Default::default(),
         pass: None,
         is_behind_nat: false,

@@ -65,6 +65,11 @@ impl Browser {
         self.run::<usize>(&json!(["marked", selector, color])) > 0
     }
 
+    /// Returns whether the first match of `selector` is inside a window of this size, without scrolling.
+    pub fn is_visible(&self, selector: &str, (width, height): (u32, u32)) -> bool {
+        self.run(&json!(["visible", selector, width, height]))
+    }
+
     /// Returns all console messages and script errors so far.
     pub fn messages(&self) -> Vec<String> {
         self.run(&json!(["messages"]))

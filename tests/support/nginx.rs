@@ -55,6 +55,7 @@ pub fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
         since: SystemTime::UNIX_EPOCH,
         reach: Reach::Unknown,
         is_stopping: false,
+        version: None,
         deploys: Default::default(),
         pass: None,
         is_behind_nat: false,

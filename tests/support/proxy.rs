@@ -57,6 +57,7 @@ impl Node {
             since: SystemTime::UNIX_EPOCH,
             reach: self.reach,
             is_stopping: false,
+            version: None,
             deploys: Default::default(),
             pass: None,
             is_behind_nat: false,

@@ -48,6 +48,14 @@ const commands = {
   hover: (selector) => page.hover(selector),
   messages: () => messages,
 
+  /** Returns whether the first match is inside a window of this size, without scrolling. */
+  async visible(selector, width, height) {
+    await page.setViewportSize({ width, height });
+    await page.evaluate(() => scrollTo(0, 0));
+    const box = await page.locator(selector).first().boundingBox();
+    return box !== null && box.y >= 0 && box.y + box.height <= height && box.x + box.width <= width;
+  },
+
   /** Counts the opaque pixels of a colour of style.css in the top 16 px of a chart, where the deploys are marked. */
   marked: (selector, color) =>
     page.locator(`${selector} canvas`).evaluate((canvas, color) => {

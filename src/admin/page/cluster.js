@@ -16,6 +16,8 @@ const RANGES = { recent: "5 minutes", hour: "hour", day: "24 hours" };
 const TONES = new Map(Object.entries({
   ready: "good", alive: "good", starting: "warn", busy: "warn", suspect: "warn", draining: "neutral", left: "neutral",
 }));
+/** The order of the applications. Those with other tones come last. */
+const URGENCY = ["warn", "bad"];
 const DEPLOY_TONES = new Map(Object.entries({ succeeded: "deploy", "rolled-back": "warn" }));
 
 const isHttpRoute = ({ protocol }) => !["tcp", "tls", "udp"].includes(protocol);
@@ -37,41 +39,81 @@ function readCluster(overview, range) {
   const times = overview.times.map((start) => Math.min(start + overview.step_seconds, now));
   const context = { overview, events, times, range };
   const isCounting = times.length > 0;
-  const apps = [...groupBy(overview.apps, (app) => app.name)].map(([name, routes]) => readApp(name, routes, context));
+  const sites = [...groupBy(overview.apps, (app) => app.name).values()].map(sitesOf);
+  const urgency = ({ state }) => URGENCY.indexOf(state.tone);
+  const apps = sites.flatMap((all) => all.map((routes) => readApp(routes, all, context)));
+  apps.sort((a, b) => urgency(b) - urgency(a));
   return {
     now,
     apps,
     events,
     isCounting,
-    verdict: verdictOf(overview.problem_count, apps, isCounting),
+    verdict: verdictOf(overview, apps, isCounting),
     members: lastRuns(overview.members).map(readMember),
     failover: (overview.failover ?? []).map((report) => readFailover(report, now)),
     certificates: overview.certificates.map((certificate) => readCertificate(certificate, now)),
   };
 }
 
-function readEvent({ at, bad, text, deploy }) {
+function readEvent({ at, bad, node, text, deploy }) {
   const tone = deploy ? DEPLOY_TONES.get(deploy.outcome) ?? "bad" : bad ? "bad" : "info";
-  return { time: parseTime(at), text, tone, deployedApp: deploy?.app };
+  return { time: parseTime(at), node, text, tone, deployedApp: deploy?.app };
 }
 
-/** Joins the routes of an application, because its traffic is counted by its name. */
-function readApp(name, routes, context) {
+/** Splits the routes with one name into sites, such as production and staging. Routes with a common domain are one. */
+function sitesOf(routes) {
+  const overlap = (a, b) => a.domains.some((domain) => b.domains.includes(domain)) || !a.domains.length || !b.domains.length;
+  return routes.reduce((sites, route) => {
+    const joined = sites.filter((site) => site.some((other) => overlap(route, other)));
+    return [...sites.filter((site) => !joined.includes(site)), [...joined.flat(), route]];
+  }, []);
+}
+
+/** Adds up the traffic of backends, because that of an application is counted by its name. Times are the longest. */
+function addTraffic(all) {
+  const longest = (times) => (times.some((time) => time != null) ? Math.max(...times) : null);
+  const one = (join) => (key) => [key, join(all.map((traffic) => traffic[key]))];
+  const steps = (join) => (key) => [key, all[0][key].map((_, at) => join(all.map((traffic) => traffic[key][at])))];
+  return all.length && Object.fromEntries([
+    ...["rate", "recent_requests", "recent_errors"].map(one(sum)), ...["p50_ms", "p99_ms"].map(one(longest)),
+    ...["requests", "errors"].map(steps(sum)), ...["p50", "p99"].map(steps(longest)),
+  ]);
+}
+
+/** Joins the routes of one site. `sites` are all with its name. */
+function readApp(routes, sites, context) {
+  const [{ name }] = routes;
   const allTraffic = context.overview.traffic.filter((traffic) => traffic.app === name);
-  const trafficAt = (address, node) =>
-    readTraffic(allTraffic.find((traffic) => traffic.address === address && (traffic.node ?? node) === node), context);
+  const trafficOf = ({ address, node }) =>
+    allTraffic.find((traffic) => traffic.address === address && (traffic.node ?? node) === node);
   const offers = groupBy(routes.flatMap((route) => route.backends), (backend) => `${backend.node} ${backend.address}`);
   const backends = [...offers.values()].map(([backend]) =>
-    ({ ...backend, ...trafficAt(backend.address, backend.node), state: stateOf(backend.state) }));
+    ({ ...backend, ...readTraffic(trafficOf(backend), context), state: stateOf(backend.state) }));
   const isHttp = routes.some(isHttpRoute);
+  const isOnly = sites.length === 1;
+  const domains = routes.flatMap((route) => route.domains);
+  const isOwn = (node) => isOnly || backends.some((backend) => backend.node === node);
+  const serves = (host) => domains.some((domain) => domain === host || (domain[0] === "*" && host.endsWith(domain.slice(1))));
+  // The subject of a problem is a name, as in "shop", "shop on port 80" or "shop of web-1 at 10.0.0.1:8080".
+  const isNamed = ({ subject, text }) => {
+    const [first, word, node] = subject.split(" ");
+    const named = sites.flat().flatMap((route) => route.domains).filter((domain) => text.includes(` ${domain} `));
+    return first === name && (word === "of" ? isOwn(node) : !named.length || named.some(serves));
+  };
   const app = {
+    id: isOnly ? name : `${name}-${domains[0]}`,
     name,
+    site: !isOnly && domains[0],
+    releases: [...new Set(present(backends.map((backend) => backend.settings?.release)))],
+    problems: context.overview.problem_details.filter(isNamed),
+    errors: context.overview.errors.filter(({ app, host }) => app === name && (isOnly || serves(host))).toReversed(),
+    isInMaintenance: context.overview.maintenance.includes(name),
     routes: routes.map((route) => ({ ...route, usesTls: usesTls(route, context.overview.certificates) })),
     backends,
     isHttp,
     unit: isHttp ? "requests" : routes[0].protocol === "udp" ? "flows" : "connections",
-    deploys: context.events.filter((event) => event.deployedApp === name),
-    ...trafficAt(null),
+    deploys: context.events.filter((event) => event.deployedApp === name && isOwn(event.node)),
+    ...readTraffic(isOnly ? trafficOf({ address: null }) : addTraffic(present(backends.map(trafficOf))), context),
   };
   return { ...app, state: appState(app) };
 }
@@ -123,10 +165,13 @@ const hangs = ({ isHttp, backends, figures }) =>
 function appState(app) {
   const { backends, figures } = app;
   const isServing = ({ state }) => state.tone === "good" || state.label === "Busy";
+  if (!backends.some(isServing) && app.isInMaintenance) return { tone: "neutral", label: "Maintenance" };
   if (!backends.some(isServing)) return { tone: "bad", label: "No backend is ready", isDown: true };
+  if (app.problems.some(({ kind }) => kind === "app-errors")) return { tone: "bad", label: "Failing" };
   if (figures?.hasErrors) return { tone: figures.errorShare >= ERROR_SHARE_HIGH ? "bad" : "warn", label: "Errors" };
   if (hangs(app)) return { tone: "warn", label: "No responses" };
-  return backends.some(isTroubled) ? { tone: "warn", label: "Degraded" } : { tone: "good", label: "Healthy" };
+  if (backends.some(isTroubled)) return { tone: "warn", label: "Degraded" };
+  return app.problems.length ? { tone: "warn", label: "Has a problem" } : { tone: "good", label: "Healthy" };
 }
 
 const isActive = ({ state }) => state === "alive" || state === "suspect";
@@ -142,6 +187,7 @@ function readMember(member) {
   const view = { ...member, name: member.name ?? member.id, state: stateOf(member.state) };
   if (!isActive(member)) return view;
   if (member.reach === "silent") return { ...view, state: stateOf("silent"), since: null };
+  if (member.has_problems && member.ready) return { ...view, state: { tone: "warn", label: "Has problems" }, since: null };
   if (member.ready !== false) return view;
   return { ...view, state: { tone: "warn", label: "Not ready" }, since: null, reason: member.not_ready_reason };
 }
@@ -176,9 +222,10 @@ function readCertificate({ names, file, expires, state, renews, waits, problem: 
 
 /**
  * Returns the tone, title and summary of the verdict. It is red whenever `scrimp status` has a problem. It is green
- * only if each application has a ready backend, and none has errors or hangs.
+ * only if each application has a ready backend, and none has errors or hangs. No certificate may be missing, and no
+ * other balancer may have a problem.
  */
-function verdictOf(count, apps, isCounting) {
+function verdictOf({ problem_count: count, members, certificates, maintenance }, apps, isCounting) {
   const problems = `${plural(count, "problem")} ${count === 1 ? "needs" : "need"} attention`;
   const subject = (some) => (some.length === 1 ? `${some[0].name} has` : `${some.length} applications have`);
   const down = apps.filter((app) => app.state.isDown);
@@ -190,12 +237,21 @@ function verdictOf(count, apps, isCounting) {
   const failures = ({ name, unit, figures }) => `${formatShare(figures.errorShare)} of the ${unit} to ${name}`;
   const summary = present([
     failing.length && `${failing.slice(0, 3).map(failures).join(" and ")} failed in the last minute.`,
-    backends.length && `${ready.length} of ${plural(backends.length, "backend")} ${verb} ready.`,
+    apps.length === 1 && backends.length && `${ready.length} of ${plural(backends.length, "backend")} ${verb} ready.`,
+    apps.length > 1 && `${apps.filter((app) => app.state.tone === "good").length} of ${apps.length} applications are healthy.`,
   ]).join(" ");
   if (down.length) return { tone: "bad", title: `${subject(down)} no ready backend`, summary };
   if (count) return { tone: "bad", title: problems, summary };
+  const others = members.filter((member) => member.has_problems).map((member) => member.name);
+  if (others.length) {
+    const title = `${others.length === 1 ? "Another balancer has" : "Other balancers have"} problems`;
+    return { tone: "bad", title, summary: `Run \`scrimp status\` on ${formatNames(others)}. ${summary}` };
+  }
   if (failing.length) return { tone: "warn", title: `${subject(failing)} errors`, summary };
   if (hanging.length) return { tone: "warn", title: `${subject(hanging)} requests but no responses`, summary };
+  const missing = certificates.filter(({ waits, state }) => waits && state !== "left-out").flatMap(({ names }) => names);
+  if (missing.length) return { tone: "warn", title: `No certificate yet for ${formatNames(missing)}`, summary };
+  if (maintenance.length) return { tone: "neutral", title: `In maintenance: ${formatNames(maintenance)}`, summary };
   if (!apps.length) return { tone: "neutral", title: "No applications yet", summary: "This node has no problems." };
   // Without counters the node cannot tell whether visitors are served.
   return { tone: "good", title: isCounting ? "All applications are served" : "This node sees no problems", summary };

@@ -8,7 +8,7 @@ const TIMEOUT_MS = 5000;
 
 const TITLE_SIGNS = { good: "✓", warn: "!", bad: "✗", neutral: "–", unknown: "?" };
 
-/** The elements and the chart of each application, by its name. */
+/** The elements and the chart of each application, by its id. */
 const cards = new Map();
 /** The last answer as `{ overview, range, receivedAt }`, or `null` before the first one. */
 let latest = null;
@@ -57,13 +57,13 @@ function render() {
   const { overview, range } = latest;
   const cluster = readCluster(overview, range);
   if (!failure) showVerdict(cluster.verdict, problemList(overview, cluster.now));
-  update(byId("cluster"), overview.cluster);
+  update(byId("cluster"), overview.cluster === "default" ? "scrimp" : overview.cluster);
   update(byId("node"), `Seen from ${overview.node.role} ${overview.node.name}`);
   update(byId("version"), `scrimp ${overview.version}, running for ${formatDuration(overview.uptime_seconds)}`);
   byId("content").hidden = false;
   byId("range").hidden = !cluster.isCounting || !cluster.apps.length;
   update(byId("apps-intro"), appsIntro(overview, cluster));
-  showApps(cluster.apps);
+  showApps(cluster);
   update(byId("side"),
     machineSection(overview, cluster), failoverSection(cluster), certificateSection(cluster), eventSection(overview, cluster));
 }
@@ -80,25 +80,30 @@ function showVerdict(verdict, details) {
   if (byId("favicon").href !== url) byId("favicon").href = url;
 }
 
-function showApps(apps) {
-  for (const [name, card] of cards) {
+function showApps({ apps, now }) {
+  for (const [id, card] of cards) {
     // The panels of a chart depend on the protocol.
-    if (apps.some((app) => app.name === name && app.unit === card.unit)) continue;
+    if (apps.some((app) => app.id === id && app.unit === card.unit)) continue;
     card.chart?.destroy();
     card.element.remove();
-    cards.delete(name);
+    cards.delete(id);
   }
   apps.forEach((app, index) => {
-    const card = cards.get(app.name) ?? addCard(app, index);
-    update(card.head, appHead(app));
-    update(card.backends, backendTable(app));
+    const card = cards.get(app.id) ?? addCard(app, apps.length === 1);
+    const place = byId("apps").children[index] ?? null;
+    if (place !== card.element) byId("apps").insertBefore(card.element, place);
+    const { open } = card.element;
+    update(card.row, appRow(app, now));
+    update(card.head, open && appHead(app));
+    update(card.tail, open && [backendTable(app), errorList(app, now)]);
     showChart(card, app);
   });
 }
 
-/** Shows the chart of an application, or removes it if there is nothing to draw. */
+/** Shows the chart of an application, or removes it if the application is closed or there is nothing to draw. */
 function showChart(card, app) {
-  if (!app.history || (app.history.isEmpty && !app.deploys.some(({ time }) => time >= app.history.period[0]))) {
+  const { history, deploys } = app;
+  if (!card.element.open || !history || (history.isEmpty && !deploys.some(({ time }) => time >= history.period[0]))) {
     card.chart?.destroy();
     card.chart = null;
     return;
@@ -110,12 +115,13 @@ function showChart(card, app) {
   card.chart.show(app);
 }
 
-function addCard({ name, unit }, index) {
-  const [head, backends] = [html("div", ""), html("div", "")];
-  const element = html("article", { class: "app card", id: `app-${name}` }, head, backends);
-  const card = { unit, head, backends, element };
-  byId("apps").insertBefore(element, byId("apps").children[index] ?? null);
-  cards.set(name, card);
+function addCard({ id, unit }, isOpen) {
+  const [row, head, tail] = [html("summary", ""), html("div", ""), html("div", "")];
+  const element = html("details", { class: "app", id: `app-${id}` }, row, head, tail);
+  element.open = isOpen;
+  element.addEventListener("toggle", render);
+  const card = { unit, row, head, tail, element };
+  cards.set(id, card);
   return card;
 }
 

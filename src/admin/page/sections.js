@@ -2,7 +2,7 @@
 "use strict";
 
 /** Lengths of the lists in their short form. */
-const SHORT = { problems: 5, routes: 6, backends: 10, members: 10, failover: 4, certificates: 6, events: 7 };
+const SHORT = { problems: 5, routes: 6, backends: 10, errors: 5, members: 10, failover: 4, certificates: 6, events: 7 };
 /** Number of bars in the small history of a backend. */
 const BARS = 30;
 
@@ -40,31 +40,62 @@ function problemList({ problem_details: problems, problem_count: count }, now) {
 
 // Applications
 
-/** Returns what stands above the applications: a link to each, and the reason if there are no charts. */
+/** Returns what stands above the applications: the reason if there are none, or no charts. */
 function appsIntro({ node }, { apps, isCounting }) {
   if (!apps.length) {
     const text = "No backend offers an application. Run `scrimp invite` on a balancer to add a machine.";
     return html("p", "card empty", sentence(text));
   }
-  const link = ({ name, state: { tone, label } }) =>
-    html("li", "", html("a", { href: `#app-${name}` }, icon(tone), name, html("span", "unseen", `: ${label}`)));
   const reason = node.role === "backend"
     ? "This node is a backend. Open the page of a balancer for requests, errors and response times."
     : "nginx or HAProxy serves the requests, so this node knows no requests, errors or response times.";
-  return [!isCounting && html("p", "note", reason), apps.length > 1 && html("ul", "index", apps.map(link))];
+  return !isCounting && html("p", "note", reason);
+}
+
+/** Returns the row of an application. While it has trouble, its last failed request stands below. */
+function appRow(app, now) {
+  const { name, site, state, figures, history, releases, errors, isHttp } = app;
+  const number = (title, text, classes = "") =>
+    html("span", `figure ${classes}`, text === NONE ? [] : [text, html("small", "", title)]);
+  const bars = history && barsOf(history);
+  const tallest = bars && Math.max(...bars.map((bar) => Math.max(bar.requests, bar.errors)));
+  return [
+    html("span", "name", html("b", "", name), html("span", "detail", present([site, formatNames(releases)]).join(" · "))),
+    stateLabel(state),
+    figures && [
+      number("", formatRate(figures.rate)),
+      number(" errors", formatShare(figures.errorShare), errorClass(figures)),
+      number(" p99", isHttp ? formatMillis(figures.p99) : NONE),
+      barChart(bars, tallest),
+    ],
+    isTroubled(app) && errors.length && html("span", "last-error detail", "Last failed request: ", failedRequest(errors[0], now)),
+  ];
+}
+
+function failedRequest({ at, method, host, path, status, backend, duration_ms: millis, is_repeated: isRepeated, id }, now) {
+  const result = status === 499 ? "given up by its client" : `status ${status}`;
+  const facts = present([`${result} after ${formatMillis(millis)}`, backend, isRepeated && "then sent to the old program", formatTime(parseTime(at), now)]);
+  return [html("b", "", `${method} ${host}${path}`), ` · ${facts.join(" · ")} · `, html("code", "", id)];
+}
+
+function errorList({ id, name, errors }, now) {
+  const [shown, button] = shorten(`errors ${id}`, errors, SHORT.errors);
+  const items = shown.map((error) => html("li", "detail", failedRequest(error, now)));
+  return errors.length && [
+    html("div", "failed", html("h3", "", "Failed requests"), html("ul", { "aria-label": `Failed requests of ${name}` }, items)),
+    button,
+  ];
 }
 
 function appHead(app) {
-  const { name, state, routes, history, unit } = app;
+  const { routes, history, unit } = app;
   const items = routes.flatMap(routeItems);
   const notes = present([
     items.length > SHORT.routes && `and ${items.length - SHORT.routes} more`,
     routes[0].clients && `Clients: ${formatNames(routes[0].clients)}`,
   ]);
   return [
-    html("div", "app-head",
-      html("div", "split", html("h3", "", name), stateLabel(state)),
-      html("ul", "routes", items.slice(0, SHORT.routes), notes.map((note) => html("li", "", note)))),
+    html("ul", "routes", items.slice(0, SHORT.routes), notes.map((note) => html("li", "", note))),
     history && figureList(app),
     history?.isEmpty && html("p", "quiet", `No new ${unit} in the last ${history.name}.`),
   ];
@@ -116,7 +147,7 @@ function backendTable(app) {
   ]) : [];
   const heading = (title, classes = "") => html("th", { scope: "col", class: classes }, title);
   const headings = [heading("Backend"), heading("State"), app.figures && heading("History")];
-  const [shown, button] = shorten(`app ${app.name}`, app.backends, SHORT.backends, isTroubled);
+  const [shown, button] = shorten(`app ${app.id}`, app.backends, SHORT.backends, isTroubled);
   const bars = shown.flatMap(({ history }) => (history ? barsOf(history) : []));
   const tallest = Math.max(...bars.map((bar) => Math.max(bar.requests, bar.errors)));
   return [
@@ -127,8 +158,8 @@ function backendTable(app) {
   ];
 }
 
-function backendRows({ node, address, via, state, reason, figures, history }, columns, tallest) {
-  const place = via === "tunnel" ? `${address} by tunnel` : address;
+function backendRows({ node, address, via, state, reason, settings, figures, history }, columns, tallest) {
+  const place = present([via === "tunnel" ? `${address} by tunnel` : address, settings?.release]).join(" · ");
   const number = ({ title, text, classOf }) =>
     html("td", { class: `number ${classOf?.(figures) ?? ""}`, "data-label": title }, figures ? text(figures) : NONE);
   const cells = present([
@@ -176,9 +207,9 @@ function stateRow(name, state, ...details) {
 }
 
 function machineSection({ node }, { members, now }) {
-  const row = ({ id, name, role, address, state, since, reason }) => {
+  const row = ({ id, name, role, address, version, state, since, reason }) => {
     const age = since && `for ${formatDuration(now - parseTime(since))}`;
-    const facts = present([capitalize(role ?? "unknown role"), address.replace(/:\d+$/, ""), age]).join(" · ");
+    const facts = present([capitalize(role ?? "unknown role"), address.replace(/:\d+$/, ""), version, age]).join(" · ");
     return stateRow([name, id === node.id && html("span", "detail", " (this node)")], state, facts, reason);
   };
   const count = (role) => plural(members.filter((one) => one.role === role && one.state.label !== "Left").length, role);

@@ -21,6 +21,8 @@ use tokio::net::TcpListener;
 
 /// Path of the health check.
 pub(super) const HEALTH_PATH: &str = "/up";
+/// The page that the demo's clients ask for. The smoke test asks for `/`.
+pub(super) const PAGE_PATH: &str = "/shop";
 /// Response header with the application's name.
 pub(super) const NAME_HEADER: &str = "x-served-by";
 /// Response header with [`Release::version`].
@@ -36,7 +38,9 @@ pub(super) struct Release {
 /// The defect of a bad version.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) enum Fault {
-    /// Each page but the health check has status 500.
+    /// Each page but the health check has status 500, so the smoke test fails.
+    Home,
+    /// Each page but `/` and the health check has status 500.
     Pages,
     /// After the first such page, the health check has status 500 too.
     PagesThenHealth,
@@ -112,6 +116,9 @@ impl App {
     fn fails(&self, fault: Fault, path: &str) -> bool {
         if path == HEALTH_PATH {
             return matches!(fault, Fault::PagesThenHealth) && self.has_failed.load(Ordering::Relaxed);
+        }
+        if path == "/" {
+            return matches!(fault, Fault::Home);
         }
         self.has_failed.store(true, Ordering::Relaxed);
         true

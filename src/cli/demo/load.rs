@@ -14,7 +14,7 @@ use scrimp_sys::tls_client::Trust;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::app::{NAME_HEADER, VERSION_HEADER};
+use super::app::{NAME_HEADER, PAGE_PATH, VERSION_HEADER};
 use super::{BAD_VERSION, TIMEOUT};
 
 /// Number of clients. Each sends one request at a time.
@@ -36,7 +36,7 @@ pub(super) struct Counts {
     pub(super) by_backend: BTreeMap<String, u64>,
     /// The requests of `by_backend` again, by the version that answered.
     pub(super) by_version: BTreeMap<u8, u64>,
-    /// Requests that the bad version answered with status 500 before its rollback.
+    /// Requests that the bad version answered with status 500 before its rollback. Only nginx lets clients see these.
     pub(super) bad_version: u64,
     pub(super) failed: u64,
     /// The error message of the first failed request.
@@ -194,7 +194,7 @@ fn http_client() -> Client {
 
 /// Sends one request. There is no retry, so that each failure counts. A response of the balancer itself is an error.
 async fn ask(target: SocketAddr, keep_alive: bool, client: &Client) -> anyhow::Result<Answer> {
-    let request = Request::get(format!("http://{target}/"));
+    let request = Request::get(format!("http://{target}{PAGE_PATH}"));
     let request = if keep_alive { request } else { request.header(CONNECTION, "close") }.body(Bytes::new())?;
     let (head, body) = client.send(&request).await?.into_parts();
     body.read(BODY_BYTES_MAX).await.context("the connection broke in the middle of the answer")?;

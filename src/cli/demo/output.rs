@@ -114,6 +114,7 @@ impl Outcome {
         let served: Vec<String> = counts.by_backend.iter().map(|(name, count)| format!("{name} {count}")).collect();
         let verdict = match &counts.first_failure {
             Some(failure) => format!("first failure: {failure}\nThe demo did not succeed."),
+            None if counts.bad_version == 0 => "No request failed.".to_owned(),
             None => format!("No request failed, apart from the {} that the bad version answered.", counts.bad_version),
         };
         // Only the packages are built for musl. A program cannot ask whether it is optimized.

@@ -170,6 +170,8 @@ mod tests {
             version: "0.1.0".into(),
             now,
             uptime_seconds: 60,
+            maintenance: Vec::new(),
+            errors: Vec::new(),
             problems: vec!["web-3 does not answer this balancer's probes".into()],
             problem_count: 1,
             problem_details: Vec::new(),

@@ -85,7 +85,7 @@ impl<'n> RuleReader<'n> {
     }
 }
 
-fn is_off(node: &Node) -> bool {
+pub(super) fn is_off(node: &Node) -> bool {
     matches!(&node.value, Value::Text(text) | Value::Word(text) if text == "off")
 }
 

@@ -7,7 +7,7 @@ use crate::section::unknown;
 use crate::tree::{Entry, Node, Value, quote};
 
 /// The keys that only the application has. They come before the first `rule=`.
-const APP_KEYS: [&str; 22] = [
+const APP_KEYS: [&str; 23] = [
     "listen",
     "domain",
     "canonical",
@@ -21,6 +21,7 @@ const APP_KEYS: [&str; 22] = [
     "health",
     "health-port",
     "health-status",
+    "smoke-test",
     "address",
     "socket",
     "drain-grace",
@@ -136,7 +137,7 @@ impl Table {
         let node = Node::word(self.position.key(key), value);
         let is_new = match key {
             "domain" | "backend" | "client" => append(&mut self.entries, &format!("{key}s"), node),
-            "path" => append(&mut self.entries, key, node),
+            "path" | "smoke-test" => append(&mut self.entries, key, node),
             "health" => insert(&mut self.health, "path", node),
             "health-port" => insert(&mut self.health, "port", node),
             "health-status" => append(&mut self.health, "status", node),

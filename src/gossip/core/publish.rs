@@ -47,10 +47,10 @@ impl Core {
 
     /// Adds members that are down. Their records have version 0, so the real record of one that returns is newer.
     pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
-        for Member { id: node, name, role, address, since, deploys, .. } in vanished {
+        for Member { id: node, name, role, address, since, version, deploys, .. } in vanished {
             let (Some(name), Some(role), false) = (name, role, self.peers.contains_key(&node)) else { continue };
             let peer = self.peer_entry(now, node, address);
-            peer.record = Some(Record { deploys, ..Record::new(node, name, role) });
+            peer.record = Some(Record { scrimp_version: version, deploys, ..Record::new(node, name, role) });
             (peer.state, peer.was_in_roster) = ((MemberState::Down, since), true);
         }
         self.schedule_publish(now);
@@ -172,6 +172,7 @@ impl Core {
             since: self.started.1,
             reach: Reach::Unknown,
             is_stopping: self.record.presence == Presence::Stopping,
+            version: self.record.scrimp_version.clone(),
             deploys: self.record.deploys.clone(),
             pass: Some(Arc::clone(&self.keyring.credentials.pass)),
             is_behind_nat: false,
@@ -206,6 +207,7 @@ impl Peer {
             since: self.state.1,
             reach: reach.unwrap_or_default(),
             is_stopping: self.record.as_ref().is_some_and(|record| record.presence == Presence::Stopping),
+            version: self.record.as_ref().and_then(|record| record.scrimp_version.clone()),
             deploys: self.record.as_ref().map(|record| record.deploys.clone()).unwrap_or_default(),
             pass: self.trust.pass.clone(),
             is_behind_nat: self.is_behind_nat(),

@@ -199,7 +199,7 @@ impl AppSettings {
     }
 
     /// Returns the rules that cover a path, the longest first.
-    fn rules_for(&self, path: &str) -> Vec<&Rule> {
+    pub(crate) fn rules_for(&self, path: &str) -> Vec<&Rule> {
         let mut rules: Vec<&Rule> = self.rules.iter().filter(|rule| rule.path.covers_any_case(path)).collect();
         rules.sort_by_key(|rule| std::cmp::Reverse(rule.path.segments().count()));
         rules

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use super::encoding::{Field, HTTP, REDIRECT, RawField};
 use super::{AppLimits, Clients, PolicyName, Protocol, ProxyProtocol, Rule};
-use crate::name::{Hostname, PathPrefix};
+use crate::name::{Hostname, PathPrefix, Release, SmokePath};
 
 /// Default of `drain-grace`. A stopping balancer gives its last clients 5 s, and their streams must end before that.
 const DRAIN_GRACE: Duration = Duration::from_secs(3);
@@ -67,6 +67,18 @@ pub struct AppSettings {
     /// Whether the backend serves a directory (`files`), so that another backend may have a file that it lacks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub serves_files: bool,
+    /// The paths of the smoke test. With `None`, it asks for the application's first path. An empty list turns it off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub smoke_test: Option<Vec<SmokePath>>,
+    /// The first exact domain as it was written, if sorting has moved it: see [`App::check_host`](super::App::check_host).
+    #[serde(skip)]
+    pub first_domain: Option<Hostname>,
+    /// The release that serves the application: the last part of `program.directory`, after its links are followed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub release: Option<Release>,
+    /// Whether the application is drained until `scrimp undrain`. The backend sets this; it is not a key.
+    #[serde(skip)]
+    pub stays_drained: bool,
     /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend finds
     /// that out; it is not a key of the configuration.
     #[serde(skip)]
@@ -101,6 +113,10 @@ impl AppSettings {
             strip_path,
             rules,
             serves_files,
+            smoke_test,
+            first_domain,
+            release,
+            stays_drained,
             is_local_only,
             unknown: _,
             ignored: _,
@@ -122,6 +138,11 @@ impl AppSettings {
             Field::rules(23, "rule", rules, HTTP),
             // Without the retry of a 404, a template still serves the files.
             Field::optional(24, "files", serves_files, HTTP).not_for_templates(),
+            // The backend tests a new program itself.
+            Field::optional(25, "smoke-test", smoke_test, HTTP).not_for_templates(),
+            Field::optional(26, "first-domain", first_domain, HTTP).not_for_templates(),
+            Field::optional(27, "release", release, &Protocol::ALL).not_for_templates(),
+            Field::optional(28, "stays-drained", stays_drained, &Protocol::ALL).not_for_templates(),
         ];
         fields.extend(root.fields().into_iter().filter(|field| field.tag != REDIRECT));
         fields
@@ -163,6 +184,10 @@ impl AppSettings {
             canonical: None,
             strip_path: false,
             rules: Vec::new(),
+            smoke_test: None,
+            first_domain: None,
+            release: None,
+            stays_drained: false,
             is_local_only: false,
             unknown: None,
             ignored: Vec::new(),

@@ -4,18 +4,21 @@ use std::net::IpAddr;
 use std::ops::{Add, BitOr, Sub};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use serde::{Deserialize, Serialize};
+
 /// A set of clients in 64 bits, to which their addresses are hashed. Two clients share a bit with a chance of 1 in 64.
 ///
 /// An IPv6 /48 network counts as one client, because one customer of a provider often has all of it.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ClientSet(pub(crate) u64);
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ClientSet(pub(crate) u64);
 
 impl ClientSet {
     /// The set that contains every client.
     pub(crate) const ALL: Self = Self(u64::MAX);
 
     /// Returns the set of one client.
-    pub(crate) fn of(client: IpAddr) -> Self {
+    #[must_use]
+    pub fn of(client: IpAddr) -> Self {
         let network = match client.to_canonical() {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
             IpAddr::V6(ip) => (ip.to_bits() >> 80) as u64,

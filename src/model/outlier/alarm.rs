@@ -1,8 +1,7 @@
 //! Decides whether an application fails as a whole: on more than half of its backends.
 //!
 //! No experiment can tell a broken application from a client that asks only for a broken page. The other clients can: the
-//! errors must affect most of them. If only one or two clients get errors, these must be the only ones that the backends
-//! have served lately. That holds after a deployment, because new backends have served no client yet.
+//! errors must affect most of them. If only one or two clients get errors, the smoke test decides.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,7 @@ const ERRORS_MIN: u64 = 5;
 const SHARE_MIN: f64 = 0.2;
 /// A backend needs this number of recent responses to count as working or as failing.
 const BACKEND_RESPONSES: u64 = 3;
-/// The errors of this number of clients count even if the backends have served others lately.
+/// A failing application has errors for at least this number of clients.
 const CLIENTS_MIN: u32 = 3;
 /// Time for which an application must fail. A comparison has then shown whether another backend works.
 const RAISE_DELAY: Duration = Duration::from_secs(2);
@@ -46,10 +45,9 @@ impl Alarm {
         let fails = all.counts.errors >= ERRORS_MIN
             && share >= SHARE_MIN
             && affects_most_clients(&all)
-            && !half_of_them_work(backends.clone().map(|window| window.sum().counts), share);
+            && !half_of_them_work(backends.map(|window| window.sum().counts), share);
         self.failed = if fails { self.failed | all.failed } else { ClientSet::default() };
-        let served = backends.fold(ClientSet::default(), |sum, window| sum | window.served_lately());
-        let is_failing = fails && (self.failed.count() >= CLIENTS_MIN || (served - self.failed).count() == 0);
+        let is_failing = self.failed.count() >= CLIENTS_MIN;
         if is_failing == self.percent.is_some() {
             self.contradicted_since = None;
         } else if now

@@ -94,7 +94,7 @@ impl Record {
             load: Arc::clone(&endpoint.load),
             node: endpoint.node,
             ready_since: endpoint.condition.since,
-            window: Window::new(now),
+            window: Window::default(),
             state: State::Normal { until: now },
         }
     }
@@ -105,8 +105,8 @@ impl Record {
             && (self.node, self.ready_since) == (endpoint.node, endpoint.condition.since)
     }
 
-    pub(super) fn outlier(&self) -> Option<Outlier> {
-        match self.state {
+    pub(super) fn outlier(&self) -> Option<&Outlier> {
+        match &self.state {
             State::Paused { outlier, .. } | State::OnTrial { outlier, .. } => Some(outlier),
             State::Normal { .. } | State::Compared(_) => None,
         }
@@ -144,9 +144,10 @@ impl Record {
     /// Takes the next step of a comparison, a pause or a trial. `usual` are the recent responses of the backends that
     /// are no outliers.
     pub(super) fn advance(&mut self, usual: &Outcomes, random: &mut fastrand::Rng, now: Instant) {
-        if let State::Paused { outlier, trials, until } = self.state
-            && now >= until
+        if let State::Paused { outlier, trials, until } = &self.state
+            && now >= *until
         {
+            let (outlier, trials) = (outlier.clone(), *trials);
             self.state = State::OnTrial { outlier, trials, trial: Running::new(now) };
         }
         let pause = |outlier, trials| State::Paused { outlier, trials, until: now + TRIAL_BACKOFF.delay(trials) };
@@ -160,7 +161,7 @@ impl Record {
             State::OnTrial { outlier, trials, trial } => match trial.try_out(usual, now) {
                 Verdict::Open(quota) => trial.experiment.set_quota(quota),
                 Verdict::Works => self.readmit(now),
-                Verdict::Fails => self.state = pause(*outlier, trials.saturating_add(1)),
+                Verdict::Fails => self.state = pause(outlier.clone(), trials.saturating_add(1)),
             },
         }
     }
@@ -219,6 +220,10 @@ impl Running {
 
     fn outlier(&self, now: Instant) -> Outlier {
         let (own, others) = self.experiment.results();
-        Outlier { since: now, percent: own.error_percent(), others_percent: others.error_percent() }
+        let (own, others) = (own.error_percent(), others.error_percent());
+        Outlier {
+            since: now,
+            reason: format!("it answered {own} % of requests with 5xx, the other backends {others} %"),
+        }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::backend::{ClientSet, Outcomes};
+use crate::backend::Outcomes;
 
 /// The window has the responses of this time.
 const LENGTH: Duration = Duration::from_secs(5);
@@ -11,32 +11,19 @@ const LENGTH: Duration = Duration::from_secs(5);
 const RESPONSES_MIN: u64 = 10;
 /// No response stays longer, so that a problem ends within a minute of its last error.
 const LENGTH_MAX: Duration = Duration::from_secs(45);
-/// A served client is remembered for at least this time, and at most twice as long.
-const CLIENT_MEMORY: Duration = Duration::from_mins(30);
 /// Errors of more clients than this count even if most clients are served.
 const FEW_CLIENTS: u32 = 8;
 
 /// The recent responses of one backend.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Window {
     /// The responses of each interval that had some, the oldest first.
     parts: VecDeque<(Instant, Outcomes)>,
-    /// The clients that were served since `served_since`, and those of the period before.
-    served: [ClientSet; 2],
-    served_since: Instant,
 }
 
 impl Window {
-    pub(super) fn new(now: Instant) -> Self {
-        Self { parts: VecDeque::new(), served: Default::default(), served_since: now }
-    }
-
     /// Adds the newest responses, and drops those that are too old.
     pub(super) fn add(&mut self, new: Outcomes, now: Instant) {
-        if now >= self.served_since + CLIENT_MEMORY {
-            (self.served, self.served_since) = ([ClientSet::default(), self.served[0]], now);
-        }
-        self.served[0] = self.served[0] | new.served;
         if new != Outcomes::default() {
             self.parts.push_back((now, new));
         }
@@ -50,7 +37,7 @@ impl Window {
         }
     }
 
-    /// Forgets the responses, but not the clients that were served.
+    /// Forgets the responses.
     pub(super) fn clear(&mut self) {
         self.parts.clear();
     }
@@ -58,11 +45,6 @@ impl Window {
     /// Returns all responses in the window.
     pub(super) fn sum(&self) -> Outcomes {
         self.parts.iter().fold(Outcomes::default(), |sum, (_, part)| sum + *part)
-    }
-
-    /// Returns the clients that the backend has served in the last 30 to 60 minutes.
-    pub(super) fn served_lately(&self) -> ClientSet {
-        self.served[0] | self.served[1]
     }
 }
 

@@ -4,19 +4,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::budget::Prices;
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
 use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, slow_start};
 use crate::app::{AppSettings, IpProtocol, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::{Balancer, CookieKey};
-use crate::member::{MemberState, NodeId, Roster};
+use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 use crate::outlier::Findings;
 
 /// How long an HTTP route stays without any member that offers it.
 const ROUTE_KEPT: Duration = Duration::from_secs(60);
+/// Like [`ROUTE_KEPT`], for a route in maintenance. Its machines may be off.
+pub(super) const MAINTENANCE_KEPT: Duration = Duration::from_hours(7 * 24);
 /// How long an application gets back a route that another one has taken while all of its members were gone.
 const RETURN_MAX: Duration = Duration::from_secs(600);
 
@@ -46,6 +47,8 @@ pub(super) struct Claim {
     pub(super) has_unlimited: bool,
     /// The first of all domains that the limited nodes offer the application for.
     pub(super) first_domain: Option<DomainPattern>,
+    /// See [`Pool::drained_since`].
+    drained_since: Option<Instant>,
 }
 
 /// The right of a claim to decide the transport of its port, the strongest first. It does not depend on the order of
@@ -204,7 +207,8 @@ impl<'a> Assignment<'a> {
         let is_back = |app: &AppName, claim: &Claim| lost_it(app) && claim.is_ready();
         // The applications are sorted by name, and `min_by_key` returns the first of equals.
         let owner = claims.iter().min_by_key(|(app, claim)| (!claim.is_active(), !is_back(app, claim), !had_it(app)));
-        let Some((owner, claim)) = owner.map(|(app, _)| app.clone()).and_then(|app| claims.remove_entry(&app)) else {
+        let Some((owner, mut claim)) = owner.map(|(app, _)| app.clone()).and_then(|app| claims.remove_entry(&app))
+        else {
             return;
         };
         let former = match last_pool.map(|pool| &pool.app).filter(|last| **last != owner) {
@@ -213,7 +217,13 @@ impl<'a> Assignment<'a> {
             None => former,
         };
         self.refuse(&claims, &belongs_to(&key, &owner));
-        let nodes = match last.filter(|last| claim.names.is_empty() && last.pool.app == owner) {
+        let own = last.filter(|last| last.pool.app == owner);
+        let was_drained = own.and_then(|own| own.pool.drained_since);
+        let is_drained = claim.offered.iter().all(|settings| settings.stays_drained);
+        // The stop of the last backend that serves begins no maintenance, although only drained ones are left.
+        let has_lost = is_drained && was_drained.is_none() && own.is_some_and(|own| !own.nodes.is_subset(&claim.names));
+        claim.drained_since = (is_drained && !has_lost).then(|| was_drained.unwrap_or(now));
+        let nodes = match own.filter(|_| claim.names.is_empty() || has_lost) {
             Some(last) => Arc::clone(&last.nodes),
             None => Arc::new(claim.names.clone()),
         };
@@ -256,7 +266,7 @@ impl<'a> Assignment<'a> {
 
     /// Keeps the [`Self::orphaned_routes`], unless something else needs their port. They count for the budget of their first
     /// node, which could otherwise multiply it by changing its offer.
-    pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts, prices: Prices) {
+    pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts, inputs: &PoolInputs) {
         let (now, mut kept) = (self.now, self.orphaned_routes());
         kept.retain(|route| !local_ports.contains_key(&(route.listen, IpProtocol::Tcp)));
         if kept.is_empty() {
@@ -270,22 +280,33 @@ impl<'a> Assignment<'a> {
             let is_its = |route: &Route| route.nodes.first() == node;
             let all: Vec<&Route> =
                 self.routes.iter().chain(kept.iter().copied()).filter(|route| is_its(route)).collect();
-            if !prices.allows(&all) {
+            if !inputs.settings.prices().allows(&all) {
                 kept.retain(|route| !is_its(route));
             }
         }
-        let heard = roster.members.iter().filter(|member| member.offer.is_some() || member.state == MemberState::Left);
-        let heard: HashSet<&NodeName> = heard.filter_map(|member| member.name.as_ref()).collect();
+        let names = |is_meant: fn(&Member) -> bool| -> HashSet<&NodeName> {
+            let meant = roster.members.iter().filter(|member| is_meant(member));
+            meant.filter_map(|member| member.name.as_ref()).collect()
+        };
+        let heard = names(|member| member.offer.is_some() || member.state == MemberState::Left);
+        let present = names(|member| member.offer.is_some() && member.state.is_active());
         for route in kept {
             let (offered, first_domain) = (vec![Arc::clone(&route.pool.settings)], route.pool.site.clone());
-            let claim = Claim { offered, first_domain, ..Claim::default() };
+            let drained_since = route.pool.drained_since;
+            let claim = Claim { offered, first_domain, drained_since, ..Claim::default() };
             let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
             // A route of an earlier process stays longer while one of its nodes is not heard. A broader route
-            // would otherwise get its requests.
-            let ends_soon = route.nodes.iter().all(|node| heard.contains(node));
-            let soon = now + ROUTE_KEPT;
-            let ends_at = Some(route.ends_at.map_or(soon, |end| if ends_soon { end.min(soon) } else { end }));
-            self.routes.push(Route { pool, ends_at, https: AutoHttps::None, ..route.clone() });
+            // would otherwise get its requests. A maintenance outlasts nodes that have left, too.
+            let (over, kept) =
+                if drained_since.is_some() { (&present, MAINTENANCE_KEPT) } else { (&heard, ROUTE_KEPT) };
+            let end = route.ends_at.unwrap_or(now + kept);
+            let nodes = match inputs.removed.is_empty() {
+                true => Arc::clone(&route.nodes),
+                false => Arc::new(&*route.nodes - &inputs.removed),
+            };
+            let ends_soon = nodes.iter().all(|node| over.contains(node));
+            let ends_at = Some(if ends_soon { end.min(now + ROUTE_KEPT) } else { end });
+            self.routes.push(Route { pool, nodes, ends_at, https: AutoHttps::None, ..route.clone() });
         }
         self.routes.sort_by_cached_key(Route::key);
     }
@@ -349,7 +370,7 @@ impl<'a> Assignment<'a> {
             *pool.settings == settings
                 && pool.site == site
                 && pool.rules == rules
-                && pool.is_last_resort == is_last_resort
+                && (pool.is_last_resort, pool.drained_since) == (is_last_resort, claim.drained_since)
                 && (&pool.backends, &pool.backups, &pool.ejection) == (&backends, &backups, &ejection)
         };
         let pools = self.pools.entry(app.clone()).or_default();
@@ -373,6 +394,7 @@ impl<'a> Assignment<'a> {
                     backends,
                     backups,
                     is_last_resort,
+                    drained_since: claim.drained_since,
                     ejection,
                     balancer,
                 })

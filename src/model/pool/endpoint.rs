@@ -11,6 +11,7 @@ use crate::app::{App, AppSettings, AppState, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, DomainPattern, NodeName};
+use crate::smoke::SmokeTest;
 use crate::tunnel::TunnelTarget;
 
 /// Time for which data from a backend outweighs gossip and probes.
@@ -40,6 +41,8 @@ pub struct Endpoint {
     pub protocol: Protocol,
     /// The settings that its backend offers.
     pub settings: Arc<AppSettings>,
+    /// Its smoke test, if it has one.
+    pub smoke_test: Option<Arc<SmokeTest>>,
     /// Whether this balancer uses it, why, and since when.
     pub condition: Condition,
     /// The load counters of this balancer for the endpoint.
@@ -239,6 +242,7 @@ impl<'a> Endpoints<'a> {
             path: way.path.clone(),
             protocol: app.protocol,
             settings: Arc::clone(&app.settings),
+            smoke_test: app.smoke_test().map(Arc::new),
             condition,
             load: Arc::clone(&load),
             is_load_renewed,
@@ -275,6 +279,7 @@ impl Endpoint {
             path: Path::Direct { fallback: None },
             protocol: Protocol::Http,
             settings: Arc::default(),
+            smoke_test: None,
             condition,
             load,
             is_load_renewed: false,

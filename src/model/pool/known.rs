@@ -4,7 +4,7 @@
 //! clients wait and then get 503. They would otherwise get 404, or the answer of an application with a broader route.
 //!
 //! Each route is one line: port, host, path, application, trust, end and nodes. The end is a Unix time, or `-` for a route
-//! that a member offers.
+//! that a member offers. The word `maintenance` may follow.
 //!
 //! ```text
 //! 80 shop.example /api shop unlimited - web-1,web-2
@@ -14,6 +14,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use super::claims::MAINTENANCE_KEPT;
 use super::{AutoHttps, Ejection, Pool, Pools, Route};
 use crate::app::{PolicyName, Transport};
 use crate::balance::Balancer;
@@ -25,6 +26,9 @@ const KEPT: Duration = Duration::from_secs(3600);
 const ROUTES_MAX: usize = 10_000;
 /// Maximum number of nodes in a line.
 const NODES_MAX: usize = 8;
+
+/// The end of the line of a route in maintenance.
+const MAINTENANCE: &str = " maintenance";
 
 /// The start of this process, by the monotonic clock and by the wall clock.
 type Start = (Instant, SystemTime);
@@ -61,17 +65,20 @@ fn write_line(route: &Route, (start, wall): Start) -> String {
     let end = route.ends_at.map(|end| unix_seconds(wall) + end.saturating_duration_since(start).as_secs());
     let end = end.map_or_else(|| "-".to_owned(), |end| end.to_string());
     let nodes: Vec<&str> = route.nodes.iter().take(NODES_MAX).map(NodeName::as_str).collect();
-    format!("{} {host} {} {} {trust} {end} {}\n", route.listen, route.path, route.pool.app, nodes.join(","))
+    let mark = if route.pool.drained_since.is_some() { MAINTENANCE } else { "" };
+    format!("{} {host} {} {} {trust} {end} {}{mark}\n", route.listen, route.path, route.pool.app, nodes.join(","))
 }
 
 fn read_line(line: &str, (start, wall): Start) -> Option<Route> {
+    let (line, drained_since) = line.strip_suffix(MAINTENANCE).map_or((line, None), |line| (line, Some(start)));
+    let kept = if drained_since.is_some() { MAINTENANCE_KEPT } else { KEPT };
     let fields: Vec<&str> = line.split(' ').collect();
     let [listen, host, path, app, trust, end, nodes] = fields[..] else { return None };
     let domain: Option<DomainPattern> = if host == "*" { None } else { Some(host.parse().ok()?) };
     let is_limited = trust != "unlimited";
     let left = match end {
-        "-" => KEPT,
-        end => Duration::from_secs(end.parse::<u64>().ok()?.saturating_sub(unix_seconds(wall))).min(KEPT),
+        "-" => kept,
+        end => Duration::from_secs(end.parse::<u64>().ok()?.saturating_sub(unix_seconds(wall))).min(kept),
     };
     let nodes: BTreeSet<NodeName> = nodes.split(',').filter_map(|name| name.parse().ok()).take(NODES_MAX).collect();
     let pool = Pool {
@@ -82,6 +89,7 @@ fn read_line(line: &str, (start, wall): Start) -> Option<Route> {
         backends: Vec::new(),
         backups: Vec::new(),
         is_last_resort: false,
+        drained_since,
         ejection: Ejection::default(),
         balancer: Balancer::new(PolicyName::default(), &[]),
     };

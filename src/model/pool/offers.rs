@@ -13,8 +13,9 @@ use super::paths::{Addresses, Paths, Way};
 use super::{Allow, ListedApp, ListedBackend, Refused};
 use crate::app::{App, AppSettings, AppState, PATHS_MAX, Users};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
+use crate::deploy::Takeover;
 use crate::member::{Member, MemberState, NodeId, Roster};
-use crate::name::{DomainPattern, NodeName, PathPrefix};
+use crate::name::{DomainPattern, NodeName, PathPrefix, Port};
 
 /// Remedy for an application with an unknown required setting.
 const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
@@ -52,6 +53,7 @@ impl Offers<'_> {
             let slow = offer.apps.iter().filter(|(app, _)| !self.can_hold && member.is_limited() && has_slow_hash(app));
             // As for the budget, all applications of the program go.
             let slow: HashSet<_> = slow.map(|(app, _)| app.port).collect();
+            let mut backends = Vec::new();
             for (app, state) in &offer.apps {
                 if slow.contains(&app.port) {
                     let reason =
@@ -60,9 +62,11 @@ impl Offers<'_> {
                 } else if excess.contains(&(member.id, &app.name, app.port)) {
                     self.refuse(member, app, HealthReason::of(member), budget::refusal());
                 } else {
-                    self.add_app(member, name, app, *state, Some(self.allow), 0);
+                    let backend = self.add_app(member, name, app, *state, Some(self.allow), 0);
+                    backends.extend(backend.map(|backend| (app.port, *state, backend)));
                 }
             }
+            pair_programs(&member.deploys.watched, &backends);
         }
     }
 
@@ -76,14 +80,16 @@ impl Offers<'_> {
             }
             for ListedBackend { member, priority } in backends {
                 if let (Some(name), Some(offer)) = (&member.name, &member.offer) {
-                    offer.apps.iter().for_each(|(app, state)| self.add_app(member, name, app, *state, None, *priority));
+                    for (app, state) in &offer.apps {
+                        self.add_app(member, name, app, *state, None, *priority);
+                    }
                 }
             }
         }
     }
 
     /// Adds an application of a member. `allow` is `None` if it comes from this balancer's service discovery, which may
-    /// use any port and this machine too.
+    /// use any port and this machine too. Returns its backend if this balancer may connect to it, whatever its state.
     fn add_app(
         &mut self,
         member: &Member,
@@ -92,11 +98,13 @@ impl Offers<'_> {
         state: AppState,
         allow: Option<&Allow>,
         priority: u16,
-    ) {
+    ) -> Option<Arc<Backend>> {
         let way = match self.way(member, app, allow.is_none()) {
-            Ok(Some(way)) => way,
-            Ok(None) => return,
-            Err(refusal) => return self.refuse(member, app, HealthReason::of(member), refusal),
+            Ok(way) => way?,
+            Err(refusal) => {
+                self.refuse(member, app, HealthReason::of(member), refusal);
+                return None;
+            }
         };
         let lacks_tunnel = way.tunnel.as_ref().is_some_and(|target| !self.paths.has_tunnel(target));
         let ip = destination::plain(member.address.ip());
@@ -120,7 +128,8 @@ impl Offers<'_> {
             other => other,
         };
         if let Some(allow) = allow.filter(|allow| !allow.allows_port(ip, app.listen)) {
-            return self.refuse(member, app, reason, allow.refusal(ip, &format!("port {}", app.listen)));
+            self.refuse(member, app, reason, allow.refusal(ip, &format!("port {}", app.listen)));
+            return None;
         }
         let refusal = unusable(app);
         let offered = offered_settings(app, refusal.is_none());
@@ -141,7 +150,7 @@ impl Offers<'_> {
             AppState::Pausing | AppState::Closing => !self.can_hold,
             AppState::Starting | AppState::Draining => false,
         };
-        let ready = added.filter(|_| may_serve && !is_unproved).map(|(load, since)| {
+        let usable = added.filter(|_| !is_unproved).map(|(load, since)| {
             let limits = app.settings.limits.share(self.balancers);
             let backend = Backend { priority, limits, ..backend(member, node_name, app, &way, load) };
             let backend = Arc::new(backend);
@@ -161,8 +170,9 @@ impl Offers<'_> {
                 claim.names.insert(node_name.clone());
             }
             let backends = if state.is_draining() { &mut claim.draining } else { &mut claim.ready };
-            backends.extend(ready.clone());
+            backends.extend(usable.clone().filter(|_| may_serve));
         }
+        usable.map(|usable| usable.backend)
     }
 
     /// Validates an application's address and domains, and chooses its path. Returns `None` if it has no path yet.
@@ -194,6 +204,19 @@ impl Offers<'_> {
         if reason.health() != BackendHealth::Down {
             self.refused.push(refusal.of(member.id, &app.name));
         }
+    }
+}
+
+/// Lets the old program answer what a watched one fails. `backends` are those of one member, with their offered ports.
+/// After a rollback, that holds on for the open requests of the new program.
+fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>)]) {
+    for (port, _, new) in backends.iter().filter(|(_, state, _)| !state.is_draining()) {
+        let old = watched.iter().find(|takeover| takeover.new == *port).and_then(|takeover| {
+            backends
+                .iter()
+                .find(|(port, state, old)| *port == takeover.old && state.is_draining() && old.app == new.app)
+        });
+        new.load.comparison.set_old(old.map(|(.., old)| Arc::clone(old)));
     }
 }
 

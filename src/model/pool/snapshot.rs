@@ -105,7 +105,18 @@ impl Snapshot {
 
 impl SavedPool {
     fn of(pool: &Pool) -> Self {
-        let Pool { app, site, settings, rules, backends, backups, is_last_resort, ejection: _, balancer: _ } = pool;
+        let Pool {
+            app,
+            site,
+            settings,
+            rules,
+            backends,
+            backups,
+            is_last_resort,
+            drained_since: _,
+            ejection: _,
+            balancer: _,
+        } = pool;
         let copy = |backends: &[Arc<Backend>]| backends.iter().map(|backend| Backend::clone(backend)).collect();
         Self {
             app: app.clone(),
@@ -130,6 +141,7 @@ impl SavedPool {
             backends,
             backups,
             is_last_resort,
+            drained_since: None,
             ejection: Ejection::default(),
             balancer,
         }

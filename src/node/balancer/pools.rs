@@ -70,6 +70,7 @@ impl InputChannels {
             findings: self.findings.get_and_update(),
             secure_hosts: self.secure_hosts.get_and_update(),
             listed: self.listed.get_and_update(),
+            removed: self.trust.newly_removed(),
         }
     }
 

@@ -9,11 +9,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use scrimp_model::app::Transport;
 use scrimp_model::backend::Load;
 use scrimp_model::deploy::{RequestCounts, Takeover, TakeoverTraffic};
 use scrimp_model::member::Member;
 use scrimp_model::name::Port;
-use scrimp_model::pool::{EndpointKey, Pools};
+use scrimp_model::pool::{Endpoint, EndpointKey, Pools};
 
 /// Time between two calls of [`RecentTraffic::sample`].
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -27,7 +28,6 @@ const QUIET_REQUESTS_PER_NOTE: u64 = 20;
 #[derive(Debug, Clone, Copy, Default)]
 struct Totals {
     requests: u64,
-    responses: u64,
     /// The responses with a status of 500 or more, and the failed connections.
     failed: u64,
     /// [`Load::errors`]. It has the errors of gRPC, but no failure after which a retry succeeded.
@@ -36,9 +36,8 @@ struct Totals {
 
 impl Totals {
     fn of(load: &Load) -> Self {
-        let classes @ [.., server_errors] = load.responses.by_class();
+        let [.., server_errors] = load.responses.by_class();
         Self {
-            responses: classes.iter().sum(),
             failed: server_errors + load.failures.load(Ordering::Relaxed),
             errors: load.errors.load(Ordering::Relaxed),
             requests: load.requests.load(Ordering::Relaxed),
@@ -48,11 +47,22 @@ impl Totals {
     fn since(self, earlier: Self) -> RequestCounts {
         RequestCounts {
             requests: self.requests.saturating_sub(earlier.requests),
-            responses: self.responses.saturating_sub(earlier.responses),
             // Most errors are in both counters.
             errors: self.failed.saturating_sub(earlier.failed).max(self.errors.saturating_sub(earlier.errors)),
         }
     }
+}
+
+/// Returns the requests of a new program that are evidence. For HTTP, a failure counts only if the old program has served
+/// the request.
+fn judged(Endpoint { protocol, load, .. }: &Endpoint) -> RequestCounts {
+    if protocol.transport() != Transport::Http {
+        return Totals::of(load).since(Totals::default());
+    }
+    let [good @ .., _] = load.responses.by_class();
+    let served = good.iter().sum::<u64>().saturating_sub(load.comparison.grpc_errors.load(Ordering::Relaxed));
+    let errors = load.comparison.regressions.load(Ordering::Relaxed);
+    RequestCounts { requests: served + errors, errors }
 }
 
 /// The last two notes about one endpoint.
@@ -110,12 +120,14 @@ impl RecentTraffic {
         let traffic = |takeover: &Takeover| {
             let (old, new) = (endpoint(takeover.old), endpoint(takeover.new));
             let notes = old.and_then(|(key, old)| self.0.get(key).filter(|notes| notes.is_about(&old.load)));
-            let [old_totals, new_totals] =
-                [old, new].map(|one| one.map(|(_, endpoint)| Totals::of(&endpoint.load)).unwrap_or_default());
+            let old_totals = old.map(|(_, old)| Totals::of(&old.load)).unwrap_or_default();
             TakeoverTraffic {
                 port: takeover.new,
                 old: old_totals.since(notes.map(|notes| notes.older).unwrap_or_default()),
-                new: new_totals.since(Totals::default()),
+                begun: new.map_or(0, |(_, new)| new.load.requests.load(Ordering::Relaxed)),
+                new: new.map(|(_, new)| judged(new)).unwrap_or_default(),
+                uncompared: new.map(|(_, new)| new.load.comparison.uncompared()).unwrap_or_default(),
+                waiting: new.map_or(0, |(_, new)| new.load.comparison.waiting()),
                 is_outlier: new.is_some_and(|(key, _)| pools.findings.outliers.contains_key(key))
                     && !notes.is_some_and(|notes| notes.was_outlier),
             }
@@ -157,8 +169,8 @@ mod tests {
         // With one port in both roles, the sample is about the old program and the report about the new one.
         roster.members[1].deploys.watched.push(Takeover { old: port(8080), new: port(8080) });
         let normal = Pools::default().next(&roster, &PoolInputs::default(), now);
-        let outlier = Outlier { since: now, percent: 100, others_percent: 0 };
-        let outliers = normal.endpoints.keys().map(|key| (key.clone(), outlier)).collect();
+        let outlier = Outlier { since: now, reason: String::new() };
+        let outliers = normal.endpoints.keys().map(|key| (key.clone(), outlier.clone())).collect();
         let findings = Arc::new(Findings { outliers, ..Findings::default() });
         let ejected = normal.next(&roster, &PoolInputs { findings, ..PoolInputs::default() }, now);
         let reported = [(&normal, &normal), (&normal, &ejected), (&ejected, &ejected)].map(|(before, after)| {
@@ -171,7 +183,7 @@ mod tests {
 
     #[test]
     fn errors_of_the_past_do_not_count() {
-        let counts = |requests, errors| RequestCounts { requests, responses: requests, errors };
+        let counts = |requests, errors| RequestCounts { requests, errors };
         assert_eq!(recent(100, 50, 2), counts(200, 0), "a busy site, 10 s after an outage");
         assert_eq!(recent(100, 50, 1), counts(200, 100), "a busy site, 5 s after an outage");
         assert_eq!(recent(5, 48, 12), counts(60, 0), "a quiet site, a minute after an outage");

@@ -1,11 +1,15 @@
 //! Tells the cluster about the deploys of this node, and finds the applications of a program that fail their checks.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use scrimp_config::AppConfig;
+use scrimp_health::smoke::{self, Destination};
 use scrimp_model::app::AppState;
-use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, Takeover};
-use scrimp_model::name::AppName;
+use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, Takeover};
+use scrimp_model::name::{Port, Release};
+use scrimp_model::smoke::{SmokeFailure, SmokeTest};
+use scrimp_model::tunnel::LocalAddress;
 use scrimp_report::events::EventLog;
 use scrimp_report::{JoinReport, changes};
 use scrimp_sys::watch::Watched as _;
@@ -13,7 +17,7 @@ use scrimp_sys::watch::Watched as _;
 use super::{Offering, has};
 
 impl Offering {
-    /// Asks the balancers to report the traffic of these applications, until [`Offering::end_deploy`].
+    /// Asks the balancers to compare the two programs of these applications, until [`Offering::end_deploy`].
     pub async fn watch_traffic(&self, watched: Vec<Takeover>) {
         self.deploys.send_modify(|deploys| deploys.watched = watched);
         self.gossip.set_deploys(self.deploys.get()).await;
@@ -24,11 +28,33 @@ impl Offering {
         self.gossip.join.get()
     }
 
-    /// Makes the end of a deploy of `apps` an event, here and on all balancers. Only this node's event has `details`.
-    pub async fn end_deploy(&self, mut apps: Vec<AppName>, outcome: DeployOutcome, details: &str, events: &EventLog) {
-        apps.truncate(DEPLOY_APPS_MAX);
-        let number = self.deploys.get().last.map_or(1, |last| last.number.wrapping_add(1));
-        let deploy = Deploy { number, apps, outcome };
+    /// Runs a smoke test at an application of this machine. Returns the pages that fail.
+    pub async fn smoke_test(&self, app: &AppConfig, test: &SmokeTest) -> Vec<SmokeFailure> {
+        let reports = self.reports.get();
+        let report = reports.iter().find(|report| has(std::slice::from_ref(app), &report.app));
+        // A program that was never found fails to connect at its port.
+        let unknown = LocalAddress::Ip((Ipv4Addr::LOCALHOST, app.app.port.get()).into());
+        let address = report.and_then(|report| report.location.as_ref()).map_or(&unknown, |at| &at.address);
+        smoke::run(test, Destination::Local(address)).await
+    }
+
+    /// Names the release of the program that serves `apps`, from the next offer on.
+    pub fn set_release(&self, apps: &[AppConfig], release: Option<&Release>) {
+        self.apps.send_modify(|all| {
+            let ports: Vec<Port> = all.all().filter(|app| !has(apps, &app.app)).map(|app| app.app.port).collect();
+            all.releases.retain(|port, _| ports.contains(port));
+            all.releases.extend(apps.iter().filter_map(|app| Some((app.app.port, release?.clone()))));
+        });
+    }
+
+    /// Makes the end of a deploy an event, here and on all balancers, and gives it its number. Only this node's event has
+    /// `details`.
+    pub async fn end_deploy(&self, mut deploy: Deploy, details: &str, events: &EventLog) {
+        deploy.apps.truncate(DEPLOY_APPS_MAX);
+        // The record of this node must fit into a datagram, also with the longest names.
+        let name_bytes: usize = deploy.apps.iter().map(|app| app.as_str().len()).sum();
+        deploy.release.take_if(|_| name_bytes > (DEPLOY_APPS_MAX - 1) * 63);
+        deploy.number = self.deploys.get().last.map_or(1, |last| last.number.wrapping_add(1));
         if let Some(name) = self.gossip.roster.get().this_node().and_then(|me| me.name.as_ref()) {
             changes::deploys::log(name, &deploy, details, events);
         }

@@ -21,11 +21,12 @@ use scrimp_model::member::Role;
 use scrimp_model::name::AppName;
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
 use scrimp_report::{JoinReport, LocalAppReport, NoticeReport, Reaction};
+use scrimp_sys::state_file::StateFile;
 use scrimp_sys::watch::Watched as _;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 
-use super::{Offering, PROBE_TIMEOUT, target};
+use super::{Offering, Overrides, PROBE_TIMEOUT, target};
 
 /// Poll interval for the feedback of the balancers, and for probes of an application.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -60,13 +61,52 @@ impl Offering {
     pub(super) async fn apply(&self, request: &BackendRequest) -> Result<String, BackendError> {
         let (names, limit) = (&request.apps[..], request.limit);
         self.check_names(names)?;
-        match request.action {
-            BackendAction::Drain => self.drain(names, AppState::Draining, limit).await,
-            BackendAction::Pause => self.drain(names, AppState::Pausing, limit).await,
-            BackendAction::Undrain | BackendAction::Restart => {
-                self.undrain(names, limit).await.map_err(BackendError::Deadline)
+        let state = match request.action {
+            BackendAction::Pause => return self.drain(names, AppState::Pausing, limit).await,
+            BackendAction::Resume | BackendAction::Restart => {
+                return self.undrain(names, limit).await.map_err(BackendError::Deadline);
             }
+            BackendAction::Drain => Some(AppState::Draining),
+            BackendAction::Undrain => None,
+        };
+        let saved = self.set_lasting(names, state);
+        let text = match state {
+            Some(goal) => self.drain(names, goal, limit).await?,
+            None => self.undrain(names, limit).await.map_err(BackendError::Deadline)?,
+        };
+        Ok(saved
+            .err()
+            .into_iter()
+            .fold(text, |text, error| format!("{text}\nwarning: the next start forgets this: {error}")))
+    }
+
+    /// Continues the drains in `file`, and saves later ones there. Call it before the first offer.
+    #[must_use]
+    pub fn with_saved_drains(self, file: StateFile) -> Self {
+        let text = file.read();
+        if !text.is_empty() {
+            info!("the last `scrimp drain` still holds: `scrimp undrain` ends it");
         }
+        self.lasting.send_replace(Overrides::from_text(&text));
+        self.overrides.send_replace(self.lasting.get());
+        Self { saved_drains: Some(file), ..self }
+    }
+
+    /// Continues a drain of the process that this one replaces.
+    pub async fn continue_drain(&self, names: &[AppName]) {
+        self.lasting.send_modify(|lasting| lasting.change(names, |_| Some(AppState::Draining)));
+        self.set(names, Some(AppState::Draining)).await;
+    }
+
+    /// Notes which applications are drained until `scrimp undrain`, also for the time after a power failure.
+    /// A machine with a full disk can still be drained, so an error only says that nothing was saved.
+    fn set_lasting(&self, names: &[AppName], state: Option<AppState>) -> Result<(), String> {
+        self.lasting.send_modify(|lasting| lasting.change(names, |_| state));
+        let text = self.lasting.get().to_text();
+        let Some(file) = self.saved_drains.as_ref().filter(|file| file.read() != text) else { return Ok(()) };
+        let saved = file.write_durably(&text);
+        let saved = saved.or_else(|error| if text.is_empty() { std::fs::remove_file(file.path()) } else { Err(error) });
+        saved.map_err(|error| format!("cannot write {}: {error}", file.path().display()))
     }
 
     fn check_names(&self, names: &[AppName]) -> Result<(), BackendError> {
@@ -87,6 +127,7 @@ impl Offering {
     pub async fn drain(&self, names: &[AppName], goal: AppState, limit: Duration) -> Result<String, BackendError> {
         let is_balancer = self.gossip.roster.get().this_node().is_some_and(|me| me.role == Some(Role::Balancer));
         if is_balancer && !self.has_apps() {
+            self.lasting.send_replace(Overrides::default());
             let text = "this balancer offers no application of its own machine: there is nothing to drain";
             return Err(BackendError::Failed(text.to_owned()));
         }
@@ -200,29 +241,20 @@ impl Offering {
         self.offered.get().iter().all(is_counted).then_some(open)
     }
 
-    /// Waits until the applications with these names are healthy, or all without names, and offers them again.
+    /// Waits until the applications with these names are healthy, or all without names, and offers them again. Those
+    /// that are drained until `scrimp undrain` stay so.
     ///
     /// # Errors
     /// If an application is not healthy within `limit`. The other applications are offered all the same.
     pub async fn undrain(&self, names: &[AppName], limit: Duration) -> Result<String, String> {
         let deadline = Instant::now() + limit;
-        let is_named = |name: &AppName| names.is_empty() || names.contains(name);
-        let apps = self.apps.get();
-        let targets = apps.running.iter().chain(&apps.containers).filter(|app| is_named(&app.app.name)).map(target);
-        let targets: Vec<_> = targets.filter(|target| target.check != Check::None).collect();
-        let mut failure = None;
-        // The last health check may have been before a restart of the application.
-        for target in &targets {
-            let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
-            while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_TIMEOUT).await {
-                if Instant::now() >= deadline {
-                    failure = Some(format!("{} does not answer: {reason}", target.app.name));
-                    break;
-                }
-                sleep(POLL_INTERVAL).await;
-            }
+        let lasting = self.lasting.get();
+        let is_named = |name: &AppName| (names.is_empty() || names.contains(name)) && lasting.of(name).is_none();
+        let failure = self.wait_until_healthy(is_named, deadline).await.err();
+        self.resume(names).await;
+        if self.lasting.get().are_drained(names) {
+            return Ok("the applications stay drained until `scrimp undrain`".to_owned());
         }
-        self.set(names, None).await;
         let notice = NoticeReport::clone(&self.notices.get());
         if notice.reaction == Some(Reaction::Drain) {
             let text = notice.text.unwrap_or_default();
@@ -242,6 +274,39 @@ impl Offering {
         let _ = timeout_at(deadline, offered.wait_for(|reports| !reports.iter().any(is_starting))).await;
         self.wait_until_confirmed().await;
         Ok(text)
+    }
+
+    /// Waits until the applications that `is_named` pass their health checks.
+    ///
+    /// # Errors
+    /// If one does not at the `deadline`. The text names it.
+    pub async fn wait_until_healthy(
+        &self,
+        is_named: impl Fn(&AppName) -> bool,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        let apps = self.apps.get();
+        let targets = apps.running.iter().chain(&apps.containers).filter(|app| is_named(&app.app.name)).map(target);
+        let targets: Vec<_> = targets.filter(|target| target.check != Check::None).collect();
+        let mut failure = None;
+        // The last health check may have been before a restart of the application.
+        for target in &targets {
+            let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
+            while let Err(reason) = scrimp_health::probe(target, advertised, PROBE_TIMEOUT).await {
+                if Instant::now() >= deadline {
+                    failure = Some(format!("{} does not answer: {reason}", target.app.name));
+                    break;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Ends a pause of the applications with these names at once, or of all without names.
+    pub async fn resume(&self, names: &[AppName]) {
+        self.overrides.send_modify(|overrides| overrides.reset(names, &self.lasting.get()));
+        self.publish().await;
     }
 
     /// Waits until all balancers act on the newest offer, for at most 2 s.

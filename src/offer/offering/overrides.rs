@@ -36,6 +36,29 @@ impl Overrides {
         self.named.retain(|_, state| *state != self.all);
     }
 
+    /// Gives each of `names` the state that it has in `other`.
+    pub(super) fn reset(&mut self, names: &[AppName], other: &Self) {
+        if names.is_empty() {
+            self.clone_from(other);
+        }
+        for name in names {
+            self.change(std::slice::from_ref(name), |_| other.of(name));
+        }
+    }
+
+    /// Lists which applications are drained: `*` for all, and then a line for each exception.
+    pub(super) fn to_text(&self) -> String {
+        let all = self.all.map(|_| "*\n".to_owned());
+        all.into_iter().chain(self.named.keys().map(|name| format!("{name}\n"))).collect()
+    }
+
+    /// Reads the result of [`Overrides::to_text`].
+    pub(super) fn from_text(text: &str) -> Self {
+        let all = text.starts_with('*').then_some(AppState::Draining);
+        let exception = all.is_none().then_some(AppState::Draining);
+        Self { all, named: text.lines().filter_map(|line| Some((line.parse().ok()?, exception))).collect() }
+    }
+
     /// Whether each of `names` is in a step of a drain.
     pub(super) fn are_drained(&self, names: &[AppName]) -> bool {
         match names {

@@ -1,7 +1,7 @@
 //! `scrimp restart`: replaces the program of a backend without downtime.
 //!
-//! A new program starts beside the old one if they can have different ports. When it passes its health checks, the
-//! balancers get its ports, and its trial begins. If it fails in that time, the old program takes over again. Otherwise
+//! A new program starts beside the old one if they can have different ports. When it passes its health checks and
+//! smoke tests, the balancers get its ports, and its trial begins. If it fails in that time, the old program takes over again. Otherwise
 //! the old one ends when its last request has ended. With `--watch`, the trial also judges the responses.
 
 use std::convert::Infallible;
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use scrimp_config::AppConfig;
 use scrimp_model::app::AppState;
-use scrimp_model::deploy::{DEPLOY_APPS_MAX, DeployOutcome, Takeover};
-use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, Takeover};
+use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_report::ProgramReport;
 use scrimp_report::requests::{BackendAnswer, BackendError, BackendRequest};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::verdict::Watch;
-use super::{ProgramSupervisor, choose_ports, describe, exit_status, variables};
+use super::{ProgramSupervisor, choose_ports, describe, exit_status, smoke, variables};
 use crate::DRAIN_TIMEOUT;
 use crate::feedback::COUNT_INTERVAL;
 use crate::offering::Offering;
@@ -36,6 +36,7 @@ const WATCH_NEEDS_AUTO: &str = "nothing has changed: --watch needs port auto for
     fixed port, the old program cannot keep running beside the new one. Use port auto, or restart without --watch";
 const WATCH_IN_PROGRESS: &str = "nothing has changed: another restart is watching its new program. `scrimp status` \
     shows its progress: try again when it has ended";
+const SMOKE_TEST: &str = "waiting for the smoke test of the new program";
 const STOPPING: &str = "this node began to shut down before the restart had ended";
 const FILES_ARE_NEW: &str = "The files are still the new ones: put the old ones back, or the next start runs them.";
 
@@ -48,6 +49,31 @@ struct Restart {
     answer: BackendAnswer,
     /// The output of the new program, if one was started.
     output: Option<Output>,
+    /// The release of the new program.
+    release: Option<Release>,
+    /// The smoke tests that the new program fails, although the deploy goes on.
+    remarks: Vec<String>,
+    /// See [`Deploy::only_check`].
+    only_check: Option<OnlyCheck>,
+}
+
+impl Restart {
+    /// Returns the message about a new program that stays, and notes how well it was checked.
+    fn success(&mut self, pid: u32, seen: Option<Seen>, apps: &[AppConfig]) -> String {
+        let has_passed = self.remarks.is_empty() && apps.iter().any(|app| app.app.smoke_test().is_some());
+        let check = if has_passed { OnlyCheck::SmokeTest } else { OnlyCheck::HealthCheck };
+        self.only_check = seen.as_ref().is_some_and(|seen| !seen.has_evidence).then_some(check);
+        let check = self.only_check.map(|check| format!(", {}", check.as_str())).unwrap_or_default();
+        let notes = seen.map(|seen| seen.text).into_iter().chain(self.remarks.drain(..));
+        notes.fold(format!("restarted: process {pid} serves now{check}"), |text, note| format!("{text}; {note}"))
+    }
+}
+
+/// The result of a watch that the new program has passed.
+struct Seen {
+    /// The figures.
+    text: String,
+    has_evidence: bool,
 }
 
 /// The end of a restart.
@@ -95,7 +121,8 @@ impl ProgramSupervisor {
         if let Some(Err(error)) = self.starter.as_mut().map(Starter::read_again) {
             return refuse(answer, &format!("nothing has changed: {error}"));
         }
-        let mut restart = Restart { limit, watch, answer, output: None };
+        let mut restart =
+            Restart { limit, watch, answer, output: None, release: None, remarks: Vec::new(), only_check: None };
         let work = async {
             if is_beside {
                 self.replace(&mut restart).await
@@ -111,7 +138,9 @@ impl ProgramSupervisor {
         if ending.outcome == DeployOutcome::Succeeded {
             self.keep_settings();
         }
-        self.offering.end_deploy(apps, ending.outcome, &ending.text, &self.events).await;
+        let (release, only_check) = (restart.release.clone(), restart.only_check);
+        let deploy = Deploy { number: 0, apps, outcome: ending.outcome, release, only_check };
+        self.offering.end_deploy(deploy, &ending.text, &self.events).await;
         self.answer(restart, ending).await;
     }
 
@@ -175,6 +204,10 @@ impl ProgramSupervisor {
         };
         let new_pid = new.id().unwrap_or_default();
         let cut_off = self.offering.cut_off();
+        // The balancers must know the old program before the new one gets its first request.
+        if restart.watch.is_some() {
+            self.offering.watch_traffic(takeovers(&self.apps(), &new_apps)).await;
+        }
         let old_apps = self.offering.switch(&new_apps).await;
         self.previous = self.set_program(new);
         self.forget_failures();
@@ -183,19 +216,17 @@ impl ProgramSupervisor {
         }
         let verdict = match restart.watch {
             None if self.previous.is_none() => Ok(None),
-            watch => self.try_program(watch, &old_apps, &new_apps, &cut_off).await,
+            watch => self.try_program(watch, &new_apps, &cut_off).await,
         };
         if let Some(old) = self.previous.take_if(Program::has_ended) {
             old.kill_rest();
         }
         let mut ending = match (verdict, self.obstacle_to_rollback(&old_apps)) {
-            (Ok(seen), _) => {
-                let seen = seen.map_or_else(String::new, |seen| format!("; {seen}"));
-                Ending::of(Ok(format!("restarted: process {new_pid} serves now{seen}")))
-            }
+            (Ok(seen), _) => Ending::of(Ok(restart.success(new_pid, seen, &new_apps))),
             (Err(reason), None) => return self.roll_back(&old_apps, restart.limit, &reason).await,
             (Err(reason), Some(obstacle)) => Ending::of(Err(format!("{reason}. There is no rollback: {obstacle}"))),
         };
+        self.offering.watch_traffic(Vec::new()).await;
         match self.previous.take() {
             Some(old) => ending.retired = Some(self.retire(old, old_apps, restart.limit)),
             None => self.offering.remove_old(&old_apps).await,
@@ -226,15 +257,14 @@ impl ProgramSupervisor {
         Ending::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
     }
 
-    /// Runs the trial of a new program, which has `new_apps`. The balancers in `cut_off` could not connect to `old_apps`
+    /// Runs the trial of a new program, which has `new_apps`. The balancers in `cut_off` could not connect to the old one
     /// either. Returns what a `watch` has seen, or as an error why the program cannot stay.
     async fn try_program(
         &mut self,
         watch: Option<Duration>,
-        old_apps: &[AppConfig],
         new_apps: &[AppConfig],
         cut_off: &[NodeName],
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<Seen>, String> {
         let length = watch.unwrap_or(TRIAL);
         let goes_on = "The trial goes on if this command is interrupted";
         show(&self.report, &format!("the new program gets the requests, and is on trial for {length:?}. {goes_on}"));
@@ -243,7 +273,6 @@ impl ProgramSupervisor {
                 sleep(TRIAL).await;
                 return Ok(None);
             }
-            self.offering.watch_traffic(takeovers(old_apps, new_apps)).await;
             watch_responses(&self.offering, &self.report, new_apps, length).await.map(Some)
         };
         tokio::select! {
@@ -290,20 +319,29 @@ impl ProgramSupervisor {
         let (name, pid) = (self.new_name(), program.id().unwrap_or_default());
         info!("restart: a new {name} is starting as process {pid}");
         show(&self.report, &format!("waiting up to {:?} for the new {name} (process {pid}) to answer", restart.limit));
-        restart.output = Some(program.output().clone());
+        (restart.output, restart.release) = (Some(program.output().clone()), self.label(apps, true));
         Ok(program)
     }
 
-    /// Starts a new program beside the running one, and waits until it is healthy. Returns it with its applications.
-    /// Stops it if the client leaves before.
+    /// Starts a new program beside the running one, and waits until it passes its checks. Returns it with its
+    /// applications. Stops it if the client leaves before.
     async fn start_next(&self, restart: &mut Restart) -> Result<(Program, Vec<AppConfig>), String> {
         let mut apps = choose_ports(self.apps(), |_| None).map_err(|error| error.to_string())?;
         apps.retain(|app| app.has_auto_port);
         self.offering.check_next(apps.clone())?;
         let mut next = self.start_new(&apps, restart)?;
+        let (limit, old_apps) = (restart.limit, if self.program.is_some() { self.apps() } else { Vec::new() });
+        let checked = async {
+            self.offering.wait_for_next(limit).await?;
+            show(&self.report, SMOKE_TEST);
+            smoke::compare(&self.offering, &apps, &old_apps).await
+        };
         let reason = tokio::select! {
-            answers = self.offering.wait_for_next(restart.limit) => match answers {
-                Ok(()) => return Ok((next, apps)),
+            checked = checked => match checked {
+                Ok(remarks) => {
+                    restart.remarks = remarks;
+                    return Ok((next, apps));
+                }
                 Err(reason) => reason,
             },
             status = next.wait() => self.exit_text(status),
@@ -335,7 +373,7 @@ impl ProgramSupervisor {
             Err(error) => {
                 self.fail(error.clone());
                 if let Some(names) = &in_use {
-                    self.offering.set(names, None).await;
+                    self.offering.resume(names).await;
                 }
                 return Err(error);
             }
@@ -343,13 +381,30 @@ impl ProgramSupervisor {
         let pid = program.id().unwrap_or_default();
         self.set_program(program);
         self.forget_failures();
-        let Some(names) = in_use else {
-            return Ok(format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"));
+        let apps = self.apps();
+        let checked = async {
+            let text = match &in_use {
+                Some(names) => format!("restarted as process {pid}: {}", self.offering.undrain(names, limit).await?),
+                None => format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"),
+            };
+            // That includes the applications in maintenance.
+            self.offering
+                .wait_until_healthy(|name| apps.iter().any(|app| app.app.name == *name), Instant::now() + limit)
+                .await?;
+            show(&self.report, SMOKE_TEST);
+            smoke::check(&self.offering, &apps).await.map_err(|failure| {
+                format!(
+                    "{failure}. The new program serves all the same: with a fixed port, the old one had ended before"
+                )
+            })?;
+            Ok(text)
         };
         tokio::select! {
-            offered = self.offering.undrain(&names, limit) => offered.map(|text| format!("restarted as process {pid}: {text}")),
+            checked = checked => checked,
             status = exit_status(&mut self.program) => {
-                self.offering.set(&names, None).await;
+                if let Some(names) = &in_use {
+                    self.offering.resume(names).await;
+                }
                 Err(format!("{}. The old one had ended before, because its port is fixed: with port auto, both run \
                              at the same time, and a failure changes nothing", self.exit_text(status)))
             }
@@ -364,7 +419,7 @@ async fn watch_responses(
     report: &watch::Sender<ProgramReport>,
     apps: &[AppConfig],
     length: Duration,
-) -> Result<String, String> {
+) -> Result<Seen, String> {
     let mut watch = Watch::new(apps.iter().map(|app| app.app.clone()));
     let (began, step) = (Instant::now(), (length / PROGRESS_STEPS).max(Duration::from_secs(1)));
     let mut next_progress = step;
@@ -374,7 +429,7 @@ async fn watch_responses(
         }
         let elapsed = began.elapsed();
         if elapsed >= length {
-            return watch.finish();
+            return watch.finish().map(|text| Seen { text, has_evidence: watch.has_evidence() });
         }
         if elapsed >= next_progress {
             show(report, &format!("watched for {} s of {length:?}: {}", elapsed.as_secs(), watch.progress()));

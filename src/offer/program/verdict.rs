@@ -1,19 +1,23 @@
 //! Decides from the reports of all balancers whether a new program may stay: `scrimp restart --watch`.
 //!
-//! Each application is judged alone, by the sum of all reports. It fails if at least 5 requests fail, and their share is
-//! above twice the old program's recent share plus 5 %. That must hold for 1 s, or at the end of the watch, because the
-//! first few requests may all be for a page that fails in both programs. If the old program had no errors, that
-//! second does not wait for the fifth error. This module does no I/O.
+//! Each application is judged alone, by the sum of all reports. A *regression* is a request that the new program fails and
+//! the old one serves. A request that fails in both counts for nothing. For failures without a comparison, see
+//! [`Uncompared`].
+//!
+//! An application fails at 5 regressions whose share is above twice the old program's recent share of errors plus 5 %.
+//! That must hold for 1 s, because the first few requests may fail by chance. If the old program had no errors, that second
+//! does not wait for the fifth regression. At the end of the watch, it also fails if most requests were regressions, however
+//! few. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use scrimp_model::app::{App, Transport};
-use scrimp_model::deploy::{RequestCounts, TakeoverTraffic, TrafficReport};
+use scrimp_model::deploy::{RequestCounts, TakeoverTraffic, TrafficReport, Uncompared};
 use scrimp_model::member::NodeId;
 use scrimp_model::name::NodeName;
 
-/// The smallest number of errors that causes a rollback.
+/// The smallest number of regressions that causes a rollback before the end.
 const ERRORS_MIN: u64 = 5;
 /// The share of errors that a new program may have beyond twice that of the old one.
 const MARGIN_PERCENT: u128 = 5;
@@ -72,16 +76,22 @@ impl Watch {
         let Some(app) = self.apps.iter_mut().find(|app| app.app.port == traffic.port) else { return };
         self.counting.insert(balancer.clone());
         // Datagrams may arrive out of order.
-        if app.reports.get(&run).is_none_or(|(_, last)| last.new.requests <= traffic.new.requests) {
-            app.reports.insert(run, (balancer.clone(), traffic));
+        let last = app.reports.get(&run).map_or(traffic, |(_, last)| *last);
+        if (last.begun, last.new.requests) <= (traffic.begun, traffic.new.requests) {
+            // Later, the old program gets only requests that have failed. A stranger could raise its share with them.
+            app.reports.insert(run, (balancer.clone(), TakeoverTraffic { old: last.old, ..traffic }));
         }
     }
 
     /// Returns the figures so far.
     pub(super) fn progress(&self) -> String {
         let RequestCounts { requests, errors, .. } = self.apps.iter().map(WatchedApp::new_counts).sum();
-        let hanging = self.apps.iter().find_map(WatchedApp::no_responses);
-        hanging.unwrap_or_else(|| format!("{errors} of {requests} requests failed"))
+        format!("{errors} of {requests} requests failed")
+    }
+
+    /// Whether a response was judged.
+    pub(super) fn has_evidence(&self) -> bool {
+        self.apps.iter().any(|app| app.is_http() && app.new_counts().requests > 0)
     }
 
     /// Ends the watch. Returns the figures, and names the requests that were not checked.
@@ -89,7 +99,7 @@ impl Watch {
     /// # Errors
     /// If the program cannot stay. The text says why.
     pub(super) fn finish(&self) -> Result<String, String> {
-        if let Some(reason) = self.apps.iter().find_map(|app| app.too_many_errors().or_else(|| app.no_responses())) {
+        if let Some(reason) = self.apps.iter().find_map(WatchedApp::final_failure) {
             return Err(reason);
         }
         let is_blind = self.counting.is_empty() && !self.present.is_empty();
@@ -112,7 +122,9 @@ impl Watch {
 
 impl WatchedApp {
     fn new_counts(&self) -> RequestCounts {
-        self.reports.values().map(|(_, traffic)| traffic.new).sum()
+        let all = || self.reports.values().map(|(_, traffic)| traffic);
+        let errors = all().fold(Uncompared::default(), |sum, traffic| sum.and(traffic.uncompared)).regressions();
+        all().map(|traffic| traffic.new).chain([RequestCounts { requests: errors, errors }]).sum()
     }
 
     fn old_counts(&self) -> RequestCounts {
@@ -121,7 +133,9 @@ impl WatchedApp {
 
     fn judge(&mut self, now: Instant) -> Option<String> {
         // An ejected backend gets too few requests for a later decision.
-        if let Some((balancer, _)) = self.reports.values().find(|(_, traffic)| traffic.is_outlier) {
+        // Without a regression, its machine may have the fault.
+        let outlier = self.reports.values().find(|(_, traffic)| traffic.is_outlier);
+        if let Some((balancer, _)) = outlier.filter(|_| self.new_counts().errors > 0) {
             return Some(format!("{}; balancer {balancer} finds that the other backends serve them", self.figures()));
         }
         let reason = self.too_many_errors();
@@ -135,11 +149,17 @@ impl WatchedApp {
         is_worse(self.new_counts(), self.old_counts()).then(|| self.figures())
     }
 
-    /// A program that hangs causes no error until the response timeout, which may be longer than the watch.
-    fn no_responses(&self) -> Option<String> {
-        let (new, name) = (self.new_counts(), &self.app.name);
-        let hangs = new.requests >= ERRORS_MIN && new.responses == 0 && self.old_counts().responses > 0;
-        hangs.then(|| format!("none of {} requests to {name} got a response", new.requests))
+    /// Judges the end of the watch. A program that hangs causes no error while its visitors are patient.
+    fn final_failure(&self) -> Option<String> {
+        let waiting = self.reports.values().map(|(_, traffic)| u64::from(traffic.waiting)).sum();
+        let (judged, old) = (self.new_counts(), self.old_counts());
+        let new: RequestCounts = [judged, RequestCounts { requests: waiting, errors: waiting }].into_iter().sum();
+        let hang = if waiting > 0 {
+            format!("; {waiting} more have waited for a response for over 2 s")
+        } else {
+            String::new()
+        };
+        (is_worse(new, old) || new.errors > new.requests / 2).then(|| self.figures() + &hang)
     }
 
     fn is_http(&self) -> bool {
@@ -148,7 +168,7 @@ impl WatchedApp {
 
     fn figures(&self) -> String {
         let (new, old, name) = (self.new_counts(), self.old_counts(), &self.app.name);
-        let (unit, how) = if self.is_http() { ("requests", " (5xx or no connection)") } else { ("connections", "") };
+        let (unit, how) = if self.is_http() { ("requests", " in the new program") } else { ("connections", "") };
         let before = match old.requests {
             0 => "the old program had none to compare with".to_owned(),
             _ => format!("with the old program it was {} of {}", old.errors, old.requests),
@@ -158,9 +178,15 @@ impl WatchedApp {
 
     fn summary(&self) -> String {
         let App { name, protocol, .. } = &self.app;
-        match self.new_counts().requests {
-            0 if self.is_http() => format!("{name} got no requests, so no response was checked"),
-            _ if self.is_http() => self.figures(),
+        let begun = self.reports.values().fold(0, |sum: u64, (_, traffic)| sum.saturating_add(traffic.begun));
+        let judged = self.new_counts().requests;
+        match begun.saturating_sub(judged) {
+            0 if self.is_http() && judged == 0 => format!("{name} got no requests, so no response was checked"),
+            0 if self.is_http() => self.figures(),
+            others if self.is_http() => format!(
+                "{}; {others} more had no response or no comparison, or failed in both programs",
+                self.figures()
+            ),
             _ => format!(
                 "{}; balancers see no responses of a {protocol} application, so none was checked",
                 self.figures()
@@ -195,7 +221,7 @@ mod tests {
     const PORT: u16 = 20_001;
 
     fn counts((errors, requests): (u64, u64)) -> RequestCounts {
-        RequestCounts { requests, responses: requests, errors }
+        RequestCounts { requests, errors }
     }
 
     fn app(name: &str, protocol: Protocol, port: u16) -> App {
@@ -208,7 +234,16 @@ mod tests {
 
     /// `old` and `new` are the numbers of errors and of requests.
     fn traffic(old: (u64, u64), new: (u64, u64)) -> TakeoverTraffic {
-        TakeoverTraffic { port: Port::new(PORT).unwrap(), old: counts(old), new: counts(new), is_outlier: false }
+        let (port, uncompared) = (Port::new(PORT).unwrap(), Uncompared::default());
+        TakeoverTraffic {
+            port,
+            old: counts(old),
+            begun: new.1,
+            new: counts(new),
+            uncompared,
+            waiting: 0,
+            is_outlier: false,
+        }
     }
 
     fn reports<const N: usize>(all: [(u64, &str, TakeoverTraffic); N]) -> Reports {
@@ -265,14 +300,15 @@ mod tests {
     #[test]
     fn reports_of_all_balancers_are_summed() {
         let (three, two) = (traffic((0, 9), (3, 3)), traffic((0, 9), (2, 2)));
-        let expected = "5 of 5 requests to web failed (5xx or no connection), and with the old program it was 0 of 18";
+        let expected = "5 of 5 requests to web failed in the new program, and with the old program it was 0 of 18";
         let together = [reports([(1, "a", three), (2, "b", two)])];
         let upgraded = [reports([(1, "a", three)]), reports([(2, "a", two)])];
         let reordered = [reports([(1, "a", three), (2, "b", two)]), reports([(1, "a", two)])];
         for all in [&together[..], &upgraded, &reordered] {
             assert_eq!(finish(watch(), all), Err(expected.to_owned()));
         }
-        let repeated = [reports([(1, "a", three)]), reports([(1, "a", three)])];
+        let few = traffic((0, 9), (3, 9));
+        let repeated = [reports([(1, "a", few)]), reports([(1, "a", few)])];
         assert!(finish(watch(), &repeated).is_ok());
     }
 
@@ -285,18 +321,36 @@ mod tests {
     }
 
     #[test]
-    fn outlier_and_program_that_hangs_cannot_stay() {
+    fn outlier_cannot_stay() {
         let outlier = TakeoverTraffic { is_outlier: true, ..traffic((50, 100), (8, 8)) };
         assert!(finish(watch(), &[reports([(1, "a", outlier)])]).unwrap_err().contains("the other backends serve"));
-        let mut hanging = traffic((0, 100), (0, 5));
-        hanging.new.responses = 0;
-        let mut running = watch();
-        assert_eq!(running.update(&reports([(1, "a", hanging)]), Instant::now()), None);
-        assert_eq!(running.progress(), "none of 5 requests to web got a response");
-        assert_eq!(
-            finish(watch(), &[reports([(1, "a", hanging)])]).unwrap_err(),
-            "none of 5 requests to web got a response"
-        );
+        let both_fail = TakeoverTraffic { is_outlier: true, ..traffic((0, 0), (0, 0)) };
+        assert!(finish(watch(), &[reports([(1, "a", both_fail)])]).is_ok());
+    }
+
+    #[test]
+    fn majority_of_regressions_decides_at_the_end() {
+        let stays = |new| finish(watch(), &[reports([(1, "a", traffic((9, 9), new))])]).is_ok();
+        assert_eq!([(1, 1), (2, 3), (1, 2), (0, 1)].map(stays), [false, false, true, true]);
+    }
+
+    #[test]
+    fn failures_without_a_comparison_count_from_three_clients_and_twice_for_each() {
+        let of = |clients: &[u8]| {
+            let mut traffic = TakeoverTraffic { begun: clients.len() as u64, ..traffic((0, 9), (0, 0)) };
+            clients.iter().for_each(|client| traffic.uncompared.add([10, 0, 0, *client].into()));
+            traffic
+        };
+        let end = |a, b| finish(watch(), &[reports([(1, "a", of(a)), (2, "b", of(b))])]);
+        assert!(end(&[1, 1, 1, 2, 2], &[1, 2, 2]).unwrap().contains("; 8 more had no response or no comparison"));
+        assert!(end(&[1, 1, 1, 2], &[2, 3]).unwrap_err().starts_with("5 of 5 requests"));
+    }
+
+    #[test]
+    fn errors_of_the_old_program_during_the_watch_raise_no_limit() {
+        let all =
+            [reports([(1, "a", traffic((0, 100), (0, 0)))]), reports([(1, "a", traffic((900, 1000), (20, 100)))])];
+        assert!(finish(watch(), &all).unwrap_err().ends_with("it was 0 of 100"));
     }
 
     #[test]

@@ -79,6 +79,8 @@ pub(crate) enum AttemptError {
     BackendRemoved,
     /// A backend that serves `files` has answered with 404, and another one may have the file.
     FileNotFound,
+    /// A new program has answered with this status of 500 or more, and the old one gets the request: see `fallback`.
+    ServerError(u16),
 }
 
 impl AttemptError {
@@ -115,6 +117,7 @@ impl fmt::Display for FailedAttempt {
             (AttemptError::NotSent, Some(error)) => return f.write_str(&connect::explain(error)),
             (AttemptError::NotSent | AttemptError::Refused, _) => "accepted no request",
             (AttemptError::InvalidResponse(reason), _) => return write!(f, "sent an invalid response: {reason}"),
+            (AttemptError::ServerError(status), _) => return write!(f, "has answered with {status}"),
             (AttemptError::ConnectionFailed, _) => "has not answered: its connection failed, or it reset the request",
             (AttemptError::BackendSuspected, _) => "does not answer any more",
             (AttemptError::BackendTimeout, _) => "sent nothing for too long (response-timeout, lb.timeouts)",
@@ -198,6 +201,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) connect_error: Option<io::Error>,
     /// Whether a backend that serves `files` has answered with 404.
     pub(super) lacks_file: bool,
+    /// The new program that has failed the request, if this attempt asks the old one.
+    pub(super) replaces: Option<&'a Backend>,
 }
 
 impl<'a> Attempt<'a> {
@@ -228,6 +233,7 @@ impl<'a> Attempt<'a> {
             connect_timeout,
             connect_error: None,
             lacks_file: false,
+            replaces: None,
         }
     }
 
@@ -404,10 +410,13 @@ impl<'a> Attempt<'a> {
             && backend.load.app().take_retry(Instant::now().into())
     }
 
-    /// Counts the outcome of the request for outlier detection. Call it once.
+    /// Counts the outcome of the request, whose response has `status`. Call it once.
     #[inline]
-    pub(crate) fn record_outcome(&self, is_error: bool, now: Instant) {
+    pub(crate) fn record_outcome(&self, status: u16, is_error: bool, now: Instant) {
         self.lease.record_outcome(self.request.client, is_error, now.into());
+        if is_error || self.replaces.is_some() {
+            self.record_comparison(status, is_error);
+        }
     }
 
     /// Frees the backend before the attempt ends, because it has sent the whole response.

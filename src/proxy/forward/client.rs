@@ -5,10 +5,12 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use scrimp_model::backend::{Backend, Pace, Way};
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::pool::PortRoutes;
+use scrimp_report::failed_requests::FailedRequest;
 
 use crate::forward::attempt::FailedAttempt;
 use crate::forward::route;
@@ -135,8 +137,29 @@ impl Client {
 
     /// Logs a request that failed because of its application's backends.
     pub(crate) fn log_failure(&self, request: &Request, app: &AppName, reason: impl fmt::Display) {
-        let line = || format!("{} for {}: {reason} (request {})", request.summary(), request.client, request.id());
-        self.worker.shared.failures.record(app, line);
+        self.worker.shared.failures.record(app, || {
+            let [method, host, path] = request.summary();
+            format!("{method} {host}{path} for {}: {reason} (request {})", request.client, request.id())
+        });
+    }
+
+    /// Adds a request to the list of `scrimp errors`.
+    #[cold]
+    pub(crate) fn list_failure(&self, request: &Request, app: &AppName, backend: Option<&Backend>, status: u16) {
+        let [method, host, path] = request.summary();
+        let failed = FailedRequest {
+            at: SystemTime::now().into(),
+            app: app.clone(),
+            method,
+            host,
+            path,
+            status,
+            backend: backend.map(|backend| backend.node_name.clone()),
+            duration_ms: u64::try_from(request.waited().as_millis()).unwrap_or(u64::MAX),
+            is_repeated: request.has_fallen_back && backend.is_some_and(|backend| backend.load.comparison.is_watched()),
+            id: request.id().to_owned(),
+        };
+        self.worker.shared.counters.failed_requests.add(request.client, failed);
     }
 
     /// Logs and counts a request that is answered with `page`, unless that is the client's own fault. `failed` is the last attempt.
@@ -145,6 +168,7 @@ impl Client {
         let counts = &self.worker.shared.counters.unanswered;
         if let (Page::BadGateway | Page::GatewayTimeout | Page::NoBackend, Some(failed)) = (page, failed) {
             counts.inc(&failed.backend.app);
+            self.list_failure(request, &failed.backend.app, Some(&failed.backend), status);
             return self.log_failure(request, &failed.backend.app, format_args!("{status}: {failed}"));
         }
         let reason = match page {
@@ -157,6 +181,7 @@ impl Client {
             let is_full = page == Page::NoBackend && pool.are_backends_full();
             let reason = if is_full { "has as many open requests as its limit `connections` allows" } else { reason };
             counts.inc(&pool.app);
+            self.list_failure(request, &pool.app, None, status);
             self.log_failure(request, &pool.app, format_args!("{status}: {} {reason}", pool.app));
         }
     }

@@ -534,7 +534,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                     }
                     self.down = down;
                     self.progress.response_began(self.attempt, status);
-                    self.attempt.record_outcome(status >= 500, self.progress.since);
+                    self.attempt.record_outcome(status, status >= 500, self.progress.since);
                 }
                 return Poll::Ready(Ok(()));
             }
@@ -558,6 +558,9 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         if head.status == 404 && self.attempt.retries_not_found() {
             self.keeps_alive = head.keeps_alive && head.length == Length::Known(0);
             return Err(AttemptError::FileNotFound);
+        }
+        if head.status >= 500 && self.attempt.falls_back() {
+            return Err(AttemptError::ServerError(head.status));
         }
         let request = &*self.attempt.request;
         match head.status {

@@ -345,7 +345,11 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                         Poll::Ready(Ok(None)) => {
                             if let Some(fields) = body.take_trailers() {
                                 if self.awaits_status {
-                                    self.attempt.record_outcome(has_grpc_server_error(&fields), self.progress.since);
+                                    self.attempt.record_outcome(
+                                        200,
+                                        has_grpc_server_error(&fields),
+                                        self.progress.since,
+                                    );
                                 }
                                 self.response_bytes += field_bytes(&fields);
                                 put_lines(&fields, trailers);
@@ -368,6 +372,9 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         let status = response.status().as_u16();
         if status < 200 {
             return Err(AttemptError::InvalidResponse("its status is below 200"));
+        }
+        if status >= 500 && self.attempt.falls_back() {
+            return Err(AttemptError::ServerError(status));
         }
         self.response_bytes += field_bytes(response.headers());
         let (parts, body) = response.into_parts();
@@ -397,7 +404,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         let is_error = status >= 500 || self.is_grpc && has_grpc_server_error(response.headers());
         self.awaits_status = self.is_grpc && may_trail && !is_error;
         if !self.awaits_status {
-            self.attempt.record_outcome(is_error, self.progress.since);
+            self.attempt.record_outcome(status, is_error, self.progress.since);
         }
         Ok(())
     }

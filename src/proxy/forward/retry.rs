@@ -7,15 +7,17 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use scrimp_model::backend::Lease;
+use scrimp_model::backend::{Backend, Lease};
+use scrimp_report::failed_requests::ABANDONED;
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttempt, OtherRequests};
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
+use crate::forward::progress::GIVE_UP;
 use crate::forward::queue::{Hold, HoldEnd};
 use crate::forward::route::{self, Route};
-use crate::forward::{Outcome, Upgrade, sticky, stream};
+use crate::forward::{Outcome, Upgrade, fallback, sticky, stream};
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::log::requests::Entry;
@@ -36,13 +38,15 @@ pub(super) async fn until_answered<F: Downstream>(
     request: &mut Request,
     mut first_route: Option<Route>,
 ) -> Result<Outcome, Page> {
-    let mut failed = None;
+    let mut failed: Option<FailedAttempt> = None;
+    // The old program, if the next attempt asks it in place of the backend in `failed`.
+    let mut old: Option<Arc<Backend>> = None;
     let mut attempts = Attempts::default();
     let mut hold = None;
     // A backend's 404 was dropped. If no other backend answers, the client gets a 404 of the proxy.
     let mut lacks_file = false;
     let page = loop {
-        let picked = if attempts.allows_another() {
+        let picked = if attempts.allows_another() || old.is_some() {
             let route = first_route.take().map_or_else(|| route::find_again(client, request), Ok);
             if let Ok(Route { pool, changes_seen }) = &route
                 && rules::are_needed(request, pool)
@@ -55,7 +59,11 @@ pub(super) async fn until_answered<F: Downstream>(
                     continue;
                 }
             }
-            route.and_then(|route| pick(client, request, route, attempts.addresses()))
+            route.and_then(|route| match &old {
+                Some(old) if old.app == route.pool.app => Ok(Some((Lease::new(Arc::clone(old)), route))),
+                Some(_) => Err(Page::BadGateway),
+                None => pick(client, request, route, attempts.addresses()),
+            })
         } else {
             Ok(None)
         };
@@ -95,6 +103,9 @@ pub(super) async fn until_answered<F: Downstream>(
         }
         let timeout = attempts.connect_timeout(&client.worker, &client.config, &route.pool, lease.backend());
         let mut attempt = Attempt::new(client, others, request, &lease, attempts.addresses(), route, timeout);
+        if old.take().is_some() {
+            attempt.replaces = failed.as_ref().map(|failed| &*failed.backend);
+        }
         let result = match has_filters {
             // In a box, so that other requests need no memory for it.
             true => Box::pin(attempt.run_with_filters(downstream)).await,
@@ -127,16 +138,27 @@ pub(super) async fn until_answered<F: Downstream>(
                 lease.end();
                 return Ok(Box::pin(stream::finish(client, downstream, &farewell)).await);
             }
-            Err(AttemptError::ClientGone) => return Ok(Outcome::ClientGone),
+            Err(AttemptError::ClientGone) => {
+                drop(attempt);
+                record_client_gone(client, request, &lease);
+                return Ok(Outcome::ClientGone);
+            }
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),
             Err(error) => {
                 let connect_error = attempt.connect_error.take();
+                if let Some(new) = attempt.replaces.filter(|_| error == AttemptError::NotSent) {
+                    new.load.comparison.record_uncompared(attempt.request.client);
+                }
                 drop(attempt);
-                failed = Some(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
-                let was_given = !matches!(error, AttemptError::NotSent);
+                let this = failed.insert(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
+                old = fallback::begin(client, request, &lease, this);
+                // The old program's attempt takes nothing from the retry budget.
+                let was_given = old.is_none() && !matches!(error, AttemptError::NotSent);
                 lacks_file |= error == AttemptError::FileNotFound;
                 request.has_moved |= error == AttemptError::BackendSuspected;
-                if let Err(page) = retry_or_fail(client, error, &lease, request) {
+                if old.is_none()
+                    && let Err(page) = retry_or_fail(client, error, &lease, request)
+                {
                     break page;
                 }
                 attempts.record_failure(
@@ -172,7 +194,20 @@ fn pick(
         true => sticky::pick(&route.pool, request, tried),
         false => route.pool.pick(request.client, tried),
     };
-    Ok(lease.map(|lease| (lease, route)))
+    match lease {
+        Some(lease) => Ok(Some((lease, route))),
+        None if route.pool.is_in_maintenance() => Err(Page::Maintenance),
+        None => Ok(None),
+    }
+}
+
+/// Counts a request whose client has left before the response, if it has waited long. A stream may be silent for long.
+#[cold]
+fn record_client_gone(client: &Client, request: &Request, lease: &Lease) {
+    if request.waited() >= GIVE_UP && !request.is_streamed && !request.awaits_stream() {
+        lease.record_abandoned(request.client);
+        client.list_failure(request, &lease.backend().app, Some(lease.backend()), ABANDONED);
+    }
 }
 
 /// Returns whether a request that a backend has received is sent again after `error`, and counts that.
@@ -214,6 +249,7 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
         | AttemptError::InvalidResponse(_)
         | AttemptError::ClientGone
         | AttemptError::FileUnreadable
+        | AttemptError::ServerError(_)
         | AttemptError::Refused => Err(Page::BadGateway),
         AttemptError::ClientForbidden => Err(Page::Forbidden),
         AttemptError::OverMaxBody => Err(Page::OverMaxBody),
@@ -227,6 +263,7 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
     };
     if is_failure && result.is_err() {
         lease.record_outcome(request.client, true, Instant::now().into());
+        lease.backend().load.comparison.record_uncompared(request.client);
     }
     result
 }

@@ -32,6 +32,8 @@ pub(crate) enum Page {
     ExpectationFailed,
     BadGateway,
     NoBackend,
+    /// All backends are drained until `scrimp undrain`.
+    Maintenance,
     /// The application has reached its limit of requests in progress.
     Busy,
     GatewayTimeout,
@@ -54,7 +56,7 @@ impl Page {
             Self::HeaderTooLarge => 431,
             Self::NotImplemented => 501,
             Self::BadGateway => 502,
-            Self::NoBackend | Self::Busy | Self::NoRoomForBody => 503,
+            Self::NoBackend | Self::Maintenance | Self::Busy | Self::NoRoomForBody => 503,
             Self::GatewayTimeout => 504,
             Self::VersionNotSupported => 505,
             Self::Loop => 508,
@@ -80,6 +82,7 @@ impl Page {
             Self::ExpectationFailed => "the only supported expectation is 100-continue",
             Self::BadGateway => "The application behind this site could not answer.",
             Self::NoBackend => "The application behind this site is not available at the moment.",
+            Self::Maintenance => "This site is down for maintenance.",
             Self::Busy => "The application behind this site has too many requests at the moment.",
             Self::GatewayTimeout => "The application behind this site took too long to answer.",
             Self::Loop => "the request runs in a loop: a backend of this application leads back to its balancer",
@@ -88,7 +91,7 @@ impl Page {
 
     /// Whether the application has failed, and not the client.
     pub(crate) fn is_application_failure(self) -> bool {
-        matches!(self, Self::BadGateway | Self::NoBackend | Self::Busy | Self::GatewayTimeout)
+        matches!(self, Self::BadGateway | Self::NoBackend | Self::Maintenance | Self::Busy | Self::GatewayTimeout)
     }
 
     /// Returns the key of the application that has refused the request, if one has.
@@ -105,6 +108,7 @@ impl Page {
         match self {
             Self::MethodNotAllowed => Some(("allow", "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS")),
             Self::NoBackend | Self::Busy | Self::NoRoomForBody => Some(("retry-after", "1")),
+            Self::Maintenance => Some(("retry-after", "60")),
             _ => None,
         }
     }

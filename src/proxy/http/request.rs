@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) use edit::HeadEdit;
 use tokio::time::Instant;
@@ -60,6 +61,8 @@ pub(crate) struct Request {
     pub(crate) is_repeatable: bool,
     /// Whether a backend that had received the request was given up because it was suspected.
     pub(crate) has_moved: bool,
+    /// Whether a new program has failed the request, so that the old one got it: see `forward::fallback`.
+    pub(crate) has_fallen_back: bool,
     /// Whether the response must set the cookie of its backend: see `forward::sticky`.
     pub(crate) needs_cookie: bool,
     /// When the request began to wait for a backend, at its first attempt or in the queue. The response time counts from
@@ -110,6 +113,7 @@ impl Request {
             is_safe,
             is_repeatable: is_idempotent && !head.length.has_body(),
             has_moved: false,
+            has_fallen_back: false,
             needs_cookie: false,
             waits_since: None,
             has_upload: false,
@@ -359,14 +363,18 @@ impl Request {
     }
 
     /// Returns method, host and path for the log. Leaves out everything behind the path, which may contain secrets.
-    pub(crate) fn summary(&self) -> String {
-        let method = self.method().unwrap_or_default();
+    pub(crate) fn summary(&self) -> [String; 3] {
+        let method = String::from_utf8_lossy(self.method().unwrap_or_default());
         let target = self.path().unwrap_or_default();
         let path = target.split(['?', '#', ';']).next().unwrap_or_default();
         let end = path.char_indices().nth(LOGGED_PATH_MAX).map_or(path.len(), |(at, _)| at);
         let rest = if end < path.len() { "…" } else { "" };
-        let host = self.host().unwrap_or_default();
-        format!("{} {host}{}{rest}", String::from_utf8_lossy(method), &path[..end])
+        [method.into_owned(), self.host().unwrap_or_default().into_owned(), format!("{}{rest}", &path[..end])]
+    }
+
+    /// Returns how long the request has waited for a backend and its response.
+    pub(crate) fn waited(&self) -> Duration {
+        self.waits_since.map(|since| since.elapsed()).unwrap_or_default()
     }
 
     /// Returns the host in lower case, without port and final dot.

@@ -20,7 +20,10 @@ pub async fn run(mut roster: watch::Receiver<Arc<Roster>>, events: Arc<EventLog>
     loop {
         for (node, deploy) in known.update(&roster.get_and_update()) {
             let details = match deploy.outcome {
-                DeployOutcome::Succeeded => "the new program serves".to_owned(),
+                DeployOutcome::Succeeded => match deploy.only_check {
+                    Some(check) => format!("the new program serves, {}", check.as_str()),
+                    None => "the new program serves".to_owned(),
+                },
                 DeployOutcome::RolledBack | DeployOutcome::Failed => format!("`scrimp events` on {node} says why"),
             };
             log(node, deploy, &details, &events);
@@ -39,8 +42,9 @@ pub fn log(node: &NodeName, deploy: &Deploy, details: &str, events: &EventLog) {
         DeployOutcome::RolledBack => "was rolled back",
         DeployOutcome::Failed => "failed",
     };
+    let release = deploy.release.as_ref().map(|release| format!(" (release {release})")).unwrap_or_default();
     for app in &deploy.apps {
-        let text = format!("the deploy of {app} on {node} {ending}: {details}");
+        let text = format!("the deploy of {app}{release} on {node} {ending}: {details}");
         events.add_deploy(SystemTime::now(), node.as_str(), &text, DeployView { app: app.clone(), outcome });
         if outcome == DeployOutcome::Succeeded { info!("{text}") } else { warn!("{text}") }
     }
@@ -82,7 +86,13 @@ mod tests {
             Roster::of_one(([10, 0, 0, 1], 80).into(), Protocol::Http, Port::new(80).unwrap(), Reach::Answers);
         let mut known = KnownDeploys::default();
         let news = [7, 7, 8, 8, 9].map(|number| {
-            roster.members[1].deploys.last = Some(Deploy { number, apps: Vec::new(), outcome: DeployOutcome::Failed });
+            roster.members[1].deploys.last = Some(Deploy {
+                number,
+                apps: Vec::new(),
+                outcome: DeployOutcome::Failed,
+                release: None,
+                only_check: None,
+            });
             known.update(&roster).len()
         });
         assert_eq!(news, [0, 0, 1, 0, 1]);

@@ -63,6 +63,7 @@ enum Service {
     /// All of its backends are suspected or down, and get requests nevertheless.
     LastResort,
     NoBackend,
+    Maintenance,
     /// Its listen port is not open at all addresses, which is a problem of its own.
     Closed,
 }
@@ -86,6 +87,7 @@ fn update_routes(
     };
     let state = |route: &Route| match &*route.pool {
         _ if !is_open(route) => Service::Closed,
+        pool if pool.is_in_maintenance() => Service::Maintenance,
         pool if pool.backends.is_empty() => Service::NoBackend,
         pool if pool.is_last_resort => Service::LastResort,
         _ => Service::Served,
@@ -108,7 +110,8 @@ fn update_routes(
                 "{name}{on_port} has no healthy backend: requests still go to {}, which may not answer",
                 backends()?
             ))),
-            (Some(Service::Served | Service::LastResort), Some(Service::NoBackend) | None) => {
+            (_, Some(Service::Maintenance)) => Some(Line::good(format!("{name}{on_port} is in maintenance"))),
+            (Some(Service::Served | Service::LastResort | Service::Maintenance), Some(Service::NoBackend) | None) => {
                 Some(Line::bad(format!("{name}{on_port} has no backend any more")))
             }
             _ => None,

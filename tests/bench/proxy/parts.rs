@@ -104,6 +104,7 @@ fn pools(backends: u16, policy: PolicyName) -> anyhow::Result<Pools> {
             since: SystemTime::UNIX_EPOCH,
             reach: Reach::Unknown,
             is_stopping: false,
+            version: None,
             deploys: Default::default(),
             pass: None,
             is_behind_nat: false,

@@ -38,7 +38,7 @@ fn demo_fails_over_deploys_and_rolls_back() {
     assert_eq!(result["rolled_back"], "web-2");
     let count = |value: &Value| value.as_u64().unwrap();
     let (versions, errors) = (&result["by_version"], count(&result["bad_version_errors"]));
-    assert!(errors > 0, "the bad version got no request");
+    assert_eq!(errors, 0, "clients have seen the bad version");
     assert_eq!(count(&versions["1"]) + count(&versions["2"]) + errors, count(&result["requests"]));
     let killed = result["killed"].as_str().unwrap();
     let replacement = result["replacement"].as_str().unwrap();

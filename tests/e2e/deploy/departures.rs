@@ -120,6 +120,7 @@ impl Backend<'_> {
         self.application.end(Signal::KILL);
         self.node.kill();
         self.start();
+        self.node.wait_ready().expect("undrain", 0, &[]);
     }
 
     /// Stops the node, which drains first, and then stops the application if it has started that.

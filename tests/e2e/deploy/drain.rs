@@ -142,6 +142,7 @@ fn drain_and_kill(mode: &str, via: Via, cluster: &Cluster, lb: &Node, listen: So
             a.hold(true);
             let own = spec("own", &a) + ",domain=a.example";
             let mut node = cluster.backend("a", &[&spec("web", &a), &own]);
+            node.wait_ready().expect("undrain", 0, &[]);
             await_answers("a.example", "a", 50);
             await_answers("x", "a", 1);
             lb.wait_ready_via("own", 1, via);

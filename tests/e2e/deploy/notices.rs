@@ -152,7 +152,8 @@ fn notice_and_manual_drain_do_not_undo_each_other() {
     fs::write(&file, "").unwrap();
     node.wait_problem(&[": draining"]);
     fs::remove_file(&file).unwrap();
-    node.wait_problem(&["application web is drained. What to do: run `scrimp undrain` to offer it again"]);
+    node.wait_no_problem();
+    node.expect("status", 0, &["until `scrimp undrain`"]);
     assert_eq!(seen(&lb, "web").unwrap().0, "draining");
     command("undrain");
     node.wait_no_problem();

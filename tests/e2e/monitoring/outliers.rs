@@ -1,4 +1,5 @@
-//! Outlier detection: backends and applications that pass their health checks, but answer with errors.
+//! Outlier detection: backends and applications that pass their health checks, but answer with errors. `quiet` has
+//! the smoke tests.
 
 use std::io::{Read as _, Write as _};
 use std::sync::Arc;
@@ -84,7 +85,7 @@ fn backend(lb: &Node, port: u16) -> Value {
 #[test]
 fn broken_backend_is_ejected_and_returns_when_mended() {
     let (site, programs) = (Site::new(""), ["a", "b", "c"].map(Program::start));
-    let offer = |at: usize| format!("{},health=/up", programs[at].origin.port());
+    let offer = |at: usize| format!("{},health=/up,smoke-test=off", programs[at].origin.port());
     let _nodes = [(0, "a"), (1, "b"), (2, "c")].map(|(at, name)| site.backend(name, offer(at)));
     let lb = &site.lb;
     lb.wait_ready_backends("web", 3);
@@ -169,8 +170,9 @@ fn application_is_named_if_all_backends_fail() {
     all.iter().for_each(|program| program.set_broken(true));
     for programs in [&all[..1], &all[..]] {
         let site = serve(programs, "health = \"/up\"");
-        let (start, mut client) = (Instant::now(), site.connect([127, 0, 0, 1]));
-        let problems = load_until(&site.lb, |problems| problems.contains("5xx"), || drop(ask(&mut client, "/")));
+        let (start, mut clients) = (Instant::now(), [1, 2, 3].map(|number| site.connect([127, 0, 0, number])));
+        let visit = || clients.iter_mut().for_each(|client| drop(ask(client, "/")));
+        let problems = load_until(&site.lb, |problems| problems.contains("5xx"), visit);
         promise::time("a broken application is named", start.elapsed(), Duration::from_secs(10));
         assert!(problems.contains("application web is failing: 100 %"), "{problems}");
         assert!(programs.iter().all(|program| backend(&site.lb, program.origin.port())["state"] == "ready"));

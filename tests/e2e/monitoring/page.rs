@@ -85,6 +85,9 @@ fn full_page_has_no_findings_in_any_size() {
 
     page.wait_text(MACHINES, &format!("{LONG_NAME} Down"));
     page.wait_text(RED, LONG_NAME);
+    for app in ["web", "db", "wiki"] {
+        page.press(Some(&format!("#app-{app}:not([open]) summary")), "Enter");
+    }
     page.wait_text("#app-web .chart", "Requests per second Errors per second Response time");
     assert_eq!(page.text("#app-web a"), format!("https://shop.example:{}", site.listen.port()));
     // Applications without response times show none, and no placeholder.
@@ -95,6 +98,55 @@ fn full_page_has_no_findings_in_any_size() {
     let certificates = page.wait_text("[aria-label=Certificates]", "shop.example 89 days left");
     assert!(certificates.contains(MARKUP), "{certificates}");
     page.audit("full", &[1280, 820, 360]);
+}
+
+/// Shows a balancer with `count` applications, of which the last one fails.
+fn show_applications(count: usize) {
+    let site = Site::with_page("");
+    let (good, bad) = (Origin::named("good"), Origin::http(|_| Some(FAILURE.to_vec())));
+    let app = |name: &str, origin: &Origin| {
+        format!("{name}:{},listen={},domain={name}.example", origin.port(), site.listen.port())
+    };
+    let apps: Vec<String> = (1..count).map(|at| app(&format!("app-{at}"), &good)).chain([app("wiki", &bad)]).collect();
+    let _backend = site.cluster.backend("web-1", &apps.iter().map(String::as_str).collect::<Vec<_>>());
+    site.lb.wait_ready_backends("wiki", 1);
+    let page = Browser::open(&site.lb.page_url());
+    for at in 1..count {
+        (0..at % 5).for_each(|_| drop(until_ok("a page", || http_get(site.listen, &format!("app-{at}.example"), "/"))));
+    }
+    until_ok("an error", || http_get(site.listen, "wiki.example", "/edit/home"));
+    page.wait_text("#app-wiki summary", "Failing");
+    page.wait_text("#app-wiki .last-error", "GET wiki.example/edit/home · status 500");
+    assert!(page.is_visible("#app-wiki .last-error", (1280, 800)));
+    assert_eq!(page.text("#apps .chart").is_empty(), count > 1);
+    page.audit(&format!("applications-{count}"), &[1280, 360]);
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn failing_application_is_visible_without_scrolling() {
+    support::short_or_full(&[10][..], &[1, 10, 50]).iter().copied().for_each(show_applications);
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn staging_has_its_own_row_and_another_balancer_counts() {
+    let site = Site::with_page("");
+    let (good, bad) = (Origin::named("good"), Origin::http(|_| Some(FAILURE.to_vec())));
+    let _production = site.backend("web-1", shop(good.port()));
+    let page = Browser::open(&site.lb.page_url());
+    page.wait_text(GREEN, "All applications are served");
+    let missing = "[[app]]\nname = 'old'\nport = 1\nlisten = 1\nbackends = ['file:///nonexistent']";
+    let mut other = site.cluster.balancer_at([127, 0, 0, 2], "edge", missing, &[]);
+    page.wait_text(RED, "Another balancer has problems Run scrimp status on edge.");
+    other.end();
+
+    let _staging = site.backend("web-2", format!("{},domain=staging.example", bad.port()));
+    eventually("an error", || http_get(site.listen, "staging.example", "/").is_ok_and(|(status, _)| status == 500));
+    site.ask(3, "/", 200);
+    page.wait_text("[id='app-web-staging.example'] summary", "Failing");
+    let row = page.wait_text("[id='app-web-shop.example'] summary", "0 % errors");
+    assert!(row.contains("Healthy"), "{row}");
 }
 
 #[test]

@@ -222,7 +222,7 @@ fn only_a_terminal_gets_colour() {
             assert!(!plain.contains('\x1b'), "{plain:?}");
         }
     }
-    assert_eq!(ask(&backend, "drain").0, 0);
+    backend.signal(Signal::TERM);
     site.lb.wait_problem(&["has no ready backend"]);
     let text = on_terminal("", "status");
     assert!(text.contains(&format!("{RED}  - application web")) && !text.contains(GREEN), "{text:?}");

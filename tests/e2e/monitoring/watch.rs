@@ -9,7 +9,7 @@ use serde_json::Value;
 use support::application::{Application, CLOSE_EVERY, FAIL_EVERY};
 use support::node::{self, Cluster, Node, Successor, http_get};
 use support::traffic::{Load, Traffic};
-use support::{PATIENCE, Running, eventually, eventually_within, promise};
+use support::{PATIENCE, Running, Wire, eventually, eventually_within, promise};
 
 use crate::program_site::ProgramSite;
 
@@ -68,6 +68,14 @@ impl ProgramSite {
         (0..count).for_each(|_| eventually(&format!("a response with status {status}"), has_status));
     }
 
+    /// Asks the balancer `at` for [`BROKEN_PAGE`] until the new program has failed `count` times. The old one answers.
+    fn cause_regressions(&self, at: usize, count: usize) {
+        eventually("the new program fails", || {
+            assert_eq!(http_get(self.listen[at], "x", BROKEN_PAGE).unwrap().0, 200);
+            self.balancers[at].json("/v1/errors")["errors"].as_array().unwrap().len() == count
+        });
+    }
+
     /// Waits until the backend and each balancer have exactly these deploys among their events.
     fn wait_deploys(&self, outcomes: &[&str]) {
         self.balancers.iter().chain([&self.backend]).for_each(|node| wait_deploys(node, outcomes));
@@ -102,7 +110,10 @@ fn version_that_answers_500_is_taken_back_within_4_s() {
     let account = traffic.stop([&site.application]);
     account.check_executions();
     let failed = account.failed();
-    assert!(failed.iter().all(|request| request.outcome == Ok(500)), "a request was lost: {account}");
+    assert!(
+        failed.iter().all(|request| request.is_post && request.outcome == Ok(500)),
+        "a request was lost: {account}"
+    );
     let (first, last) = (failed.iter().map(|one| one.began).min(), failed.iter().map(|one| one.ended).max());
     promise::time("the bad version served", last.unwrap() - first.unwrap(), Duration::from_secs(4));
     site.ask(0, 1, 200);
@@ -179,8 +190,8 @@ fn watch_outlasts_its_client_a_reload_and_the_balancers() {
     let old = site.pid();
     site.install(&failing(1));
     let client = site.begin_watch();
-    site.ask(0, 2, 500);
-    site.ask(1, 2, 500);
+    site.cause_regressions(0, 2);
+    site.cause_regressions(1, 2);
     site.restart(&[], 1, &["another restart is watching"]);
     assert_eq!(site.run(&["reload"]).0, 0);
     site.wait_printed("4 of 4 requests failed");
@@ -189,7 +200,7 @@ fn watch_outlasts_its_client_a_reload_and_the_balancers() {
     let _successor = Successor::of(&mut site.balancers[0]);
     site.balancers[0].wait_ready_backends("web", 1);
     assert_ne!(site.pid(), old, "four errors are too few");
-    site.ask(0, 1, 500);
+    site.cause_regressions(0, 1);
     wait_deploys(&site.backend, &["rolled-back"]);
     wait_deploys(&site.balancers[0], &["rolled-back"]);
     assert!(site.pid() == old && site.backend.log().contains("5 of 5 requests to web failed"));
@@ -216,7 +227,12 @@ fn bad_version_stays_if_the_old_program_has_died() {
     site.install(&failing(1));
     let _client = site.begin_watch();
     kill_process(old, Signal::KILL).unwrap();
-    site.ask(0, 5, 500);
+    // Without the old program, failures have no comparison.
+    for client in [1, 1, 2, 2, 3, 3] {
+        let mut wire = Wire::new(support::connect_from([127, 0, 0, client], site.listen[0]).unwrap());
+        wire.send(format!("GET {BROKEN_PAGE} HTTP/1.1\r\nhost: x\r\n\r\n"));
+        assert!(wire.response().status() >= 500);
+    }
     site.wait_printed("There is no rollback: the old program does not run");
     site.ask(0, 1, 500);
     site.wait_deploys(&["failed"]);

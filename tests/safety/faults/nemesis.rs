@@ -210,6 +210,7 @@ fn perform(world: &World, machine: &Machine, work: Work) -> Result<(), String> {
             kill(world, machine, |name| name == "scrimp");
             machine.removals.fetch_add(1, Ordering::Relaxed);
             world.start_node(machine);
+            retry(PERSISTENCE, || world.command(machine, "undrain"))?;
             attempt(world, || retry(Duration::from_secs(5), || is_in_use(machine)))
         }
         Work::NewClusterKey => rotate_key(world, machine),

@@ -53,6 +53,7 @@ impl App {
         {
             note(None, "canonical", format!("{host} is not an exact entry of domains: add it there"));
         }
+        self.check_smoke_test().into_iter().for_each(|message| note(None, "smoke-test", message));
         let AppLimits { connections, connection_bandwidth, bandwidth } = settings.limits;
         for (key, value, most) in [
             ("connections", connections.map(NonZeroU64::from), AppLimits::CONNECTIONS_MAX.into()),

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use super::*;
 use crate::balance::Cookie;
 use crate::outlier::{Detector, INTERVAL};
+use crate::smoke::SmokeFailure;
 
 const POLICIES: [PolicyName; 5] = [
     PolicyName::RoundRobin,
@@ -355,7 +356,7 @@ fn stranger_raises_no_alarm_on_a_site_with_visitors() {
 
 #[test]
 fn application_is_named_if_all_backends_fail() {
-    for (policy, clients) in [(PolicyName::RoundRobin, 1), (PolicyName::RoundRobin, 50), (PolicyName::Hash, 1)] {
+    for (policy, clients) in [(PolicyName::RoundRobin, 3), (PolicyName::RoundRobin, 50), (PolicyName::Hash, 3)] {
         for mut site in [1, 2, 3, 10].map(|backends| Site::new(backends, policy, 10, 1)) {
             site.visit = Box::new(move |_| (fastrand::u32(1..=clients), false));
             site.run(10);
@@ -396,14 +397,76 @@ fn application_is_named_if_most_backends_fail() {
     }
 }
 
+/// Simulates `seconds` with smoke tests, which fail at the backends in `broken`. Returns the number of tests at each one.
+fn run_smoke_tests(site: &mut Site, seconds: u32, broken: &[usize]) -> Vec<u32> {
+    let mut counts = vec![0; site.nodes.len()];
+    for _ in 0..seconds * 2 {
+        for key in site.detector.smoke_tests.start_due(&site.pools, site.now) {
+            let at = site.pools.endpoints[&key].node.0 as usize - 1;
+            let failure = SmokeFailure { path: "/".to_owned(), reason: "answers 500".to_owned(), was_sent: true };
+            let failures = Vec::from_iter(broken.contains(&at).then_some(failure));
+            site.detector.smoke_tests.record(&key, failures, site.now + INTERVAL / 2);
+            counts[at] += 1;
+        }
+        site.step();
+    }
+    counts
+}
+
 #[test]
-fn broken_deployment_is_named_with_one_client() {
-    let mut site = Site::new(1, PolicyName::RoundRobin, 10, 1);
-    site.run(10);
-    site.nodes[0].apps[0].0.port = port(8081);
+fn one_error_starts_smoke_tests_which_decide() {
+    let mut site = Site::new(3, PolicyName::RoundRobin, 0, 1);
+    assert_eq!(run_smoke_tests(&mut site, 600, &[0]), [0, 0, 0]);
+    site.failing[0] = 1.0;
+    (0..3).for_each(|_| site.request());
+    assert_eq!(run_smoke_tests(&mut site, 5, &[0]), [1, 1, 1]);
+    assert_eq!(site.ejected(), [0; 0]);
+    assert_eq!(run_smoke_tests(&mut site, 10, &[0]), [2, 0, 0]);
+    assert!(site.ejected() == [0] && !site.is_named());
+
+    (site.rate, site.failing[1]) = (2, 1.0);
+    run_smoke_tests(&mut site, 15, &[0, 1]);
+    assert!(site.ejected() == [0] && site.pools.findings.outliers.len() == 2, "at most half are ejected");
+    site.failing[2] = 1.0;
+    run_smoke_tests(&mut site, 15, &[0, 1, 2]);
+    assert!(site.ejected().is_empty() && site.is_named());
+
+    (site.rate, site.nodes[0].apps[0].0.port) = (0, port(8081));
     site.compute_pools();
-    (site.visit, site.failing[0]) = (Box::new(|_| (1, false)), 1.0);
-    site.until(4, Site::is_named);
+    assert_eq!(run_smoke_tests(&mut site, 10, &[0, 1, 2])[0], 2, "a deploy ends no failure");
+
+    site.failing.fill(0.0);
+    run_smoke_tests(&mut site, 30, &[]);
+    assert!(site.pools.findings.outliers.is_empty() && !site.is_named());
+    assert_eq!(run_smoke_tests(&mut site, 600, &[]), [0, 0, 0]);
+}
+
+#[test]
+fn flood_of_errors_starts_one_smoke_test_in_5_s() {
+    let mut site = Site::new(2, PolicyName::RoundRobin, 200, 1);
+    site.visit = Box::new(|number| (number % 100, true));
+    assert_eq!(run_smoke_tests(&mut site, 60, &[]), [12, 12]);
+    assert!(!site.seen.had_outlier);
+}
+
+#[test]
+fn route_in_maintenance_outlasts_its_node_until_that_is_removed() {
+    let mut site = Site::new(1, PolicyName::RoundRobin, 0, 1);
+    let (app, state) = &mut site.nodes[0].apps[0];
+    (app.settings_mut().stays_drained, *state) = (true, AppState::Draining);
+    site.compute_pools();
+    let name = site.pools.routes[0].nodes.first().unwrap().clone();
+    site.nodes.clear();
+    for hours in [0, 24] {
+        site.now += Duration::from_hours(hours);
+        site.compute_pools();
+        assert!(site.pool().is_in_maintenance());
+    }
+    site.inputs.removed.insert(name);
+    site.compute_pools();
+    site.now += Duration::from_mins(1);
+    site.compute_pools();
+    assert!(site.pools.routes.is_empty());
 }
 
 #[test]

@@ -1,0 +1,104 @@
+//! Compares a new program with the one that it replaces, during `scrimp restart --watch`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::{Backend, ClientSet, Load, QUICK};
+use crate::deploy::Uncompared;
+
+/// The failures of a new program, by what the old one says about them. Other requests take no lock here.
+#[derive(Debug, Default)]
+pub struct Comparison {
+    /// The old program, while it answers the requests that the new one fails.
+    old: Mutex<Option<Arc<Backend>>>,
+    /// Whether `old` is set.
+    is_watched: AtomicBool,
+    /// The requests that the new program has failed and the old one has served.
+    pub regressions: AtomicU64,
+    /// The responses with a status below 500 that are errors in gRPC.
+    pub grpc_errors: AtomicU64,
+    uncompared: Mutex<Uncompared>,
+    /// The number of [`Overdue`] requests of each client.
+    overdue: Mutex<BTreeMap<ClientSet, u32>>,
+}
+
+/// A request to a watched program that has waited for 2 s. It counts until this is dropped.
+#[derive(Debug)]
+pub struct Overdue(Arc<Load>, ClientSet);
+
+impl Overdue {
+    /// Begins to count a request of `client`.
+    #[must_use]
+    pub fn new(load: Arc<Load>, client: IpAddr) -> Self {
+        *lock(&load.comparison.overdue).entry(ClientSet::of(client)).or_default() += 1;
+        Self(load, ClientSet::of(client))
+    }
+}
+
+impl Drop for Overdue {
+    fn drop(&mut self) {
+        lock(&self.0.comparison.overdue).entry(self.1).and_modify(|count| *count -= 1);
+    }
+}
+
+impl Comparison {
+    /// Returns the old program, or `None` if no watch is in progress.
+    #[must_use]
+    pub fn old(&self) -> Option<Arc<Backend>> {
+        lock(&self.old).clone()
+    }
+
+    /// Whether a watch is in progress.
+    #[must_use]
+    #[inline]
+    pub fn is_watched(&self) -> bool {
+        self.is_watched.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_old(&self, old: Option<Arc<Backend>>) {
+        self.is_watched.store(old.is_some(), Ordering::Relaxed);
+        *lock(&self.old) = old;
+    }
+
+    /// Counts a failed request of `client` that the old program did not get.
+    pub fn record_uncompared(&self, client: IpAddr) {
+        lock(&self.uncompared).add(client);
+    }
+
+    /// Counts a request that `client` has given up, unless clients had to wait for the old program too.
+    pub(super) fn record_abandoned(&self, client: IpAddr) {
+        if self.was_quick() {
+            self.record_uncompared(client);
+        }
+    }
+
+    fn was_quick(&self) -> bool {
+        self.old().is_some_and(|old| !old.load.responses.get().has_p99_above(QUICK))
+    }
+
+    /// Returns the number of further regressions if the clients of all [`Overdue`] requests gave up now.
+    #[must_use]
+    pub fn waiting(&self) -> u8 {
+        let (known, overdue) = (self.uncompared(), lock(&self.overdue).clone());
+        let clients = overdue.into_iter().flat_map(|(client, count)| (0..count.min(2)).map(move |_| client));
+        let all = clients.filter(|_| self.was_quick()).map(Uncompared::of).fold(known, Uncompared::and);
+        u8::try_from(all.regressions() - known.regressions()).unwrap_or(u8::MAX)
+    }
+
+    /// Returns the failed requests that the old program did not get.
+    #[must_use]
+    pub fn uncompared(&self) -> Uncompared {
+        *lock(&self.uncompared)
+    }
+
+    /// Counts a request that the new program has failed and the old one has served.
+    pub fn record_regression(&self) {
+        self.regressions.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,72 @@
+//! During `scrimp restart --watch`, the old program answers the requests that the new one fails.
+//!
+//! So visitors see no error of a bad release, and each failure has a comparison: see
+//! [`Comparison`](scrimp_model::backend::Comparison). Only GET and HEAD without a body are repeated, and only once.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use scrimp_model::backend::{Backend, Lease};
+use tokio::time::Instant;
+
+use crate::forward::attempt::{Attempt, AttemptError, FailedAttempt};
+use crate::forward::client::Client;
+use crate::http::page::Page;
+use crate::http::request::Request;
+
+impl Attempt<'_> {
+    /// Whether the backend's 5xx is dropped, because an old program gets the request.
+    #[cold]
+    pub(super) fn falls_back(&self) -> bool {
+        old_program(self.lease, self.request).is_some()
+    }
+
+    /// Records a response that is an error, or that an old program has sent in place of a new one.
+    #[cold]
+    pub(super) fn record_comparison(&self, status: u16, is_error: bool) {
+        let backend = self.lease.backend();
+        if status >= 500 {
+            self.client.list_failure(self.request, &backend.app, Some(backend), status);
+        } else if is_error {
+            backend.load.comparison.grpc_errors.fetch_add(1, Ordering::Relaxed);
+        }
+        match self.replaces {
+            Some(new) if !is_error => new.load.comparison.record_regression(),
+            Some(_) => {}
+            None => backend.load.comparison.record_uncompared(self.request.client),
+        }
+    }
+}
+
+fn old_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
+    let may_repeat = !request.has_fallen_back
+        && request.is_get_or_head()
+        && request.is_safe_to_repeat()
+        && !request.length.has_body();
+    lease.backend().load.comparison.old().filter(|_| may_repeat)
+}
+
+/// Returns the old program if it gets a request that the backend of `lease` has failed. Then counts the failure.
+#[cold]
+pub(super) fn begin(
+    client: &Client,
+    request: &mut Request,
+    lease: &Lease,
+    failed: &FailedAttempt,
+) -> Option<Arc<Backend>> {
+    let status = match failed.error {
+        AttemptError::ServerError(status) => status,
+        AttemptError::BackendTimeout => Page::GatewayTimeout.status(),
+        AttemptError::ConnectionLost | AttemptError::ConnectionFailed | AttemptError::InvalidResponse(_) => {
+            Page::BadGateway.status()
+        }
+        AttemptError::NotSent if failed.connect_error.is_some() => Page::BadGateway.status(),
+        _ => return None,
+    };
+    let (old, now) = (old_program(lease, request)?, Instant::now().into());
+    request.has_fallen_back = true;
+    lease.record_failure(now);
+    lease.record_outcome(request.client, true, now);
+    client.list_failure(request, &old.app, Some(lease.backend()), status);
+    Some(old)
+}

@@ -1,0 +1,133 @@
+//! The last failed requests of a balancer, for `scrimp errors` and the status page. This module does no I/O.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::net::IpAddr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use scrimp_model::backend::ClientSet;
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_sys::time::Time;
+use serde::{Deserialize, Serialize};
+
+/// The number of requests that are kept.
+const KEPT: usize = 100;
+/// The status of a request that its client has given up, as in nginx's log.
+pub const ABANDONED: u16 = 499;
+
+/// A request that got a status of 500 or more, or that its client has given up after 2 s.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedRequest {
+    /// When it failed.
+    pub at: Time,
+    /// Its application.
+    pub app: AppName,
+    /// Its method.
+    pub method: String,
+    /// Its host, without the port.
+    pub host: String,
+    /// Its path, without the query, and cut after 100 characters.
+    pub path: String,
+    /// The status of the backend or of the balancer, or [`ABANDONED`].
+    pub status: u16,
+    /// The node of the last backend that was tried, if there was one.
+    pub backend: Option<NodeName>,
+    /// How long it has waited for a backend and its response, in milliseconds.
+    pub duration_ms: u64,
+    /// Whether the old program got the request afterwards, during a watched deploy.
+    #[serde(default)]
+    pub is_repeated: bool,
+    /// The value of `X-Request-Id`.
+    pub id: String,
+}
+
+/// The last 100 failed requests. The application with the most makes room for a new one, at the cost of its client with
+/// the most. So neither an application nor a client can push out the others.
+#[derive(Debug, Default)]
+pub struct FailedRequests(Mutex<Table>);
+
+/// The requests of one client with their numbers, the oldest first. Never empty.
+type OfClient = VecDeque<(u64, FailedRequest)>;
+
+#[derive(Debug, Default)]
+struct Table {
+    apps: BTreeMap<AppName, BTreeMap<ClientSet, OfClient>>,
+    /// The number of requests that were ever added.
+    added: u64,
+}
+
+impl FailedRequests {
+    /// Adds a request of `client`.
+    pub fn add(&self, client: IpAddr, request: FailedRequest) {
+        let mut table = self.lock();
+        table.added += 1;
+        let number = table.added;
+        let clients = table.apps.entry(request.app.clone()).or_default();
+        clients.entry(ClientSet::of(client)).or_default().push_back((number, request));
+        if number > KEPT as u64 {
+            table.make_room();
+        }
+    }
+
+    /// Returns the requests, the oldest first.
+    #[must_use]
+    pub fn list(&self) -> Vec<FailedRequest> {
+        let mut all: Vec<_> = self.lock().apps.values().flat_map(BTreeMap::values).flatten().cloned().collect();
+        all.sort_by_key(|(number, _)| *number);
+        all.into_iter().map(|(_, request)| request).collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Table {
+    /// Removes one request. Among equals, the oldest one goes.
+    fn make_room(&mut self) -> Option<()> {
+        let oldest = |requests: &OfClient| Reverse(requests.front().map(|(number, _)| *number));
+        let clients = self.apps.values_mut().max_by_key(|clients| {
+            (clients.values().map(VecDeque::len).sum::<usize>(), clients.values().map(oldest).max())
+        })?;
+        clients.values_mut().max_by_key(|requests| (requests.len(), oldest(requests)))?.pop_front();
+        clients.retain(|_, requests| !requests.is_empty());
+        self.apps.retain(|_, clients| !clients.is_empty());
+        Some(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    fn add(all: &FailedRequests, app: &str, client: u8, id: &str) {
+        let [method, host, path, id] = ["GET", "a.example", "/", id].map(str::to_owned);
+        let (at, app) = (SystemTime::now().into(), app.parse().unwrap());
+        let request = FailedRequest {
+            at,
+            app,
+            method,
+            host,
+            path,
+            status: 500,
+            backend: None,
+            duration_ms: 1,
+            is_repeated: false,
+            id,
+        };
+        all.add([10, 0, 0, client].into(), request);
+    }
+
+    #[test]
+    fn neither_a_client_nor_an_application_pushes_out_the_others() {
+        let all = FailedRequests::default();
+        add(&all, "shop", 1, "customer");
+        (0..1000).for_each(|_| add(&all, "shop", 2, "crawler"));
+        (0..1000).for_each(|number| add(&all, "blog", (number % 250) as u8, &number.to_string()));
+        let ids: Vec<String> = all.list().into_iter().map(|request| request.id).collect();
+        assert_eq!((ids.len(), ids[0].as_str(), ids[99].as_str()), (100, "customer", "999"));
+        assert_eq!(ids.iter().filter(|id| *id == "crawler").count(), 49);
+    }
+}
