@@ -108,6 +108,8 @@ fn attack(mode: &[&str], path: &str) {
         assert_eq!(proxy.get("/").status(), 200);
         slowest = slowest.max(begin.elapsed());
         requests += 1;
+        // The proxy closes this test's own connection a moment after the response.
+        thread::sleep(Duration::from_millis(20));
         let (closed, accepted) = (counters.connections_closed.get(), counters.connections.get());
         if accepted >= requests + 1000 {
             let all_connected = *all_connected.get_or_insert_with(Instant::now);
@@ -122,7 +124,6 @@ fn attack(mode: &[&str], path: &str) {
             start.elapsed() < ARRIVAL_MAX + DEADLINE + MARGIN + PATIENCE,
             "slowhttptest has not attacked or not reported: {accepted} connections, {requests} of them from this test"
         );
-        thread::sleep(Duration::from_millis(20));
     }
     drop(child);
     let text = reading.join().unwrap();
