@@ -13,6 +13,7 @@ use support::frames::{self, END_HEADERS, END_STREAM};
 use support::nginx::Nginx;
 use support::node::{Cluster, Node, http_get};
 use support::recorder::Recorder;
+use support::tls::Authority;
 use support::{Message, Origin, PATIENCE, Site, eventually, promise, repository, require, short_or_full, until_within};
 
 use crate::program_site::ProgramSite;
@@ -276,6 +277,33 @@ fn fixed_port_is_tested_after_its_restart_also_in_maintenance() {
     site.backend.expect("restart", 1, &["GET / answers 500"]);
     site.install("");
     site.backend.expect("restart", 0, &["drained until `scrimp undrain`"]);
+}
+
+#[test]
+#[ignore = "needs Node.js"]
+fn smoke_test_speaks_tls_and_http2() {
+    let authority = Authority::new();
+    let files = authority.site("shop", &[HOST]).files;
+    let keys = format!("{{ cert: read({:?}), key: read({:?}) }}", files.chain, files.key);
+    for (protocol, server) in [
+        ("h2c", "require('http2').createServer(answer)".to_owned()),
+        ("h2", format!("require('http2').createSecureServer({keys}, answer)")),
+        ("https", format!("require('https').createServer({keys}, answer)")),
+    ] {
+        let cluster = Cluster::new();
+        let status = cluster.path("status");
+        fs::write(&status, "200").unwrap();
+        let script = format!(
+            "const read = require('fs').readFileSync, status = Number(read({status:?})); \
+             const answer = (_, response) => response.writeHead(status).end(); \
+             {server}.listen(process.env.PORT, '127.0.0.1')"
+        );
+        let (app, node) = (format!("web:auto/{protocol},domain={HOST}"), require::program("node"));
+        let backend = cluster.start("backend", "a", "", &["--app", &app, "--", node.to_str().unwrap(), "-e", &script]);
+        backend.wait_ready_backends("web", 1);
+        fs::write(&status, "503").unwrap();
+        backend.expect("restart", 1, &["GET / answers 503. The old program passes"]);
+    }
 }
 
 #[test]
