@@ -232,8 +232,10 @@ fn release_that_lets_patient_visitors_wait_is_taken_back() {
     let [machine] = shop(&site, [Framework::Express], "");
     machine.install("r2", "");
     let mut visitors = Vec::new();
-    let (status, text) = machine.watch(&site, "5s", || {
+    let (status, text) = machine.watch(&site, "6s", || {
         if visitors.is_empty() {
+            // The balancer lists the drain a moment before it sends requests to the new program.
+            assert_serves(&site, "r2");
             machine.install("r2", "hang");
             let head = format!("GET /cart HTTP/1.1\r\nhost: {HOST}\r\n\r\n");
             visitors.extend((1..=5).map(|client| site.send_from([127, 0, 0, client], &head)));
