@@ -201,6 +201,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) connect_error: Option<io::Error>,
     /// Whether a backend that serves `files` has answered with 404.
     pub(super) lacks_file: bool,
+    /// The old program that gets the request, after this attempt has dropped a 5xx.
+    pub(super) fallback: Option<Arc<Backend>>,
     /// The new program that has failed the request, if this attempt asks the old one.
     pub(super) replaces: Option<&'a Backend>,
 }
@@ -233,6 +235,7 @@ impl<'a> Attempt<'a> {
             connect_timeout,
             connect_error: None,
             lacks_file: false,
+            fallback: None,
             replaces: None,
         }
     }

@@ -15,10 +15,12 @@ use crate::http::page::Page;
 use crate::http::request::Request;
 
 impl Attempt<'_> {
-    /// Whether the backend's 5xx is dropped, because an old program gets the request.
+    /// Whether the backend's 5xx is dropped, because an old program gets the request. Keeps that program for [`begin`]:
+    /// the watch may end in between, and the client would then get neither response.
     #[cold]
-    pub(super) fn falls_back(&self) -> bool {
-        old_program(self.lease, self.request).is_some()
+    pub(super) fn falls_back(&mut self) -> bool {
+        self.fallback = old_program(self.lease, self.request);
+        self.fallback.is_some()
     }
 
     /// Records a response that is an error, or that an old program has sent in place of a new one.
@@ -47,12 +49,14 @@ fn old_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
 }
 
 /// Returns the old program if it gets a request that the backend of `lease` has failed. Then counts the failure.
+/// `chosen` is the program that [`Attempt::falls_back`] has kept.
 #[cold]
 pub(super) fn begin(
     client: &Client,
     request: &mut Request,
     lease: &Lease,
     failed: &FailedAttempt,
+    chosen: Option<Arc<Backend>>,
 ) -> Option<Arc<Backend>> {
     let status = match failed.error {
         AttemptError::ServerError(status) => status,
@@ -63,7 +67,7 @@ pub(super) fn begin(
         AttemptError::NotSent if failed.connect_error.is_some() => Page::BadGateway.status(),
         _ => return None,
     };
-    let (old, now) = (old_program(lease, request)?, Instant::now().into());
+    let (old, now) = (chosen.or_else(|| old_program(lease, request))?, Instant::now().into());
     request.has_fallen_back = true;
     lease.record_failure(now);
     lease.record_outcome(request.client, true, now);

@@ -145,13 +145,13 @@ pub(super) async fn until_answered<F: Downstream>(
             }
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),
             Err(error) => {
-                let connect_error = attempt.connect_error.take();
+                let (connect_error, chosen) = (attempt.connect_error.take(), attempt.fallback.take());
                 if let Some(new) = attempt.replaces.filter(|_| error == AttemptError::NotSent) {
                     new.load.comparison.record_uncompared(attempt.request.client);
                 }
                 drop(attempt);
                 let this = failed.insert(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
-                old = fallback::begin(client, request, &lease, this);
+                old = fallback::begin(client, request, &lease, this, chosen);
                 // The old program's attempt takes nothing from the retry budget.
                 let was_given = old.is_none() && !matches!(error, AttemptError::NotSent);
                 lacks_file |= error == AttemptError::FileNotFound;
