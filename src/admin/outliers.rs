@@ -12,6 +12,8 @@ use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 const BACKEND_ERRORS: Kind = Kind::new("backend-errors", Alerting::Shared("backend"));
 /// An application fails on most of its backends.
 const APP_ERRORS: Kind = Kind::new("app-errors", Alerting::Application);
+/// Maximum number of sites in the problem of one application.
+const SITES_MAX: usize = 4;
 
 /// Sets the problems of the backends and applications that answer with errors.
 pub(super) fn set_problems(board: &Board, pools: &Pools) {
@@ -29,8 +31,9 @@ pub(super) fn set_problems(board: &Board, pools: &Pools) {
         Some(Problem::new(&subject, text).with_remedy(remedy).alerts_as(format_args!("{app} of {node}")))
     });
     board.set(BACKEND_ERRORS, backends);
-    let apps = pools.findings.failing_apps.iter().map(|(app, reason)| {
-        Problem::new(app, format!("application {app} is failing: {reason}"))
+    let apps = pools.findings.failing_apps.iter().map(|(app, sites)| {
+        let reasons: Vec<&str> = sites.values().take(SITES_MAX).map(String::as_str).collect();
+        Problem::new(app, format!("application {app} is failing: {}", reasons.join("; ")))
             .with_remedy("read `scrimp errors` and its log, and check its last deploy and the services that it needs")
     });
     board.set(APP_ERRORS, apps);

@@ -9,7 +9,7 @@ use std::time::{Instant, SystemTime};
 use scrimp_model::app::{App, AppState, Clients, Transport};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp_model::name::{AppName, DomainPattern, Port};
+use scrimp_model::name::{AppName, DomainPattern};
 use scrimp_model::pass::Origin;
 use scrimp_model::pool::{AutoHttps, Path, Pool, Pools, Refused, Route, Unreachable};
 use scrimp_model::tunnel::LocalAddress;
@@ -183,7 +183,9 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         name: name.to_string(),
         protocol: protocol.to_string(),
         listen: listen.get(),
-        https: pools.as_ref().is_some_and(|pools| is_copied(pools, name, listen, domains)),
+        https: listen.get() == 80
+            && routes_of(pools.as_deref(), name, domains).any(|route| route.https == AutoHttps::Copy),
+        maintenance: routes_of(pools.as_deref(), name, domains).any(|route| route.pool.is_in_maintenance()),
         domains: domains.iter().map(ToString::to_string).collect(),
         domains_hidden: backend.is_some()
             && domains.is_empty()
@@ -196,11 +198,14 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
     AppsView { apps: apps.collect() }
 }
 
-/// Whether port 443 serves an application that claims port 80.
-fn is_copied(pools: &Pools, app: &AppName, listen: Port, domains: &[DomainPattern]) -> bool {
+/// Returns the routes of the application with these domains.
+fn routes_of<'a>(
+    pools: Option<&'a Pools>,
+    app: &'a AppName,
+    domains: &'a [DomainPattern],
+) -> impl Iterator<Item = &'a Route> {
     let is_for = |route: &Route| route.domain.as_ref().map_or(domains.is_empty(), |domain| domains.contains(domain));
-    let mut copies = pools.routes.iter().filter(|route| route.https == AutoHttps::Copy);
-    listen.get() == 80 && copies.any(|route| route.pool.app == *app && is_for(route))
+    pools.into_iter().flat_map(|pools| &pools.routes).filter(move |route| route.pool.app == *app && is_for(route))
 }
 
 /// The sources of the entries of `/v1/apps`.

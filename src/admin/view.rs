@@ -303,6 +303,9 @@ pub struct AppView {
     /// Whether balancers serve it on port 443 too, because they have a certificate for it.
     #[serde(default)]
     pub https: bool,
+    /// Whether this balancer answers for it with the maintenance page. Left out of the JSON if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub maintenance: bool,
     /// The hosts that it serves. Empty means any host, unless `domains_hidden` is set.
     pub domains: Vec<String>,
     /// Whether this node is a backend that does not offer it, and so does not learn its hosts. Left out of the JSON if not.

@@ -625,6 +625,7 @@ mod tests {
             protocol: "http".into(),
             listen: 80,
             https: false,
+            maintenance: false,
             domains: Vec::new(),
             path: "/".into(),
             more_paths: Vec::new(),
@@ -700,6 +701,7 @@ mod tests {
         let view = AppsView {
             apps: vec![AppView {
                 https: true,
+                maintenance: false,
                 domains: (0..30).map(|i| format!("d{i}.example.com")).collect(),
                 path: "/api".into(),
                 ..web(vec![backend("a", reason), backend("b", None), backend("c", reason), draining])

@@ -501,10 +501,7 @@ async fn get(
 
 /// Returns the value for the `Host` header. Many applications answer only requests for their own domains.
 fn host(app: &App, address: &LocalAddress) -> String {
-    app.check_host().unwrap_or_else(|| match address {
-        LocalAddress::Ip(address) => address.to_string(),
-        LocalAddress::Unix(_) => "localhost".to_owned(),
-    })
+    app.check_host().unwrap_or_else(|| address.host())
 }
 
 #[cfg(test)]

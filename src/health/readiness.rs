@@ -67,13 +67,14 @@ pub struct Facts<'a> {
     pub failover: Option<&'a FailoverFacts>,
 }
 
-/// Returns whether a route has a backend that is ready and answers this balancer. A route in maintenance needs none.
+/// Returns whether a route has a backend that is ready and answers this balancer, or all routes are in maintenance.
 #[must_use]
 pub fn reaches_backend(pools: &Pools) -> bool {
-    pools.routes.iter().any(|route| is_reached(&route.pool, pools))
+    let mut in_service = pools.routes.iter().filter(|route| route.pool.drained_since.is_none()).peekable();
+    !pools.routes.is_empty() && (in_service.peek().is_none() || in_service.any(|route| is_reached(&route.pool, pools)))
 }
 
-/// Returns a digest for each application that has such a backend, or `None` if there are more than 512.
+/// Returns a digest for each application that has such a backend or is in maintenance, or `None` if there are more than 512.
 #[must_use]
 pub fn reached_apps(pools: &Pools) -> Option<BTreeSet<u32>> {
     let reached = pools.routes.iter().map(|route| &route.pool).filter(|pool| is_reached(pool, pools));
@@ -606,5 +607,15 @@ pub(crate) mod tests {
             reaches_backend(&Pools::default().next(&roster, &PoolInputs::default(), at(0)))
         };
         assert!(reaches(Reach::Answers) && !reaches(Reach::Silent) && !reaches_backend(&Pools::default()));
+    }
+
+    #[test]
+    fn maintenance_hides_no_other_application_without_a_backend() {
+        let reaches = |routes: &str| {
+            reaches_backend(&Pools::with_known_routes(routes, (Instant::now(), std::time::SystemTime::now())))
+        };
+        let wiki = "80 * / wiki unlimited - web-1 maintenance";
+        assert!(reaches(wiki));
+        assert!(!reaches(&format!("{wiki}\n81 * / shop unlimited - web-2")));
     }
 }

@@ -49,7 +49,7 @@ impl Destination<'_> {
         let address = match self {
             Self::Backend(address, endpoint, _) => endpoint.shown_address(address),
             Self::Local(LocalAddress::Ip(address)) => *address,
-            Self::Local(LocalAddress::Unix(_)) => return ("localhost".to_owned(), "localhost".to_owned()),
+            Self::Local(socket) => return (socket.host(), socket.host()),
         };
         (address.to_string(), address.ip().to_string())
     }

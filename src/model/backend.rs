@@ -251,7 +251,7 @@ impl Load {
     }
 
     /// Returns the number of requests that were a reason for a smoke test.
-    pub(crate) fn troubles(&self) -> u64 {
+    pub(crate) fn failed_or_abandoned(&self) -> u64 {
         self.errors.load(Ordering::Relaxed) + self.abandoned.load(Ordering::Relaxed)
     }
 

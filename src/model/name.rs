@@ -65,11 +65,14 @@ macro_rules! checked_word {
     };
 }
 
+/// Maximum length of an [`AppName`]: that of a DNS label.
+pub const APP_NAME_BYTES_MAX: usize = 63;
+
 checked_word!(
     /// The name of an application: `[a-z0-9-]{1,63}`.
     AppName,
     "application name",
-    |text| (1..=63).contains(&text.len())
+    |text| (1..=APP_NAME_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-'),
     "use 1 to 63 of a-z, 0-9 and -"
 );

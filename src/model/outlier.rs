@@ -59,8 +59,9 @@ const ALL_FAIL_SHARE: f64 = 0.9;
 pub struct Findings {
     /// The backends that fail requests which the others serve.
     pub outliers: BTreeMap<EndpointKey, Outlier>,
-    /// The applications that fail on most backends, each with the evidence as a clause.
-    pub failing_apps: BTreeMap<AppName, String>,
+    /// The applications that fail on most backends, with the evidence as a clause for each site of that name. The key of a
+    /// site is the host of its smoke test.
+    pub failing_apps: BTreeMap<AppName, BTreeMap<Option<String>, String>>,
     /// The comparisons and trials in progress.
     pub experiments: BTreeMap<EndpointKey, Arc<Experiment>>,
 }
@@ -104,14 +105,18 @@ impl Detector {
         let mut findings = self.smoke_tests.findings(pools);
         self.collect(pools, &findings, now);
         for ((name, _), app) in &mut self.apps {
-            app.judge(&mut self.random, now);
+            let endpoint = app.backends.keys().find_map(|address| pools.endpoints.get(&(name.clone(), *address)));
+            let smoke_test = endpoint.and_then(|endpoint| endpoint.smoke_test.as_ref());
+            app.judge(&mut self.random, smoke_test.is_some(), now);
             for (address, record) in &app.backends {
                 let key = || (name.clone(), *address);
                 findings.outliers.extend(record.outlier().map(|outlier| (key(), outlier.clone())));
                 findings.experiments.extend(record.experiment().map(|experiment| (key(), Arc::clone(experiment))));
             }
             if let Some(percent) = app.alarm.percent() {
-                findings.failing_apps.insert(name.clone(), format!("{percent} % of its requests got 5xx"));
+                let host = smoke_test.and_then(|test| test.host.clone());
+                let reason = format!("{percent} % of its requests{} got 5xx", for_site(host.as_deref()));
+                findings.failing_apps.entry(name.clone()).or_default().insert(host, reason);
             }
         }
         findings
@@ -152,8 +157,13 @@ fn is_judged(Endpoint { protocol, condition, .. }: &Endpoint) -> bool {
         && condition.health() == BackendHealth::Healthy
 }
 
+/// Returns the words that name a site in a reason, with a space before them.
+fn for_site(host: Option<&str>) -> String {
+    host.map(|host| format!(" for {host}")).unwrap_or_default()
+}
+
 impl AppRecords {
-    fn judge(&mut self, random: &mut fastrand::Rng, now: Instant) {
+    fn judge(&mut self, random: &mut fastrand::Rng, has_smoke_test: bool, now: Instant) {
         let usual = self.usual().fold(Outcomes::default(), |sum, record| sum + record.window.sum());
         let all_fail = usual.counts.error_share() >= ALL_FAIL_SHARE && window::affects_most_clients(&usual);
         let usual_count = self.usual().count();
@@ -169,7 +179,7 @@ impl AppRecords {
             record.advance(&usual, random, now);
         }
         let usual = self.backends.values().filter(|record| record.outlier().is_none());
-        self.alarm.update(usual.map(|record| &record.window), now);
+        self.alarm.update(usual.map(|record| &record.window), has_smoke_test, now);
     }
 
     /// Returns the backends that are no outliers.

@@ -72,12 +72,12 @@ impl App {
     }
 
     fn smoke_page(&self, path: &str) -> SmokePage {
-        let bare = without_query(path);
-        let prefixes = self.paths.iter().filter(|prefix| self.settings.strip_path && prefix.covers(bare));
-        let stripped = prefixes.map(|prefix| prefix.as_str().trim_end_matches('/').len()).max().unwrap_or(0);
-        let rest = path.get(stripped..).unwrap_or_default();
-        let target = if rest.starts_with('/') { rest.to_owned() } else { format!("/{rest}") };
-        let mut rules = self.settings.rules_for(bare).into_iter().chain([&self.settings.root]);
+        let request = RequestPath::read(path);
+        let rests = self.paths.iter().filter(|_| self.settings.strip_path).filter_map(|prefix| request.rest(prefix));
+        let rest = rests.min_by_key(|rest| rest.len()).unwrap_or_else(|| request.written());
+        let query = path.strip_prefix(request.written()).unwrap_or_default();
+        let target = format!("/{}{query}", rest.strip_prefix('/').unwrap_or(rest));
+        let mut rules = self.settings.rules_for(request.written()).into_iter().chain([&self.settings.root]);
         let timeout = rules.find_map(|rule| rule.response_timeout_ms).map(|ms| Duration::from_millis(ms.get().into()));
         SmokePage { path: path.to_owned(), target, timeout: timeout.unwrap_or(TIMEOUT) }
     }
@@ -103,18 +103,11 @@ impl App {
             return vec![format!("{} paths are more than {SMOKE_PATHS_MAX}: keep the important ones", paths.len())];
         }
         let is_inside = |path: &str| !path.is_empty() && self.paths.iter().any(|own| own.covers(path));
-        let is_outside = |path: &&SmokePath| {
-            let path = RequestPath::read(path.as_str());
-            !is_inside(path.written()) || !is_inside(path.resolved())
-        };
-        let message = |path: &SmokePath| {
-            let (path, own) = (without_query(path.as_str()), self.paths_text());
+        let is_outside = |path: &RequestPath| !is_inside(path.written()) || !is_inside(path.resolved());
+        let message = |path: RequestPath| {
+            let (path, own) = (path.written(), self.paths_text());
             format!("{path} is malformed, or outside the application's path {own}: write the client's whole path")
         };
-        paths.iter().filter(is_outside).map(message).collect()
+        paths.iter().map(|path| RequestPath::read(path.as_str())).filter(is_outside).map(message).collect()
     }
-}
-
-fn without_query(path: &str) -> &str {
-    path.split_once('?').map_or(path, |(path, _)| path)
 }

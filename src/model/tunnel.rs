@@ -55,6 +55,17 @@ pub enum LocalAddress {
     Unix(PathBuf),
 }
 
+impl LocalAddress {
+    /// Returns the `Host` header of a request to this address, for an application without domains.
+    #[must_use]
+    pub fn host(&self) -> String {
+        match self {
+            Self::Ip(address) => address.to_string(),
+            Self::Unix(_) => "localhost".to_owned(),
+        }
+    }
+}
+
 impl fmt::Display for LocalAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -171,13 +171,13 @@ impl ProgramSupervisor {
 
     fn start_program(&mut self) -> Result<(), CommandError> {
         self.set_program(self.starter()?.start(&variables(&self.apps()), false)?);
-        self.label(&self.apps(), false);
+        self.offer_release(&self.apps(), false);
         Ok(())
     }
 
     /// Offers the release of a program that was just started with `apps`, and returns it. `is_next` is as for
     /// [`Starter::start`]. Beside ports `auto`, a fixed port may belong to another program.
-    fn label(&self, apps: &[AppConfig], is_next: bool) -> Option<Release> {
+    fn offer_release(&self, apps: &[AppConfig], is_next: bool) -> Option<Release> {
         let directory = self.starter.as_ref().and_then(|starter| starter.config(is_next)?.directory.as_ref());
         let release = directory.and_then(|path| path.canonicalize().ok()?.file_name()?.to_str()?.parse().ok());
         let has_auto = apps.iter().any(|app| app.has_auto_port && app.files.is_none());

@@ -107,7 +107,7 @@ function readApp(routes, sites, context) {
     releases: [...new Set(present(backends.map((backend) => backend.settings?.release)))],
     problems: context.overview.problem_details.filter(isNamed),
     errors: context.overview.errors.filter(({ app, host }) => app === name && (isOnly || serves(host))).toReversed(),
-    isInMaintenance: context.overview.maintenance.includes(name),
+    isInMaintenance: routes.every((route) => route.maintenance),
     routes: routes.map((route) => ({ ...route, usesTls: usesTls(route, context.overview.certificates) })),
     backends,
     isHttp,

@@ -1,7 +1,8 @@
 //! Decides whether an application fails as a whole: on more than half of its backends.
 //!
 //! No experiment can tell a broken application from a client that asks only for a broken page. The other clients can: the
-//! errors must affect most of them. If only one or two clients get errors, the smoke test decides.
+//! errors must affect most of them. If only one or two clients get errors, the smoke test decides. Without one,
+//! they are enough.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +15,7 @@ const ERRORS_MIN: u64 = 5;
 const SHARE_MIN: f64 = 0.2;
 /// A backend needs this number of recent responses to count as working or as failing.
 const BACKEND_RESPONSES: u64 = 3;
-/// A failing application has errors for at least this number of clients.
+/// A failing application with a smoke test has errors for at least this number of clients.
 const CLIENTS_MIN: u32 = 3;
 /// Time for which an application must fail. A comparison has then shown whether another backend works.
 const RAISE_DELAY: Duration = Duration::from_secs(2);
@@ -39,7 +40,12 @@ impl Alarm {
     }
 
     /// Judges the recent responses of all backends that are no outliers.
-    pub(super) fn update<'a>(&mut self, backends: impl Iterator<Item = &'a Window> + Clone, now: Instant) {
+    pub(super) fn update<'a>(
+        &mut self,
+        backends: impl Iterator<Item = &'a Window> + Clone,
+        has_smoke_test: bool,
+        now: Instant,
+    ) {
         let all = backends.clone().fold(Outcomes::default(), |sum, window| sum + window.sum());
         let share = all.counts.error_share();
         let fails = all.counts.errors >= ERRORS_MIN
@@ -47,7 +53,7 @@ impl Alarm {
             && affects_most_clients(&all)
             && !half_of_them_work(backends.map(|window| window.sum().counts), share);
         self.failed = if fails { self.failed | all.failed } else { ClientSet::default() };
-        let is_failing = self.failed.count() >= CLIENTS_MIN;
+        let is_failing = self.failed.count() >= if has_smoke_test { CLIENTS_MIN } else { 1 };
         if is_failing == self.percent.is_some() {
             self.contradicted_since = None;
         } else if now

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{Findings, Outlier};
+use super::{Findings, Outlier, for_site};
 use crate::app::AppState;
 use crate::backend::{BackendHealth, Load};
 use crate::name::NodeName;
@@ -30,8 +30,8 @@ pub struct SmokeTests(BTreeMap<EndpointKey, Tested>);
 struct Tested {
     load: Arc<Load>,
     node: NodeName,
-    /// [`Load::troubles`] when the last test began.
-    troubles: u64,
+    /// [`Load::failed_or_abandoned`] when the last test began.
+    failed_or_abandoned: u64,
     /// When the last test began.
     started: Option<Instant>,
     is_running: bool,
@@ -52,7 +52,7 @@ struct Failing {
 impl Tested {
     fn new(endpoint: &Endpoint, started: Option<Instant>, failing: Option<Failing>) -> Self {
         let (load, node) = (Arc::clone(&endpoint.load), endpoint.node_name.clone());
-        Self { load, node, troubles: 0, started, is_running: false, passed: None, failing }
+        Self { load, node, failed_or_abandoned: 0, started, is_running: false, passed: None, failing }
     }
 
     fn finding(&self) -> Option<&Failing> {
@@ -67,7 +67,7 @@ impl SmokeTests {
         let failures: Vec<(&EndpointKey, Instant)> = self
             .0
             .iter()
-            .filter(|(key, _)| is_ready(pools, key))
+            .filter(|(key, _)| is_serving(pools, key))
             .filter_map(|(key, tested)| Some((key, tested.failing.as_ref()?.since)))
             .collect();
         let is_due = |key: &EndpointKey, tested: &Tested| {
@@ -79,7 +79,7 @@ impl SmokeTests {
                 && tested.started.is_none_or(|started| now >= started + PAUSE)
                 && pools.endpoints.get(key).is_some_and(can_be_tested)
                 && (tested.failing.is_some()
-                    || tested.troubles != tested.load.troubles()
+                    || tested.failed_or_abandoned != tested.load.failed_or_abandoned()
                     || failures.iter().any(is_asked))
         };
         let due = self.0.iter().filter(|(key, tested)| is_due(key, tested));
@@ -93,7 +93,8 @@ impl SmokeTests {
             let has_room = running.len() < RUNNING_MAX && at_node < RUNNING_AT_NODE_MAX;
             if has_room {
                 running.push(tested.node.clone());
-                (tested.started, tested.is_running, tested.troubles) = (Some(now), true, tested.load.troubles());
+                (tested.started, tested.is_running, tested.failed_or_abandoned) =
+                    (Some(now), true, tested.load.failed_or_abandoned());
             }
             has_room
         };
@@ -112,8 +113,9 @@ impl SmokeTests {
                 continue;
             };
             if !is_ready || !Arc::ptr_eq(&tested.load, &endpoint.load) {
-                let troubles = if is_ready { 0 } else { endpoint.load.troubles() };
-                *tested = Tested { troubles, ..Tested::new(endpoint, tested.started, tested.failing.take()) };
+                let failed_or_abandoned = if is_ready { 0 } else { endpoint.load.failed_or_abandoned() };
+                *tested =
+                    Tested { failed_or_abandoned, ..Tested::new(endpoint, tested.started, tested.failing.take()) };
             }
         }
         self.0.retain(|key, _| pools.endpoints.get(key).is_some_and(|endpoint| endpoint.smoke_test.is_some()));
@@ -141,7 +143,7 @@ impl SmokeTests {
     /// Returns the backends that fail while another one passes, and the applications of which none passes.
     pub(super) fn findings(&self, pools: &Pools) -> Findings {
         let mut findings = Findings::default();
-        for (key, tested) in self.0.iter().filter(|(key, _)| is_ready(pools, key)) {
+        for (key, tested) in self.0.iter().filter(|(key, _)| is_serving(pools, key)) {
             let (Some(failing), Some(endpoint)) = (tested.finding(), pools.endpoints.get(key)) else { continue };
             let is_peer = |other: &EndpointKey| {
                 are_peers(pools, key, other) && pools.endpoints.get(other).is_some_and(can_be_tested)
@@ -149,20 +151,20 @@ impl SmokeTests {
             let peers = || self.0.iter().filter(|(other, _)| is_peer(other)).map(|(_, peer)| peer);
             let since = Some(failing.since);
             let has_no_result = |peer: &Tested| peer.failing.is_none() && (peer.is_running || peer.started < since);
-            let host = endpoint.smoke_test.as_ref().and_then(|test| test.host.as_ref());
-            let site = host.map(|host| format!(" for {host}")).unwrap_or_default();
-            let reason = format!("its smoke test{site} fails: {}", failing.last);
+            let host = endpoint.smoke_test.as_ref().and_then(|test| test.host.clone());
+            let reason = format!("its smoke test{} fails: {}", for_site(host.as_deref()), failing.last);
             if peers().any(|peer| peer.passed >= since && peer.finding().is_none()) {
                 findings.outliers.insert(key.clone(), Outlier { since: failing.since, reason });
             } else if !peers().any(has_no_result) {
-                findings.failing_apps.entry(key.0.clone()).or_insert(reason);
+                findings.failing_apps.entry(key.0.clone()).or_default().entry(host).or_insert(reason);
             }
         }
         findings
     }
 }
 
-fn is_ready(pools: &Pools, key: &EndpointKey) -> bool {
+/// Whether an endpoint is ready, and not down.
+fn is_serving(pools: &Pools, key: &EndpointKey) -> bool {
     let is_up = |endpoint: &Endpoint| endpoint.condition.health() != BackendHealth::Down;
     pools.endpoints.get(key).is_some_and(|one| one.condition.app_state == AppState::Ready && is_up(one))
 }

@@ -221,9 +221,10 @@ impl<'a> Assignment<'a> {
         let was_drained = own.and_then(|own| own.pool.drained_since);
         let is_drained = claim.offered.iter().all(|settings| settings.stays_drained);
         // The stop of the last backend that serves begins no maintenance, although only drained ones are left.
-        let has_lost = is_drained && was_drained.is_none() && own.is_some_and(|own| !own.nodes.is_subset(&claim.names));
-        claim.drained_since = (is_drained && !has_lost).then(|| was_drained.unwrap_or(now));
-        let nodes = match own.filter(|_| claim.names.is_empty() || has_lost) {
+        let is_outage =
+            is_drained && was_drained.is_none() && own.is_some_and(|own| !own.nodes.is_subset(&claim.names));
+        claim.drained_since = (is_drained && !is_outage).then(|| was_drained.unwrap_or(now));
+        let nodes = match own.filter(|_| claim.names.is_empty() || is_outage) {
             Some(last) => Arc::clone(&last.nodes),
             None => Arc::new(claim.names.clone()),
         };

@@ -7,7 +7,7 @@ use scrimp_config::AppConfig;
 use scrimp_health::smoke::{self, Destination};
 use scrimp_model::app::AppState;
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, Takeover};
-use scrimp_model::name::{Port, Release};
+use scrimp_model::name::{APP_NAME_BYTES_MAX, Port, Release};
 use scrimp_model::smoke::{SmokeFailure, SmokeTest};
 use scrimp_model::tunnel::LocalAddress;
 use scrimp_report::events::EventLog;
@@ -17,7 +17,8 @@ use scrimp_sys::watch::Watched as _;
 use super::{Offering, has};
 
 impl Offering {
-    /// Asks the balancers to compare the two programs of these applications, until [`Offering::end_deploy`].
+    /// Asks the balancers to compare the two programs of these applications. An empty list ends that, and so does
+    /// [`Offering::end_deploy`].
     pub async fn watch_traffic(&self, watched: Vec<Takeover>) {
         self.deploys.send_modify(|deploys| deploys.watched = watched);
         self.gossip.set_deploys(self.deploys.get()).await;
@@ -53,7 +54,7 @@ impl Offering {
         deploy.apps.truncate(DEPLOY_APPS_MAX);
         // The record of this node must fit into a datagram, also with the longest names.
         let name_bytes: usize = deploy.apps.iter().map(|app| app.as_str().len()).sum();
-        deploy.release.take_if(|_| name_bytes > (DEPLOY_APPS_MAX - 1) * 63);
+        deploy.release.take_if(|_| name_bytes > (DEPLOY_APPS_MAX - 1) * APP_NAME_BYTES_MAX);
         deploy.number = self.deploys.get().last.map_or(1, |last| last.number.wrapping_add(1));
         if let Some(name) = self.gossip.roster.get().this_node().and_then(|me| me.name.as_ref()) {
             changes::deploys::log(name, &deploy, details, events);

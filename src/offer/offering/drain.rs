@@ -61,6 +61,11 @@ impl Offering {
     pub(super) async fn apply(&self, request: &BackendRequest) -> Result<String, BackendError> {
         let (names, limit) = (&request.apps[..], request.limit);
         self.check_names(names)?;
+        let is_balancer = self.gossip.roster.get().this_node().is_some_and(|me| me.role == Some(Role::Balancer));
+        if is_balancer && !self.has_apps() && matches!(request.action, BackendAction::Pause | BackendAction::Drain) {
+            let text = "this balancer offers no application of its own machine: there is nothing to drain";
+            return Err(BackendError::Failed(text.to_owned()));
+        }
         let state = match request.action {
             BackendAction::Pause => return self.drain(names, AppState::Pausing, limit).await,
             BackendAction::Resume | BackendAction::Restart => {
@@ -74,10 +79,10 @@ impl Offering {
             Some(goal) => self.drain(names, goal, limit).await?,
             None => self.undrain(names, limit).await.map_err(BackendError::Deadline)?,
         };
-        Ok(saved
-            .err()
-            .into_iter()
-            .fold(text, |text, error| format!("{text}\nwarning: the next start forgets this: {error}")))
+        Ok(match saved {
+            Ok(()) => text,
+            Err(error) => format!("{text}\nwarning: the next start forgets this: {error}"),
+        })
     }
 
     /// Continues the drains in `file`, and saves later ones there. Call it before the first offer.
@@ -122,15 +127,9 @@ impl Offering {
     /// their state then: `Draining` or `Pausing`. Balancers that are down are ignored.
     ///
     /// # Errors
-    /// If there is no application, or if the drain is taken back. If it takes longer than `limit`, the text names the
+    /// If the drain is taken back. If it takes longer than `limit`, the text names the
     /// balancers that still use the applications. These stay drained.
     pub async fn drain(&self, names: &[AppName], goal: AppState, limit: Duration) -> Result<String, BackendError> {
-        let is_balancer = self.gossip.roster.get().this_node().is_some_and(|me| me.role == Some(Role::Balancer));
-        if is_balancer && !self.has_apps() {
-            self.lasting.send_replace(Overrides::default());
-            let text = "this balancer offers no application of its own machine: there is nothing to drain";
-            return Err(BackendError::Failed(text.to_owned()));
-        }
         info!("draining: the balancers have {limit:?} to finish open requests");
         // Applications that are drained already must not serve again.
         let in_use: Vec<AppName> =

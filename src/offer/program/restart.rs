@@ -1,8 +1,9 @@
 //! `scrimp restart`: replaces the program of a backend without downtime.
 //!
 //! A new program starts beside the old one if they can have different ports. When it passes its health checks and
-//! smoke tests, the balancers get its ports, and its trial begins. If it fails in that time, the old program takes over again. Otherwise
-//! the old one ends when its last request has ended. With `--watch`, the trial also judges the responses.
+//! smoke tests, the balancers get its ports, and its trial begins. If it fails in that time, the old program takes
+//! over again. Otherwise the old one ends when its last request has ended. With `--watch`, the trial also judges the
+//! responses.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -59,18 +60,18 @@ struct Restart {
 
 impl Restart {
     /// Returns the message about a new program that stays, and notes how well it was checked.
-    fn success(&mut self, pid: u32, seen: Option<Seen>, apps: &[AppConfig]) -> String {
+    fn success(&mut self, pid: u32, watched: Option<WatchResult>, apps: &[AppConfig]) -> String {
         let has_passed = self.remarks.is_empty() && apps.iter().any(|app| app.app.smoke_test().is_some());
         let check = if has_passed { OnlyCheck::SmokeTest } else { OnlyCheck::HealthCheck };
-        self.only_check = seen.as_ref().is_some_and(|seen| !seen.has_evidence).then_some(check);
+        self.only_check = watched.as_ref().is_some_and(|watched| !watched.has_evidence).then_some(check);
         let check = self.only_check.map(|check| format!(", {}", check.as_str())).unwrap_or_default();
-        let notes = seen.map(|seen| seen.text).into_iter().chain(self.remarks.drain(..));
+        let notes = watched.map(|watched| watched.text).into_iter().chain(self.remarks.drain(..));
         notes.fold(format!("restarted: process {pid} serves now{check}"), |text, note| format!("{text}; {note}"))
     }
 }
 
 /// The result of a watch that the new program has passed.
-struct Seen {
+struct WatchResult {
     /// The figures.
     text: String,
     has_evidence: bool,
@@ -222,7 +223,7 @@ impl ProgramSupervisor {
             old.kill_rest();
         }
         let mut ending = match (verdict, self.obstacle_to_rollback(&old_apps)) {
-            (Ok(seen), _) => Ending::of(Ok(restart.success(new_pid, seen, &new_apps))),
+            (Ok(watched), _) => Ending::of(Ok(restart.success(new_pid, watched, &new_apps))),
             (Err(reason), None) => return self.roll_back(&old_apps, restart.limit, &reason).await,
             (Err(reason), Some(obstacle)) => Ending::of(Err(format!("{reason}. There is no rollback: {obstacle}"))),
         };
@@ -264,7 +265,7 @@ impl ProgramSupervisor {
         watch: Option<Duration>,
         new_apps: &[AppConfig],
         cut_off: &[NodeName],
-    ) -> Result<Option<Seen>, String> {
+    ) -> Result<Option<WatchResult>, String> {
         let length = watch.unwrap_or(TRIAL);
         let goes_on = "The trial goes on if this command is interrupted";
         show(&self.report, &format!("the new program gets the requests, and is on trial for {length:?}. {goes_on}"));
@@ -319,7 +320,7 @@ impl ProgramSupervisor {
         let (name, pid) = (self.new_name(), program.id().unwrap_or_default());
         info!("restart: a new {name} is starting as process {pid}");
         show(&self.report, &format!("waiting up to {:?} for the new {name} (process {pid}) to answer", restart.limit));
-        (restart.output, restart.release) = (Some(program.output().clone()), self.label(apps, true));
+        (restart.output, restart.release) = (Some(program.output().clone()), self.offer_release(apps, true));
         Ok(program)
     }
 
@@ -419,7 +420,7 @@ async fn watch_responses(
     report: &watch::Sender<ProgramReport>,
     apps: &[AppConfig],
     length: Duration,
-) -> Result<Seen, String> {
+) -> Result<WatchResult, String> {
     let mut watch = Watch::new(apps.iter().map(|app| app.app.clone()));
     let (began, step) = (Instant::now(), (length / PROGRESS_STEPS).max(Duration::from_secs(1)));
     let mut next_progress = step;
@@ -429,7 +430,7 @@ async fn watch_responses(
         }
         let elapsed = began.elapsed();
         if elapsed >= length {
-            return watch.finish().map(|text| Seen { text, has_evidence: watch.has_evidence() });
+            return watch.finish().map(|text| WatchResult { text, has_evidence: watch.has_evidence() });
         }
         if elapsed >= next_progress {
             show(report, &format!("watched for {} s of {length:?}: {}", elapsed.as_secs(), watch.progress()));

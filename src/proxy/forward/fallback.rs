@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, FailedAttempt};
 use crate::forward::client::Client;
+use crate::forward::retry::may_fail;
 use crate::http::page::Page;
 use crate::http::request::Request;
 
@@ -34,8 +35,9 @@ impl Attempt<'_> {
         }
         match self.replaces {
             Some(new) if !is_error => new.load.comparison.record_regression(),
-            Some(_) => {}
-            None => backend.load.comparison.record_uncompared(self.request.client),
+            // A request counts once, also if the new program gets it again.
+            _ if self.request.has_fallen_back => {}
+            _ => backend.load.comparison.record_uncompared(self.request.client),
         }
     }
 }
@@ -60,6 +62,7 @@ pub(super) fn begin(
 ) -> Option<Arc<Backend>> {
     let status = match failed.error {
         AttemptError::ServerError(status) => status,
+        _ if may_fail(lease, request) => return None,
         AttemptError::BackendTimeout => Page::GatewayTimeout.status(),
         AttemptError::ConnectionLost | AttemptError::ConnectionFailed | AttemptError::InvalidResponse(_) => {
             Page::BadGateway.status()
@@ -70,6 +73,10 @@ pub(super) fn begin(
     let (old, now) = (chosen.or_else(|| old_program(lease, request))?, Instant::now().into());
     request.has_fallen_back = true;
     lease.record_failure(now);
+    if matches!(failed.error, AttemptError::ServerError(_)) {
+        // The program speaks its protocol, although nobody gets this response.
+        lease.backend().load.record_success(now);
+    }
     lease.record_outcome(request.client, true, now);
     client.list_failure(request, &old.app, Some(lease.backend()), status);
     Some(old)

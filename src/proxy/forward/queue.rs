@@ -36,7 +36,7 @@ pub(crate) struct Hold {
 
 /// Why a request is not held any longer.
 pub(crate) enum HoldEnd {
-    /// A backend may be able to take it.
+    /// A backend may be able to take it, or a maintenance has begun.
     TryAgain,
     TimedOut,
     ClientGone,
@@ -91,7 +91,7 @@ impl Hold {
             let now = Instant::now().into();
             let pool = route::current_pool(client, request);
             let may_take = |backend: &Arc<Backend>| backend.has_room() && backend.load.may_connect(now);
-            if pool.is_some_and(|pool| pool.all_backends().any(may_take)) {
+            if pool.is_some_and(|pool| pool.is_in_maintenance() || pool.all_backends().any(may_take)) {
                 return HoldEnd::TryAgain;
             }
         }

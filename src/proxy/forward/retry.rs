@@ -83,11 +83,14 @@ pub(super) async fn until_answered<F: Downstream>(
                 match Box::pin(hold.wait(client, request, downstream)).await {
                     HoldEnd::TryAgain => attempts.begin_again(),
                     HoldEnd::TimedOut => break Page::NoBackend,
-                    HoldEnd::ClientGone => return Ok(Outcome::ClientGone),
+                    HoldEnd::ClientGone => {
+                        record_client_gone(client, request, None);
+                        return Ok(Outcome::ClientGone);
+                    }
                 }
                 continue;
             }
-            Err(page) if attempts.is_empty() => break page,
+            Err(page) if attempts.is_empty() || page == Page::Maintenance => break page,
             // The route was removed in the meantime.
             Err(_) => break Page::BadGateway,
         };
@@ -140,7 +143,7 @@ pub(super) async fn until_answered<F: Downstream>(
             }
             Err(AttemptError::ClientGone) => {
                 drop(attempt);
-                record_client_gone(client, request, &lease);
+                record_client_gone(client, request, Some(&lease).filter(|_| hold.is_none() && attempts.is_empty()));
                 return Ok(Outcome::ClientGone);
             }
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),
@@ -202,11 +205,17 @@ fn pick(
 }
 
 /// Counts a request whose client has left before the response, if it has waited long. A stream may be silent for long.
+/// `lease` is the backend at which it has spent all that time, if there is one.
 #[cold]
-fn record_client_gone(client: &Client, request: &Request, lease: &Lease) {
-    if request.waited() >= GIVE_UP && !request.is_streamed && !request.awaits_stream() {
+fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>) {
+    if request.waited() < GIVE_UP || request.is_streamed || request.awaits_stream() {
+        return;
+    }
+    if let Some(lease) = lease {
         lease.record_abandoned(request.client);
         client.list_failure(request, &lease.backend().app, Some(lease.backend()), ABANDONED);
+    } else if let Some(pool) = route::current_pool(client, request) {
+        client.list_failure(request, &pool.app, None, ABANDONED);
     }
 }
 
@@ -224,11 +233,15 @@ pub(super) fn take(error: AttemptError, lease: &Lease, request: &Request) -> boo
     is_allowed && lease.backend().load.app().take_retry(Instant::now().into())
 }
 
+/// Whether a failure says nothing about the backend. An `h2c` or `h2` backend need not speak HTTP/1.1. Otherwise any client
+/// could get it suspected with upgrades.
+pub(super) fn may_fail(lease: &Lease, request: &Request) -> bool {
+    request.is_upgrade() && lease.backend().protocol.is_http2()
+}
+
 /// Handles a failed attempt. Returns the page for the client if no other backend may be tried.
 fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &Request) -> Result<(), Page> {
-    // An `h2c` or `h2` backend need not speak HTTP/1.1. Otherwise any client could get it suspected with upgrades.
-    let may_fail = request.is_upgrade() && lease.backend().protocol.is_http2();
-    let is_failure = !may_fail
+    let is_failure = !may_fail(lease, request)
         && matches!(
             error,
             AttemptError::ConnectionLost
@@ -263,7 +276,9 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
     };
     if is_failure && result.is_err() {
         lease.record_outcome(request.client, true, Instant::now().into());
-        lease.backend().load.comparison.record_uncompared(request.client);
+        if !request.has_fallen_back {
+            lease.backend().load.comparison.record_uncompared(request.client);
+        }
     }
     result
 }

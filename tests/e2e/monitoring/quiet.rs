@@ -87,7 +87,9 @@ fn gunicorn() -> PathBuf {
 /// Makes `release` the current one of a machine. `fault` is as in `quiet_shop.py`.
 fn install(directory: &std::path::Path, release: &str, fault: &str) {
     fs::create_dir_all(directory.join(release)).unwrap();
-    fs::write(directory.join(release).join("fault"), fault).unwrap();
+    // The shop must never read half a file.
+    fs::write(directory.join("fault"), fault).unwrap();
+    fs::rename(directory.join("fault"), directory.join(release).join("fault")).unwrap();
     let _ = fs::remove_file(directory.join("current"));
     symlink(release, directory.join("current")).unwrap();
 }
@@ -386,7 +388,7 @@ fn backend_that_hangs_is_ejected_after_one_visitor_has_given_up() {
     until_within("the ejection", PATIENCE * 3, is_ejected);
     promise::time("from a visitor who gives up to the ejection", began.elapsed(), Duration::from_secs(30));
     site.ask(20, "/cart", 200);
-    assert_eq!(machines[1].requests().len() - machines[1].smoke_tests(), 1);
+    assert_eq!(machines[1].requests().iter().filter(|line| !line.ends_with(SMOKE_TEST)).count(), 1);
     site.lb.expect("errors", 0, &[" 499 ", "web-2"]);
 
     machines[1].install("r1", "");
@@ -452,4 +454,46 @@ fn stop_of_the_last_backend_that_serves_is_no_maintenance() {
     serving.end();
     site.lb.wait_alive(&["a", "lb"]);
     site.lb.wait_problem(&["has no ready backend"]);
+}
+
+#[test]
+fn held_requests_are_listed_if_they_leave_and_get_the_maintenance_page() {
+    let (site, origin) = (Site::new("hold = '1m'"), Origin::named("web"));
+    let backend = site.backend("web-1", format!("{},domain={HOST}", origin.port()));
+    assert_serves(&site, "web");
+    drop(origin);
+    site.lb.wait_ready_backends("web", 0);
+    let visit = |path| site.send_from([127, 0, 0, 1], format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\n\r\n"));
+    let [leaves, mut stays] = ["/leaves", "/stays"].map(visit);
+    thread::sleep(Duration::from_secs(3));
+    drop(leaves);
+    eventually("the request is listed", || site.lb.command("errors").1.contains("/leaves"));
+    backend.expect("drain", 0, &[]);
+    assert_eq!(stays.response().field("retry-after"), Some("60"));
+    assert_eq!(site.lb.json("/v1/apps")["apps"][0]["maintenance"], true);
+}
+
+#[test]
+#[ignore = "needs Node.js"]
+fn page_that_fails_in_both_releases_is_no_problem() {
+    let site = Site::new("");
+    let [machine] = shop(&site, [Framework::Express], "");
+    machine.install("r2", "");
+    let (status, text) = machine.watch(&site, "4s", || {
+        assert_eq!(ask(&site, 1, "GET", "/broken").status(), 500);
+        let problems = site.lb.problems();
+        assert!(!problems.contains("has failed all requests"), "{problems}");
+    });
+    assert_eq!(status, 0, "{text}");
+}
+
+#[test]
+#[ignore = "needs Node.js"]
+fn one_client_is_enough_without_a_smoke_test() {
+    let site = Site::new("");
+    let _machines = shop(&site, [Framework::Express], ",smoke-test=off");
+    eventually("a problem", || {
+        ask(&site, 1, "GET", "/broken");
+        site.lb.problems().contains("application web is failing: 100 %")
+    });
 }

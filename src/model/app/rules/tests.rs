@@ -264,3 +264,15 @@ fn unknown_key_of_a_rule_is_reported() {
         assert!(received.settings.unknown_tags(!is_required).next().is_none() && received.settings.has_users());
     }
 }
+
+#[test]
+fn smoke_test_asks_for_the_path_that_the_application_gets() {
+    let targets = |words: &str| {
+        let mut app = app(words);
+        let paths = ["/shop", "/shop?a=/b", "/shop/cart?a", "/shop/api/items"];
+        app.settings_mut().smoke_test = Some(paths.map(|path| path.parse().unwrap()).into());
+        app.smoke_test().unwrap().pages.into_iter().map(|page| page.target).collect::<Vec<_>>()
+    };
+    assert_eq!(targets("path=/shop"), ["/shop", "/shop?a=/b", "/shop/cart?a", "/shop/api/items"]);
+    assert_eq!(targets("path=/shop path=/shop/api strip-path=true"), ["/", "/?a=/b", "/cart?a", "/items"]);
+}
