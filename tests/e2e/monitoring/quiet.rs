@@ -360,13 +360,15 @@ fn one_visitor_reveals_that_the_database_is_down() {
     site.lb.wait_problem(&["application web is failing: its smoke test for shop.example fails: GET / answers 500"]);
     promise::time("from one failed request to a problem", began.elapsed(), Duration::from_secs(15));
     assert!(!site.lb.log().contains("is ejected"), "{}", site.lb.log());
-    hook.until("an alert", |log| log.complete_requests() > 0);
+    // A slow start of gunicorn has its own alert.
+    let alerts = || hook.requests().iter().filter(|alert| alert.message.text().contains("its smoke test")).count();
+    eventually("an alert", || alerts() > 0);
 
     let id = response.field("x-request-id").unwrap();
     let (status, text) = site.lb.command(&format!("errors {id}"));
     assert!(status == 0 && text.contains("GET shop.example/cart\n") && text.lines().count() == 2, "{text}");
     site.lb.expect("errors unknown", 1, &["not among the last 100 failed requests"]);
-    assert_eq!(hook.requests().len(), 1);
+    assert_eq!(alerts(), 1);
 
     machines.iter().for_each(|machine| machine.install("r1", ""));
     site.lb.wait_no_problem();
