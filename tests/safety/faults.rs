@@ -122,6 +122,10 @@ fn parse_seeds(text: &str) -> Vec<u64> {
 #[test]
 #[ignore = "helper: `tests/run faults` runs it"]
 fn campaign() {
+    assert!(
+        support::program().ends_with("/scrimp"),
+        "name the program `scrimp`: the faults find its processes by name"
+    );
     let first = u64::from(fastrand::u32(..));
     let seeds = env::var("SCRIMP_TEST_SEED").ok().filter(|seeds| !seeds.is_empty());
     let seeds = seeds.unwrap_or_else(|| format!("{first}-{}", first + 19));

@@ -155,7 +155,11 @@ impl<'a> Scope<'a> {
             plan.notes.list(&pass.position, &pass.text(), message);
         }
         if pass.name == "grpc_pass" && self.values.hides_headers() {
-            plan.notes.list(&pass.position, &pass.text(), "this gets the headers of proxy_hide_header removed too");
+            plan.notes.list(
+                &pass.position,
+                &pass.text(),
+                "scrimp also removes the headers of proxy_hide_header from these responses",
+            );
         }
         for line in lines() {
             let (name, value) = (line.arg(0).to_ascii_lowercase(), line.arg(1));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::{Backend, ClientSet, Load, QUICK};
+use super::{Backend, ClientSet, Load};
 use crate::deploy::Uncompared;
 
 /// The failures of a new program, by what the old one says about them. Other requests take no lock here.
@@ -74,8 +74,11 @@ impl Comparison {
         }
     }
 
+    /// Whether 99 % of the old program's responses were quick. The time in the balancer's queue does not count.
     fn was_quick(&self) -> bool {
-        self.old().is_some_and(|old| !old.load.responses.get().has_p99_above(QUICK))
+        self.old().is_some_and(|old| {
+            old.load.slow_responses.load(Ordering::Relaxed) <= old.load.responses.by_class().iter().sum::<u64>() / 100
+        })
     }
 
     /// Returns the number of further regressions if the clients of all [`Overdue`] requests gave up now.

@@ -175,12 +175,6 @@ impl ResponseCounts {
         self.times
     }
 
-    /// Whether more than 1 % of the responses took longer than `bound`, which is one of [`BOUNDS_MICROS`].
-    pub(super) fn has_p99_above(&self, bound: Duration) -> bool {
-        let quick = BOUNDS_MICROS.partition_point(|micros| u128::from(*micros) <= bound.as_micros());
-        self.times.iter().skip(quick).sum::<u64>() > self.times.iter().sum::<u64>() / 100
-    }
-
     /// Returns the sum of the response times.
     #[must_use]
     pub fn total_time(&self) -> Duration {

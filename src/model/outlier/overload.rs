@@ -5,6 +5,9 @@
 //!
 //! A slow release or machine causes an overload too. So a machine counts as *flooded*, which excuses its timeouts, only if it
 //! also gets twice its usual requests.
+//!
+//! A crawler with a fixed number of connections waits for each response, so its queue is long but does not grow. Long polls
+//! look the same. So such a queue counts only with twice the usual requests, and while over 90 % of the responses are slow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,12 +74,17 @@ struct Flow {
     came: u64,
     answered: u64,
     slow: u64,
+    /// The requests that are still open at the end of the step.
+    open: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Machine {
-    /// The requests of a step without an overload. `None` before the first such step.
+    /// The requests of a step without an overload. `None` before the first such step. It rises at once to a number that the
+    /// machine has answered quickly.
     usual: Option<f64>,
+    /// The share of requests that were answered in the last step.
+    percent: u64,
     piling_steps: u32,
     /// Whether most responses were slow in one of these steps. Later, clients may give up before each response.
     was_slow: bool,
@@ -113,15 +121,19 @@ impl Overloads {
 impl Machine {
     /// Returns the state after a step. `away` are the requests that a full application has turned away.
     fn after(self, flow: Flow, away: u64) -> Self {
-        let (is_piling, is_slow) =
-            (flow.came >= REQUESTS_MIN && flow.answered * 2 < flow.came, flow.slow * 2 > flow.answered);
-        let (was_slow, demand) = (is_piling && (is_slow || self.was_slow), (flow.came + away) as f64);
+        let (demand, quick) = ((flow.came + away) as f64, flow.answered.saturating_sub(flow.slow));
+        let has_risen = self.usual.map(|usual| demand >= 2.0 * usual);
+        let queued = if has_risen == Some(true) && quick * 10 < flow.answered { flow.answered + flow.open } else { 0 };
+        let percent = flow.answered * 100 / flow.came.max(queued).max(1);
+        let (is_piling, is_slow) = (flow.came >= REQUESTS_MIN && percent < 50, flow.slow > quick);
+        let was_slow = is_piling && (is_slow || self.was_slow);
         let average = self.usual.map_or(demand, |usual| usual + (demand - usual) / USUAL_STEPS);
         Self {
-            usual: if is_piling || away > 0 { self.usual } else { Some(average) },
+            usual: if is_piling || away > 0 { self.usual } else { Some(average.max(quick as f64)) },
+            percent,
             piling_steps: if is_piling { self.piling_steps.saturating_add(1) } else { 0 },
             was_slow,
-            is_flooded: (was_slow || is_slow && away > 0) && demand >= 2.0 * self.usual.unwrap_or_default(),
+            is_flooded: (was_slow || is_slow && away > 0) && has_risen.unwrap_or(true),
         }
     }
 }
@@ -141,12 +153,10 @@ impl Trend {
         self.machines = flows.iter().map(next).collect();
 
         let has_challenge = endpoints.iter().any(|endpoint| endpoint.settings.has_challenge());
-        let mut machines = self.machines.values().zip(flows);
-        let piling = machines.find(|(machine, _)| machine.was_slow && machine.piling_steps >= PILING_STEPS);
+        let piling = self.machines.iter().find(|(_, machine)| machine.was_slow && machine.piling_steps >= PILING_STEPS);
         self.finding = match self.full_steps >= FULL_STEPS {
             true => Some(Overload::Full { percent, has_challenge }),
-            false => piling
-                .map(|(_, (node, flow))| Overload::PilingUp { node, percent: flow.answered * 100 / flow.came.max(1) }),
+            false => piling.map(|(node, machine)| Overload::PilingUp { node: node.clone(), percent: machine.percent }),
         };
     }
 
@@ -160,12 +170,14 @@ impl Trend {
                 came: load.requests.load(Ordering::Relaxed),
                 answered: load.responses.by_class().iter().sum(),
                 slow: load.slow_responses.load(Ordering::Relaxed),
+                open: load.active.load(Ordering::Relaxed).into(),
             };
             let before = last.get(&key).map(|(_, flow)| *flow).unwrap_or_default();
             let machine = machines.entry(node_name.clone()).or_default();
             machine.came += now.came.saturating_sub(before.came);
             machine.answered += now.answered.saturating_sub(before.answered);
             machine.slow += now.slow.saturating_sub(before.slow);
+            machine.open += now.open;
             self.counts.insert(key, (Arc::clone(load), now));
         }
         machines

@@ -198,6 +198,8 @@ pub(crate) struct Attempt<'a> {
     pub(super) stream: Option<Box<Boundaries>>,
     pub(super) drain: DrainWatch,
     connect_timeout: Duration,
+    /// When it began to wait for this backend.
+    pub(super) began: Option<Instant>,
     /// Why the last connect failed.
     pub(crate) connect_error: Option<io::Error>,
     /// Whether a backend that serves `files` has answered with 404.
@@ -234,6 +236,7 @@ impl<'a> Attempt<'a> {
             stream: None,
             drain: DrainWatch::default(),
             connect_timeout,
+            began: None,
             connect_error: None,
             lacks_file: false,
             fallback: None,
@@ -255,6 +258,7 @@ impl<'a> Attempt<'a> {
             return Err(AttemptError::NotSent);
         }
         let now = Instant::now();
+        self.began = Some(now);
         self.request.waits_since.get_or_insert(now);
         if self.uses_http2() {
             return Box::pin(http2::run(self, downstream)).await;

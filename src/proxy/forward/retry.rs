@@ -148,8 +148,9 @@ pub(super) async fn until_answered<F: Downstream>(
                 return Ok(Box::pin(stream::finish(client, downstream, &farewell)).await);
             }
             Err(AttemptError::ClientGone) => {
+                let was_slow = attempt.began.is_some_and(|began| began.elapsed() >= GIVE_UP);
                 drop(attempt);
-                record_client_gone(client, request, Some(&lease).filter(|_| hold.is_none() && attempts.is_empty()));
+                record_client_gone(client, request, was_slow.then_some(&lease));
                 return Ok(Outcome::ClientGone);
             }
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),
@@ -214,7 +215,7 @@ fn pick(
 }
 
 /// Counts a request whose client has left before the response, if it has waited long. A stream may be silent for long.
-/// `lease` is the backend at which it has spent all that time, if there is one.
+/// `lease` is the backend that alone has let it wait so long, if there is one.
 #[cold]
 fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>) {
     if request.waited() < GIVE_UP || request.is_streamed || request.awaits_stream() {

@@ -206,6 +206,27 @@ fn flood_that_begins_in_a_watch_undoes_no_deploy() {
     });
 }
 
+#[test]
+#[ignore = "needs gunicorn and Flask"]
+fn flood_behind_a_limit_keeps_a_good_release_and_hides_none_that_hangs() {
+    let (site, tools) = (Site::new(""), repository("tests/tools"));
+    let broken = site.cluster.path("broken");
+    let script = format!(
+        "test -e {} && export SHOP_HANGS=1; \
+         exec /usr/bin/python3 -B -m gunicorn --chdir {} --threads 32 --graceful-timeout 1 -b 127.0.0.1:$PORT slow_shop:app",
+        broken.display(),
+        tools.display()
+    );
+    let app = site.web("auto") + ",connections=4,challenge=true";
+    let backend = site.cluster.start("backend", "web", "", &["--app", &app, "--", "sh", "-c", &script]);
+    site.lb.wait_ready_backends("web", 1);
+    flood(Http::One, &[site.listen], 4, || {
+        backend.expect("restart --watch 5s", 0, &[]);
+        fs::write(&broken, "").unwrap();
+        backend.expect("restart --watch 30s", 1, &["the old program"]);
+    });
+}
+
 /// Starts a site with room for one request. Its application answers `/hold` when the gate opens, and `/public` for all caches.
 fn one_room(hold: &str, rules: &str) -> (Site, Recorder, Gate) {
     let (recorder, gate) = Recorder::gated(|request, wait| match request.target() {

@@ -583,6 +583,28 @@ fn flood_is_told_from_a_hang_and_a_slow_release() {
 }
 
 #[test]
+fn long_queue_that_does_not_grow_is_a_flood() {
+    for (what, open, counts, expected) in [
+        ("a crawler with 130 connections", 130, [50, 2, 48, 0], true),
+        ("slow pages and a short queue", 20, [50, 0, 50, 0], false),
+        ("long polls beside quick pages", 130, [50, 5, 45, 0], false),
+        ("as many long polls as usual", 130, [20, 0, 20, 0], false),
+    ] {
+        let mut site = Site::new(2, PolicyName::RoundRobin, 0, 1);
+        step(&mut site, [20, 20, 0, 0]);
+        let _open: Vec<_> = (0..open).map(|_| Lease::new(Arc::clone(&site.pool().backends[0]))).collect();
+        assert_eq!((0..6).map(|_| step(&mut site, counts)).last(), Some((expected, expected)), "{what}");
+    }
+}
+
+#[test]
+fn requests_that_were_served_quickly_after_a_lull_are_no_flood() {
+    let mut site = Site::new(2, PolicyName::RoundRobin, 0, 1);
+    let steps = [[1, 1, 0, 0], [10, 10, 0, 0], [10, 0, 3, 0]];
+    assert_eq!(steps.map(|counts| step(&mut site, counts)), [(false, false); 3]);
+}
+
+#[test]
 fn timeouts_eject_nothing_in_a_flood() {
     for (counts, outliers) in [([100, 30, 0, 0], 1), ([100, 0, 30, 0], 0)] {
         let mut site = Site::new(2, PolicyName::RoundRobin, 0, 1);
