@@ -159,6 +159,11 @@ impl Tls {
         (is_needed && is_free && !pools.is_provisional).then_some(https.clear_port)
     }
 
+    /// Whether a certificate has this host.
+    pub(super) fn has(&self, host: &str) -> bool {
+        self.server.table().has(host)
+    }
+
     /// Whether clients may be sent to HTTPS for this host: it has a certificate that every balancer has.
     pub(super) fn is_secure(&self, host: &str) -> bool {
         self.server.table().is_secure(host)

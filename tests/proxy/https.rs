@@ -126,6 +126,21 @@ fn challenges_are_answered_on_both_ports() {
 }
 
 #[test]
+fn certificate_that_arrives_before_its_routes_causes_no_404() {
+    let authority = Authority::new();
+    let [a, b] = ["a.com", "b.com"].map(|name| authority.site(name, &[name]));
+    let (mut site, origin) = (HttpsProxy::new(|_| {}), Origin::named("backend"));
+    let node = Node::new(1, vec![http_app("web", site.clear, origin.address, &["a.com", "b.com", "c.com"], "/")]);
+    site.update(|managed| managed.certificates = vec![host("a.com", &a)], &[node]);
+    site.proxy.until_open(site.sealed);
+    site.managed.certificates.push(host("b.com", &b));
+    site.proxy.managed.send_replace(Arc::new(site.managed.clone()));
+    until("the certificate is used", || site.connect(Some("b.com")).is_ok_and(|tls| leaf(&tls) == b.leaf));
+    assert!(site.sealed("b.com", "/").starts_with("503 "));
+    assert!(site.sealed("c.com", "/").starts_with("404 "));
+}
+
+#[test]
 fn taken_port_443_is_reported_and_ends_neither_http_nor_challenges() {
     let mut site = HttpsProxy::new(|_| {});
     let _other = TcpListener::bind(site.proxy.address(site.sealed)).unwrap();

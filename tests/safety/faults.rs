@@ -31,8 +31,9 @@ use services::Bucket;
 use support::promise;
 use world::World;
 
-/// Number of histories that run at once for each core. They wait most of the time.
-const HISTORIES_PER_CORE: usize = 5;
+/// Number of histories that run at once for each core. They wait most of the time. With five, nodes can wait for a
+/// processor for seconds, and then miss their deadlines.
+const HISTORIES_PER_CORE: usize = 4;
 
 /// The result of one history.
 #[derive(Default)]

@@ -215,7 +215,7 @@ fn pick(
 }
 
 /// Counts a request whose client has left before the response, if it has waited long. A stream may be silent for long.
-/// `lease` is the backend that alone has let it wait so long, if there is one.
+/// `lease` is the backend at which it has waited for [`GIVE_UP`], if there is one.
 #[cold]
 fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>) {
     if request.waited() < GIVE_UP || request.is_streamed || request.awaits_stream() {

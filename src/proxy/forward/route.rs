@@ -67,6 +67,9 @@ pub(super) fn find(client: &Client, target: &Target<'_>) -> Result<Route, Page> 
             Err(Page::NoRoute) if client.port == https.clear_port && target.is_from_https => {
                 find_on_port(pools, https.tls_port, target)
             }
+            Err(Page::NoRoute) if client.port == https.tls_port && awaits_copy(client, pools, &target.host) => {
+                Err(Page::NoBackend)
+            }
             found => found,
         }?;
         Ok(Route { pool: Arc::clone(pool), changes_seen })
@@ -91,6 +94,16 @@ fn find_on_port<'p>(pools: &'p Pools, port: Port, target: &Target<'_>) -> Result
     };
     let pool = routes.route(&target.host, &target.path).map_err(|_| Page::BadRequest(UnclearPath::REASON))?;
     pool.ok_or(Page::NoRoute)
+}
+
+/// Whether port 443 is about to get the routes that a host has on port 80. A certificate from another balancer reaches the
+/// proxy a moment before the pools that have these copies.
+#[cold]
+fn awaits_copy(client: &Client, pools: &Pools, host: &str) -> bool {
+    let https = &client.config.https;
+    let has_host =
+        |port| matches!(pools.stream(port), Some(PortRoutes::Http(routes)) if routes.exact.contains_key(host));
+    has_host(https.clear_port) && !has_host(https.tls_port) && client.worker.shared.tls.has(host)
 }
 
 fn has_path_rules(client: &Client, host: &str) -> bool {

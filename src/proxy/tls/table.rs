@@ -206,6 +206,11 @@ impl Table {
         thumbprint.is_some() && !(certificates.is_empty() && pending.is_empty())
     }
 
+    /// Whether a certificate has this host.
+    pub(super) fn has(&self, host: &str) -> bool {
+        !self.names.find(host).is_empty()
+    }
+
     /// Whether clients may be told to use only HTTPS for this host: its certificate is in a file, or every balancer has
     /// it.
     pub(super) fn is_secure(&self, host: &str) -> bool {

@@ -199,7 +199,7 @@ fn perform(world: &World, machine: &Machine, work: Work) -> Result<(), String> {
         Work::Reload => attempt(world, || world.command(machine, "reload")),
         Work::Upgrade => {
             attempt(world, || upgrade(machine))?;
-            attempt(world, || retry(Duration::from_secs(5), || is_in_use(machine)))
+            attempt(world, || retry(Duration::from_secs(5), || is_in_use(world, machine)))
         }
         Work::Drain => {
             // The only backend of an application stays in use.
@@ -207,7 +207,7 @@ fn perform(world: &World, machine: &Machine, work: Work) -> Result<(), String> {
             let apps = Vec::from_iter(shared.map(App::name)).join(" ");
             attempt(world, || world.command(machine, &format!("drain --deadline 10s {apps}")))?;
             insist(world, || world.command(machine, &format!("undrain {apps}")))?;
-            attempt(world, || retry(Duration::from_secs(5), || is_in_use(machine)))
+            attempt(world, || retry(Duration::from_secs(5), || is_in_use(world, machine)))
         }
         Work::Removal => {
             attempt(world, || world.command(machine, "drain --deadline 10s"))?;
@@ -217,21 +217,28 @@ fn perform(world: &World, machine: &Machine, work: Work) -> Result<(), String> {
             machine.removals.fetch_add(1, Ordering::Relaxed);
             world.start_node(machine);
             retry(PERSISTENCE, || world.command(machine, "undrain"))?;
-            attempt(world, || retry(Duration::from_secs(5), || is_in_use(machine)))
+            attempt(world, || retry(Duration::from_secs(5), || is_in_use(world, machine)))
         }
         Work::NewClusterKey => rotate_key(world, machine),
     }
 }
 
 /// Checks that a node is ready, as an operator does before the next step.
-fn is_in_use(machine: &Machine) -> Result<String, String> {
-    let node = machine.node();
+fn is_in_use(world: &World, machine: &Machine) -> Result<String, String> {
     let is_ready = if machine.host.is_balancer() {
-        node.json("/v1/status")["balancers"][0]["ready"] == true
+        // The balancer that drains next must know it too. With faults, the others may be down.
+        let is_asked =
+            |one: &&Machine| one.host == machine.host || world.history.is_planned() && one.host.is_balancer();
+        world.machines.iter().filter(is_asked).all(|one| {
+            let status = one.node().json("/v1/status");
+            let mut balancers = status["balancers"].as_array().into_iter().flatten();
+            balancers.any(|balancer| balancer["name"] == *machine.name() && balancer["ready"] == true)
+        })
     } else {
+        let node = machine.node();
         node.get("/readyz").is_some_and(|(status, _)| status == 200) && node.alive().len() > 3
     };
-    is_ready.then(String::new).ok_or_else(|| format!("{} is not ready", node.name))
+    is_ready.then(String::new).ok_or_else(|| format!("{} is not ready", machine.name()))
 }
 
 fn upgrade(machine: &Machine) -> Result<String, String> {
