@@ -305,6 +305,12 @@ impl Balancer {
     }
 
     async fn start_successor(&self, program: &Executable) -> anyhow::Result<(u32, Successor)> {
+        /// Time for nginx or HAProxy to reload. That may have to wait for 2 s after the last reload.
+        const RELOAD_TIME: Duration = Duration::from_secs(4);
+        if self.node.config.lb.mode == Mode::Generate {
+            // The file in use may still have the aliases of a backend that has just got a new key.
+            let _ = timeout(RELOAD_TIME, self.aliases.wait_until_none_lingers()).await;
+        }
         let mut sockets = self.output.sockets()?;
         sockets.extend(self.aliases.sockets()?);
         let sites = || Sites {

@@ -292,6 +292,11 @@ impl AliasListeners {
             .collect()
     }
 
+    /// Waits until no alias is open whose endpoint has left the pools. [`Self::sockets`] does not pass those on.
+    pub async fn wait_until_none_lingers(&self) {
+        let _ = self.sockets.subscribe().wait_for(|sockets| sockets.iter().all(|one| one.is_in_pools)).await;
+    }
+
     /// Waits until the requests that are open now have their answers, and no application has sent data for 1 s. nginx
     /// keeps idle connections open, so a node that stops cannot wait for their end.
     pub async fn wait_until_quiet(&self) {

@@ -105,9 +105,19 @@ async fn node_that_holds_all_places_gives_way_to_another() {
 async fn alias_outlasts_its_endpoint_for_a_while() {
     let (pair, linger) = (Pair::start(Protocol::Http).await, Duration::from_millis(500));
     let (nginx, began) = (FakeNginx::start(&pair, linger).await, Instant::now());
+    patiently(nginx.listeners.wait_until_none_lingers()).await;
     nginx.pools.send_replace(Arc::default());
-    nginx.wait_until_refused().await;
-    assert!(began.elapsed() >= linger);
+    nginx.wait_for_endpoints(0).await;
+    let refused = async {
+        nginx.wait_until_refused().await;
+        began.elapsed()
+    };
+    let may_upgrade = async {
+        patiently(nginx.listeners.wait_until_none_lingers()).await;
+        began.elapsed()
+    };
+    let times = tokio::join!(refused, may_upgrade);
+    assert!(times.0 >= linger && times.1 >= linger, "{times:?}");
 }
 
 #[tokio::test]
