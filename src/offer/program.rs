@@ -162,6 +162,7 @@ impl ProgramSupervisor {
                     if self.policy.restarts_after(status) && !stopping.is_cancelled() {
                         self.fail(&format!("exited with {}", describe(status)));
                     } else if !stopping.is_cancelled() {
+                        info!("the program {name} exited with {}, so this node ends: see node.restart", describe(status));
                         break None;
                     }
                 }

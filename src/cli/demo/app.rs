@@ -14,7 +14,6 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 use scrimp_config::args;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
@@ -59,12 +58,11 @@ struct App {
     has_failed: AtomicBool,
 }
 
-/// Serves requests until this process or its parent is killed.
+/// Serves requests until this process is killed.
 ///
 /// # Errors
 /// If it cannot read its release, or has no address at which it can listen.
 pub async fn run(args: args::DemoApp) -> anyhow::Result<()> {
-    end_with_parent()?;
     let from_variable =
         || Some(SocketAddr::from((Ipv4Addr::LOCALHOST, crate::environment("PORT")?.parse::<u16>().ok()?)));
     let listen = args.listen.or_else(from_variable).context("there is no address: give --listen, or a port in PORT")?;
@@ -81,17 +79,6 @@ pub async fn run(args: args::DemoApp) -> anyhow::Result<()> {
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }
-}
-
-/// Has the kernel kill this process when its parent dies. The demo kills a backend to simulate the loss of a machine,
-/// and then the application must stop as well.
-fn end_with_parent() -> anyhow::Result<()> {
-    let parent = getppid();
-    set_parent_process_death_signal(Some(Signal::KILL))
-        .context("cannot request a signal for the death of the parent process")?;
-    // The parent may have died before the call above. Then no signal comes.
-    anyhow::ensure!(getppid() == parent, "the parent process has already ended");
-    Ok(())
 }
 
 impl App {

@@ -91,6 +91,15 @@ fn pauses_between_failures_grow_and_a_stop_signal_ends_them() {
 }
 
 #[test]
+fn node_that_ends_with_its_program_logs_the_reason() {
+    let cluster = Cluster::new();
+    let mut backend = cluster.start("backend", "a", "", &["--app", "web:1", "--", "sh", "-c", "kill -9 $$"]);
+    assert_eq!(backend.wait_end().code(), Some(137));
+    let log = backend.log();
+    assert!(log.contains("the program web exited with status 137 (signal 9), so this node ends"), "{log}");
+}
+
+#[test]
 fn program_from_the_file_is_started_again_after_status_0() {
     let cluster = Cluster::new();
     let mut backend = cluster.start("backend", "a", "[program]\ncommand = [\"true\"]", &["--app", "web:1"]);
