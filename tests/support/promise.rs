@@ -19,6 +19,15 @@ pub fn time(what: &str, took: Duration, limit: Duration) {
     assert!(took <= limit + PATIENCE, "{what}: {took:?}, far above the limit of {limit:?}");
 }
 
+/// Promises that an idle node has at most 24 MB of resident memory (RSS).
+///
+/// About nine tenths of that are pages of the program file, which the kernel maps in blocks of 64 KiB. Their number depends
+/// on the order of the code in the file. So to find the cost of a feature, compare only anonymous memory.
+#[track_caller]
+pub fn idle_memory(what: &str, kib: f64) {
+    at_most(what, kib, 24e6 / 1024.0, "KiB");
+}
+
 /// Promises that a figure is at most `limit`. `unit` is the unit of both, such as `KiB`.
 #[track_caller]
 pub fn at_most(what: &str, value: f64, limit: f64, unit: &str) {

@@ -13,9 +13,6 @@ use support::{Running, promise, require};
 
 /// Promised time from the start to the first answered request.
 const FIRST_REQUEST_MAX: Duration = Duration::from_secs(1);
-/// Promised resident memory (RSS) of an idle node. About nine tenths of it are pages of the program file, which the
-/// kernel maps in blocks of 64 KiB and keeps in the page cache anyway.
-const IDLE_BYTES_MAX: u64 = 24_000_000;
 
 #[test]
 #[ignore = "needs namespaces for port 8080"]
@@ -50,12 +47,7 @@ fn demo_fails_over_deploys_and_rolls_back() {
     for role in ["balancer", "backend"] {
         let bytes = result["idle_memory_bytes"][role].as_u64().unwrap();
         assert!(bytes > 0, "the demo has not measured the memory of the {role}");
-        promise::at_most(
-            &format!("memory of an idle {role}"),
-            bytes as f64 / 1024.0,
-            IDLE_BYTES_MAX as f64 / 1024.0,
-            "KiB",
-        );
+        promise::idle_memory(&format!("memory of an idle {role}"), bytes as f64 / 1024.0);
     }
 }
 

@@ -73,7 +73,7 @@ fn open_page_costs_little() {
     let measure = || {
         let before = site.lb.cpu_time();
         thread::sleep(WINDOW);
-        (site.lb.cpu_time() - before, site.lb.resident_kib())
+        (site.lb.cpu_time() - before, site.lb.anonymous_kib())
     };
     let (idle, idle_kib) = measure();
     let page = Browser::open(&site.lb.page_url());
@@ -83,7 +83,8 @@ fn open_page_costs_little() {
     let kib = open_kib.saturating_sub(idle_kib);
     assert!(!idle.is_zero(), "this kernel reports no processor time in /proc/PID/task/TID/schedstat");
     promise::at_most("processor time for an open status page", share * 100.0, 0.1, "% of a core");
-    promise::at_most("memory for an open status page", kib as f64, 300.0, "KiB");
+    promise::at_most("data for an open status page", kib as f64, 300.0, "KiB");
+    promise::idle_memory("all memory with an open status page", site.lb.resident_kib() as f64);
 }
 
 #[test]

@@ -43,10 +43,8 @@ fn balancer_at_rest_reads_little_and_needs_little_memory() {
         PAIR.map(|host| kib(site.lab.node(host)) as f64).iter().sum::<f64>() / 2.0
     };
     for site in [hetzner, rfc2136, program] {
-        let more = |kib| mean(site, kib) - mean(plain, kib);
-        let way = &site.way;
-        promise::at_most(&format!("more data with {way:?}"), more(Node::anonymous_kib), 1e6 / 1024.0, "KiB");
-        // Most of this is code. The kernel maps it in pieces of 64 KiB, and can drop it.
-        promise::at_most(&format!("more data and code with {way:?}"), more(Node::resident_kib), 2000.0, "KiB");
+        let (way, more) = (&site.way, mean(site, Node::anonymous_kib) - mean(plain, Node::anonymous_kib));
+        promise::at_most(&format!("more data with {way:?}"), more, 1e6 / 1024.0, "KiB");
+        promise::idle_memory(&format!("all memory with {way:?}"), mean(site, Node::resident_kib));
     }
 }

@@ -277,7 +277,9 @@ fn another_balancer_finishes_after_the_owner_was_killed() {
     let has_all = || trio.balancers.iter().all(|lb| held(&lb.json("/v1/status")) == count);
     let log = || trio.balancers.iter().map(Node::log).collect::<String>();
     eventually_within(limit(count), "the others have the certificates", log, || has_all().then_some(()));
-    promise::time("from the death of a balancer to the last certificate", start.elapsed(), Duration::from_secs(5));
+    // Finding the death takes 2 to 3 s. The orders then fill both cores of a slow machine, for about 30 ms each.
+    let longest = Duration::from_secs(4) + Duration::from_millis(30) * u32::try_from(count).unwrap();
+    promise::time("from the death of a balancer to the last certificate", start.elapsed(), longest);
 }
 
 #[test]
