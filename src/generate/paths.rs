@@ -97,11 +97,13 @@ fn evasions(path: &str) -> [String; 4] {
     // A server that cuts off parameters before it decodes also drops the escaped slashes in them: `/;%2fx/admin`.
     let hides_slash = format!(r"(?=(?>/[^/?\n]*)*?/(?>[^/?\n]*?{semicolon})[^/?\n]*?%(?:25)*+(?:2f|5c))");
     let last = literal(path.rsplit('/').next().unwrap_or_default());
+    // In an application's regular expression, `$` also matches before a last line feed.
+    let end = format!(r"(?:{slash}|{semicolon}|\n*\z)");
     [
         format!(r"(?i)^(?!/*{}[/?\n])[^\n]*\n{resolved}", literal(path)),
         format!(r"(?i)^(?(?={})(?![^\n]*\n{resolved})|[^\n]*\n{resolved})", named(path)),
-        format!(r"(?is)^[^\n]*\n(?!{resolved}){gap}{loosest}(?:{slash}|{semicolon}|\z)"),
-        format!(r"(?is)^{hides_slash}[^\n]*+\n(?!{resolved}).*?(?:{slash}){last}(?:{slash}|{semicolon}|\z)"),
+        format!(r"(?is)^[^\n]*\n(?!{resolved}){gap}{loosest}{end}"),
+        format!(r"(?is)^{hides_slash}[^\n]*+\n(?!{resolved}).*?(?:{slash}){last}{end}"),
     ]
 }
 

@@ -35,6 +35,8 @@ const APPS: [(&str, &str, &str); 8] = [
 
 /// Host, target, and the application that answers or the status of the refusal.
 const CASES: &[(&str, &str, &str)] = &[
+    (GUARDED, "/admin%0a", "400"),
+    (GUARDED, "/ADMIN%0a", "400"),
     // Ordinary paths.
     (RULES, "/", "root"),
     (RULES, "/public", "public"),
