@@ -232,7 +232,8 @@ fn no_other_application_stands_in_for_the_login_server() {
     let mut stranger = site.cluster.invited_backend("stranger", &["blog.example.com"], &[&spec]);
     eventually("the offer is refused", || stranger.log().contains("invited only"));
     assert_eq!(site.get("/page", "").status(), 503);
-    stranger.kill();
+    stranger.end();
+    site.lb.wait_ready_backends("sso", 0);
 
     let mut login = site.offer_login();
     let _without_key = site.offer("old", ("sso", yes.port(), 2), "domain=auth.example.com");
