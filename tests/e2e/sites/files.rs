@@ -275,21 +275,19 @@ fn missing_file_is_sought_at_ten_backends_within_the_budget() {
         }
     });
 
-    let retries_of_a_miss = || {
-        let retries = || lb.metric("scrimp_retries_total").unwrap();
-        let before = retries();
-        assert_eq!(get(at, "site", "/none.js"), "404");
-        retries() - before
-    };
-    assert_eq!(retries_of_a_miss(), 9.0);
+    let retries = || lb.metric("scrimp_retries_total").unwrap();
+    let before = retries();
+    assert_eq!(get(at, "site", "/none.js"), "404");
+    assert_eq!(retries() - before, 9.0);
     let mut wire = connect(at);
     eventually("misses use up the retry budget", || {
+        let before = retries();
         for _ in 0..50 {
             wire.send("GET /none.js HTTP/1.1\r\nHost: site.example\r\n\r\n");
             assert_eq!(wire.response().status(), 404);
         }
-        // The budget grows by ten retries a second, so on a busy machine some are back already.
-        retries_of_a_miss() < 9.0
+        // With fewer retries than misses, one of them had none. The budget refills, so the test cannot say which.
+        retries() - before < 50.0
     });
 }
 
