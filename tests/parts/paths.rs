@@ -35,8 +35,6 @@ const APPS: [(&str, &str, &str); 8] = [
 
 /// Host, target, and the application that answers or the status of the refusal.
 const CASES: &[(&str, &str, &str)] = &[
-    (GUARDED, "/admin%0a", "400"),
-    (GUARDED, "/ADMIN%0a", "400"),
     // Ordinary paths.
     (RULES, "/", "root"),
     (RULES, "/public", "public"),
@@ -137,6 +135,9 @@ const CASES: &[(&str, &str, &str)] = &[
     (ROOT, "/a/../b/%2e%2e/c", "site"),
     (ROOT, "//x/..;/%252e%252e/\\y", "site"),
     (ROOT, "/%61;x=1", "site"),
+    // A line feed at the end of a protected path.
+    (GUARDED, "/admin%0a", "400"),
+    (GUARDED, "/ADMIN%0a", "400"),
 ];
 
 /// The proxy, an nginx and a HAProxy in front of the same applications.
