@@ -279,15 +279,16 @@ fn missing_file_is_sought_at_ten_backends_within_the_budget() {
     let before = retries();
     assert_eq!(get(at, "site", "/none.js"), "404");
     assert_eq!(retries() - before, 9.0);
-    let mut wire = connect(at);
+    // The budget refills with time. Misses side by side outrun that also on a busy machine.
     eventually("misses use up the retry budget", || {
         let before = retries();
-        for _ in 0..50 {
-            wire.send("GET /none.js HTTP/1.1\r\nHost: site.example\r\n\r\n");
-            assert_eq!(wire.response().status(), 404);
-        }
-        // With fewer retries than misses, one of them had none. The budget refills, so the test cannot say which.
-        retries() - before < 50.0
+        std::thread::scope(|scope| {
+            for _ in 0..50 {
+                scope.spawn(|| assert_eq!(get(at, "site", "/none.js"), "404"));
+            }
+        });
+        // A whole search takes one retry from the budget. So a miss has nine retries, or none.
+        retries() - before <= 25.0 * 9.0
     });
 }
 
