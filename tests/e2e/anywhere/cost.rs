@@ -173,6 +173,6 @@ fn idle_tunnels_cost_little_memory() {
     });
     for (number, node) in ["balancer", "backend"].into_iter().enumerate() {
         promise::at_most(&format!("memory of an idle {node}"), tunnel[number] / direct[number], 1.15, "× direct");
-        promise::at_most(&format!("memory of an idle {node} with tunnels"), tunnel[number] / 1024.0, 24.0, "MiB");
+        promise::idle_memory(&format!("memory of an idle {node} with tunnels"), tunnel[number]);
     }
 }
