@@ -32,7 +32,10 @@ pub(crate) fn choose(options: &args::ProgramOptions, role: Role) -> anyhow::Resu
     match process::check(&program, if is_service { Vec::new() } else { inherited_variables() }) {
         Ok(()) => Ok(Some(program)),
         Err(error @ CommandError::Directory(_)) if options.directory.is_none() => {
-            bail!("{error}. Then run this command in that directory, or name it with --directory")
+            bail!(
+                "{error}. Then run this command in that directory, or name it with --directory. If the program needs \
+                 no directory, add `--directory /`"
+            )
         }
         // Only this shell finds a command of nvm or of a Python virtual environment.
         Err(CommandError::NotFound(shown))
