@@ -6,9 +6,10 @@
 //!
 //! This module does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use scrimp_model::app::Place;
+use scrimp_model::path::FOLDED_LETTERS;
 use serde::Serialize;
 
 /// A map from `"$request_uri\n$uri"` to the path rule that a request names, or to `/` if none of `rules` matches.
@@ -93,18 +94,40 @@ fn evasions(path: &str) -> [String; 4] {
     let (slash, semicolon) = (r"[/\x5c]|%(?:25)*+(?:2f|5c)", "(?:;|%(?:25)*+3b)");
     // All that can stand between two names: slashes, single dots and parameters. HAProxy has no numbered groups here.
     let gap = format!(r"(?<scrimp_gap>(?:(?:{slash})(?:\.(?={slash}|{semicolon}))?|{semicolon}(?:(?!{slash}).)*+)++)");
-    let loosest = literal(path.trim_start_matches('/')).replace('/', "(?&scrimp_gap)");
+    let loosest = folded(path.trim_start_matches('/')).replace('/', "(?&scrimp_gap)");
     // A server that cuts off parameters before it decodes also drops the escaped slashes in them: `/;%2fx/admin`.
     let hides_slash = format!(r"(?=(?>/[^/?\n]*)*?/(?>[^/?\n]*?{semicolon})[^/?\n]*?%(?:25)*+(?:2f|5c))");
-    let last = literal(path.rsplit('/').next().unwrap_or_default());
+    let last = folded(path.rsplit('/').next().unwrap_or_default());
     // In an application's regular expression, `$` also matches before a last line feed.
-    let end = format!(r"(?:{slash}|{semicolon}|\n*\z)");
+    let end = format!(r"(?:{slash}|{semicolon}|\n*\z){}", letter_groups(path));
     [
         format!(r"(?i)^(?!/*{}[/?\n])[^\n]*\n{resolved}", literal(path)),
         format!(r"(?i)^(?(?={})(?![^\n]*\n{resolved})|[^\n]*\n{resolved})", named(path)),
         format!(r"(?is)^[^\n]*\n(?!{resolved}){gap}{loosest}{end}"),
         format!(r"(?is)^{hides_slash}[^\n]*+\n(?!{resolved}).*?(?:{slash}){last}{end}"),
     ]
+}
+
+/// Like [`literal`], but also matches the [`FOLDED_LETTERS`]. The pattern needs the [`letter_groups`] of `path`.
+///
+/// Calls of groups keep it short: nginx reads no word of more than 4096 bytes.
+fn folded(path: &str) -> String {
+    let piece = |letter: char| match FOLDED_LETTERS.iter().find(|(_, ascii)| ascii.eq_ignore_ascii_case(&letter)) {
+        Some((_, ascii)) => format!("(?&scrimp_{ascii})"),
+        None => letter.to_string(),
+    };
+    literal(path).chars().map(piece).collect()
+}
+
+/// Defines a group for each letter of `path` that others fold to. It matches their bytes, also with nested escapes.
+fn letter_groups(path: &str) -> String {
+    let mut spellings = BTreeMap::<char, String>::new();
+    for (other, ascii) in FOLDED_LETTERS.iter().filter(|(_, ascii)| path.to_ascii_lowercase().contains(*ascii)) {
+        let spelling = spellings.entry(*ascii).or_insert_with(|| ascii.to_string());
+        spelling.push('|');
+        spelling.extend(other.to_string().bytes().map(|byte| format!(r"(?:\x{byte:x}|%(?:25)*{byte:x})")));
+    }
+    spellings.iter().flat_map(|(ascii, spelling)| [format!("(?<scrimp_{ascii}>{spelling})"), "{0}".into()]).collect()
 }
 
 fn literal(path: &str) -> String {

@@ -12,6 +12,9 @@ use std::borrow::Cow;
 
 use crate::name::PathPrefix;
 
+/// The letters that Go, Java or Python turn into ASCII when they ignore case, each with its ASCII letter.
+pub const FOLDED_LETTERS: [(char, char); 4] = [('\u{130}', 'i'), ('\u{131}', 'i'), ('\u{17f}', 's'), ('\u{212a}', 'k')];
+
 /// Returns a target that begins with several slashes with only one of them. For some servers, the first name behind
 /// `//` is a host, so that they read `//x/admin` as `/admin`.
 #[must_use]

@@ -18,7 +18,7 @@ const ONLY: &str = "only.example";
 /// One application for all paths.
 const ROOT: &str = "root.example";
 
-/// One application whose rules refuse all clients at `/admin` and `/public/private`.
+/// One application whose rules refuse all clients at `/admin`, `/public/private`, `/stock` and one very long path.
 const GUARDED: &str = "guarded.example";
 
 /// Each application with its host and its path.
@@ -138,6 +138,15 @@ const CASES: &[(&str, &str, &str)] = &[
     // A line feed at the end of a protected path.
     (GUARDED, "/admin%0a", "400"),
     (GUARDED, "/ADMIN%0a", "400"),
+    // Letters that become ASCII for an application that ignores case.
+    (GUARDED, "/adm%C4%B0n/x", "400"),
+    (GUARDED, "/ADM%c4%b1N", "400"),
+    (GUARDED, "/adm%25C4%25B0n", "400"),
+    (GUARDED, "/public/pr%C4%B1vate", "400"),
+    (GUARDED, "/;%2fx/adm%C4%B0n", "400"),
+    (GUARDED, "/%C5%BFtoc%E2%84%AA", "400"),
+    (GUARDED, "/%C4%B1rmak/adm%C4%B0n", "guarded"),
+    (GUARDED, "/adm%C4%B2n", "guarded"),
 ];
 
 /// The proxy, an nginx and a HAProxy in front of the same applications.
@@ -167,7 +176,9 @@ impl Balancers {
                 let mut app = http_app(name, listen, origin.address, hosts, path);
                 if *host == GUARDED {
                     let rule = |path: &str| Rule { clients: Some(Clients::none()), ..Rule::new(path.parse().unwrap()) };
-                    app.settings_mut().rules = ["/admin", "/public/private"].map(rule).into();
+                    // No path has a longer pattern than this one, and nginx limits their length.
+                    let longest = "/s/k".to_owned() + &"/i".repeat(126);
+                    app.settings_mut().rules = ["/admin", "/public/private", "/stock", &longest].map(rule).into();
                 }
                 app
             };
@@ -240,7 +251,7 @@ fn proxy_nginx_and_haproxy_find_the_same_application() {
 #[test]
 #[ignore = "needs nginx and haproxy"]
 fn proxy_nginx_and_haproxy_agree_on_any_path() {
-    const PIECES: [&str; 42] = [
+    const PIECES: [&str; 43] = [
         "/ADMIN",
         "admin",
         "/",
@@ -283,6 +294,7 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
         "~",
         "%2550",
         "public",
+        "/adm%C4%B1n",
     ];
     let balancers = Balancers::new();
     let mut random = fastrand::Rng::with_seed(7);

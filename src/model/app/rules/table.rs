@@ -25,7 +25,7 @@ use super::conditions::{Chain, RuleInput, extension, is_among};
 use super::{FixedHeaders, FixedResponse, RULES_MAX, Rate, Redirect, Rule, Users};
 use crate::app::{AppSettings, Clients, shared};
 use crate::name::{Hostname, PathPrefix};
-use crate::path::RequestPath;
+use crate::path::{FOLDED_LETTERS, RequestPath};
 
 /// Maximum number of paths in a table. Backends that disagree even more close their route.
 const PATHS_MAX: usize = 8 * RULES_MAX;
@@ -284,14 +284,13 @@ impl RuleTable {
         }
         let resolved = &self.first(|rule| rule.covers_any_case(path.resolved())).path;
         let loose = path.loose_reading();
-        // `$` matches before a last line feed. Go, Java and Python turn these four letters into ASCII when they ignore case.
-        let letters = [('\u{130}', "i"), ('\u{131}', "i"), ('\u{17f}', "s"), ('\u{212a}', "k")];
-        let folded =
-            letters.iter().fold(loose.trim_end_matches('\n').to_owned(), |text, (from, to)| text.replace(*from, to));
+        // `$` matches before a last line feed.
+        let fold = |letter| FOLDED_LETTERS.iter().find(|(other, _)| *other == letter).map_or(letter, |(_, to)| *to);
+        let folded: String = loose.trim_end_matches('\n').chars().map(fold).collect();
         // If it is unknown which segments a server drops, any of them may be the last of a rule's path.
         let may_reach = |rule: &PathPrefix| {
             let is_last = |name: &str| rule.segments().last().is_some_and(|last| last.eq_ignore_ascii_case(name));
-            !rule.covers_any_case(path.resolved()) && loose.split('/').any(is_last)
+            !rule.covers_any_case(path.resolved()) && folded.split('/').any(is_last)
         };
         *resolved != self.first(|rule| rule.covers_any_case(path.written())).path
             || *resolved != self.first(|rule| path.rest(rule).is_some()).path
