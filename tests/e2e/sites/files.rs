@@ -287,7 +287,7 @@ fn missing_file_is_sought_at_ten_backends_within_the_budget() {
                 scope.spawn(|| assert_eq!(get(at, "site", "/none.js"), "404"));
             }
         });
-        // A whole search takes one retry from the budget. So a miss has nine retries, or none.
+        // The budget allows a whole search or none. At most half of the misses may get their nine retries.
         retries() - before <= 25.0 * 9.0
     });
 }
