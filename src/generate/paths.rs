@@ -56,13 +56,14 @@ pub fn rules<'p>(paths: impl Iterator<Item = &'p str>, inner: &BTreeSet<&str>, d
 /// Returns a pattern for the paths for which `RequestPath::is_unclear` is true.
 fn unclear(depth: usize) -> String {
     // Lets most paths fail early. The first slashes are merged.
-    let is_odd = r"(?=/++[^?\n]*(?:[%;\x5c]|//))";
-    let has_backslash = r"[^?\n]*\x5c";
+    let is_odd = r"(?=/++[^?\n]*(?:[%;\x5c\x23]|//))";
+    // nginx ends the path at a `#`, and passes on the rest. The proxy refuses such a target.
+    let has_bad_byte = r"[^?\n]*[\x5c\x23]";
     let climbs = r"[^?\n]*(?:/|%2f)(?:\.|%2e){2}(?:/|%2f|[?\n])";
     let escaped_word = format!(r"[^\n]*\n(?:/[^/]*){{1,{depth}}}{ESCAPED_WORD}");
     let hidden_dot_dot =
         format!(r"[^\n]*\n(?s:.*)(?:[/\x5c]|%(?:25)*(?:2f|5c))(?:\.|%(?:25)*2e){{2}}(?:[/;\x5c]|{ESCAPED_END}|\z)");
-    format!("(?i)^{is_odd}(?:{has_backslash}|{climbs}|{escaped_word}|{hidden_dot_dot})")
+    format!("(?i)^{is_odd}(?:{has_bad_byte}|{climbs}|{escaped_word}|{hidden_dot_dot})")
 }
 
 /// Returns a pattern for the paths for which `RequestPath::names` is true.
@@ -98,8 +99,8 @@ fn evasions(path: &str) -> [String; 4] {
     // A server that cuts off parameters before it decodes also drops the escaped slashes in them: `/;%2fx/admin`.
     let hides_slash = format!(r"(?=(?>/[^/?\n]*)*?/(?>[^/?\n]*?{semicolon})[^/?\n]*?%(?:25)*+(?:2f|5c))");
     let last = folded(path.rsplit('/').next().unwrap_or_default());
-    // In an application's regular expression, `$` also matches before a last line feed.
-    let end = format!(r"(?:{slash}|{semicolon}|\n*\z){}", letter_groups(path));
+    // In an application's regular expression, `$` also matches before a line feed.
+    let end = format!(r"(?:{slash}|{semicolon}|\n|%(?:25)*+0a|\z){}", letter_groups(path));
     [
         format!(r"(?i)^(?!/*{}[/?\n])[^\n]*\n{resolved}", literal(path)),
         format!(r"(?i)^(?(?={})(?![^\n]*\n{resolved})|[^\n]*\n{resolved})", named(path)),
@@ -125,7 +126,7 @@ fn letter_groups(path: &str) -> String {
     for (other, ascii) in FOLDED_LETTERS.iter().filter(|(_, ascii)| path.to_ascii_lowercase().contains(*ascii)) {
         let spelling = spellings.entry(*ascii).or_insert_with(|| ascii.to_string());
         spelling.push('|');
-        spelling.extend(other.to_string().bytes().map(|byte| format!(r"(?:\x{byte:x}|%(?:25)*{byte:x})")));
+        spelling.extend(other.to_string().bytes().map(|byte| format!(r"(?:\x{byte:x}|%(?:25)*+{byte:x})")));
     }
     spellings.iter().flat_map(|(ascii, spelling)| [format!("(?<scrimp_{ascii}>{spelling})"), "{0}".into()]).collect()
 }

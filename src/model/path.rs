@@ -188,14 +188,15 @@ fn resolve(path: &str) -> Option<(String, bool)> {
     Some((String::from_utf8_lossy(&resolved).into_owned(), climbs))
 }
 
-/// Whether nothing in a path can be read in two ways: no escape, parameter, backslash, doubled slash or dot segment.
+/// Whether nothing in a path can be read in two ways: no escape, parameter, backslash, doubled slash or dot segment, and
+/// only ASCII.
 fn is_plain(path: &str) -> bool {
     let mut last = 0;
     let mut has_dot = false;
     let is_odd = path.bytes().any(|byte| {
         let before = std::mem::replace(&mut last, byte);
         has_dot |= before == b'/' && byte == b'.';
-        matches!(byte, b'%' | b';' | b'\\') || (before == b'/' && byte == b'/')
+        matches!(byte, b'%' | b';' | b'\\' | 0x80..) || (before == b'/' && byte == b'/')
     });
     let has_dot_segment = || path.split('/').any(|segment| matches!(segment, "." | ".."));
     !(is_odd || (has_dot && has_dot_segment()))

@@ -135,12 +135,18 @@ const CASES: &[(&str, &str, &str)] = &[
     (ROOT, "/a/../b/%2e%2e/c", "site"),
     (ROOT, "//x/..;/%252e%252e/\\y", "site"),
     (ROOT, "/%61;x=1", "site"),
-    // A line feed at the end of a protected path.
+    // A line feed behind a protected path.
+    (GUARDED, "/admin%0a;x", "400"),
+    (GUARDED, "/admin%0a/", "400"),
+    (GUARDED, "/admin%0a/x", "400"),
+    (GUARDED, "/admin%250a", "400"),
+    (GUARDED, "/;%2fx/admin%0a;x", "400"),
     (GUARDED, "/admin%0a", "400"),
     (GUARDED, "/ADMIN%0a", "400"),
     // Letters that become ASCII for an application that ignores case.
     (GUARDED, "/adm%C4%B0n/x", "400"),
     (GUARDED, "/ADM%c4%b1N", "400"),
+    (GUARDED, "/adm\u{131}n", "400"),
     (GUARDED, "/adm%25C4%25B0n", "400"),
     (GUARDED, "/public/pr%C4%B1vate", "400"),
     (GUARDED, "/;%2fx/adm%C4%B0n", "400"),
@@ -246,6 +252,36 @@ fn proxy_nginx_and_haproxy_find_the_same_application() {
         }
     }
     assert!(wrong.is_empty(), "{} of {} cases:\n{}", wrong.len(), CASES.len(), wrong.join("\n"));
+    // nginx ends the path at a `#`, but a backend may not. Over HTTP/2, the proxy passes on only the part before it.
+    assert_eq!(balancers.ask(GUARDED, "/x#/../admin"), ["400"; 3]);
+    // HAProxy accepts only ASCII in a target.
+    assert_eq!(balancers.ask(GUARDED, "/\u{131}rmak"), ["guarded", "guarded", "400"]);
+}
+
+/// A regular expression that runs out of stack does not match, and that must not let a request pass.
+#[test]
+#[ignore = "needs nginx and haproxy"]
+fn no_long_path_reaches_another_rule_or_application() {
+    let balancers = Balancers::new();
+    for host in [GUARDED, RULES] {
+        let (deep, nested) = ("/a".repeat(1000), "25".repeat(3500));
+        let mut targets = vec![
+            format!("{deep}{}/admin", "/..".repeat(1000)),
+            format!("/a{}/../admin", "/b/..".repeat(1000)),
+            format!("/x{}/../admin", "/.".repeat(3500)),
+            format!("/%{nested}61dmin"),
+            format!("/admin%{nested}2fx"),
+            format!("/x/%{nested}2e%252e/admin"),
+        ];
+        if host == GUARDED {
+            targets.extend(["/a", "/;"].map(|piece| format!("{}/;%2fx/admin", piece.repeat(3500))));
+        }
+        for (number, target) in targets.iter().enumerate() {
+            assert_eq!(balancers.ask(host, target), ["400"; 3], "{host}, target {number}");
+        }
+    }
+    let honest = format!("/{}?{}", "long%20name/".repeat(300), "a=%2f&".repeat(500));
+    assert_eq!(balancers.ask(GUARDED, &honest), ["guarded"; 3]);
 }
 
 #[test]

@@ -228,9 +228,10 @@ impl Nginx {
             .iter()
             .map(|part| format!("    {part}_temp_path {}/{part};\n", at.display()))
             .collect();
+        // With `pcre_jit`, regular expressions have a small stack, so long paths test more.
         let main = format!(
             "{user}\nload_module {STREAM_MODULE};\nworker_processes {WORKERS};\nworker_shutdown_timeout 10s;\npid {0}/nginx.pid;\n\
-             error_log {0}/error.log;\nevents {{ worker_connections 4096; }}\n\
+             error_log {0}/error.log;\npcre_jit on;\nevents {{ worker_connections 4096; }}\n\
              http {{\n    access_log off;\n{temporary}    include {0}/conf.d/*.conf;\n}}\n\
              stream {{\n    include {0}/stream.d/*.conf;\n}}\n",
             at.display()

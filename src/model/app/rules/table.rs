@@ -284,18 +284,17 @@ impl RuleTable {
         }
         let resolved = &self.first(|rule| rule.covers_any_case(path.resolved())).path;
         let loose = path.loose_reading();
-        // `$` matches before a last line feed.
         let fold = |letter| FOLDED_LETTERS.iter().find(|(other, _)| *other == letter).map_or(letter, |(_, to)| *to);
-        let folded: String = loose.trim_end_matches('\n').chars().map(fold).collect();
+        let folded: String = loose.chars().map(fold).collect();
         // If it is unknown which segments a server drops, any of them may be the last of a rule's path.
         let may_reach = |rule: &PathPrefix| {
-            let is_last = |name: &str| rule.segments().last().is_some_and(|last| last.eq_ignore_ascii_case(name));
-            !rule.covers_any_case(path.resolved()) && folded.split('/').any(is_last)
+            let has = |last: &str| folded.split('/').any(|name| first_line(name).eq_ignore_ascii_case(last));
+            !rule.covers_any_case(path.resolved()) && rule.segments().last().is_some_and(has)
         };
         *resolved != self.first(|rule| rule.covers_any_case(path.written())).path
             || *resolved != self.first(|rule| path.rest(rule).is_some()).path
             || *resolved != self.first(|rule| rule.covers_any_case(&loose)).path
-            || *resolved != self.first(|rule| rule.covers_any_case(&folded)).path
+            || *resolved != self.first(|rule| rule.covers_any_case(first_line(&folded))).path
             || (path.has_slash_in_parameter() && self.below.iter().any(|values| may_reach(&values.path)))
             || self.may_hide_case(path)
             || (!path.is_plain() && self.below.iter().any(|values| values.has_unclear_end(path)))
@@ -321,6 +320,11 @@ impl RuleTable {
     fn first(&self, is_for: impl Fn(&PathPrefix) -> bool) -> &PathValues {
         self.below.iter().find(|values| is_for(&values.path)).unwrap_or(&self.base)
     }
+}
+
+/// Returns the text before the first line feed. In an application's regular expression, `$` can match there.
+fn first_line(text: &str) -> &str {
+    text.split_once('\n').map_or(text, |(line, _)| line)
 }
 
 /// Whether the query of a target has a key such as `_method`, with which Rails, Laravel and others change the method.
