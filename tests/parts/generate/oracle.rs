@@ -301,7 +301,7 @@ fn networks(entries: &[Directive]) -> Result<(), String> {
 fn paths(entries: &[Directive]) -> Result<(), String> {
     for entry in entries {
         let is_valid = match entry.words.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-            ["default", "/"] => true,
+            ["default", path] => path.is_empty(),
             [pattern, path] => {
                 let is_path = |path: &str| path.bytes().all(|b| b.is_ascii_alphanumeric() || b"/-._~".contains(&b));
                 pattern.starts_with('~') && is_path(path)
