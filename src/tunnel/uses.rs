@@ -5,6 +5,7 @@
 //! no byte of the program is sent before the answer.
 
 mod listeners;
+mod queue;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -33,6 +34,7 @@ use tracing::debug;
 
 use self::listeners::Listener;
 pub use self::listeners::UseListeners;
+use self::queue::{Queue, WAIT_MAX};
 use crate::agent::balancers;
 use crate::agent::dialer::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, MANY_CONNECTIONS};
 use crate::broker::FULL;
@@ -45,8 +47,6 @@ use crate::{DIALS_MAX, raise_descriptor_limit};
 pub(crate) const WATCH_LIFE: Duration = Duration::from_secs(60);
 /// The delays between two watches at one balancer, by the number of failures.
 const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-/// Time in which a connection begins new attempts. So a program may start before its node has joined.
-const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time without an answer after which the next balancer is tried too.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// Time until a connection tries the same balancer again. Also the pause after a failed accept.
@@ -116,10 +116,10 @@ impl User {
             CANNOT_LISTEN.set(present.problems());
             let mut tasks = JoinSet::new();
             for (one, sockets) in &present.0 {
-                sockets
-                    .iter()
-                    .flatten()
-                    .for_each(|socket| drop(tasks.spawn(self.clone().accept(one.app.clone(), Arc::clone(socket)))));
+                let queue = Arc::new(Queue::new());
+                for socket in sockets.iter().flatten() {
+                    tasks.spawn(self.clone().accept(one.app.clone(), Arc::clone(socket), Arc::clone(&queue)));
+                }
             }
             let names: BTreeSet<AppName> = present.uses().into_iter().map(|one| one.app).collect();
             tokio::select! {
@@ -234,20 +234,20 @@ impl User {
         timeout(HANDSHAKE_TIMEOUT, ask).await?
     }
 
-    async fn accept(self, app: AppName, listener: Arc<Listener>) {
+    async fn accept(self, app: AppName, listener: Arc<Listener>, queue: Arc<Queue>) {
         // Has one permit for each connection that waits for a balancer. Further ones stay in the listen queue.
         let waiting = Arc::new(Semaphore::new(DIALS_MAX));
-        while let Ok(turn) = Arc::clone(&waiting).acquire_owned().await {
+        while let Ok(place) = Arc::clone(&waiting).acquire_owned().await {
             if self.relays.len() >= MANY_CONNECTIONS {
                 raise_descriptor_limit();
             }
-            let (user, app) = (self.clone(), app.clone());
+            let (user, app, queue) = (self.clone(), app.clone(), Arc::clone(&queue));
             let started = match &*listener {
                 Listener::Tcp(socket) => {
-                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, turn)))
+                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, queue, place)))
                 }
                 Listener::Unix(socket, _) => {
-                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, turn)))
+                    socket.accept().await.map(|(program, _)| self.relays.spawn(user.serve(app, program, queue, place)))
                 }
             };
             if started.is_err() {
@@ -261,23 +261,24 @@ impl User {
         self,
         app: AppName,
         mut program: impl AsyncRead + AsyncWrite + AsFd + Unpin,
-        turn: OwnedSemaphorePermit,
+        queue: Arc<Queue>,
+        place: OwnedSemaphorePermit,
     ) {
         // The reset also comes if this process exits, so that a cut answer does not look complete.
         reset_on_close(&program);
         let _ = SockRef::from(&program).set_tcp_nodelay(true);
-        let Some((mut stream, lost)) = Box::pin(self.open(&app)).await else { return };
-        drop(turn);
+        let Some((mut stream, lost)) = Box::pin(queue.run(|deadline| self.open(&app, deadline))).await else { return };
+        drop(place);
         match relay::copy(&mut stream, Protocol::Tcp, Some(&lost), &mut program).await {
             Ok(()) => drop(SockRef::from(&program).set_linger(None)),
             Err(error) => debug!("a connection to {app} has failed: {error}"),
         }
     }
 
-    /// Connects to an application through any balancer. Returns `None` if none does that in time. Also returns
-    /// [`Balancer::lost`].
-    async fn open(&self, app: &AppName) -> Option<(Box<Stream>, CancellationToken)> {
-        let (mut next_at, deadline) = (Instant::now(), Instant::now() + WAIT_MAX);
+    /// Connects to an application through any balancer. Begins no attempt after `deadline`, and returns `None` if all
+    /// have failed. Also returns [`Balancer::lost`].
+    async fn open(&self, app: &AppName, deadline: Instant) -> Option<(Box<Stream>, CancellationToken)> {
+        let mut next_at = Instant::now();
         let (mut attempts, mut trying, mut failed) = (JoinSet::new(), Vec::new(), HashMap::new());
         let mut is_full = false;
         while Instant::now() < deadline || !attempts.is_empty() {

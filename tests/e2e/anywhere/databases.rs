@@ -187,6 +187,23 @@ fn session_of_a_dead_machine_ends_although_its_answer_is_on_the_way() {
     poll_slowly(Duration::from_secs(90), "Postgres ends the session", sessions, has_ended);
 }
 
+/// The handshakes need over 10 s on this line. All at once, they would time out.
+#[test]
+#[ignore = "needs root and Redis"]
+fn burst_of_connections_passes_a_slow_line() {
+    let all = Machines::start(&[REDIS], "", "");
+    all.run("router-2", "tc qdisc add dev eth0 root tbf rate 256kbit burst 4k latency 1500ms");
+    let streams: Vec<_> =
+        all.0.inside("web", || (0..250).map(|_| TcpStream::connect("127.0.0.1:6379").unwrap()).collect());
+    streams.iter().for_each(|mut stream| stream.write_all(b"AUTH open-sesame\r\n").unwrap());
+    let is_served = |mut stream: &TcpStream| {
+        let mut answer = [0; 3];
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.read_exact(&mut answer).is_ok() && answer == *b"+OK"
+    };
+    assert_eq!(streams.iter().filter(|stream| is_served(stream)).count(), streams.len());
+}
+
 #[test]
 #[ignore = "needs root and Postgres"]
 fn dump_arrives_unchanged() {

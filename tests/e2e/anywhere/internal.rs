@@ -163,6 +163,19 @@ fn connection_to_a_dead_backend_is_reset() {
     trio.web.wait_problem(&["db is not ready"]);
 }
 
+/// If each connection got its 5 s only at its turn, the last one would wait for a minute.
+#[test]
+fn queued_connections_fail_together_in_an_outage() {
+    let trio = Trio::start("");
+    trio.origin.stop_listening();
+    trio.web.wait_problem(&["db is not ready"]);
+    let streams: Vec<_> = (0..200).map(|_| TcpStream::connect((Ipv4Addr::LOCALHOST, trio.port)).unwrap()).collect();
+    for stream in streams.iter().rev() {
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        assert_reset(stream);
+    }
+}
+
 #[test]
 fn one_key_has_at_most_512_connections() {
     rustix::process::setrlimit(rustix::process::Resource::Nofile, {

@@ -1,0 +1,94 @@
+//! Limits how many connections of programs are opened at once.
+//!
+//! A connection pool may open hundreds. Side by side, their handshakes would fill a slow line or processor. Each would then
+//! be late, and be repeated at the next balancer. The visitors' connections through the tunnel would time out behind them.
+
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::shared_time::SharedTime;
+
+/// Maximum number of connections of one `[[use]]` that are opened at once. At 256 kbit/s, their handshakes take about 1 s.
+const OPENING_MAX: usize = 16;
+/// Time in which a connection begins new attempts. So a program may start before its node has joined.
+pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
+/// Time without a success after which a connection goes on without a turn. The others may hang at a frozen balancer.
+const STALL_MAX: Duration = Duration::from_secs(3);
+/// The longest wait for a turn. Most programs have given up by then.
+const QUEUED_MAX: Duration = Duration::from_secs(30);
+
+/// The connections of one `[[use]]` that are not open yet, in the order of their arrival.
+#[derive(Debug)]
+pub(super) struct Queue {
+    turns: Semaphore,
+    last_success: SharedTime,
+}
+
+impl Queue {
+    pub(super) fn new() -> Self {
+        Self { turns: Semaphore::new(OPENING_MAX), last_success: SharedTime::default() }
+    }
+
+    /// Waits for a turn, and calls `open` with the deadline for new attempts. Returns `None` if that fails, or after
+    /// [`QUEUED_MAX`] without a turn.
+    ///
+    /// The deadline is [`WAIT_MAX`] after the arrival or after the queue's last success, whichever is later.
+    pub(super) async fn run<T, F: Future<Output = Option<T>>>(&self, open: impl FnOnce(Instant) -> F) -> Option<T> {
+        let arrived = Instant::now();
+        let last_progress = || self.last_success.get().map_or(arrived, |last| arrived.max(last.into()));
+        let stall = async {
+            while last_progress().elapsed() < STALL_MAX {
+                sleep_until(last_progress() + STALL_MAX).await;
+            }
+        };
+        let _turn = tokio::select! {
+            biased;
+            turn = self.turns.acquire() => turn.ok(),
+            () = stall => None,
+            () = sleep(QUEUED_MAX) => return None,
+        };
+        let opened = open(last_progress() + WAIT_MAX).await?;
+        self.last_success.set(Instant::now().into());
+        Some(opened)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    /// Queues one connection for each entry, which opens after that many seconds. Returns after how many seconds each began.
+    async fn begins(seconds: &[u64]) -> Vec<Option<u64>> {
+        let (queue, start) = (Arc::new(Queue::new()), Instant::now());
+        let spawn = |&seconds: &u64| {
+            let queue = Arc::clone(&queue);
+            let open = move |deadline: Instant| async move {
+                let began = Instant::now();
+                assert!(deadline > began + Duration::from_secs(1), "no time is left for an attempt");
+                sleep(Duration::from_secs(seconds)).await;
+                Some((began - start).as_secs())
+            };
+            tokio::spawn(async move { queue.run(open).await })
+        };
+        let mut all = Vec::new();
+        for task in Vec::from_iter(seconds.iter().map(spawn)) {
+            all.push(task.await.unwrap());
+        }
+        all
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn moving_queue_opens_sixteen_at_once_for_thirty_seconds() {
+        let began = begins(&[2; 300]).await;
+        assert_eq!([15, 16, 32, 239, 299].map(|at| began[at]), [Some(0), Some(2), Some(4), Some(28), None]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hanging_attempts_delay_others_for_three_seconds() {
+        assert_eq!(begins(&[10; 40]).await[16..], [Some(3); 24]);
+    }
+}
