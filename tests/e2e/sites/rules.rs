@@ -71,7 +71,7 @@ fn most_specific_rule_answers() {
             { path = "/shop", exact = true, redirect = "/shop/" },
             { path = "/cart", redirect = "/cart/" },
             { path = "/robots.txt", exact = true, respond = { status = 200, body = "User-agent: *\n" } },
-            { path = "/", extensions = ["php"], respond = 410 },
+            { path = "/", extensions = ["php", "sql"], respond = 410 },
             { path = "/", methods = ["DELETE"], respond = 405 },
             { path = "/old/", respond = 404 },
             { path = "/old/kept", respond = "off" },
@@ -94,6 +94,10 @@ fn most_specific_rule_answers() {
         (403, "GET /api/x|options /api/x|OPTIONS /api/x?_method=GET|GET /metrics|GET /METRICS/"),
         (403, "GET /lan|GET /lan/hook/|GET /lan/HOOK|GET /lan/hook/x|GET /lan/open"),
         (400, "GET /a%3b.php;b|GET /metrics;%2fx|GET /old/.|GET /metrics/."),
+        // A regular expression can end at a line feed, and can take a long s for `s`.
+        (400, "GET /a.sql%0a/x|GET /a.sql%0ax;b|GET /a.%C5%BFql|GET /a%0a.%C5%BFql/|GET /a%3b.%C5%BFql;b"),
+        (400, "GET /metrics%0ax|GET /metrics/%0a|GET /metric%C5%BF"),
+        (200, "GET /a.php/%C4%B1rmak|GET /a.sql/b%0ac"),
     ];
     let answers = table.iter().flat_map(|(status, lines)| lines.split('|').map(move |line| (line, *status)));
     let wrong = answers

@@ -284,8 +284,7 @@ impl RuleTable {
         }
         let resolved = &self.first(|rule| rule.covers_any_case(path.resolved())).path;
         let loose = path.loose_reading();
-        let fold = |letter| FOLDED_LETTERS.iter().find(|(other, _)| *other == letter).map_or(letter, |(_, to)| *to);
-        let folded: String = loose.chars().map(fold).collect();
+        let folded = fold_letters(&loose);
         // If it is unknown which segments a server drops, any of them may be the last of a rule's path.
         let may_reach = |rule: &PathPrefix| {
             let has = |last: &str| folded.split('/').any(|name| first_line(name).eq_ignore_ascii_case(last));
@@ -296,23 +295,29 @@ impl RuleTable {
             || *resolved != self.first(|rule| rule.covers_any_case(&loose)).path
             || *resolved != self.first(|rule| rule.covers_any_case(first_line(&folded))).path
             || (path.has_slash_in_parameter() && self.below.iter().any(|values| may_reach(&values.path)))
-            || self.may_hide_case(path)
+            || self.may_hide_case(path, &loose, &folded)
             || (!path.is_plain() && self.below.iter().any(|values| values.has_unclear_end(path)))
     }
 
-    /// Whether a server could find an extension or an exact path in a path with parameters, and that has a protection
-    /// which the request lacks. Tomcat reads `/a%3b.sql;b` as `/a;.sql`.
-    fn may_hide_case(&self, path: &RequestPath<'_>) -> bool {
-        let decoded = path.fully_decoded();
-        if !decoded.contains([';', '\\']) {
+    /// Whether a server could find another extension or exact path, with a protection that the request lacks. Tomcat
+    /// reads `/a%3b.sql;b` as `/a;.sql`. A regular expression can find `.sql` in `/a.sql%0ab` and in `/a.ſql`.
+    fn may_hide_case(&self, path: &RequestPath<'_>, loose: &str, folded: &str) -> bool {
+        let decoded = fold_letters(&path.fully_decoded());
+        let readings: Vec<&str> = if decoded.contains([';', '\\']) {
+            decoded.split(['/', '\\', ';', '\n']).collect()
+        } else if folded != loose || folded.contains('\n') {
+            folded.split('\n').collect()
+        } else {
             return false;
-        }
+        };
         let own = self.entry(path, "", None);
+        let may_be_exact = path.has_slash_in_parameter()
+            || folded.split_once('\n').is_some_and(|(line, _)| own.path.is_any_case(line));
         let may_be_meant = |other: &&PathValues| {
             let Case { place, extensions, methods } = &other.case;
             let is_named = |name: &str| is_among(extensions.iter().map(String::as_str), extension(name));
-            let has_place = *place == Place::Any && !extensions.is_empty() || path.has_slash_in_parameter();
-            other.path == own.path && methods.is_empty() && has_place && decoded.split(['/', '\\', ';']).any(is_named)
+            let has_place = *place == Place::Any && !extensions.is_empty() || may_be_exact;
+            other.path == own.path && methods.is_empty() && has_place && readings.iter().copied().any(is_named)
         };
         self.entries().filter(may_be_meant).any(|other| other.is_stricter_than(own))
     }
@@ -320,6 +325,12 @@ impl RuleTable {
     fn first(&self, is_for: impl Fn(&PathPrefix) -> bool) -> &PathValues {
         self.below.iter().find(|values| is_for(&values.path)).unwrap_or(&self.base)
     }
+}
+
+/// Replaces each of the [`FOLDED_LETTERS`] with its ASCII letter.
+fn fold_letters(text: &str) -> String {
+    let fold = |letter| FOLDED_LETTERS.iter().find(|(other, _)| *other == letter).map_or(letter, |(_, to)| *to);
+    text.chars().map(fold).collect()
 }
 
 /// Returns the text before the first line feed. In an application's regular expression, `$` can match there.
