@@ -2,6 +2,7 @@
 //!
 //! `tests/run faults 17` runs the history of one seed, and `tests/run faults 1-200` runs many side by side. The logs of a
 //! history that fails stay in `target/faults`. A seed fixes the steps and their times, but not the timing of the processes.
+//! To study a rare failure, repeat its seed: `SCRIMP_TEST_LOG=debug tests/run faults 17,17,17,17` keeps detailed logs of all runs.
 //!
 //! | module | has | a new feature adds |
 //! |---|---|---|
@@ -65,6 +66,9 @@ fn run(history: &History, bucket: &Bucket, tamper: impl FnOnce(&World)) -> Outco
     violations.extend(checks::check_logs(&world));
     if violations.is_empty() {
         println!("seed {} holds: {} steps, {} requests", history.seed, history.steps.len(), exchanges.len());
+        if env::var_os(world::LOG_LEVEL).is_some() {
+            world.save_logs(&history.to_string());
+        }
     } else {
         let lines: String = violations.iter().map(|violation| format!("  {violation}\n")).collect();
         let report = format!("{history}{lines}");

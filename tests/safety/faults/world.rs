@@ -22,6 +22,8 @@ use super::services::{self, Bucket, Services};
 
 /// The distance between the addresses that a host gets one after the other. So the low bits always name the host.
 pub(super) const ADDRESS_STEP: u32 = 32;
+/// The variable with the log level of all nodes.
+pub(super) const LOG_LEVEL: &str = "SCRIMP_TEST_LOG";
 
 pub(super) fn next_address(address: IpAddr) -> IpAddr {
     let IpAddr::V4(address) = address else { unreachable!() };
@@ -62,6 +64,7 @@ impl Machine {
         );
         let variables = [("STATE_DIRECTORY", state), ("SSL_CERT_FILE", services.pebble.trusted())];
         files.env = variables.map(|(name, path)| (name.to_owned(), path.display().to_string())).into();
+        files.env.extend(std::env::var(LOG_LEVEL).map(|level| ("SCRIMP_LOG".to_owned(), level)));
         files.seed.clone_from(&services.seed);
         Self {
             host,
