@@ -121,6 +121,7 @@ fn folded(path: &str) -> String {
 }
 
 /// Defines a group for each letter of `path` that others fold to. It matches their bytes, also with nested escapes.
+/// The quantifier `{0}` defines a group without matching it there.
 fn letter_groups(path: &str) -> String {
     let mut spellings = BTreeMap::<char, String>::new();
     for (other, ascii) in FOLDED_LETTERS.iter().filter(|(_, ascii)| path.to_ascii_lowercase().contains(*ascii)) {

@@ -169,11 +169,11 @@ struct Balancers {
 
 impl Balancers {
     fn new() -> Self {
-        Self::with(&APPS)
+        Self::with(&APPS, Nginx::start())
     }
 
     /// Starts balancers for these applications. An application with an empty host serves all hosts.
-    fn with(apps: &[(&str, &str, &str)]) -> Self {
+    fn with(apps: &[(&str, &str, &str)], nginx: Nginx) -> Self {
         let origins: Vec<Origin> = apps.iter().map(|(name, ..)| Origin::raw_mirror(name, "127.0.0.1:0")).collect();
         let apps = |listen: Port| -> Vec<App> {
             let apps = apps.iter().zip(&origins);
@@ -193,7 +193,7 @@ impl Balancers {
         let proxy = TestProxy::new();
         let port = proxy.free_port();
         proxy.publish_and_open(&[Node::new(1, apps(port))], port);
-        let (nginx, haproxy) = (Nginx::start(), Haproxy::start());
+        let haproxy = Haproxy::start();
         let [one, two] = [nginx.config(TemplateSource::Nginx), haproxy.config()].map(|config| {
             let listen = free_port();
             let offered = pools(vec![member(1, "127.0.0.1", apps(Port::new(listen).unwrap()))]);
@@ -262,7 +262,12 @@ fn proxy_nginx_and_haproxy_find_the_same_application() {
 #[test]
 #[ignore = "needs nginx and haproxy"]
 fn no_long_path_reaches_another_rule_or_application() {
-    let balancers = Balancers::new();
+    for nginx in [Nginx::start(), Nginx::start_with_jit()] {
+        check_long_paths(&Balancers::with(&APPS, nginx));
+    }
+}
+
+fn check_long_paths(balancers: &Balancers) {
     for host in [GUARDED, RULES] {
         let (deep, nested) = ("/a".repeat(1000), "25".repeat(3500));
         let mut targets = vec![
@@ -360,7 +365,7 @@ fn proxy_nginx_and_haproxy_agree_on_any_path() {
 #[test]
 #[ignore = "needs nginx, haproxy and curl"]
 fn unusual_requests_of_curl_pass() {
-    let balancers = Balancers::with(&[("site", "site.example", "/"), ("any", "", "/")]);
+    let balancers = Balancers::with(&[("site", "site.example", "/"), ("any", "", "/")], Nginx::start());
     for (arguments, origin, field) in [
         // HAProxy's default health check has no host either.
         (&["--http1.0", "--header", "Host:"][..], "any", "host: 127.0.0.1\r\n"),

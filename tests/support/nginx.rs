@@ -228,10 +228,9 @@ impl Nginx {
             .iter()
             .map(|part| format!("    {part}_temp_path {}/{part};\n", at.display()))
             .collect();
-        // With `pcre_jit`, regular expressions have a small stack, so long paths test more.
         let main = format!(
             "{user}\nload_module {STREAM_MODULE};\nworker_processes {WORKERS};\nworker_shutdown_timeout 10s;\npid {0}/nginx.pid;\n\
-             error_log {0}/error.log;\npcre_jit on;\nevents {{ worker_connections 4096; }}\n\
+             error_log {0}/error.log;\nevents {{ worker_connections 4096; }}\n\
              http {{\n    access_log off;\n{temporary}    include {0}/conf.d/*.conf;\n}}\n\
              stream {{\n    include {0}/stream.d/*.conf;\n}}\n",
             at.display()
@@ -242,6 +241,15 @@ impl Nginx {
 
     pub fn start() -> Self {
         let mut nginx = Self::prepare();
+        nginx.launch();
+        nginx
+    }
+
+    /// Starts nginx with `pcre_jit on`. Its regular expressions then run out of stack much sooner.
+    pub fn start_with_jit() -> Self {
+        let mut nginx = Self::prepare();
+        let path = nginx.directory.path().join("nginx.conf");
+        std::fs::write(&path, std::fs::read_to_string(&path).unwrap() + "pcre_jit on;\n").unwrap();
         nginx.launch();
         nginx
     }
