@@ -30,6 +30,12 @@ pub(super) fn next_address(address: IpAddr) -> IpAddr {
     Ipv4Addr::from_bits(address.to_bits() + ADDRESS_STEP).into()
 }
 
+/// Returns the percentage of the last 10 s in which a task has waited for `resource`, or `None` if the kernel has no PSI.
+fn pressure(resource: &str) -> Option<String> {
+    let text = fs::read_to_string(format!("/proc/pressure/{resource}")).ok()?;
+    Some(text.strip_prefix("some avg10=")?.split(' ').next()?.to_owned())
+}
+
 pub(super) struct Machine {
     pub(super) host: Host,
     /// Its public address.
@@ -215,9 +221,11 @@ impl World {
         if status.success() { Ok(text) } else { Err(line) }
     }
 
-    /// Adds a line to the journal.
+    /// Adds a line to the journal. It also says whether the real machine was overloaded.
     pub(super) fn note(&self, text: impl Display) {
-        *self.journal.lock().unwrap() += &format!("{} {text}\n", humantime::format_rfc3339_millis(SystemTime::now()));
+        let time = humantime::format_rfc3339_millis(SystemTime::now());
+        let [cpu, io] = ["cpu", "io"].map(|resource| pressure(resource).unwrap_or_else(|| "?".to_owned()));
+        *self.journal.lock().unwrap() += &format!("{time} [pressure: cpu {cpu} %, io {io} %] {text}\n");
     }
 
     /// Writes all logs to a new directory, and returns it.
