@@ -363,11 +363,11 @@ fn set_feedback(board: &Board, join: &JoinReport) {
 }
 
 /// Returns a problem for each application that accepts connections but has failed all requests of the last minute. It
-/// may speak another protocol than its backend says.
+/// may speak another protocol than its backend says. Failures from before a recovery do not count: they had another cause.
 fn failing(pools: &Pools, now: Instant) -> Vec<Problem> {
     let has_failed = |endpoint: &Endpoint| {
         endpoint.condition.health() == BackendHealth::Healthy
-            && endpoint.load.recent_failures(now) >= FAILURES_MIN
+            && endpoint.load.recent_failures(now).min(endpoint.failures_in_condition()) >= FAILURES_MIN
             && endpoint.load.since_success(now).is_none_or(|since| since > Duration::from_mins(1))
     };
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
@@ -523,6 +523,22 @@ mod tests {
         let outcome = "answers with another cluster key".to_owned();
         join.contacts = vec![ContactReport { address: "10.0.0.1:7377".parse().unwrap(), outcome }];
         assert!(why(&join, &[]).contains("10.0.0.1:7377: answers with another cluster key"));
+    }
+
+    #[test]
+    fn failures_before_a_recovery_are_no_problem() {
+        let (start, inputs) = (Instant::now(), PoolInputs::default());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let fail = |pools: &Pools, now| {
+            (0..FAILURES_MIN).for_each(|_| pools.loads().for_each(|load| load.record_failure(now)))
+        };
+        let silent = Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, port(), Reach::Silent);
+        let away = Pools::default().next(&silent, &inputs, at(0));
+        fail(&away, at(0));
+        let back = away.next(&roster(), &inputs, at(1));
+        assert_eq!(failing(&back, at(1)).len(), 0);
+        fail(&back, at(2));
+        assert_eq!(failing(&back.next(&roster(), &inputs, at(3)), at(3)).len(), 1);
     }
 
     #[test]

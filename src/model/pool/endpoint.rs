@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::paths::{Path, Way};
@@ -50,6 +51,8 @@ pub struct Endpoint {
     /// Whether `load` is new since the node went down. A tunnelled backend that is down is still a last resort. Each
     /// response then makes it healthy for [`EVIDENCE`]. Requests are not cut whenever such a time ends.
     is_load_renewed: bool,
+    /// The value of [`Load::failures`] when `condition` began.
+    former_failures: u64,
     /// See [`sites`].
     sites: Vec<Site>,
 }
@@ -75,6 +78,12 @@ impl Endpoint {
     #[must_use]
     pub fn lacks_tunnel(&self) -> bool {
         matches!(self.condition.reason, HealthReason::CannotConnect { failure: ConnectFailure::NoTunnel, .. })
+    }
+
+    /// Returns the number of failures since its present condition began.
+    #[must_use]
+    pub fn failures_in_condition(&self) -> u64 {
+        self.load.failures.load(Ordering::Relaxed).saturating_sub(self.former_failures)
     }
 
     /// Whether it is suspected or down. A busy backend is still there.
@@ -235,6 +244,12 @@ impl<'a> Endpoints<'a> {
         let mut condition = Condition { app_state, reason, since: self.now };
         condition.since = since(last, &condition, self.now);
         let is_load_renewed = is_renewed || goes_down;
+        let former_failures = match last {
+            Some(last) if last.condition.since == condition.since && Arc::ptr_eq(&last.load, &load) => {
+                last.former_failures
+            }
+            _ => load.failures.load(Ordering::Relaxed),
+        };
         let endpoint = Endpoint {
             node: member.id,
             node_name: node_name.clone(),
@@ -246,6 +261,7 @@ impl<'a> Endpoints<'a> {
             condition,
             load: Arc::clone(&load),
             is_load_renewed,
+            former_failures,
             sites,
         };
         self.next.insert(key, endpoint);
@@ -283,6 +299,7 @@ impl Endpoint {
             condition,
             load,
             is_load_renewed: false,
+            former_failures: 0,
             sites: Vec::new(),
         }
     }
