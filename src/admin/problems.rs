@@ -530,7 +530,7 @@ mod tests {
         let (start, inputs) = (Instant::now(), PoolInputs::default());
         let at = |seconds| start + Duration::from_secs(seconds);
         let fail = |pools: &Pools, now| {
-            (0..FAILURES_MIN).for_each(|_| pools.loads().for_each(|load| load.record_failure(now)))
+            (0..FAILURES_MIN).for_each(|_| pools.loads().for_each(|load| load.record_failure(now)));
         };
         let silent = Roster::of_one(([10, 0, 0, 1], 8080).into(), Protocol::Http, port(), Reach::Silent);
         let away = Pools::default().next(&silent, &inputs, at(0));
