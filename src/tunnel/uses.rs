@@ -14,6 +14,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use scrimp_model::app::Protocol;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::Roster;
@@ -267,7 +268,8 @@ impl User {
         // The reset also comes if this process exits, so that a cut answer does not look complete.
         reset_on_close(&program);
         let _ = SockRef::from(&program).set_tcp_nodelay(true);
-        let Some((mut stream, lost)) = Box::pin(queue.run(|deadline| self.open(&app, deadline))).await else { return };
+        let opening = Box::pin(queue.run(|| is_closed(&program), |deadline| self.open(&app, deadline)));
+        let Some((mut stream, lost)) = opening.await else { return };
         drop(place);
         match relay::copy(&mut stream, Protocol::Tcp, Some(&lost), &mut program).await {
             Ok(()) => drop(SockRef::from(&program).set_linger(None)),
@@ -328,6 +330,11 @@ impl User {
             }
         });
     }
+}
+
+/// Whether the peer has closed or reset a connection, also if its data is still unread.
+fn is_closed(socket: &impl AsFd) -> bool {
+    poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
 }
 
 /// A connection that a balancer has answered.

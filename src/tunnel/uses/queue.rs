@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::LOOK_INTERVAL;
 use crate::shared_time::SharedTime;
 
 /// Maximum number of connections of one `[[use]]` that are opened at once. At 256 kbit/s, their handshakes take about 1 s.
@@ -18,6 +19,9 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(3);
 /// The longest wait for a turn. Most programs have given up by then.
 const QUEUED_MAX: Duration = Duration::from_secs(30);
+/// The longest wait for a turn of a connection that its program has closed. A program that has given up looks like one that
+/// has only closed its sending side, as `nc -N` does. So such a connection still passes a short queue.
+const CLOSED_MAX: Duration = Duration::from_secs(1);
 
 /// The connections of one `[[use]]` that are not open yet, in the order of their arrival.
 #[derive(Debug)]
@@ -32,10 +36,14 @@ impl Queue {
     }
 
     /// Waits for a turn, and calls `open` with the deadline for new attempts. Returns `None` if that fails, or after
-    /// [`QUEUED_MAX`] without a turn.
+    /// [`QUEUED_MAX`] without a turn, or after [`CLOSED_MAX`] if `is_closed`.
     ///
     /// The deadline is [`WAIT_MAX`] after the arrival or after the queue's last success, whichever is later.
-    pub(super) async fn run<T, F: Future<Output = Option<T>>>(&self, open: impl FnOnce(Instant) -> F) -> Option<T> {
+    pub(super) async fn run<T, F: Future<Output = Option<T>>>(
+        &self,
+        is_closed: impl Fn() -> bool,
+        open: impl FnOnce(Instant) -> F,
+    ) -> Option<T> {
         let arrived = Instant::now();
         let last_progress = || self.last_success.get().map_or(arrived, |last| arrived.max(last.into()));
         let stall = async {
@@ -43,8 +51,15 @@ impl Queue {
                 sleep_until(last_progress() + STALL_MAX).await;
             }
         };
+        let abandoned = async {
+            sleep(CLOSED_MAX).await;
+            while !is_closed() {
+                sleep(LOOK_INTERVAL).await;
+            }
+        };
         let _turn = tokio::select! {
             biased;
+            () = abandoned => return None,
             turn = self.turns.acquire() => turn.ok(),
             () = stall => None,
             () = sleep(QUEUED_MAX) => return None,
@@ -62,7 +77,7 @@ mod tests {
     use super::*;
 
     /// Queues one connection for each entry, which opens after that many seconds. Returns after how many seconds each began.
-    async fn begins(seconds: &[u64]) -> Vec<Option<u64>> {
+    async fn begins(seconds: &[u64], is_closed: bool) -> Vec<Option<u64>> {
         let (queue, start) = (Arc::new(Queue::new()), Instant::now());
         let spawn = |&seconds: &u64| {
             let queue = Arc::clone(&queue);
@@ -72,7 +87,7 @@ mod tests {
                 sleep(Duration::from_secs(seconds)).await;
                 Some((began - start).as_secs())
             };
-            tokio::spawn(async move { queue.run(open).await })
+            tokio::spawn(async move { queue.run(|| is_closed, open).await })
         };
         let mut all = Vec::new();
         for task in Vec::from_iter(seconds.iter().map(spawn)) {
@@ -83,12 +98,18 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn moving_queue_opens_sixteen_at_once_for_thirty_seconds() {
-        let began = begins(&[2; 300]).await;
+        let began = begins(&[2; 300], false).await;
         assert_eq!([15, 16, 32, 239, 299].map(|at| began[at]), [Some(0), Some(2), Some(4), Some(28), None]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn hanging_attempts_delay_others_for_three_seconds() {
-        assert_eq!(begins(&[10; 40]).await[16..], [Some(3); 24]);
+        assert_eq!(begins(&[10; 40], false).await[16..], [Some(3); 24]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closed_connections_pass_only_a_short_queue() {
+        assert_eq!(begins(&[0; 40], true).await, [Some(0); 40]);
+        assert_eq!(begins(&[2; 40], true).await[15..17], [Some(0), None]);
     }
 }

@@ -1,7 +1,7 @@
 //! Internal applications on loopback: rights, limits, drains, deploys and upgrades. `databases` has real ones behind NAT.
 
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -174,6 +174,23 @@ fn queued_connections_fail_together_in_an_outage() {
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         assert_reset(stream);
     }
+}
+
+/// Otherwise programs that give up and try again would wait behind their own old connections.
+#[test]
+fn closed_connection_leaves_the_queue() {
+    let trio = Trio::start("");
+    trio.origin.stop_listening();
+    trio.web.wait_problem(&["db is not ready"]);
+    let streams = [(); 40].map(|()| TcpStream::connect((Ipv4Addr::LOCALHOST, trio.port)).unwrap());
+    let [first, .., last] = &streams;
+    (&*last).write_all(b"SET a 1\r\n").unwrap();
+    last.shutdown(Shutdown::Write).unwrap();
+    last.set_read_timeout(Some(PATIENCE)).unwrap();
+    assert_reset(last);
+    // The others wait for 4 s more.
+    first.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    assert_eq!(first.peek(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
 }
 
 #[test]
