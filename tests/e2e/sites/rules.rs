@@ -81,6 +81,8 @@ fn most_specific_rule_answers() {
             { path = "/lan/", clients = "none" },
             { path = "/lan/hook", exact = true, clients = "any" },
             { path = "/lan/open/", clients = "any" },
+            { path = "/login", exact = true, rate = "100/s" },
+            { path = "/dl", extensions = ["iso"], rate = "100/s" },
         ]"#,
     );
     let table = [
@@ -97,7 +99,8 @@ fn most_specific_rule_answers() {
         // A regular expression can end at a line feed, and can take a long s for `s`.
         (400, "GET /a.sql%0a/x|GET /a.sql%0ax;b|GET /a.%C5%BFql|GET /a%0a.%C5%BFql/|GET /a%3b.%C5%BFql;b"),
         (400, "GET /metrics%0ax|GET /metrics/%0a|GET /metric%C5%BF"),
-        (200, "GET /a.php/%C4%B1rmak|GET /a.sql/b%0ac"),
+        (400, "GET /login/%0a|GET /dl/a.i%C5%BFo|GET /dl/a.iso%0ax"),
+        (200, "GET /a.php/%C4%B1rmak|GET /a.sql/b%0ac|GET /dl/a.iso;v=1|GET /dl/%C4%B1rmak.iso"),
     ];
     let answers = table.iter().flat_map(|(status, lines)| lines.split('|').map(move |line| (line, *status)));
     let wrong = answers

@@ -365,12 +365,13 @@ impl PathValues {
             || !self.case.extensions.is_empty() && self.path.covers_any_case(path.resolved()) && ends_with_dots()
     }
 
-    /// Whether it has a protection or a refusal that `other` lacks.
+    /// Whether it has a protection, a rate limit or a refusal that `other` lacks.
     fn is_stricter_than(&self, other: &Self) -> bool {
         let refuses = |one: &Self| one.respond.as_ref().is_some_and(FixedResponse::is_refusal);
         self.clients.is_some() && self.clients != other.clients
             || self.users.is_some() && self.users != other.users
             || self.auth.is_some() && self.auth != other.auth
+            || self.rate.is_some() && self.rate != other.rate
             || refuses(self) && !refuses(other)
     }
 
