@@ -19,8 +19,8 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(3);
 /// The longest wait for a turn. Most programs have given up by then.
 const QUEUED_MAX: Duration = Duration::from_secs(30);
-/// The longest wait for a turn of a connection that its program has closed. A program that has given up looks like one that
-/// has only closed its sending side, as `nc -N` does. So such a connection still passes a short queue.
+/// Maximum wait for a turn if the program has closed the connection. A half-close, as by `nc -N`, looks the same, and must
+/// still pass a short queue.
 const CLOSED_MAX: Duration = Duration::from_secs(1);
 
 /// The connections of one `[[use]]` that are not open yet, in the order of their arrival.
