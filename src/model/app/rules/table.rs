@@ -236,7 +236,14 @@ impl RuleTable {
         }
         let is_certain = !has_override && !method.contains(char::is_lowercase) && !query_names_method(target);
         let guard = self.entry(&path, if is_certain { method } else { "" }, None);
-        Found { guard, values: self.entry(&path, method, path.has_last_slash().then_some("")) }
+        // An extension ends a refusal only at the very end of the path. Most servers find none in `/a.css;x`.
+        let end = || path.resolved().rsplit_once('.').map_or("", |(_, end)| end);
+        let literal = (!path.is_plain()).then(|| self.entry(&path, method, Some(end())));
+        let refusal = literal.filter(|values| values.refuses());
+        Found {
+            guard,
+            values: refusal.unwrap_or_else(|| self.entry(&path, method, path.has_last_slash().then_some(""))),
+        }
     }
 
     /// Returns the values for a request that gets an HTML file, as `/a` does for `a.html`.
@@ -367,12 +374,15 @@ impl PathValues {
 
     /// Whether it has a protection, a rate limit or a refusal that `other` lacks.
     fn is_stricter_than(&self, other: &Self) -> bool {
-        let refuses = |one: &Self| one.respond.as_ref().is_some_and(FixedResponse::is_refusal);
         self.clients.is_some() && self.clients != other.clients
             || self.users.is_some() && self.users != other.users
             || self.auth.is_some() && self.auth != other.auth
             || self.rate.is_some() && self.rate != other.rate
-            || refuses(self) && !refuses(other)
+            || self.refuses() && !other.refuses()
+    }
+
+    fn refuses(&self) -> bool {
+        self.respond.as_ref().is_some_and(FixedResponse::is_refusal)
     }
 
     /// Returns the values of the backend with these settings. With `None`, returns those of most ready backends: they are
