@@ -30,6 +30,8 @@ KIND, SERVER, SCRIMP = sys.argv[1:4]
 DIRECTORY = Path(tempfile.mkdtemp())
 # The configurations that one process of scrimp serves, each at a port of its own.
 BATCH = 20
+# The body of nginx's `return 404` and `return 405`. Its length tells them from the answers for files, also for HEAD.
+REFUSAL = "refused"
 # The password is `second`.
 HASH = "$2b$04$zlU2f8s3A7mJZB172QzsW.MWei.AQlhaeFHZcDZO/LAi0Y5mDycuC"
 PATHS = ["/a", "/b", "/a/b", "/api", "/b/c.txt"]
@@ -171,7 +173,8 @@ def run_nginx(configs):
     results = []
     for config in configs:
         text = nginx_text(config)
-        with running(nginx_command("nginx.conf", text)) as process:
+        marked = re.sub(r"return 40[45]", rf"\g<0> {REFUSAL}", text)
+        with running(nginx_command("nginx.conf", marked)) as process:
             results.append((text, ask_all(config)) if wait_for_port(config.port, process) else None)
     return results
 
@@ -362,7 +365,8 @@ def is_opened(old, new, text):
     is_same_backend = old[1].get("x-seen-by") == new[1].get("x-seen-by")
     # A file that is missing, or that takes no such method, is no refusal.
     has_files = KIND == "nginx" and f"{DIRECTORY}/files" in text
-    is_refused = (old[0] in (0, 401, 403, 410) or old[0] in (404, 405) and (not has_files or f"return {old[0]}" in text)) and not is_passed(old)
+    is_returned = old[1].get("content-length") == [str(len(REFUSAL))]
+    is_refused = (old[0] in (0, 401, 403, 410) or old[0] in (404, 405) and (not has_files or is_returned)) and not is_passed(old)
     return is_refused and is_passed(new) or is_same_backend and is_forged(new) and not is_forged(old)
 
 
