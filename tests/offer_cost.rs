@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use cap::Cap;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use scrimp_generate::{BackendTls, Config, Generator, LbSettings, TemplateSource};
 use scrimp_model::app::{
     APPS_MAX, App, AppState, ClientRange, DOMAINS_MAX, FixedHeader, Offer, PATHS_MAX, RULES_MAX, Rule, Switch,
@@ -262,11 +263,16 @@ fn templates() -> impl Strategy<Value = Option<TemplateSource>> {
 fn random_offers_of_one_key_take_at_most_16_mb() {
     let _alone = alone();
     let cases = ProptestConfig { failure_persistence: None, max_shrink_iters: 40, ..ProptestConfig::default() };
-    let cases = ProptestConfig { cases: short_or_full(24, 600), ..cases };
+    // Only the long tier looks for new failures. A rare shape takes minutes in a debug build.
+    let seed = std::env::var("SCRIMP_TEST_SEED")
+        .map_or_else(|_| short_or_full(1, fastrand::u64(..)), |seed| seed.parse().unwrap());
+    println!("SCRIMP_TEST_SEED={seed}");
+    let cases = ProptestConfig { cases: short_or_full(24, 600), rng_seed: RngSeed::Fixed(seed), ..cases };
     let shapes = prop::collection::vec(shape(), 1..=2);
     proptest!(cases, |(shapes in shapes, template in templates(), runs in 1..=RUNS_MAX, changes in 0..3_u64)| {
-        let bytes = cost(&shapes, template.clone(), runs, changes);
-        println!("{bytes} bytes for {runs} runs and {changes} changes with {template:?}: {shapes:?}");
+        println!("{runs} runs and {changes} changes with {template:?}: {shapes:?}");
+        let bytes = cost(&shapes, template, runs, changes);
+        println!("{bytes} bytes");
         prop_assert!(bytes <= BYTES_MAX, "{bytes} bytes");
     });
 }

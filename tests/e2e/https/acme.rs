@@ -552,7 +552,9 @@ fn check_taken_port_443(cluster: &Cluster, settings: &str, ip: Ipv4Addr, free: i
 
 /// Listens on port 443 and closes each connection. The returned function frees the port.
 fn take_port_443(ip: Ipv4Addr) -> impl FnOnce(&Node) {
-    let listener = TcpListener::bind((ip, 443)).unwrap();
+    // The balancer's `nginx -t` opens the port for a moment.
+    let bind = || TcpListener::bind((ip, 443)).ok();
+    let listener = eventually_within(Duration::from_secs(10), "port 443 is free", String::new, bind);
     let copy = listener.try_clone().unwrap();
     thread::spawn(move || copy.incoming().map_while(Result::ok).for_each(drop));
     move |_| rustix::net::shutdown(&listener, rustix::net::Shutdown::Both).unwrap()
