@@ -98,3 +98,12 @@ pub fn use_debug_build() {
 pub fn short_or_full<T>(short: T, full: T) -> T {
     if std::env::var_os("SCRIMP_TEST_FULL").is_some() { full } else { short }
 }
+
+/// Returns the seed in `SCRIMP_TEST_SEED`, or else `default`. Prints it, so that a failed run can be repeated.
+#[must_use]
+pub fn test_seed(default: u64) -> u64 {
+    let given = std::env::var("SCRIMP_TEST_SEED").ok().filter(|seed| !seed.is_empty());
+    let seed = given.map_or(default, |seed| seed.parse().expect("SCRIMP_TEST_SEED must be a number"));
+    println!("SCRIMP_TEST_SEED={seed}");
+    seed
+}

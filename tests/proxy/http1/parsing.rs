@@ -1264,9 +1264,7 @@ fn unusual_requests_do_no_harm() {
 /// `SCRIMP_TEST_SEED` repeats a run.
 #[test]
 fn randomly_damaged_requests_do_no_harm() {
-    let seed =
-        std::env::var("SCRIMP_TEST_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(|| fastrand::u64(..));
-    println!("SCRIMP_TEST_SEED={seed}");
+    let seed = support::test_seed(fastrand::u64(..));
     let mut random = fastrand::Rng::with_seed(seed);
     let smuggled = "GET /smuggled HTTP/1.1\r\nHost: a.example\r\n\r\n";
     let valid = [
