@@ -54,7 +54,7 @@ const HEDGE_DELAY: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Like [`RETRY_DELAY`], after a refusal at a limit. Each attempt costs the balancer a handshake.
 const FULL_DELAY: Duration = Duration::from_secs(2);
-/// Interval in which a waiting connection looks for a balancer.
+/// Interval in which a waiting connection looks for a balancer, or checks whether its program has closed it.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
 const CANNOT_LISTEN: Kind = Kind::new("use-port", Alerting::Never);
