@@ -22,7 +22,7 @@ pub struct PathMap {
 }
 
 /// One line of a [`PathMap`].
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct PathRule {
     /// The regular expression.
     pub pattern: String,
@@ -36,20 +36,16 @@ const ESCAPED_END: &str = "%(?:25)*(?:2f|3b|5c)";
 /// Matches a letter, a digit or one of `-._~` that was escaped once or several times.
 const ESCAPED_WORD: &str = "%(?:25)*(?:2[de]|3[0-9]|[46][1-9a-f]|5[0-9af]|7[0-9ae])";
 
-/// Returns the rules for the paths of a host's locations, or none if the path selects nothing. `inner` are the paths of the
-/// applications' own rules. Location and rule depend on the first `depth` segments of a path.
-pub fn rules<'p>(paths: impl Iterator<Item = &'p str>, inner: &BTreeSet<&str>, depth: usize) -> Vec<PathRule> {
-    let mut paths: Vec<&str> = paths.filter(|path| *path != "/").collect();
-    if depth == 0 {
-        return Vec::new();
-    }
+/// Returns the rules for the paths of a host's locations, which do not include `/`. `inner` are the paths of the
+/// applications' own rules. Location and rule depend on the first `depth` segments of a path. `depth` is at least 1.
+pub fn rules(mut paths: Vec<String>, inner: &BTreeSet<String>, depth: usize) -> Vec<PathRule> {
     // Longer paths are tried first.
     paths.sort_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
     // Behind a parameter or an escaped slash, a rule's path can go on in later segments.
     let shifted = format!(r"(?is)^[^\n]*\n(?=(?:/[^/]*){{1,{depth}}}[;%\x5c]).*{ESCAPED_WORD}");
     let inner = inner.iter().flat_map(|path| evasions(path)).chain((!inner.is_empty()).then_some(shifted));
     let refused = std::iter::once(unclear(depth)).chain(inner).map(|pattern| PathRule { pattern, path: String::new() });
-    let named = paths.iter().map(|path| PathRule { pattern: named(path), path: (*path).to_owned() });
+    let named = paths.into_iter().map(|path| PathRule { pattern: named(&path), path });
     refused.chain(named).collect()
 }
 

@@ -21,7 +21,7 @@ use secure::Secure;
 use serde::Serialize;
 
 use super::certificate::CertificateNames;
-use super::paths::{self, PathMap, PathRule};
+use super::paths::{self, PathMap};
 use super::pools::{PoolModel, PoolTable, SettingsModel, Target, route_key};
 use super::ready_path::{Address, ReadyModel};
 use super::rules::Shared;
@@ -383,25 +383,26 @@ fn standing_ports(needs_port_80: bool, environment: &Environment) -> Vec<u16> {
 #[derive(Default)]
 struct PathMaps {
     maps: Vec<PathMap>,
-    numbers: HashMap<Vec<PathRule>, usize>,
+    /// The number of each map, by the arguments of [`paths::rules`]. That function is too slow to call for each host.
+    numbers: HashMap<(Vec<String>, BTreeSet<String>, usize), usize>,
 }
 
 impl PathMaps {
     /// Returns the number of the map for a host, or 0 if it needs none. `layers` are its routes, as
     /// [`HttpTable::layers`] returns them, and `locations` the result.
     fn number(&mut self, layers: &[&Layer<'_>], locations: &[Location]) -> usize {
-        let inner = locations.iter().flat_map(|location| location.settings.rules.iter());
-        let inner = inner.map(|rule| rule.path.as_str()).filter(|path| !path.is_empty()).collect();
-        let rules = paths::rules(locations.iter().map(|location| location.path.as_str()), &inner, depth(layers));
-        if rules.is_empty() {
+        let depth = depth(layers);
+        if depth == 0 {
             return 0;
         }
-        let next = self.maps.len() + 1;
-        let number = *self.numbers.entry(rules.clone()).or_insert(next);
-        if number == next {
-            self.maps.push(PathMap { number, rules });
-        }
-        number
+        let outer = locations.iter().map(|location| location.path.clone()).filter(|path| path != "/").collect();
+        let inner = locations.iter().flat_map(|location| location.settings.rules.iter());
+        let inner = inner.map(|rule| rule.path.clone()).filter(|path| !path.is_empty()).collect();
+        *self.numbers.entry((outer, inner, depth)).or_insert_with_key(|(outer, inner, _)| {
+            let number = self.maps.len() + 1;
+            self.maps.push(PathMap { number, rules: paths::rules(outer.clone(), inner, depth) });
+            number
+        })
     }
 }
 
