@@ -1,5 +1,5 @@
-//! The memory that the offers of one key take on a balancer. The test measures the heap of its whole process, so it is a test
-//! program of its own.
+//! The memory and processor time that the offers of one key take on a balancer. The test measures the heap of its whole
+//! process, so it is a test program of its own.
 
 use std::alloc::System;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use cap::Cap;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
+use rustix::time::{ClockId, clock_gettime};
 use scrimp_generate::{BackendTls, Config, Generator, LbSettings, TemplateSource};
 use scrimp_model::app::{
     APPS_MAX, App, AppState, ClientRange, DOMAINS_MAX, FixedHeader, Offer, PATHS_MAX, RULES_MAX, Rule, Switch,
@@ -16,14 +17,16 @@ use scrimp_model::member::{Member, NodeId, Roster};
 use scrimp_model::name::{PathPrefix, Port};
 use scrimp_model::pass::{Credentials, Origin, Pass};
 use scrimp_model::pool::{PoolInputs, Pools};
-use support::nginx::{balancer, member, web};
-use support::short_or_full;
+use support::nginx::{at_path, balancer, member, web};
+use support::{promise, short_or_full};
 
 #[global_allocator]
 static HEAP: Cap<System> = Cap::new(System, usize::MAX);
 
 /// The most that one key may add to a balancer.
 const BYTES_MAX: usize = 16_000_000;
+/// The most processor time for the next pools and the next file, in a debug build. The slowest test takes 7 s at 2 GHz.
+const TIME_MAX: Duration = Duration::from_secs(10);
 /// The number of runs of one key that a balancer remembers.
 const RUNS_MAX: u64 = 4;
 
@@ -263,16 +266,15 @@ fn templates() -> impl Strategy<Value = Option<TemplateSource>> {
 fn random_offers_of_one_key_take_at_most_16_mb() {
     let _alone = alone();
     let cases = ProptestConfig { failure_persistence: None, max_shrink_iters: 40, ..ProptestConfig::default() };
-    // Only the long tier looks for new failures. A rare shape takes minutes in a debug build.
-    let seed = std::env::var("SCRIMP_TEST_SEED")
-        .map_or_else(|_| short_or_full(1, fastrand::u64(..)), |seed| seed.parse().unwrap());
-    println!("SCRIMP_TEST_SEED={seed}");
+    // Only the long tier looks for new failures.
+    let seed = support::test_seed(short_or_full(1, fastrand::u64(..)));
     let cases = ProptestConfig { cases: short_or_full(24, 600), rng_seed: RngSeed::Fixed(seed), ..cases };
     let shapes = prop::collection::vec(shape(), 1..=2);
     proptest!(cases, |(shapes in shapes, template in templates(), runs in 1..=RUNS_MAX, changes in 0..3_u64)| {
         println!("{runs} runs and {changes} changes with {template:?}: {shapes:?}");
+        let start = Instant::now();
         let bytes = cost(&shapes, template, runs, changes);
-        println!("{bytes} bytes");
+        println!("{bytes} bytes in {} ms", start.elapsed().as_millis());
         prop_assert!(bytes <= BYTES_MAX, "{bytes} bytes");
     });
 }
@@ -301,6 +303,103 @@ fn long_lists_of_clients_take_at_most_16_mb() {
     }
 }
 
+fn ready(apps: impl IntoIterator<Item = App>) -> Offer {
+    let offer = Offer { apps: apps.into_iter().map(|app| (app, AppState::Ready)).collect() };
+    offer.check().unwrap();
+    offer
+}
+
+/// Lets the key have one run for each offer. Checks the memory and the processor time that this takes.
+/// Returns whether the budget has refused an application.
+fn exceeds_budget(template: Option<TemplateSource>, offers: impl IntoIterator<Item = Offer>) -> bool {
+    let processor_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+    let runs: Vec<_> = (0..).zip(offers).map(|(run, offer)| run_of_evil(run, offer)).collect();
+    let (mut balancer, start) = (Balancer::new(template), processor_time());
+    let (_, bytes) = peak(|| balancer.follow(&runs));
+    println!("{bytes} bytes, {} refusals", balancer.pools.refused.len());
+    promise::time("processor time for the offers", processor_time().saturating_sub(start), TIME_MAX);
+    assert!(bytes <= BYTES_MAX, "{bytes} bytes");
+    balancer.pools.refused.iter().any(|refused| refused.reason.contains("MiB on the balancer"))
+}
+
+/// All these rules are merged into one table, for each spelling of the path.
+#[test]
+fn many_rules_for_one_route_are_cheap() {
+    let _alone = alone();
+    let shared = Shape { hosts: Hosts::Shared, has_one_name: true, are_paths_alike: true, ..Shape::plain() };
+    let shapes = [Shape { apps: APPS_MAX, paths: 10, rules: RULES_MAX, ..shared }];
+    assert!(exceeds_budget(None, (0..RUNS_MAX).map(|run| offer(&shapes, &format!("r{run}")))));
+}
+
+/// The budget comes before the check that refuses such a list.
+#[test]
+fn long_lists_of_extensions_are_cheap() {
+    let _alone = alone();
+    let shape = Shape { paths: 32, are_paths_alike: true, rules: RULES_MAX, are_rules_nested: true, ..Shape::plain() };
+    let run = |run| {
+        let mut app = shape.app(&format!("r{run}"), 0);
+        app.settings_mut().rules[0].extensions = (0..10_000).map(|at| format!("{at:x}").parse().unwrap()).collect();
+        ready([app])
+    };
+    assert!(exceeds_budget(None, (0..RUNS_MAX).map(run)));
+}
+
+/// Each entry of a table has the timeout of each backend.
+#[test]
+fn many_timeouts_for_one_route_are_cheap() {
+    let _alone = alone();
+    let app = |number: u16| {
+        let mut app = web("web", 2000 + number, 80, &["a.evil.test"]);
+        let settings = app.settings_mut();
+        settings.root.response_timeout_ms = std::num::NonZeroU32::new(1000 + u32::from(number));
+        settings.rules.extend((number < 250).then(|| Rule::new(format!("/{number}").parse().unwrap())));
+        app
+    };
+    assert!(exceeds_budget(None, (0..4).map(|run| ready((0..256).map(|at| app(run * 256 + at))))));
+}
+
+/// Each pool with such weights has a long schedule for round robin.
+#[test]
+fn unequal_weights_are_cheap() {
+    let _alone = alone();
+    let values = [Values { headers: 1, ..Values::default() }, Values::default()];
+    let app = |run: u16, number| App {
+        weight: (1000 - run).try_into().unwrap(),
+        ..Shape { paths: 32, values, ..Shape::plain() }.app("a", number)
+    };
+    assert!(exceeds_budget(None, (0..4).map(|run| ready((0..32).map(|number| app(run, number))))));
+}
+
+/// Returns applications for `*.evil.test` whose rules need long regular expressions.
+fn wildcards_with_long_rules() -> impl Iterator<Item = App> {
+    (0..3).map(|at| {
+        let mut app = at_path(web(&format!("w{at}"), 2000 + at, 80, &["*.evil.test"]), &format!("/w{at}"));
+        let rule = |rule| Rule::new(format!("/w{at}/{rule}{}", "s".repeat(240)).parse().unwrap());
+        app.settings_mut().rules = (0..RULES_MAX).map(rule).collect();
+        app
+    })
+}
+
+#[test]
+fn many_hosts_below_a_wildcard_are_cheap() {
+    let _alone = alone();
+    let hosts = Shape { domains: 1000, ..Shape::plain() }.app("h", 9);
+    assert!(!exceeds_budget(Some(TemplateSource::Nginx), [ready(wildcards_with_long_rules().chain([hosts]))]));
+}
+
+/// An application for `/` would hide the wildcard's routes from its hosts. This one is refused for its foreign domain.
+#[test]
+fn hosts_of_a_refused_application_are_cheap() {
+    let _alone = alone();
+    let sites: Vec<App> = (10..110).map(|number| Shape::plain().app("h", number)).collect();
+    let mut refused = web("refused", 1999, 80, &["foreign.test"]);
+    refused.domains.extend(sites.iter().flat_map(|site| site.domains.clone()));
+    assert!(exceeds_budget(
+        Some(TemplateSource::Nginx),
+        [ready(wildcards_with_long_rules().chain(sites).chain([refused]))]
+    ));
+}
+
 /// Returns an application with headers, a protected path, a rate and a redirect.
 fn ordinary(name: &str, domains: &[String]) -> App {
     let mut app = web(name, 8080, 80, &domains.iter().map(String::as_str).collect::<Vec<_>>());
@@ -327,10 +426,10 @@ fn ordinary_offers_are_accepted() {
             .collect()
     };
     let plain = |name: &str, domains: &[String]| web(name, 8080, 80, &[&domains[0]]);
-    for apps in [vec![ordinary("web", &domains(900))], each(15, ordinary), each(APPS_MAX, plain)] {
+    let with_wildcard = [each(200, plain), vec![ordinary("web", &["*.evil.test".to_owned()])]].concat();
+    for apps in [vec![ordinary("web", &domains(900))], each(15, ordinary), each(APPS_MAX, plain), with_wildcard] {
         for template in [None, Some(TemplateSource::Nginx), Some(TemplateSource::Haproxy)] {
-            let offer = Offer { apps: apps.iter().map(|app| (app.clone(), AppState::Ready)).collect() };
-            offer.check().unwrap();
+            let offer = ready(apps.clone());
             // After a restart, the balancer still has the run before.
             let (runs, mut balancer) = ([0, 1].map(|run| run_of_evil(run, offer.clone())), Balancer::new(template));
             balancer.follow(&runs);
@@ -348,7 +447,7 @@ fn number_that_nginx_cannot_read_is_refused() {
     let mut app = web("web", 8080, 80, &["a.evil.test"]);
     app.settings_mut().limits.connection_bandwidth = Some(std::num::NonZeroU64::MAX);
     let mut balancer = Balancer::new(Some(TemplateSource::Nginx));
-    let file = balancer.follow(&[run_of_evil(0, Offer { apps: vec![(app, AppState::Ready)] })]).unwrap();
+    let file = balancer.follow(&[run_of_evil(0, ready([app]))]).unwrap();
     assert!(!file.contains(&u64::MAX.to_string()) && balancer.pools.refused.len() == 1);
 }
 

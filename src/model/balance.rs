@@ -18,6 +18,7 @@ pub use cookie::{Cookie, CookieKey};
 use hash::Ring;
 use random::Random;
 use round_robin::RoundRobin;
+pub(crate) use round_robin::schedule_bytes;
 use tried::TriedAddresses;
 
 use crate::app::PolicyName;

@@ -51,6 +51,12 @@ impl RoundRobin {
     }
 }
 
+/// Estimates the memory of a schedule for these weights. Slow start can make it ten times as long, which is included.
+pub(crate) fn schedule_bytes(weights: &[u16]) -> usize {
+    let turns: usize = reduce(weights).into_iter().map(|turns| turns as usize).sum();
+    (10 * turns).min(SCHEDULE_MAX).max(turns) * size_of::<u32>()
+}
+
 fn schedule(weights: &[u16]) -> Vec<u32> {
     let weights = reduce(weights);
     if weights.iter().all(|weight| *weight == 1) {

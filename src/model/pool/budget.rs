@@ -3,6 +3,7 @@
 //! An offer has at most 64 KiB, but a balancer expands it. Each path of an application gets a table, and each entry of that
 //! table has all inherited headers. In generate mode, each group of hosts gets a copy of all its tables, and of those of
 //! its wildcards. This module estimates the result before anything is expanded, for all runs of a key together.
+//! It stops counting at the budget, because an exact count of hostile rules could take minutes.
 //!
 //! The prices are measured: `tests/offer_cost.rs` fails if an offer takes more than they allow.
 
@@ -15,6 +16,7 @@ use super::{Pool, Route};
 use crate::app::{
     App, AppSettings, Clients, FixedHeader, FixedResponse, RULES_MAX, Redirect, Rule, Switch, Users, count_cases,
 };
+use crate::balance::schedule_bytes;
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 
@@ -32,7 +34,7 @@ pub(super) struct Prices {
     block: usize,
     /// An entry of a table.
     rule: usize,
-    /// A header, a user, an extension or a method in an entry.
+    /// A header, a user, an extension or a method in an entry. Also each further backend whose settings differ.
     item: usize,
     /// A network of `clients` in an entry.
     network: usize,
@@ -127,6 +129,7 @@ impl Prices {
         }
     }
 
+    /// Returns the price of applications. Above the budget, it is only a lower bound.
     fn of_apps(self, apps: &[Offered<'_>]) -> usize {
         let mut claims: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (at, Offered { app, routes, .. }) in apps.iter().enumerate() {
@@ -137,6 +140,7 @@ impl Prices {
         // Routes with the same path and the same applications share a pool.
         let mut pools: HashMap<(&PathPrefix, &[usize]), (usize, usize)> = HashMap::new();
         let (mut placed, mut rates) = (Vec::new(), HashMap::new());
+        let mut sum = apps.len() * self.endpoint;
         for (&(listen, host, path), claimants) in &claims {
             let next = pools.len();
             let (pool, price) = *pools.entry((path, claimants)).or_insert_with(|| {
@@ -144,12 +148,18 @@ impl Prices {
                     claimants.iter().map(|at| (&*apps[*at].app.settings, &apps[*at])).collect();
                 rates.insert(claimants, variants.values().map(|one| one.rates).sum::<usize>());
                 let is_tls = claimants.iter().any(|at| apps[*at].app.protocol.is_tls());
-                (next, self.of_merged(path, &variants, if is_tls { self.bundle * variants.len() } else { 0 }))
+                let price = self.of_merged(path, &variants, if is_tls { self.bundle * variants.len() } else { 0 });
+                let weights: Vec<u16> = claimants.iter().map(|at| apps[*at].app.weight.get()).collect();
+                // The last pool and the next one each have a schedule.
+                sum += price + 2 * schedule_bytes(&weights);
+                (next, price)
             });
+            if sum > BUDGET_BYTES {
+                return sum;
+            }
             placed.push(Placed { listen, host, path, pool, price });
         }
-        let pools: usize = pools.values().map(|(_, price)| price).sum();
-        apps.len() * self.endpoint + self.of_routes(&placed) + pools + self.of_rates(rates.values().sum())
+        sum + self.of_routes(&placed) + self.of_rates(rates.values().sum())
     }
 
     /// Returns the price of the pool that a route gets from applications with these settings. `extra` is added to each block.
@@ -157,12 +167,10 @@ impl Prices {
         if !variants.keys().any(|settings| settings.needs_rule_table()) {
             return self.block + extra;
         }
-        let rules = variants.keys().flat_map(|settings| settings.rules.iter().take(RULES_MAX));
-        let entries = count_cases(path, &rules.collect::<Vec<_>>());
+        let rules: Vec<_> = variants.keys().flat_map(|settings| settings.rules.iter().take(RULES_MAX)).collect();
         let values: usize = variants.values().map(|one| one.values).sum();
-        let each = self.rule + extra + values + path.as_str().len() * self.byte;
-        // More than the budget is enough, and sums of such prices cannot overflow.
-        self.block + entries.saturating_mul(each).min(2 * BUDGET_BYTES)
+        let each = self.rule + extra + values + (variants.len() - 1) * self.item + path.as_str().len() * self.byte;
+        self.block + count_cases(path, &rules, BUDGET_BYTES / each).map_or(BUDGET_BYTES, |entries| entries * each)
     }
 
     /// Returns the price of a pool, and the number of its rates.
@@ -233,7 +241,8 @@ impl Prices {
         // Hosts with the same locations share a server block.
         let mut servers = HashMap::new();
         for ((listen, host), Layer { locations, price }) in &hosts {
-            let open = host.filter(|_| !locations.iter().any(|(path, _)| path.is_root()));
+            // A route for `/` hides those of the wildcards. But it may be refused later, while other paths stay.
+            let open = host.filter(|_| !locations.iter().all(|(path, _)| path.is_root()));
             let parents = std::iter::successors(open.and_then(|host| name(host).split_once('.')), |(_, rest)| {
                 rest.split_once('.')
             });

@@ -126,7 +126,10 @@ fn groups<'a>(lists: impl Iterator<Item = impl Iterator<Item = &'a str>>) -> Vec
     groups.into_values().collect()
 }
 
-/// Returns how many entries the table of a route with these rules can have.
-pub(crate) fn count_cases(prefix: &PathPrefix, rules: &[&Rule]) -> usize {
-    Cases::of_paths(&prefix.folded(), rules).map(|cases| cases.count()).fold(0, usize::saturating_add)
+/// Returns how many entries the table of a route with these rules can have, or `None` if that is more than `most`.
+///
+/// Each path is compared with all rules, so `most` also limits the time.
+pub(crate) fn count_cases(prefix: &PathPrefix, rules: &[&Rule], most: usize) -> Option<usize> {
+    let add = |sum: usize, cases: Cases<'_>| sum.checked_add(cases.count()).filter(|sum| *sum <= most);
+    Cases::of_paths(&prefix.folded(), rules).try_fold(0, add)
 }

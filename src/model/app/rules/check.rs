@@ -119,7 +119,7 @@ impl App {
     fn check_cases(&self, errors: &mut Vec<RuleError>) {
         let (settings, root) = (&*self.settings, PathPrefix::root());
         let rules: Vec<&Rule> = settings.rules.iter().collect();
-        let count = count_cases(&root, &rules);
+        let count = count_cases(&root, &rules, usize::MAX).unwrap_or(usize::MAX);
         if count > CASES_MAX {
             let message = format!(
                 "the rules tell {count} kinds of requests apart, more than {CASES_MAX}: give the rules with extensions \

@@ -187,7 +187,7 @@ impl RuleTable {
         let root = prefix.folded();
         let paths: BTreeSet<PathPrefix> =
             rules.iter().map(|rule| rule.path.folded()).filter(|path| root.covers(path.as_str())).collect();
-        let is_too_large = paths.len() > PATHS_MAX || count_cases(prefix, &rules) > ENTRIES_MAX;
+        let is_too_large = paths.len() > PATHS_MAX || count_cases(prefix, &rules, ENTRIES_MAX).is_none();
         let mut below = Vec::new();
         for cases in Cases::of_paths(&root, if is_too_large { &[] } else { &rules }) {
             below.append(&mut merger.entries(&cases));
