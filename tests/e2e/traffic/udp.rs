@@ -138,7 +138,8 @@ fn each_udp_client_keeps_its_server() {
 /// Asks for the server's name from a port that no other query had, as resolvers do. Returns `None` if the balancer counts
 /// the query as lost. `losses` is its count before this query, and is updated.
 fn ask_once(lb: &Node, listen: SocketAddr, losses: &mut f64) -> Option<char> {
-    let client = UdpSocket::bind("127.0.0.1:0").unwrap();
+    // With port 0, the kernel could repeat a port whose flow still leads to the dead server.
+    let client = UdpSocket::bind(("127.0.0.1", free_port())).unwrap();
     client.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
     client.send_to(&question(7), listen).unwrap();
     let metrics = ["scrimp_connect_failures_total", r#"scrimp_udp_dropped_total{reason="no-backend"}"#];
