@@ -30,7 +30,7 @@ KIND, SERVER, SCRIMP = sys.argv[1:4]
 DIRECTORY = Path(tempfile.mkdtemp())
 # The configurations that one process of scrimp serves, each at a port of its own.
 BATCH = 20
-# The body of nginx's `return 404` and `return 405`. Its length tells them from the answers for files, also for HEAD.
+# The body of a configured 404 or 405. Its length tells them from the answers for files, also for HEAD.
 REFUSAL = "refused"
 # The password is `second`.
 HASH = "$2b$04$zlU2f8s3A7mJZB172QzsW.MWei.AQlhaeFHZcDZO/LAi0Y5mDycuC"
@@ -249,7 +249,8 @@ def run_caddy(configs):
     if adapted.returncode != 0:
         assert len(configs) == 1, adapted.stderr
         return [None]
-    (DIRECTORY / "caddy.json").write_text(adapted.stdout)
+    mark = lambda one: {**one, "body": REFUSAL} if (one.get("handler"), one.get("status_code")) == ("static_response", 404) else one
+    (DIRECTORY / "caddy.json").write_text(json.dumps(json.loads(adapted.stdout, object_hook=mark)))
     servers = {server["listen"][0]: server for server in json.loads(adapted.stdout)["apps"]["http"]["servers"].values()}
     with running([SERVER, "run", "--config", DIRECTORY / "caddy.json"]) as process:
         assert all(wait_for_port(config.port, process) for config in configs), "Caddy has ended"
@@ -364,7 +365,7 @@ def is_opened(old, new, text):
     is_forged = lambda answer: answer[1].get("x-seen-user") == ["forged"]
     is_same_backend = old[1].get("x-seen-by") == new[1].get("x-seen-by")
     # A file that is missing, or that takes no such method, is no refusal.
-    has_files = KIND == "nginx" and f"{DIRECTORY}/files" in text
+    has_files = f"{DIRECTORY}/files" in text
     is_returned = old[1].get("content-length") == [str(len(REFUSAL))]
     is_refused = (old[0] in (0, 401, 403, 410) or old[0] in (404, 405) and (not has_files or is_returned)) and not is_passed(old)
     return is_refused and is_passed(new) or is_same_backend and is_forged(new) and not is_forged(old)
