@@ -20,6 +20,9 @@ const SHOWN_AFTER_DOWN: Duration = Duration::from_secs(3600);
 /// Information about a node is kept for at least this long after its last message, even if it is not a member.
 const KEPT_AFTER_MESSAGE: Duration = Duration::from_secs(60);
 
+/// A replaced run stays in the roster for at most this long: see [`Core::predecessors`]. The run may have crashed.
+const HANDOVER_MAX: Duration = Duration::from_secs(1);
+
 impl Core {
     pub(super) fn schedule_publish(&mut self, now: Instant) {
         if !self.publish_due {
@@ -89,7 +92,7 @@ impl Core {
         let lost: Vec<NodeId> =
             self.peers.iter().filter(|(node, peer)| is_lost(node, peer)).map(|(node, _)| *node).collect();
         let mut members = vec![self.own_member()];
-        for (node, (_, state)) in seen {
+        for (&node, &(_, state)) in &seen {
             members.extend(self.update_member(wall, node, state));
         }
         for node in lost {
@@ -104,8 +107,38 @@ impl Core {
                 || member.reach == Reach::Answers
                 || !in_use.contains(&member.address)
         });
+        let predecessors = self.predecessors(wall, seen, &members);
+        if !predecessors.is_empty() {
+            // No event marks the end of their time.
+            self.schedule_publish(now);
+        }
+        members.extend(predecessors);
         members.sort_by(|a, b| (&a.name, a.address, a.id).cmp(&(&b.name, b.address, b.id)));
         Roster { cluster: self.settings.cluster.clone(), me: me.node, members }
+    }
+
+    /// Returns the last entries of the runs whose successor has no offer yet. After an upgrade, that takes a round trip.
+    /// Without either offer, a balancer would cut the node's open requests.
+    fn predecessors(
+        &self,
+        wall: SystemTime,
+        mut seen: HashMap<NodeId, (Identity, MemberState)>,
+        members: &[Member],
+    ) -> Vec<Member> {
+        let Some(last) = self.published.0.as_ref().filter(|_| self.settings.role == Role::Balancer) else {
+            return Vec::new();
+        };
+        let lacks_offer: HashMap<NodeId, bool> =
+            members.iter().map(|member| (member.id, member.state.is_active() && member.offer.is_none())).collect();
+        seen.retain(|node, _| lacks_offer.get(node) == Some(&true));
+        let successors = self.taken_member_keys(&seen);
+        let hands_over = |peer: &Peer| {
+            let is_recent = wall.duration_since(peer.state.1).is_ok_and(|age| age < HANDOVER_MAX);
+            is_recent && !peer.trust.is_expelled && peer.is_replaced(&successors)
+        };
+        let has_apps = |old: &&Member| old.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty());
+        let gone = last.members.iter().filter(|old| old.state.is_active() && !lacks_offer.contains_key(&old.id));
+        gone.filter(has_apps).filter(|old| self.peers.get(&old.id).is_some_and(hands_over)).cloned().collect()
     }
 
     /// Returns the keys in foca's list, and the addresses at which their nodes are reached. An expelled node replaces

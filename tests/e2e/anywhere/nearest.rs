@@ -1,11 +1,14 @@
 //! The policy `nearest` with 80 ms between two halves of a cluster, and backups.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use support::hosts::Lab;
 use support::nginx::Nginx;
-use support::node::http_get;
+use support::node::{Successor, http_get};
 use support::{Origin, Site, eventually, ok};
 
 /// Returns how many of `count` GETs each backend has answered. None may fail.
@@ -63,6 +66,39 @@ fn requests_stay_near_until_the_near_backends_die() {
 #[ignore = "needs root and nginx"]
 fn requests_stay_near_with_nginx() {
     requests_stay_near(true);
+}
+
+/// The balancer accepts the offer of the new process only after a round trip.
+#[test]
+#[ignore = "needs root"]
+fn upgrade_of_a_far_backend_keeps_its_open_post() {
+    for config in ["", "[lb]\ndirect = []"] {
+        let mut lab = Lab::new(&["lb", "far"], false);
+        let _link = lab.move_far(&["far"], 80);
+        let [is_open, is_upgraded] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+        let flags = (Arc::clone(&is_open), Arc::clone(&is_upgraded));
+        let _origin = lab.inside("far", || {
+            Origin::http_at("0.0.0.0:8080", move |_| {
+                flags.0.store(true, Ordering::Relaxed);
+                eventually("the upgrade ends", || flags.1.load(Ordering::Relaxed));
+                Some(ok("far"))
+            })
+        });
+        lab.start_with("lb", "lb", config, &[]);
+        lab.start("far", "backend", &["--app", "web:8080"]);
+        lab.node("lb").wait_ready_backends("web", 1);
+        let connect = || lab.inside("lb", || TcpStream::connect(lab.at("lb", 80)));
+        eventually("the port is open", || connect().is_ok());
+        let mut client = connect().unwrap();
+        client.write_all(b"POST / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n").unwrap();
+        eventually("the request is open", || is_open.load(Ordering::Relaxed));
+        let _successor = Successor::beside(lab.node("far"));
+        eventually("the new run joins", || lab.node("lb").log().matches(") joined").count() > 1);
+        is_upgraded.store(true, Ordering::Relaxed);
+        let mut response = String::new();
+        client.read_to_string(&mut response).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    }
 }
 
 #[test]
