@@ -107,38 +107,39 @@ impl Core {
                 || member.reach == Reach::Answers
                 || !in_use.contains(&member.address)
         });
-        let predecessors = self.predecessors(wall, seen, &members);
-        if !predecessors.is_empty() {
-            // No event marks the end of their time.
-            self.schedule_publish(now);
+        let mut predecessors = self.predecessors(wall, &seen);
+        // After an upgrade, the new run has no offer for a round trip. The old run keeps its place until then,
+        // or a balancer would cut the node's open requests.
+        for member in members.iter_mut().filter(|member| member.state.is_active() && member.offer.is_none()) {
+            let Some((id, _)) = seen.get(&member.id) else { continue };
+            let keys = [id.member_key(), MemberKey::Address(member.address)];
+            if let Some(old) = keys.iter().find_map(|key| predecessors.remove(key)) {
+                *member = old;
+                // No event marks the end of its time.
+                self.schedule_publish(now);
+            }
         }
-        members.extend(predecessors);
         members.sort_by(|a, b| (&a.name, a.address, a.id).cmp(&(&b.name, b.address, b.id)));
         Roster { cluster: self.settings.cluster.clone(), me: me.node, members }
     }
 
-    /// Returns the last entries of the runs whose successor has no offer yet. After an upgrade, that takes a round trip.
-    /// Without either offer, a balancer would cut the node's open requests.
+    /// Returns a balancer's last entries of the runs with applications that were replaced within [`HANDOVER_MAX`].
     fn predecessors(
         &self,
         wall: SystemTime,
-        mut seen: HashMap<NodeId, (Identity, MemberState)>,
-        members: &[Member],
-    ) -> Vec<Member> {
+        seen: &HashMap<NodeId, (Identity, MemberState)>,
+    ) -> HashMap<MemberKey, Member> {
         let Some(last) = self.published.0.as_ref().filter(|_| self.settings.role == Role::Balancer) else {
-            return Vec::new();
-        };
-        let lacks_offer: HashMap<NodeId, bool> =
-            members.iter().map(|member| (member.id, member.state.is_active() && member.offer.is_none())).collect();
-        seen.retain(|node, _| lacks_offer.get(node) == Some(&true));
-        let successors = self.taken_member_keys(&seen);
-        let hands_over = |peer: &Peer| {
-            let is_recent = wall.duration_since(peer.state.1).is_ok_and(|age| age < HANDOVER_MAX);
-            is_recent && !peer.trust.is_expelled && peer.is_replaced(&successors)
+            return HashMap::new();
         };
         let has_apps = |old: &&Member| old.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty());
-        let gone = last.members.iter().filter(|old| old.state.is_active() && !lacks_offer.contains_key(&old.id));
-        gone.filter(has_apps).filter(|old| self.peers.get(&old.id).is_some_and(hands_over)).cloned().collect()
+        let recent_entry = |old: &Member| {
+            let peer = self.peers.get(&old.id).filter(|peer| !peer.trust.is_expelled)?;
+            let age = wall.duration_since(peer.state.1).ok()?;
+            (age < HANDOVER_MAX).then(|| (peer.member_key(), old.clone()))
+        };
+        let gone = last.members.iter().filter(|old| old.state.is_active() && !seen.contains_key(&old.id));
+        gone.filter(has_apps).filter_map(recent_entry).collect()
     }
 
     /// Returns the keys in foca's list, and the addresses at which their nodes are reached. An expelled node replaces
@@ -216,9 +217,14 @@ impl Core {
 }
 
 impl Peer {
-    /// Returns whether one of the `taken` keys is that of this node. Without a known key its address counts.
+    /// Returns the node's key in foca's list. Without a known key its address counts.
+    fn member_key(&self) -> MemberKey {
+        self.route.member_key.unwrap_or(MemberKey::Address(self.addr))
+    }
+
+    /// Returns whether one of the `taken` keys is that of this node.
     fn is_replaced(&self, taken: &HashSet<MemberKey>) -> bool {
-        taken.contains(&self.route.member_key.unwrap_or(MemberKey::Address(self.addr)))
+        taken.contains(&self.member_key())
     }
 
     fn is_expired(&self, wall: SystemTime) -> bool {

@@ -68,7 +68,7 @@ fn requests_stay_near_with_nginx() {
     requests_stay_near(true);
 }
 
-/// The balancer accepts the offer of the new process only after a round trip.
+/// The balancer accepts the offer of the new process only after a round trip. It lists one run all the time.
 #[test]
 #[ignore = "needs root"]
 fn upgrade_of_a_far_backend_keeps_its_open_post() {
@@ -92,8 +92,15 @@ fn upgrade_of_a_far_backend_keeps_its_open_post() {
         let mut client = connect().unwrap();
         client.write_all(b"POST / HTTP/1.1\r\nHost: a.example\r\nConnection: close\r\n\r\n").unwrap();
         eventually("the request is open", || is_open.load(Ordering::Relaxed));
+        let listed_run = || {
+            let mut runs = lab.members("lb");
+            runs.retain(|run| run.name == "far" && run.is_active());
+            assert_eq!(runs.len(), 1, "{runs:?}");
+            runs.remove(0).id
+        };
+        let old = listed_run();
         let _successor = Successor::beside(lab.node("far"));
-        eventually("the new run joins", || lab.node("lb").log().matches(") joined").count() > 1);
+        eventually("the new run replaces the old one", || listed_run() != old);
         is_upgraded.store(true, Ordering::Relaxed);
         let mut response = String::new();
         client.read_to_string(&mut response).unwrap();
