@@ -203,7 +203,9 @@ fn restarted_node_replaces_its_old_run() {
         sim.crash(2);
         sim.run(300 * MS);
         sim.add(2, &[1]);
-        sim.until(3 * SECOND, "all nodes see each other", |sim| sim.all_see(&[1, 2, 3, 4]));
+        sim.until(3 * SECOND, "all nodes see each other, and the balancer sees the new run", |sim| {
+            sim.all_see(&[1, 2, 3, 4]) && sim.seen(1, 2).is_active()
+        });
         let run = sim.runs;
         let members = &sim.node(1).roster.as_ref().unwrap().members;
         let at_address: Vec<_> =
