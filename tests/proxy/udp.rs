@@ -369,13 +369,16 @@ fn flow_gets_late_answer_of_backend_it_has_left() {
             other.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
             other.recv(&mut [0; 10]).is_ok()
         });
+        if on_removal == OnRemoval::Kill {
+            // An earlier datagram would move the flow, and leave nothing to cut.
+            until("the cut flow is counted", || proxy.counters.killed.get() >= 1);
+        }
         assert_eq!(server_name(&client), 'b', "{case}");
         slow.socket.send_to(b"late", from).unwrap();
         // The proxy has the late answer before this question, so it forwards it before the answer of b.
         let mut answer = ask(&client, b"who?");
         if on_removal == OnRemoval::Kill {
             assert!(is_silent(&client, Duration::from_millis(200)), "{case}");
-            until("the cut flow is counted", || proxy.counters.killed.get() >= 1);
         } else if answer == b"late" {
             answer = receive(&client);
         } else {

@@ -59,6 +59,12 @@ impl Machines {
             uses += &format!("\n[[use]]\napp = '{name}'\nport = {port}\n");
             flags += &format!(" --offer {name}");
         }
+        // A server first creates its files, which takes over 20 s on a busy machine.
+        for (name, port, _) in servers {
+            let output = || all.run("db", &format!("cat {name}.out"));
+            let listener = || all.try_run("db", &format!("ss -Hltn sport = :{port} | grep .")).ok();
+            poll_slowly(4 * PATIENCE, &format!("{name} listens"), output, listener);
+        }
         let lab = &mut all.0;
         balancers.iter().for_each(|host| lab.start_with(host, "lb", &format!("[lb]\nworkers = 1\n{lb}"), &[]));
         lab.start_with("db", "backend", &offers, &["--key", &lab.cluster.key_with("db", &flags)]);
