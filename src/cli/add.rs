@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use scrimp_config::{Addition, Config, ETC, Form, NewFile, ProcessConfig, ProgramConfig, Purpose, Sources, args};
+use scrimp_model::deploy::TRIAL;
 use scrimp_model::member::Role;
 use scrimp_report::{ProgramState, log};
 use scrimp_sys::users::PROGRAM_USER;
@@ -72,9 +73,15 @@ pub(super) async fn run(args: &args::Add) -> Result<(), End> {
     let roles = setup.roles.last().copied().into_iter().collect();
     let program = process.is_some().then(|| args.name.clone());
     services::start(&Setup { roles, program, is_first: true }, "").await?;
+    if process.is_some() && args.apps.is_empty() {
+        // A worker has no health check. Only an early exit can show that it is broken.
+        print(&format!("the worker {} is on trial for {TRIAL:?}", args.name))?;
+        tokio::time::sleep(TRIAL).await;
+    }
     let programs = setup::client(Role::Backend).status().await.map(|status| status.programs).unwrap_or_default();
-    match programs.iter().find(|one| process.is_some() && one.name == args.name.as_str() && one.failure.is_some()) {
-        Some(failing) => Err(anyhow!("{} is added, but does not stay up: read its log", failing.name).into()),
+    let added = programs.into_iter().find(|one| process.is_some() && one.name == args.name.as_str());
+    match added.and_then(|added| added.failure) {
+        Some(failure) => Err(anyhow!("{} is added, but does not stay up: read its log\n{failure}", args.name).into()),
         None => Ok(()),
     }
 }

@@ -1,6 +1,7 @@
 //! Deploys: what a backend tells the cluster about `scrimp restart`, and what the balancers answer.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -9,6 +10,8 @@ use crate::name::{APP_NAME_BYTES_MAX, AppName, Port, ProgramName, Release};
 
 /// Maximum number of applications that a deploy watches or names. With more, a record might not fit into a datagram.
 pub const DEPLOY_APPS_MAX: usize = 8;
+/// Length of a new program's trial without `--watch`. A balancer needs up to 3 s to find that it cannot connect to it.
+pub const TRIAL: Duration = Duration::from_secs(4);
 /// Maximum number of workers that a node names as failing.
 const WORKERS_MAX: usize = 4;
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use scrimp_config::{AppConfig, ProgramConfig};
 use scrimp_model::app::AppState;
-use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, Takeover};
+use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, TRIAL, Takeover};
 use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_report::ProgramReport;
 use scrimp_report::requests::{BackendAnswer, BackendError, BackendRequest};
@@ -26,8 +26,6 @@ use crate::feedback::COUNT_INTERVAL;
 use crate::offering::Offering;
 use crate::process::{CommandError, Program};
 
-/// Length of the trial without `--watch`. A balancer needs up to 3 s to find that it cannot connect to a program.
-const TRIAL: Duration = Duration::from_secs(4);
 /// Timeout for an unused new program to exit after SIGTERM.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of times that a watch shows its figures, at most once a second.
