@@ -91,7 +91,10 @@ impl Lab {
     pub fn run(&self, machine: &str, script: &str) -> String {
         match self.try_run(machine, script) {
             Ok(output) => output,
-            Err(output) => panic!("on {machine}:\n{script}\n== output\n{output}\n{}", self.journal(machine)),
+            Err(output) => {
+                println!("== on {machine}\n{script}\n{}", self.journal(machine));
+                panic!("a script failed on {machine}:\n{output}")
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 # Runs on the backend of guides/several-programs.md, after that guide. DOMAIN and JOB_SECONDS are set.
-trap 'echo "failed in line $LINENO"; cat /tmp/failed /tmp/said' ERR
+set -E
+trap 'echo "failed in line $LINENO ${BASH_LINENO[*]}: $BASH_COMMAND" >&2; tail /tmp/failed /tmp/said >&2' ERR
 wait_for() { for _ in $(seq 900); do if eval "$1"; then return; fi; sleep 0.1; done; echo "never true: $1"; false; }
 field() { scrimp status --json | python3 -c "import json, sys
 print(*[program['$2'] for program in json.load(sys.stdin)['programs'] if '$1' in ('', program['name'])])"; }
@@ -27,8 +28,8 @@ ends_with 1 'own user can change' scrimp add other --user blog --directory / -- 
 chmod g-w /etc/scrimp/programs.d
 [ "$(find /etc/scrimp -type f | sort)" = "$files" ]
 [ "$(field '' pid)" = "$all" ]
-scrimp status
-ends_with 1 'does not stay up' scrimp add other --user blog --directory / -- false
+wait_for 'scrimp status > /tmp/said'
+ends_with 1 'does not stay up' scrimp add other --user blog --directory / -- sh -c 'sleep 2; false'
 rm /etc/scrimp/programs.d/other.toml
 scrimp reload
 
@@ -47,7 +48,7 @@ cp -a /srv/blog/v1 /srv/blog/v2
 echo 'setTimeout(() => process.exit(1), 3000)' >> /srv/blog/v2/server.js
 ln -sfn v2 /srv/blog/current
 jobs=$(field jobs pid)
-ends_with 1 'Not restarted: jobs' scrimp restart blog jobs
+ends_with 1 'Not restarted: jobs' scrimp restart blog jobs --watch 1m
 ln -sfn v1 /srv/blog/current
 [ "$(field jobs pid)" = "$jobs" ]
 scrimp add extra --app "extra:auto,domain=extra.$DOMAIN" --user blog --directory /srv/blog/current -- node server.js
@@ -66,13 +67,19 @@ calm
 [ "$(field shop pid)" = "$shop" ]
 
 echo "== a job survives the restart of its worker, which blocks no other restart"
+# The job lasts until the blog is restarted, for at most its stop-timeout.
+touch /srv/shop/hold
+sed -i -e '/time.sleep(seconds)/i\    print("The job has begun", flush=True)' \
+    -e '/time.sleep(seconds)/a\    while os.path.exists("/srv/shop/hold"): time.sleep(0.1)' /srv/shop/current/shop.py
 curl -fsS -X POST "https://$DOMAIN/order/$JOB_SECONDS"
-wait_for 'journalctl -t jobs | grep "send_invoice($JOB_SECONDS)"'
+wait_for 'journalctl -t jobs | grep "The job has begun"'
 scrimp restart jobs &
 wait_for 'field jobs progress | grep "to finish its job"'
 scrimp restart blog
+rm /srv/shop/hold
 wait $!
-journalctl -t jobs -o cat | grep -oE 'The invoice is sent|Listening on live' | tail -2 | xargs | grep -x 'The invoice is sent Listening on live'
+last_steps() { journalctl -t jobs -o cat | grep -oE 'The invoice is sent|Listening on live' | tail -2 | xargs; }
+wait_for '[ "$(last_steps)" = "The invoice is sent Listening on live" ]'
 
 echo "== an upgrade of the package fails no request, and keeps the programs"
 all=$(field '' pid)

@@ -464,7 +464,7 @@ fn held_requests_are_listed_if_they_leave_and_get_the_maintenance_page() {
     let backend = site.backend("web-1", format!("{},domain={HOST}", origin.port()));
     assert_serves(&site, "web");
     drop(origin);
-    // A backend that only refuses connections is still tried, and the origin would answer on an idle one.
+    // A backend that only refuses connections is still tried, and the origin would answer on an idle connection.
     eventually("the route has no backend", || site.lb.log().contains("has no backend any more"));
     let visit = |path| site.send_from([127, 0, 0, 1], format!("GET {path} HTTP/1.1\r\nhost: {HOST}\r\n\r\n"));
     let [leaves, mut stays] = ["/leaves", "/stays"].map(visit);

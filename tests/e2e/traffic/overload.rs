@@ -331,13 +331,17 @@ fn pipelined_requests_do_not_pass_a_visitor() {
 #[ignore = "needs Chromium"]
 fn waiting_page_passes_in_chromium_without_scripts() {
     let (site, recorder, gate) = one_room("1m", "");
-    let (_held, url) = (fill(&site, &recorder), format!("http://{}/cart?a=1#end", site.listen));
+    let url = format!("http://{}/cart?a=1#end", site.listen);
     let mut command = require::command("node");
-    command.arg(repository("tests/tools/waiting-page.mjs")).arg(&url).stdout(Stdio::piped());
+    command.arg(repository("tests/tools/waiting-page.mjs")).arg(&url).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut browser = Running(
         command.env("CHROMIUM", require::program("chromium")).env("TOOLS", require::tool("browser")).spawn().unwrap(),
     );
     let mut lines = BufReader::new(browser.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    // The start of a browser can take longer than a gate stays closed.
+    assert_eq!(lines.next().as_deref(), Some("ready"));
+    let _held = fill(&site, &recorder);
+    drop(browser.0.stdin.take());
     assert_eq!(lines.next().as_deref(), Some("503"));
     // Without its cookie, the browser would get the page again within the time of these three.
     (0..3).for_each(|_| assert_eq!(send(&site, 3, "GET /", "").response().status(), 503));
