@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use scrimp_generate::TemplateSource;
-use support::nginx::{self, Client, Nginx, get};
+use support::nginx::{self, Client, Nginx, get, wait_for_old_workers};
 use support::node::{self, Cluster, DemoApp, Node};
 use support::{Origin, SOON, Wire, eventually, free_port, ok, poll_slowly, program, promise, repository, require, tls};
 
@@ -113,6 +113,7 @@ impl Place {
             let expected: BTreeSet<String> = expected.iter().map(|name| (*name).to_owned()).collect();
             (seen() == expected).then_some(())
         });
+        wait_for_old_workers();
     }
 
     fn served(&self, host: &str) -> BTreeSet<String> {
@@ -407,6 +408,7 @@ fn post_never_meets_a_closing_idle_connection() {
     poll_slowly(LIMIT, "it answers", String::new, || {
         (get(port, "site.example", "/").ok()?.status == 200).then_some(())
     });
+    wait_for_old_workers();
     let post = move || Client::connect(port).and_then(|mut client| client.send(POST)).is_ok_and(|it| it.status == 200);
     let mut failed = 0;
     for _ in 0..4 {
@@ -480,6 +482,7 @@ fn backends_of_one_application_can_have_different_settings() {
     at(place.port(), "/api/x", "c");
     at(place.port(), "/api", "c");
     at(second, "/", "d");
+    wait_for_old_workers();
     assert_eq!(answer(second, "site.example", "/api"), "d");
     assert_eq!(get(place.port(), "other.example", "/api").unwrap().status, 404);
     let text = place.text();

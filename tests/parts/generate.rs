@@ -585,6 +585,7 @@ fn nginx_answers_challenges_and_uses_managed_certificates() {
     };
     ["held.example", "soon.example", "unknown.example"].iter().for_each(|host| await_answer(host));
     eventually("the last reload has ended", || running.counters.reloads.get() == running.counters.writes.get());
+    wait_for_old_workers();
     // Another balancer may already order its certificate.
     await_answer("own.example");
     assert_eq!(get(http, "soon.example", "/").unwrap().origin(), "backend");

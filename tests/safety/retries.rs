@@ -10,7 +10,7 @@ use std::time::Duration;
 use scrimp_generate::TemplateSource;
 use support::django::Django;
 use support::frames::{self, Client};
-use support::nginx::Nginx;
+use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{Cluster, Node, http_get, run};
 use support::recorder::Gate;
 use support::{Origin, PATIENCE, Wire, eventually, ok, repository, require, short_or_full, tls};
@@ -40,6 +40,7 @@ fn requests_wait_behind_a_slow_post(cluster: &Cluster, listen: SocketAddr) {
     let django = Django::start();
     let _backend = cluster.backend("one", &[&format!("web:{},listen={},health=/up", django.port, listen.port())]);
     eventually("the site answers", || matches!(http_get(listen, "localhost", "/"), Ok((200, _))));
+    wait_for_old_workers();
     let mut wires = vec![send(listen, "POST", &format!("/slow?seconds={}", short_or_full(9, 16)), "")];
     while !wires[0].is_readable() {
         wires.push(send(listen, "GET", "/", ""));
@@ -248,6 +249,7 @@ fn nginx_does_not_repeat_a_delete_after_a_timeout() {
     for name in names {
         eventually(name, || http_get(listen, "x", "/").is_ok_and(|(_, body)| body == name));
     }
+    wait_for_old_workers();
     assert_eq!(send(listen, "DELETE", "/item", "").response().status(), 504);
     eventually("the request has arrived", || runs.load(Ordering::SeqCst) > 0);
     assert_eq!(runs.load(Ordering::SeqCst), 1);

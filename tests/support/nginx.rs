@@ -407,6 +407,10 @@ pub fn get(port: u16, host: &str, path: &str) -> std::io::Result<Response> {
 /// Waits until only the newest workers of each nginx in this sandbox accept clients. After a reload, the old workers do so for
 /// a moment too. So one answer from a new configuration does not prove that the next one comes from it.
 pub fn wait_for_old_workers() {
+    // Tests of the proxy share steps with those of nginx. They must not wait for the computer's own nginx.
+    if !require::is_in_sandbox() {
+        return;
+    }
     until_ok("the old workers of nginx accept no clients", || {
         let mut by_master = BTreeMap::<u32, usize>::new();
         for worker in procfs::processes().filter(|one| one.command_line().join(" ").trim() == "nginx: worker process") {

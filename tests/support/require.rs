@@ -89,8 +89,12 @@ pub fn tool(path: &str) -> PathBuf {
 #[track_caller]
 pub fn sandbox() {
     assert_is_ignored("namespaces");
-    let is_inside = env::var_os("SCRIMP_TEST_SANDBOX").is_some();
-    assert!(is_inside, "this test needs namespaces of its own. Run it with `tests/run NAME`.");
+    assert!(is_in_sandbox(), "this test needs namespaces of its own. Run it with `tests/run NAME`.");
+}
+
+/// Whether this test runs as root of `tests/sandbox`.
+pub(crate) fn is_in_sandbox() -> bool {
+    env::var_os("SCRIMP_TEST_SANDBOX").is_some()
 }
 
 /// Requires the sandbox and real root, which can become other users. The reason in `#[ignore]` must start with

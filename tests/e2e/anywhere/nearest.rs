@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use support::hosts::Lab;
-use support::nginx::Nginx;
+use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{Successor, http_get};
 use support::{Origin, Site, eventually, ok};
 
@@ -43,7 +43,9 @@ fn requests_stay_near(has_nginx: bool) {
         lab.node(lb).wait_ready_backends("web", 4);
         let is_served = || http_get(lab.at(lb, 80), "a.example", "/").is_ok_and(|(status, _)| status == 200);
         eventually("the port is open", || lab.inside(lb, is_served));
+        wait_for_old_workers();
         eventually("all four serve", || ask(lb, 100).len() == 4);
+        wait_for_old_workers();
         lab.node(lb).expect("apps", 0, &["far: while nearer backends have room"]);
         lab.node(lb).expect("members", 0, &["RTT"]);
         let mut shares = ask(lb, 200);

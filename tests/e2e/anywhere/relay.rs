@@ -16,7 +16,7 @@ use socket2::SockRef;
 use support::application::Application;
 use support::haproxy::Haproxy;
 use support::hosts::Lab;
-use support::nginx::Nginx;
+use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{Cluster, Node, Via, http_get};
 use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, Wire, echo, eventually, ok, require, tls};
@@ -44,6 +44,7 @@ fn wait_body(address: SocketAddr, body: &str) {
     let is_served =
         || http_get(address, "a", "/").is_ok_and(|(status, text)| status == 200 && text.trim().ends_with(body));
     eventually(&format!("{address} answers {body}"), is_served);
+    wait_for_old_workers();
 }
 
 fn connect(address: SocketAddr) -> TcpStream {

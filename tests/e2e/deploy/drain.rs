@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use scrimp_generate::TemplateSource;
+use support::nginx::wait_for_old_workers;
 use support::node::{Cluster, Node, Via, http_get};
 use support::{
     Origin, PATIENCE, Running, eventually, eventually_within, free_port, haproxy, hosts, nginx, node, require,
@@ -123,6 +124,7 @@ fn drain_and_kill(mode: &str, via: Via, cluster: &Cluster, lb: &Node, listen: So
         // During a reload, some requests still reach processes with the old configuration.
         let always = || (0..count).all(|_| answers()).then_some(());
         eventually_within(PATIENCE, &format!("{name} answers"), || lb.log(), always);
+        wait_for_old_workers();
     };
     let _other = cluster.backend("b", &[&spec("web", &b)]);
     await_answers("x", "b", 1);

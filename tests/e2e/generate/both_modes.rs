@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::mpsc;
 
 use scrimp_model::certificate::Certificate;
-use support::nginx::Client;
+use support::nginx::{Client, wait_for_old_workers};
 use support::node::{Cluster, Node};
 use support::{Origin, PATIENCE, poll_slowly, require, tls};
 
@@ -46,6 +46,7 @@ impl BothModes {
         for address in [proxy, nginx] {
             poll_slowly(LIMIT, "the application is served", context, || is_served(address).then_some(()));
         }
+        wait_for_old_workers();
         Self { proxy, nginx, _nodes: nodes, _cluster: cluster, _place: place }
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use scrimp_generate::TemplateSource;
-use support::nginx::Nginx;
+use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{self, Cluster, Node};
 use support::site::{Mode, Site};
 use support::{Message, PATIENCE, Wire, eventually, free_port, program, promise, require, short_or_full};
@@ -308,6 +308,7 @@ fn nginx_and_haproxy_seek_a_missing_file_at_other_backends() {
             node::http_get(at, "site.example", &format!("/{name}")).is_ok_and(|(status, _)| status == 200)
         };
         eventually("each request gets its file", || ["a.js"; 10].iter().chain(&["b.js"; 10]).all(is_served));
+        wait_for_old_workers();
         assert_eq!(get(at, "site", "/none.js"), "404", "{mode:?}");
     }
 }

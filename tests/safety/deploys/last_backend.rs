@@ -1,6 +1,7 @@
 //! The last backend of an application keeps serving while its drain waits.
 
 use scrimp_generate::TemplateSource;
+use support::nginx::wait_for_old_workers;
 use support::{haproxy, nginx, read_all, read_exactly};
 
 use super::*;
@@ -66,6 +67,7 @@ fn deploy_behind(config: &scrimp_generate::Config, template: &str) {
     let listen = SocketAddr::from(([127, 0, 0, 1], cluster.listen().port()));
     let a = cluster.backend("a", &[&app.spec(listen)]);
     eventually("the site answers", || (0..20).all(|_| http_get(listen, "x", "/").is_ok_and(|answer| answer.0 == 200)));
+    wait_for_old_workers();
     let (_websocket, visitor, ran) = (upgrade(listen, "websocket"), Visitor::start(listen), cluster.path("ran"));
     let (status, text) = command(&a, &["drain", "--deadline", "4s", "--", "touch", ran.to_str().unwrap()]);
     assert!(status == Some(0) && ran.exists() && text.contains("running the command now"), "{text}");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use scrimp_generate::{Config, TemplateSource};
 use support::haproxy::Haproxy;
-use support::nginx::Nginx;
+use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{Cluster, http_get};
 use support::site::generate_mode;
 use support::{Origin, eventually, free_port, require};
@@ -20,6 +20,7 @@ fn generating(template: &str, config: &Config, origin: &Origin) -> Site {
     let lb = cluster.start("lb", "lb", &format!("[lb]\n{}", generate_mode(template, config, "")), &[]);
     let site = Site::around(lb, listen, cluster).with_backend("web-0", origin.port());
     eventually("the application is served", || matches!(http_get(listen, "a", "/"), Ok((200, _))));
+    wait_for_old_workers();
     site
 }
 

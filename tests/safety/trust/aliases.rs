@@ -9,7 +9,7 @@ use std::time::Duration;
 use scrimp_generate::TemplateSource;
 use scrimp_model::tunnel::is_alias;
 use scrimp_sys::users::{User, run_as};
-use support::nginx::Nginx;
+use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{Cluster, Node, Via, http_get};
 use support::{Origin, Site, eventually, read_all, require, until_ok};
 
@@ -137,6 +137,7 @@ fn client_of_nginx_that_only_sends_loses_nothing() {
     let _log = cluster.invited_backend("log", &[], &[&format!("log:{}/tcp,listen={}", log.port(), at.port())]);
     let send = |text: &[u8]| TcpStream::connect(at).and_then(|mut stream| stream.write_all(text));
     eventually("a line arrives", || send(b"first").is_ok() && received.try_iter().any(|text| text == b"first"));
+    wait_for_old_workers();
     lb.signal(rustix::process::Signal::STOP);
     send(b"line").unwrap();
     eventually("nginx has closed its socket", || {

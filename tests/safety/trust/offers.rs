@@ -4,7 +4,7 @@
 use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 
 use scrimp_generate::{Config, TemplateSource};
-use support::nginx::Nginx;
+use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{Cluster, Node, http_get};
 use support::pebble::write_hosts;
 use support::{Origin, eventually, free_port};
@@ -63,6 +63,7 @@ fn copies_of_the_ca_bundle_count_and_a_refusal_opens_no_path() {
     let _web = cluster.start("backend", "web", &apps.concat(), &[]);
     lb.wait_problem(&["admin of web is not served", "MiB on the balancer"]);
     eventually("the other program answers", || http_get(at, "b.test", "/").is_ok_and(|(_, body)| body == "other"));
+    wait_for_old_workers();
     assert_eq!(http_get(at, "a.test", "/admin0").unwrap().0, 404);
 }
 

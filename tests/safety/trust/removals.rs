@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use rustix::process::Signal;
 use scrimp_model::pass::Removals;
-use support::nginx::Nginx;
+use support::nginx::{Nginx, wait_for_old_workers};
 use support::node::{Cluster, Node, http_get};
 use support::tls::read_head;
 use support::{Origin, PATIENCE, eventually, eventually_within, short_or_full};
@@ -35,6 +35,7 @@ impl MixedBalancers {
         let bad = cluster.invited_backend("bad", &[], &[&format!("web:{},listen={}", origin.port(), at.port())]);
         let site = Self { at, generator, proxy, nginx, _parts: (bad, origin, cluster) };
         eventually("the backend answers", || site.reaches_bad());
+        wait_for_old_workers();
         site.proxy.wait_alive(&["bad", "lb-1", "lb-2"]);
         site
     }
