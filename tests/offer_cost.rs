@@ -163,6 +163,8 @@ impl Shape {
             let inner = if self.are_rules_nested { "/r".repeat(at + 1) } else { format!("/{number}-{at}") };
             settings.rules.push(self.values[1].rule(format!("{}{inner}", path(0)).parse().unwrap(), number + at));
         }
+        // A list that a balancer has decoded has no spare capacity.
+        settings.rules.shrink_to_fit();
         app.normalize();
         app
     }
@@ -299,6 +301,17 @@ fn long_lists_of_clients_take_at_most_16_mb() {
     for paths in [11, 20, 28] {
         let bytes = cost(&[Shape { apps: APPS_MAX, paths, values, ..Shape::plain() }], None, RUNS_MAX, 1);
         println!("{bytes} bytes for {paths} paths");
+        assert!(bytes <= BYTES_MAX, "{bytes} bytes");
+    }
+}
+
+/// A rule takes about 20 bytes in gossip, and 300 when it is decoded.
+#[test]
+fn many_short_rules_take_at_most_16_mb() {
+    let _alone = alone();
+    for rules in [9, RULES_MAX] {
+        let bytes = cost(&[Shape { apps: APPS_MAX, paths: 3, rules, ..Shape::plain() }], None, RUNS_MAX, 1);
+        println!("{bytes} bytes for {rules} rules");
         assert!(bytes <= BYTES_MAX, "{bytes} bytes");
     }
 }

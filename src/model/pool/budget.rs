@@ -20,7 +20,7 @@ use crate::balance::schedule_bytes;
 use crate::member::{Member, NodeId};
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 
-/// The memory that one key may take, in bytes. Its offers themselves come on top.
+/// The memory that one key may take, in bytes. That includes the rules in its offers, but not their other parts.
 const BUDGET_BYTES: usize = 10 << 20;
 
 /// The bytes that each part takes on a balancer, also while the next pools or the next file are computed.
@@ -83,7 +83,11 @@ impl Prices {
             keys.entry(key).or_default().extend(apps.map(|(app, _)| self.offered(member.id, app)));
         }
         let mut excess = HashSet::new();
-        for apps in keys.into_values().filter(|apps| self.of_apps(apps) > BUDGET_BYTES) {
+        for apps in keys.into_values() {
+            let room = BUDGET_BYTES.saturating_sub(apps.iter().map(|one| Self::of_decoded(&one.app.settings)).sum());
+            if self.of_apps(&apps) <= room {
+                continue;
+            }
             let mut programs: BTreeMap<Port, Vec<Offered<'a>>> = BTreeMap::new();
             apps.into_iter().for_each(|one| programs.entry(one.app.port).or_default().push(one));
             let mut programs: Vec<_> = programs.into_values().collect();
@@ -93,7 +97,7 @@ impl Prices {
                 apps.extend(program);
                 counts.push(apps.len());
             }
-            let programs = counts.partition_point(|count| self.of_apps(&apps[..*count]) <= BUDGET_BYTES);
+            let programs = counts.partition_point(|count| self.of_apps(&apps[..*count]) <= room);
             let fitting = counts[..programs].last().copied().unwrap_or(0);
             excess.extend(apps[fitting..].iter().map(|Offered { node, app, .. }| (*node, &app.name, app.port)));
         }
@@ -127,6 +131,13 @@ impl Prices {
             values: self.of_rule(own) + rules().map(with_inherited).max().unwrap_or(0),
             rates: rules().chain([own]).filter(|rule| matches!(rule.rate, Some(Switch::On(_)))).count(),
         }
+    }
+
+    /// Returns the price of rules as they are in an offer. They take that in any mode, and also if they are refused.
+    fn of_decoded(settings: &AppSettings) -> usize {
+        let values: usize = settings.rules.iter().chain([&settings.root]).map(|rule| Self::PROXY.of_rule(rule)).sum();
+        // The last pools still have the rules of the offer before.
+        values + 2 * size_of_val(settings.rules.as_slice())
     }
 
     /// Returns the price of applications. Above the budget, it is only a lower bound.
