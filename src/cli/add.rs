@@ -73,13 +73,17 @@ pub(super) async fn run(args: &args::Add) -> Result<(), End> {
     let roles = setup.roles.last().copied().into_iter().collect();
     let program = process.is_some().then(|| args.name.clone());
     services::start(&Setup { roles, program, is_first: true }, "").await?;
-    if process.is_some() && args.apps.is_empty() {
+    if process.is_none() {
+        return Ok(());
+    }
+    if args.apps.is_empty() {
         // A worker has no health check. Only an early exit can show that it is broken.
         print(&format!("the worker {} is on trial for {TRIAL:?}", args.name))?;
         tokio::time::sleep(TRIAL).await;
     }
-    let programs = setup::client(Role::Backend).status().await.map(|status| status.programs).unwrap_or_default();
-    let added = programs.into_iter().find(|one| process.is_some() && one.name == args.name.as_str());
+    let unknown = || format!("{} is added, but its state is unknown", args.name);
+    let status = setup::client(Role::Backend).status().await.with_context(unknown)?;
+    let added = status.programs.into_iter().find(|one| one.name == args.name.as_str());
     match added.and_then(|added| added.failure) {
         Some(failure) => Err(anyhow!("{} is added, but does not stay up: read its log\n{failure}", args.name).into()),
         None => Ok(()),
