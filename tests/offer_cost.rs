@@ -310,9 +310,13 @@ fn long_lists_of_clients_take_at_most_16_mb() {
 fn many_short_rules_take_at_most_16_mb() {
     let _alone = alone();
     for rules in [9, RULES_MAX] {
-        let bytes = cost(&[Shape { apps: APPS_MAX, paths: 3, rules, ..Shape::plain() }], None, RUNS_MAX, 1);
+        let shapes = [Shape { apps: APPS_MAX, paths: 3, rules, ..Shape::plain() }];
+        let bytes = cost(&shapes, None, RUNS_MAX, 1);
         println!("{bytes} bytes for {rules} rules");
         assert!(bytes <= BYTES_MAX, "{bytes} bytes");
+        let mut balancer = Balancer::new(None);
+        balancer.follow(&Vec::from_iter((0..RUNS_MAX).map(|run| run_of_evil(run, offer(&shapes, "a")))));
+        assert!(balancer.pools.routes.len() > 1, "only the shop is served");
     }
 }
 
