@@ -187,8 +187,10 @@ fn broken_deploy_turns_the_page_red() {
 fn page_is_not_green_while_some_requests_fail() {
     let site = Site::with_page("");
     let requests = AtomicUsize::new(0);
-    let origin = Origin::http(move |_| {
-        Some(if requests.fetch_add(1, Ordering::Relaxed) % 25 == 24 { FAILURE.to_vec() } else { ok("web") })
+    let origin = Origin::http(move |request| {
+        // A health check must not get one of the failures.
+        let fails = request.line.starts_with("GET") && requests.fetch_add(1, Ordering::Relaxed) % 25 == 24;
+        Some(if fails { FAILURE.to_vec() } else { ok("web") })
     });
     let _backend = site.backend("web-1", shop(origin.port()));
     site.lb.wait_ready_backends("web", 1);
