@@ -58,7 +58,7 @@ impl Pebble {
         require::sandbox();
         let authority = Authority::new();
         let site = authority.site("pebble", &["localhost", "127.0.0.1"]);
-        let [management, server, roots] = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
+        let [management, server, queue, roots] = [(); 4].map(|()| format!("127.0.0.1:{}", free_port()));
         let dns = format!("{names_at}:53");
         let mut config = serde_json::json!({ "pebble": {
             "listenAddress": server, "managementListenAddress": roots, "httpPort": 80, "tlsPort": 443,
@@ -86,20 +86,21 @@ impl Pebble {
                 .arg(&config)
                 .args(["-dnsserver", &name_server.map_or_else(|| dns.clone(), |server| server.to_string())])
                 .envs(defaults)
-                // With several threads, many orders at once can deadlock it: https://github.com/letsencrypt/pebble/issues/554
+                // It issues certificates in the background. On a second thread, that can deadlock with a request.
                 .env("GOMAXPROCS", "1")
                 .envs(faults.iter().copied()),
         );
-        let processes = vec![Running(resolver), Running(pebble)];
+        let haproxy = start(&mut queue_command(&authority, &site, &queue, &server));
+        let processes = vec![Running(resolver), Running(pebble), Running(haproxy)];
         let pebble = Self {
             processes,
             management: management.parse().unwrap(),
-            address: server.parse().unwrap(),
+            address: queue.parse().unwrap(),
             certificates: roots.parse().unwrap(),
             authority,
             site,
         };
-        for address in [pebble.address, pebble.certificates, pebble.management, dns.parse().unwrap()] {
+        for address in [&server, &queue, &roots, &management, &dns] {
             let what = format!("pebble listens at {address}");
             eventually_within(PATIENCE, &what, || pebble.log(), || TcpStream::connect(address).ok());
         }
@@ -138,8 +139,8 @@ impl Pebble {
     }
 
     fn signal(&self, signal: Signal) {
-        let pebble = self.processes.last().unwrap();
-        kill_process(Pid::from_raw(i32::try_from(pebble.0.id()).unwrap()).unwrap(), signal).unwrap();
+        let queue = self.processes.last().unwrap();
+        kill_process(Pid::from_raw(i32::try_from(queue.0.id()).unwrap()).unwrap(), signal).unwrap();
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -178,6 +179,29 @@ impl Drop for Pebble {
             eprintln!("== log of pebble\n{}", self.log());
         }
     }
+}
+
+/// Prepares a HAProxy that listens at `listen`, and passes one request at a time to Pebble at `server`.
+///
+/// Concurrent requests can deadlock Pebble, even on one thread: <https://github.com/letsencrypt/pebble/issues/554>.
+fn queue_command(authority: &Authority, site: &TestCertificate, listen: &str, server: &str) -> Command {
+    let parts = [&site.files.chain, &site.files.key].map(|file| fs::read_to_string(file).unwrap());
+    let certificate = authority.write("queue.pem", &parts.concat());
+    let config = format!(
+        "global
+            maxconn 400
+        listen queue
+            mode http
+            timeout connect 1h
+            timeout client 1h
+            timeout server 1h
+            http-reuse always
+            bind {listen} ssl crt {certificate:?} alpn h2,http/1.1
+            server pebble {server} ssl verify none maxconn 1\n"
+    );
+    let mut command = require::command("haproxy");
+    command.arg("-f").arg(authority.write("queue.cfg", &config));
+    command
 }
 
 /// Lets all programs in the sandbox find `names` at these addresses, and no other name. Replaces `/etc/hosts`.
