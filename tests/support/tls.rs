@@ -164,10 +164,10 @@ pub fn connect(address: SocketAddr, config: &Arc<ClientConfig>, name: Option<&st
     handshake(stream, config, name)
 }
 
-/// Completes the handshake on an open connection, like [`connect`].
+/// Completes the handshake on an open connection, like [`connect`]. Keeps the timeouts that the caller has set.
 pub fn handshake(mut stream: TcpStream, config: &Arc<ClientConfig>, name: Option<&str>) -> std::io::Result<Tls> {
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    stream.set_write_timeout(Some(TIMEOUT))?;
+    stream.set_read_timeout(stream.read_timeout()?.or(Some(TIMEOUT)))?;
+    stream.set_write_timeout(stream.write_timeout()?.or(Some(TIMEOUT)))?;
     // For an IP address rustls sends no server name.
     let name = ServerName::try_from(name.unwrap_or("127.0.0.1").to_owned()).unwrap();
     let mut connection = ClientConnection::new(Arc::clone(config), name).unwrap();

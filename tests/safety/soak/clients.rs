@@ -191,7 +191,6 @@ fn connect(random: &mut Rng, address: SocketAddr) -> Result<TcpStream> {
 
 fn visit(random: &mut Rng, address: SocketAddr, config: &Arc<ClientConfig>) -> Result<Tls> {
     let stream = tls::handshake(connect(random, address)?, config, Some(DOMAIN)).context("the handshake has failed")?;
-    stream.sock.set_read_timeout(Some(PATIENCE))?;
     stream.sock.set_write_timeout(Some(PATIENCE))?;
     Ok(stream)
 }
