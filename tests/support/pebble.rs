@@ -128,7 +128,7 @@ impl Pebble {
         assert!(answer.contains(" 200 "), "{answer}");
     }
 
-    /// Stops the authority without closing its sockets. Its DNS server goes on.
+    /// Stops the queue in front of the authority, so that requests get no answer. Its DNS server goes on.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
     }
