@@ -10,7 +10,7 @@ use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::invitation::Terms;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::key::KeyId;
-use scrimp_model::member::{MemberState, Role, Roster};
+use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::name::Port;
 use scrimp_report::{GossipCounters, KeyReport};
 use scrimp_sys::watch::Watched as _;
@@ -70,7 +70,7 @@ async fn wait_for(gossip: &Gossip, what: &str, condition: impl FnMut(&Arc<Roster
     Arc::clone(&found.unwrap())
 }
 
-fn backend<'a>(roster: &'a Roster, name: &str) -> Option<&'a scrimp_model::member::Member> {
+fn backend<'a>(roster: &'a Roster, name: &str) -> Option<&'a Member> {
     roster.members.iter().find(|member| member.name.as_ref().is_some_and(|known| known.as_str() == name))
 }
 
@@ -151,7 +151,11 @@ async fn forged_and_replayed_datagrams_change_nothing() {
     other_cluster.leave().await;
     assert!(foreign.iter().any(|datagram| datagram[1] == ours[0][1]), "no foreign datagram names our key");
 
-    let (before, counters) = (lb.roster.get(), &lb.counters);
+    // The balancer's own probes go on, and change the measured distance.
+    let members = || -> Vec<_> {
+        lb.roster.get().members.iter().map(|member| Member { distance: None, ..member.clone() }).collect()
+    };
+    let (before, counters) = (members(), &lb.counters);
     let reasons = || {
         let all = [
             &counters.dropped_malformed,
@@ -186,7 +190,7 @@ async fn forged_and_replayed_datagrams_change_nothing() {
     }
     let grown = resident_kib().saturating_sub(resident);
     promise::at_most("growth of memory during a flood of datagrams", grown as f64, 4096.0, "KiB");
-    assert_eq!(lb.roster.get(), before);
+    assert_eq!(members(), before);
     web.offer(offer(2, 1)).await;
     wait_for(&lb, "the backend can still change its offer", |roster| apps_of(roster, "web") == 2).await;
 }
