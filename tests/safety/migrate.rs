@@ -317,6 +317,16 @@ fn paths_that_caddy_refuses_stay_closed() {
 }
 
 #[test]
+#[ignore = "needs namespaces and Caddy"]
+fn address_list_that_some_clients_of_caddy_bypass_is_reported() {
+    let mut machine = Machine::new();
+    let lines = "@office remote_ip 10.8.0.0/16\n@out {\npath /a /a/*\nnot remote_ip 10.8.0.0/24\n}
+        route @office {\nrespond @out 403\n}";
+    let notes = machine.compare(machine.caddy(&site("shop", lines)), "caddy.json", &[request(80, "shop", "/")], &[]);
+    assert!(notes.contains("some clients get another answer than before"), "{notes}");
+}
+
+#[test]
 #[ignore = "needs namespaces and nginx"]
 fn login_proxy_that_is_left_out_stays_protection() {
     let (text, protected) = sites(

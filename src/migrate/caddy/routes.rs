@@ -134,9 +134,6 @@ impl<'j> Context<'j> {
         }
         let (mut usual, _) = runs.remove(0);
         // If clients outside of a list get another answer, only those in the list may pass.
-        let outsiders = |guesses: &[Guess<'j>], list: &Clients| {
-            guesses.iter().any(|one| one.is_reversed && one.clients.as_ref() == Some(list))
-        };
         let differing = runs.iter().filter(|(other, guesses)| {
             guesses.iter().filter(|one| one.is_reversed).count() == 1 && other.refusal().is_some()
         });
@@ -144,15 +141,17 @@ impl<'j> Context<'j> {
             |(_, guesses): &(Handling, Vec<Guess<'j>>)| guesses.iter().find(|one| one.is_reversed)?.clients.clone();
         usual.keys.clients = differing.filter(|(other, _)| !other.is_same(&usual)).find_map(list_of);
         for (other, guesses) in &runs {
-            let differs = match usual.keys.clients.as_ref().is_some_and(|list| outsiders(guesses, list)) {
-                // scrimp checks the address before the password.
-                true => other.refusal() != Some(403) || other.keys.users.is_some(),
-                false => {
-                    let mut other = other.clone();
-                    other.keys.clients.clone_from(&usual.keys.clients);
-                    usual.allow_for(&other, probe, NO_CONDITION)
-                }
-            };
+            // A run that never checks the list stands for clients both inside and outside of it.
+            let clients = usual.keys.clients.clone();
+            let check = guesses.iter().find(|one| clients.is_some() && one.clients == clients);
+            let has_outsiders = clients.is_some() && check.is_none_or(|one| one.is_reversed);
+            // scrimp checks the address before the password.
+            let mut differs = has_outsiders && (other.refusal() != Some(403) || other.keys.users.is_some());
+            if check.is_none_or(|one| !one.is_reversed) {
+                let mut other = other.clone();
+                other.keys.clients = clients;
+                differs |= usual.allow_for(&other, probe, NO_CONDITION);
+            }
             if let Some(guess) = guesses.iter().rfind(|one| one.is_reversed && differs) {
                 list(plan, guess.matcher, format!("{NO_CONDITION}, so some clients get another answer than before"));
             }
