@@ -324,6 +324,7 @@ fn address_list_that_some_clients_of_caddy_bypass_is_reported() {
         route @office {\nrespond @out 403\n}";
     let notes = machine.compare(machine.caddy(&site("shop", lines)), "caddy.json", &[request(80, "shop", "/")], &[]);
     assert!(notes.contains("some clients get another answer than before"), "{notes}");
+    assert_eq!(machine.ask(&request(80, "shop", "/a")).map(|(status, _)| status), Some(403));
 }
 
 #[test]
