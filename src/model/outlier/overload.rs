@@ -8,8 +8,10 @@
 //!
 //! A crawler with a fixed number of connections waits for each response, so its queue is long but does not grow. Long polls
 //! look the same. So such a queue counts only with twice the usual requests, and while over 90 % of the responses are slow.
+//!
+//! The first clients of a flood may give up after 2 s, before a step has ended. So each update also looks for a [`Surge`].
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -28,6 +30,10 @@ const FULL_STEPS: u32 = 6;
 const PILING_STEPS: u32 = 4;
 /// A machine with fewer requests in a step is not judged.
 const REQUESTS_MIN: u64 = 5;
+/// Requests pile up at a machine that answers less than this share of them.
+const ANSWERED_PERCENT: u64 = 50;
+/// A flood has at least this multiple of the usual requests.
+const FLOOD_FACTOR: f64 = 2.0;
 /// The usual requests are a moving average over about this many steps without an overload.
 const USUAL_STEPS: f64 = 12.0;
 
@@ -61,7 +67,7 @@ pub(super) struct Overloads {
 struct Trend {
     load: Arc<AppLoad>,
     turned_away: u64,
-    /// The counts of each backend at the last step, by the address of its load.
+    /// The counts of each backend at the last update, by the address of its load.
     counts: BTreeMap<usize, (Arc<Load>, Flow)>,
     full_steps: u32,
     /// By machine, so that a deploy does not interrupt it.
@@ -74,12 +80,24 @@ struct Flow {
     came: u64,
     answered: u64,
     slow: u64,
-    /// The requests that are still open at the end of the step.
+    /// The requests that are still open at the end.
     open: u64,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
+/// Detects the start of a flood in a sliding window of one [`STEP`]. The window still has quick responses from before the flood,
+/// so only the newest responses must be slow.
+#[derive(Debug, Default)]
+struct Surge {
+    /// The flow of each update that had requests or responses, the oldest first.
+    window: VecDeque<(Instant, Flow)>,
+    is_active: bool,
+}
+
+#[derive(Debug, Default)]
 struct Machine {
+    /// The requests since the last step.
+    flow: Flow,
+    surge: Surge,
     /// The requests of a step without an overload. `None` before the first such step. It rises at once to a number that the
     /// machine has answered quickly.
     usual: Option<f64>,
@@ -105,12 +123,13 @@ impl Overloads {
         self.stepped = if is_due { Some(now) } else { self.stepped };
         for (key, endpoints) in apps {
             let trend = self.apps.entry(key).or_default();
+            trend.sample(&endpoints, now);
             if is_due {
                 trend.step(&endpoints);
             }
             // A new program must not wait for the next step.
             for Endpoint { load, node_name, .. } in endpoints {
-                let is_flooded = trend.machines.get(node_name).is_some_and(|machine| machine.is_flooded);
+                let is_flooded = trend.machines.get(node_name).is_some_and(|one| one.is_flooded || one.surge.is_active);
                 load.is_flooded.store(is_flooded, Ordering::Relaxed);
             }
         }
@@ -118,39 +137,81 @@ impl Overloads {
     }
 }
 
-impl Machine {
-    /// Returns the state after a step. `away` are the requests that a full application has turned away.
-    fn after(self, flow: Flow, away: u64) -> Self {
-        let (demand, quick) = ((flow.came + away) as f64, flow.answered.saturating_sub(flow.slow));
-        let has_risen = self.usual.map(|usual| demand >= 2.0 * usual);
-        let queued = if has_risen == Some(true) && quick * 10 < flow.answered { flow.answered + flow.open } else { 0 };
-        let percent = flow.answered * 100 / flow.came.max(queued).max(1);
-        let (is_piling, is_slow) = (flow.came >= REQUESTS_MIN && percent < 50, flow.slow > quick);
-        let was_slow = is_piling && (is_slow || self.was_slow);
-        let average = self.usual.map_or(demand, |usual| usual + (demand - usual) / USUAL_STEPS);
+impl Flow {
+    fn quick(self) -> u64 {
+        self.answered.saturating_sub(self.slow)
+    }
+
+    /// Whether most responses were slow.
+    fn is_slow(self) -> bool {
+        self.slow > self.quick()
+    }
+
+    fn followed_by(self, later: Self) -> Self {
         Self {
-            usual: if is_piling || away > 0 { self.usual } else { Some(average.max(quick as f64)) },
-            percent,
-            piling_steps: if is_piling { self.piling_steps.saturating_add(1) } else { 0 },
-            was_slow,
-            is_flooded: (was_slow || is_slow && away > 0) && has_risen.unwrap_or(true),
+            came: self.came + later.came,
+            answered: self.answered + later.answered,
+            slow: self.slow + later.slow,
+            open: later.open,
+        }
+    }
+}
+
+impl Surge {
+    /// Takes the flow since the last update. `usual` is [`Machine::usual`].
+    fn update(&mut self, newest: Flow, usual: Option<f64>, now: Instant) {
+        self.window.retain(|(time, _)| now < *time + STEP);
+        if newest.came > 0 || newest.answered > 0 {
+            self.window.push_back((now, newest));
+        }
+        let sum = self.window.iter().fold(Flow::default(), |sum, (_, flow)| sum.followed_by(*flow));
+        let has_risen = usual.is_none_or(|usual| sum.came as f64 >= FLOOD_FACTOR * usual);
+        let is_piling = sum.came >= REQUESTS_MIN && sum.answered * 100 < sum.came * ANSWERED_PERCENT;
+        // Later, clients may give up before each response.
+        let is_slow = if newest.answered == 0 { self.is_active } else { newest.is_slow() };
+        self.is_active = has_risen && is_piling && is_slow;
+    }
+}
+
+impl Machine {
+    /// Ends a step. `away` are the requests that a full application has turned away.
+    fn step(&mut self, away: u64) {
+        let flow = std::mem::take(&mut self.flow);
+        let (demand, quick) = ((flow.came + away) as f64, flow.quick());
+        let has_risen = self.usual.map(|usual| demand >= FLOOD_FACTOR * usual);
+        let queued = if has_risen == Some(true) && quick * 10 < flow.answered { flow.answered + flow.open } else { 0 };
+        self.percent = flow.answered * 100 / flow.came.max(queued).max(1);
+        let is_piling = flow.came >= REQUESTS_MIN && self.percent < ANSWERED_PERCENT;
+        self.piling_steps = if is_piling { self.piling_steps.saturating_add(1) } else { 0 };
+        self.was_slow = is_piling && (flow.is_slow() || self.was_slow || self.surge.is_active && quick == 0);
+        self.is_flooded = (self.was_slow || flow.is_slow() && away > 0) && has_risen.unwrap_or(true);
+        if !is_piling && away == 0 {
+            let average = self.usual.map_or(demand, |usual| usual + (demand - usual) / USUAL_STEPS);
+            self.usual = Some(average.max(quick as f64));
         }
     }
 }
 
 impl Trend {
+    fn sample(&mut self, endpoints: &[&Endpoint], now: Instant) {
+        for (node, flow) in self.take_flows(endpoints) {
+            let machine = self.machines.entry(node).or_default();
+            machine.flow = machine.flow.followed_by(flow);
+            machine.surge.update(flow, machine.usual, now);
+        }
+    }
+
     fn step(&mut self, endpoints: &[&Endpoint]) {
-        let flows = self.take_flows(endpoints);
+        let present: BTreeSet<&NodeName> = endpoints.iter().map(|endpoint| &endpoint.node_name).collect();
+        self.machines.retain(|node, _| present.contains(node));
         let before = std::mem::replace(&mut self.turned_away, self.load.turned_away());
         let away = self.turned_away.saturating_sub(before);
-        let percent = away * 100 / (away + flows.values().map(|flow| flow.came).sum::<u64>()).max(1);
+        let percent = away * 100 / (away + self.machines.values().map(|machine| machine.flow.came).sum::<u64>()).max(1);
         let is_full = percent > TURNED_AWAY_PERCENT;
         self.full_steps = if is_full { self.full_steps.saturating_add(1) } else { 0 };
-        let next = |(node, flow): (&NodeName, &Flow)| {
-            let share = if is_full { away.div_ceil(flows.len() as u64) } else { 0 };
-            (node.clone(), self.machines.get(node).copied().unwrap_or_default().after(*flow, share))
-        };
-        self.machines = flows.iter().map(next).collect();
+        for machine in self.machines.values_mut() {
+            machine.step(if is_full { away.div_ceil(present.len() as u64) } else { 0 });
+        }
 
         let has_challenge = endpoints.iter().any(|endpoint| endpoint.settings.has_challenge());
         let piling = self.machines.iter().find(|(_, machine)| machine.was_slow && machine.piling_steps >= PILING_STEPS);
@@ -160,7 +221,7 @@ impl Trend {
         };
     }
 
-    /// Returns the requests of each machine since the last step.
+    /// Returns the requests of each machine since the last update.
     fn take_flows(&mut self, endpoints: &[&Endpoint]) -> BTreeMap<NodeName, Flow> {
         let (last, mut machines) = (std::mem::take(&mut self.counts), BTreeMap::<NodeName, Flow>::new());
         for Endpoint { load, node_name, .. } in endpoints {

@@ -186,24 +186,35 @@ fn requests_that_pile_up_are_named_with_the_keys_that_help() {
     });
 }
 
-#[test]
-#[ignore = "needs gunicorn and Flask"]
-fn flood_that_begins_in_a_watch_undoes_no_deploy() {
+/// Deploys the shop with a watch of 20 s. The flood begins when the status shows `progress`.
+fn deploy_outlasts_a_flood(progress: &str) {
     let (site, tools) = (Site::new(""), repository("tests/tools"));
     let script = format!(
         "exec /usr/bin/python3 -B -m gunicorn --chdir {} --threads 2 -b 127.0.0.1:$PORT slow_shop:app",
         tools.display()
     );
     let backend = site.cluster.start("backend", "web", "", &["--app", &site.web("auto"), "--", "sh", "-c", &script]);
-    let serving = || site.lb.json("/v1/apps")["apps"][0]["backends"].as_array().map_or(0, Vec::len);
     site.lb.wait_ready_backends("web", 1);
     site.ask(10, "/", 200);
     thread::scope(|scope| {
         let restart = scope.spawn(|| backend.command("restart --watch 20s"));
-        eventually("the new program is there", || serving() == 2);
+        let shown = || backend.json("/v1/status").to_string();
+        eventually_within(Duration::from_mins(1), progress, shown, || shown().contains(progress).then_some(()));
         let (status, text) = flood(Http::One, &[site.listen], 3, || restart.join().unwrap());
         assert!(status == 0 && text.contains("more had no response"), "{text}");
     });
+}
+
+#[test]
+#[ignore = "needs gunicorn and Flask"]
+fn flood_that_begins_in_a_watch_undoes_no_deploy() {
+    deploy_outlasts_a_flood("is on trial");
+}
+
+#[test]
+#[ignore = "needs gunicorn and Flask"]
+fn flood_in_the_last_seconds_of_a_watch_undoes_no_deploy() {
+    deploy_outlasts_a_flood("watched for 16 s");
 }
 
 #[test]

@@ -597,6 +597,53 @@ fn long_queue_that_does_not_grow_is_a_flood() {
     }
 }
 
+/// Simulates a backend that needs `work` for each request, in order of arrival. `rates` are the requests a second before and
+/// after `change`. Clients give up after 1.9 s. Returns how many of them did so while the machine did not count as flooded,
+/// and whether the application is named in the end.
+fn blamed_timeouts(work: [Duration; 2], rates: [u32; 2], change: Duration) -> (u32, bool) {
+    const PATIENCE: Duration = Duration::from_millis(1900);
+    let mut site = Site::new(1, PolicyName::RoundRobin, 0, 1);
+    let (backend, mut open) = (Arc::clone(&site.pool().backends[0]), VecDeque::new());
+    let [mut next_request, mut next_update, mut busy_until] = [Duration::ZERO; 3];
+    let (mut blamed, mut is_named) = (0, false);
+    for time in (0..45_000).map(Duration::from_millis) {
+        let phase = usize::from(time >= change);
+        if time >= next_request {
+            next_request += Duration::from_secs(1) / rates[phase];
+            busy_until = busy_until.max(time) + work[phase];
+            open.push_back((time, busy_until, Lease::new(Arc::clone(&backend))));
+        }
+        match open.front() {
+            Some((came, done, _)) if time >= *done => {
+                backend.load.record_response(200, site.now + time, time.saturating_sub(*came));
+                open.pop_front();
+            }
+            Some((came, ..)) if time >= *came + PATIENCE => {
+                blamed += u32::from(!backend.load.is_flooded());
+                open.pop_front();
+            }
+            _ => {}
+        }
+        if time >= next_update {
+            next_update += INTERVAL;
+            is_named = !site.detector.update(&site.pools, site.now + time).overloaded.is_empty();
+        }
+    }
+    (blamed, is_named)
+}
+
+#[test]
+fn flood_is_known_before_its_first_client_gives_up() {
+    let [quick, slow, hang] = [50, 300, 300_000].map(Duration::from_millis);
+    for change in (10_000..15_000).step_by(300).map(Duration::from_millis) {
+        for rates in [[1, 60], [10, 60], [1, 200], [15, 200]] {
+            assert_eq!(blamed_timeouts([quick; 2], rates, change), (0, true), "{rates:?} after {change:?}");
+        }
+        assert!(blamed_timeouts([quick, slow], [10, 10], change).0 > 250, "a slow release after {change:?}");
+        assert!(blamed_timeouts([quick, hang], [1, 60], change).0 > 1600, "a hang in a flood after {change:?}");
+    }
+}
+
 #[test]
 fn requests_that_were_served_quickly_after_a_lull_are_no_flood() {
     let mut site = Site::new(2, PolicyName::RoundRobin, 0, 1);
