@@ -257,6 +257,18 @@ impl Load {
         self.is_flooded.load(Ordering::Relaxed)
     }
 
+    /// Whether a flood explains why clients wait for a new program. Its queue was empty at first, so a good release has
+    /// given a quick response.
+    fn is_excused_in_watch(&self) -> bool {
+        self.is_flooded() && self.quick_ms.load(Ordering::Relaxed) != 0
+    }
+
+    /// Returns the number of further regressions if the clients that have waited for 2 s gave up now.
+    #[must_use]
+    pub fn waiting_regressions(&self) -> u8 {
+        if self.is_excused_in_watch() { 0 } else { self.comparison.waiting() }
+    }
+
     /// Returns the time since the last response that began within [`QUICK`], or `None` if there was none.
     #[must_use]
     pub fn since_quick(&self, now: Instant) -> Option<Duration> {
@@ -469,7 +481,7 @@ impl Lease {
     /// Counts an HTTP request that `client` has given up after 2 s without a response.
     pub fn record_abandoned(&self, client: IpAddr) {
         self.backend.load.abandoned.fetch_add(1, Ordering::Relaxed);
-        if !self.backend.load.is_flooded() {
+        if !self.backend.load.is_excused_in_watch() {
             self.backend.load.comparison.record_abandoned(client);
         }
     }

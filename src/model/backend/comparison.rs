@@ -82,8 +82,7 @@ impl Comparison {
     }
 
     /// Returns the number of further regressions if the clients of all [`Overdue`] requests gave up now.
-    #[must_use]
-    pub fn waiting(&self) -> u8 {
+    pub(super) fn waiting(&self) -> u8 {
         let (known, overdue) = (self.uncompared(), lock(&self.overdue).clone());
         let clients = overdue.into_iter().flat_map(|(client, count)| (0..count.min(2)).map(move |_| client));
         let all = clients.filter(|_| self.was_quick()).map(Uncompared::of).fold(known, Uncompared::and);

@@ -30,6 +30,8 @@ const FULL_STEPS: u32 = 6;
 const PILING_STEPS: u32 = 4;
 /// A machine with fewer requests in a step is not judged.
 const REQUESTS_MIN: u64 = 5;
+/// The smallest [`Surge`]: ten requests a second. On a quiet site, a few visitors already double the requests.
+const SURGE_REQUESTS_MIN: u64 = 50;
 /// Requests pile up at a machine that answers less than this share of them.
 const ANSWERED_PERCENT: u64 = 50;
 /// A flood has at least this multiple of the usual requests.
@@ -166,7 +168,7 @@ impl Surge {
         }
         let sum = self.window.iter().fold(Flow::default(), |sum, (_, flow)| sum.followed_by(*flow));
         let has_risen = usual.is_none_or(|usual| sum.came as f64 >= FLOOD_FACTOR * usual);
-        let is_piling = sum.came >= REQUESTS_MIN && sum.answered * 100 < sum.came * ANSWERED_PERCENT;
+        let is_piling = sum.came >= SURGE_REQUESTS_MIN && sum.answered * 100 < sum.came * ANSWERED_PERCENT;
         // Later, clients may give up before each response.
         let is_slow = if newest.answered == 0 { self.is_active } else { newest.is_slow() };
         self.is_active = has_risen && is_piling && is_slow;

@@ -127,9 +127,7 @@ impl RecentTraffic {
                 begun: new.map_or(0, |(_, new)| new.load.requests.load(Ordering::Relaxed)),
                 new: new.map(|(_, new)| judged(new)).unwrap_or_default(),
                 uncompared: new.map(|(_, new)| new.load.comparison.uncompared()).unwrap_or_default(),
-                waiting: new
-                    .filter(|(_, new)| !new.load.is_flooded())
-                    .map_or(0, |(_, new)| new.load.comparison.waiting()),
+                waiting: new.map_or(0, |(_, new)| new.load.waiting_regressions()),
                 is_outlier: new.is_some_and(|(key, _)| pools.findings.outliers.contains_key(key))
                     && !notes.is_some_and(|notes| notes.was_outlier),
             }

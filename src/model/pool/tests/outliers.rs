@@ -640,7 +640,20 @@ fn flood_is_known_before_its_first_client_gives_up() {
             assert_eq!(blamed_timeouts([quick; 2], rates, change), (0, true), "{rates:?} after {change:?}");
         }
         assert!(blamed_timeouts([quick, slow], [10, 10], change).0 > 250, "a slow release after {change:?}");
+        assert!(blamed_timeouts([quick, slow * 2], [1, 5], change).0 > 0, "a few more visitors after {change:?}");
         assert!(blamed_timeouts([quick, hang], [1, 60], change).0 > 1600, "a hang in a flood after {change:?}");
+    }
+}
+
+#[test]
+fn flood_excuses_no_new_program_that_was_never_quick() {
+    for (quick, regressions) in [(0, 3), (1, 0)] {
+        let mut site = Site::new(2, PolicyName::RoundRobin, 0, 1);
+        assert!(step(&mut site, [100, quick, 30, 0]).0);
+        let [new, old] = [0, 1].map(|at| Arc::clone(&site.pool().backends[at]));
+        new.load.comparison.set_old(Some(old));
+        (1..=3).for_each(|client| Lease::new(Arc::clone(&new)).record_abandoned(address_of(client)));
+        assert_eq!(new.load.comparison.uncompared().regressions(), regressions);
     }
 }
 
