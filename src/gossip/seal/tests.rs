@@ -77,6 +77,21 @@ fn envelope_opens_only_with_its_key_and_cluster() {
     assert_eq!(open(&mut other_cluster, &envelope), Err(OpenError::Unauthenticated));
 }
 
+/// An envelope names its key by one byte, so this happens in one of 256 key changes.
+#[test]
+fn keys_whose_ids_share_the_first_byte_are_not_confused() {
+    let (old, new) = (3, 6);
+    assert_eq!(id(old).0[0], id(new).0[0]);
+    for (key, other) in [(old, new), (new, old)] {
+        let (mut sender, mut receiver) = (balancer(&[key]), balancer(&[new, old]));
+        let [first, second] = [(); 2].map(|()| sender.seal(Seal::Cluster(id(key)), b"hello").unwrap());
+        assert_eq!(open(&mut receiver, &first), Ok(Sender::Holder(id(key))));
+        assert_eq!(open(&mut balancer(&[other]), &first), Err(OpenError::Unauthenticated));
+        receiver.rekey(keyring("a", holder("lb", &keys(&[other])), &[]));
+        assert_eq!(open(&mut receiver, &second), Err(OpenError::UnknownKey), "a session has outlived its key");
+    }
+}
+
 #[test]
 fn backend_key_is_of_no_use_for_another_node() {
     let (mut thief, web) = (backend("thief", &[5]), invited("web", 1).pass.digest());

@@ -85,10 +85,10 @@ impl Clients {
 #[test]
 #[ignore = "slow: waits until a node is lost and has returned"]
 fn key_change_node_by_node_fails_no_request() {
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
+    let seed = support::test_seed(fastrand::u64(..));
     let mut random = fastrand::Rng::with_seed(seed);
-    let (cluster, old, new) = (Cluster::new(), keygen(), keygen());
+    // The ids of these keys differ in their first byte. With the same byte, the old key would count as `unauthenticated`.
+    let (cluster, old, new) = (Cluster::new(), "1234".repeat(16), "5678".repeat(16));
     let listen = cluster.listen();
     let origins = ["a", "b", "c"].map(Origin::http_line);
     let key = |name: &str| put_keys(&cluster, name, &[&old]).display().to_string();
@@ -271,8 +271,7 @@ fn flood_of_invalid_datagrams_changes_nothing() {
     let (ours, [stranger, elsewhere]) = (relay.recorded(50), sinks.each_ref().map(|sink| sink.recorded(4)));
     strangers.iter_mut().for_each(Node::kill);
     let (members, lines, own) = (crate::steady_members(&lb), lb.log().lines().count(), dropped(&web, "replayed"));
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
+    let seed = support::test_seed(fastrand::u64(..));
     let counted = || all_dropped(&lb);
     let random = fastrand::Rng::with_seed(seed);
     let mut flood = Flood { to: gossip, ours: &ours, foreign: &stranger, batch: 200, dropped: &counted, random };
