@@ -288,14 +288,22 @@ fn explain(name: &Path, directory: &Path, user: &str, error: io::Error) -> Comma
 mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
+    use std::sync::{Mutex, MutexGuard, PoisonError};
 
     use super::*;
+
+    /// Hold this lock to start a process. Tests are threads of one process, and `Family::begin` changes a limit of all.
+    pub(super) fn lock_spawning() -> MutexGuard<'static, ()> {
+        static SPAWNING: Mutex<()> = Mutex::new(());
+        SPAWNING.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 
     #[tokio::test]
     async fn start_errors_have_status_and_remedy() {
         let directory = tempfile::tempdir().unwrap();
         let file = |name: &str, mode| {
             let path = directory.path().join(name);
+            let _lock = lock_spawning();
             // If this process wrote the file, a child that another test has just forked could keep it open (ETXTBSY).
             let write = "echo '#!/no/such/interpreter' > \"$0\"";
             assert!(std::process::Command::new("sh").args(["-c", write]).arg(&path).status().unwrap().success());

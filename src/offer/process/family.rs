@@ -101,6 +101,7 @@ mod tests {
     use scrimp_sys::testing::until;
 
     use super::*;
+    use crate::process::tests::lock_spawning;
 
     #[test]
     fn orphan_in_a_new_session_is_found_with_its_port() {
@@ -114,6 +115,7 @@ mod tests {
     }
 
     fn check_orphan(address: &str) {
+        let _lock = lock_spawning();
         let listener = TcpListener::bind((address, 0)).unwrap();
         let port = Port::new(listener.local_addr().unwrap().port()).unwrap();
         // The orphan has the listener as its standard error, and ends with its input.

@@ -298,6 +298,7 @@ fn check_protected(file: &Path) -> Result<(), CommandError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::process::tests::lock_spawning;
 
     #[test]
     fn node_can_ask_only_about_ports_and_its_own_programs() {
@@ -318,6 +319,7 @@ mod tests {
 
     #[test]
     fn one_program_cannot_use_up_the_runs_of_another() {
+        let _lock = lock_spawning();
         let mut server = Server::new(Box::new(|| unreachable!()), OomScore::open());
         let mut start = |name: &str| {
             let name: ProgramName = name.parse().unwrap();
