@@ -71,7 +71,8 @@ fn reload_of_lb_direct_changes_the_path() {
             let is_it = |one: &Value| one["address"] == address && one["node"].is_string() == (via == "tunnel");
             overview["traffic"].as_array().is_some_and(|all| all.iter().any(is_it))
         });
-        assert!(!overview.to_string().contains(":7376"), "an alias is shown: {overview}");
+        // This format has a space before each number, so a round-trip time of 7376 does not match.
+        assert!(!format!("{overview:#}").contains(":7376"), "an alias is shown: {overview}");
     }
 }
 

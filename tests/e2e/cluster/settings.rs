@@ -39,8 +39,7 @@ fn output(node: &Node, arguments: &[&str]) -> String {
 
 #[test]
 fn render_prints_the_written_file_for_random_settings() {
-    let seed = fastrand::u64(..);
-    println!("seed {seed}");
+    let seed = support::test_seed(fastrand::u64(..));
     let mut random = Rng::with_seed(seed);
     let cluster = Cluster::new();
     // The three balancers share 30 connections, so each may open 10.
