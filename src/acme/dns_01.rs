@@ -11,11 +11,12 @@ mod propagation;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ledger::Ledger;
 use pace::{CALL_INTERVAL, Pace};
+use parking_lot::Mutex;
 use scrimp_model::name::{ClusterName, Hostname};
 use scrimp_provider::dns::{Dns, DnsProvider, DnsSettings, RecordSet};
 use scrimp_provider::{ErrorKind, ProviderError};
@@ -73,10 +74,6 @@ fn retry_after(error: &ProviderError) -> Option<Duration> {
     wait
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The state of `dns-01` that the orders of a balancer share.
 #[derive(Debug)]
 pub(super) struct Dns01 {
@@ -109,7 +106,7 @@ impl Dns01 {
         let old = self.provider();
         let has_changed = old.as_ref().map(|old| &old.settings) != settings.as_ref();
         if has_changed {
-            *lock(&self.provider) = settings.map(|settings| {
+            *self.provider.lock() = settings.map(|settings| {
                 let dns = Dns::new(settings.clone());
                 let (zones, paused_until) = (Mutex::default(), Mutex::default());
                 Arc::new(Provider { settings, dns, zones, paused_until, replaced: CancellationToken::new() })
@@ -117,24 +114,24 @@ impl Dns01 {
             old.inspect(|old| old.replaced.cancel());
         } else if let Some(same) = old {
             // The file may have a new token.
-            lock(&same.zones).clear();
-            *lock(&same.paused_until) = None;
+            same.zones.lock().clear();
+            *same.paused_until.lock() = None;
         }
-        lock(&self.ledger).recheck_now(Instant::now());
+        self.ledger.lock().recheck_now(Instant::now());
         self.wake.notify_one();
         has_changed
     }
 
     /// Returns the provider, or `None` without `[lb.dns]`.
     pub(super) fn provider(&self) -> Option<Arc<Provider>> {
-        lock(&self.provider).clone()
+        self.provider.lock().clone()
     }
 
     /// Returns whether there is a token with the zone of `domain`.
     pub(super) async fn has_zone(&self, domain: &Hostname) -> Result<bool, OrderError> {
         let Some(provider) = self.provider() else { return Ok(false) };
-        lock(&provider.zones).retain(|_, (_, until)| Instant::now() < *until);
-        let known = lock(&provider.zones).get(domain).copied();
+        provider.zones.lock().retain(|_, (_, until)| Instant::now() < *until);
+        let known = provider.zones.lock().get(domain).copied();
         if let Some((has_zone, _)) = known {
             return Ok(has_zone);
         }
@@ -143,19 +140,19 @@ impl Dns01 {
             provider.dns.zone(domain).await
         };
         let has_zone = provider.run(ask).await?.is_some();
-        lock(&provider.zones).insert(domain.clone(), (has_zone, Instant::now() + ZONE_LIFETIME));
+        provider.zones.lock().insert(domain.clone(), (has_zone, Instant::now() + ZONE_LIFETIME));
         Ok(has_zone)
     }
 
     /// Like [`Dns01::has_zone`], but returns `false` while the provider fails. The log names each outage once.
     pub(super) async fn is_known_zone(&self, domain: &Hostname) -> bool {
         let Some(provider) = self.provider() else { return false };
-        if lock(&provider.paused_until).is_some_and(|until| Instant::now() < until) {
+        if provider.paused_until.lock().is_some_and(|until| Instant::now() < until) {
             return false;
         }
         self.has_zone(domain).await.unwrap_or_else(|error| {
             let (now, pause) = (Instant::now(), error.retry_after.unwrap_or_default().max(ZONE_PAUSE));
-            let last = lock(&provider.paused_until).replace(now + pause);
+            let last = provider.paused_until.lock().replace(now + pause);
             if last.is_none_or(|until| until + ZONE_LIFETIME < now) {
                 warn!("cannot find the DNS zone of {domain}: {}", error.reason);
             }
@@ -164,7 +161,7 @@ impl Dns01 {
     }
 
     async fn wait_for_turn(&self, calls: u32) {
-        let wait = lock(&self.pace).reserve(calls, Instant::now());
+        let wait = self.pace.lock().reserve(calls, Instant::now());
         sleep(wait).await;
     }
 
@@ -178,7 +175,7 @@ impl Dns01 {
         let claim = async {
             self.wait_for_turn(ORDER_CALLS).await;
             let sweeping = self.sweeping.lock().await;
-            lock(&self.ledger).claim(domain, Arc::clone(&provider), Instant::now());
+            self.ledger.lock().claim(domain, Arc::clone(&provider), Instant::now());
             let (shared, provider) = (Arc::clone(&self), Arc::clone(&provider));
             let claim = Claim { shared, provider, domain: domain.clone(), nonce: fastrand::u32(..), published: None };
             self.save();
@@ -190,7 +187,7 @@ impl Dns01 {
     }
 
     fn save(&self) {
-        let text = lock(&self.ledger).text();
+        let text = self.ledger.lock().text();
         self.file.write(&text);
     }
 
@@ -198,7 +195,7 @@ impl Dns01 {
     pub(super) async fn sweep(&self) -> Infallible {
         loop {
             let sweeping = self.sweeping.lock().await;
-            let next = lock(&self.ledger).next_sweep();
+            let next = self.ledger.lock().next_sweep();
             let now = Instant::now();
             let due = next.as_ref().map(|(at, ..)| *at);
             let Some((_, domain, provider)) = next.filter(|(at, ..)| *at <= now) else {
@@ -210,13 +207,13 @@ impl Dns01 {
                 continue;
             };
             let Err(error) = self.remove_stale(&domain, provider).await else {
-                lock(&self.ledger).swept(&domain, now);
+                self.ledger.lock().swept(&domain, now);
                 self.save();
                 continue;
             };
             // A reload may have replaced a token that no longer works.
             let successor = self.provider().filter(|_| error.kind == ErrorKind::Refused);
-            if lock(&self.ledger).failed(&domain, successor, Instant::now()) == 1 {
+            if self.ledger.lock().failed(&domain, successor, Instant::now()) == 1 {
                 warn!("cannot clean up the {}, and will retry: {error}", RecordSet::Challenges(domain));
             }
             self.save();
@@ -228,7 +225,7 @@ impl Dns01 {
     /// Removes this balancer's values before the process stops. Orders and [`Dns01::sweep`] must have ended. The state
     /// file stays as it is: after an upgrade it belongs to the new process.
     pub(super) async fn stop(&self) {
-        let dirty = lock(&self.ledger).dirty();
+        let dirty = self.ledger.lock().dirty();
         let remove = async {
             for (domain, provider) in dirty {
                 let _ = self.remove_stale(&domain, provider).await;
@@ -243,7 +240,7 @@ impl Dns01 {
         let provider = provider.ok_or_else(|| ProviderError::new(ErrorKind::Refused, "[lb.dns] is not set"))?;
         let set = RecordSet::Challenges(domain.clone());
         let values = provider.dns.list(&set).await?;
-        let stale = lock(&self.ledger).stale(domain, &values, Instant::now());
+        let stale = self.ledger.lock().stale(domain, &values, Instant::now());
         for value in stale {
             provider.dns.remove(&set, &value, None).await?;
         }
@@ -289,14 +286,14 @@ impl Claim {
     }
 
     async fn add_mark(&self, value: &str) -> Result<(), ProviderError> {
-        let mark = lock(&self.shared.ledger).mark(self.nonce, value);
+        let mark = self.shared.ledger.lock().mark(self.nonce, value);
         self.provider.dns.add(&RecordSet::Challenges(self.domain.clone()), &mark).await
     }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        lock(&self.shared.ledger).release(&self.domain, Instant::now());
+        self.shared.ledger.lock().release(&self.domain, Instant::now());
         self.shared.wake.notify_one();
     }
 }

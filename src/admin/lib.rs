@@ -26,7 +26,7 @@ mod show;
 pub mod view;
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 pub use address::{AdminAddr, AdminAddrError};
@@ -34,6 +34,7 @@ pub use bind::AdminError;
 pub use config_files::{read_regular, same_except_programs};
 pub use history::History;
 pub use invitations::InvitationRequest;
+use parking_lot::Mutex;
 pub use recorder::Recorder;
 pub use routes::is_this_machine;
 use scrimp_model::certificate::Managed;

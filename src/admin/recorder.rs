@@ -4,9 +4,9 @@
 //! and once a minute if something has happened. It reads the file once, before its admin API answers.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use parking_lot::MutexGuard;
 use scrimp_report::events::{EventView, EventsView};
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::watch::Watched as _;
@@ -110,7 +110,7 @@ impl Recorder {
     }
 
     fn history(&self) -> MutexGuard<'_, History> {
-        self.sources.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sources.history.lock()
     }
 }
 

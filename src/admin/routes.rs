@@ -1,7 +1,7 @@
 //! The paths of the admin API, and the checks that a request must pass.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::body::Bytes;
@@ -13,6 +13,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use parking_lot::Mutex;
 use scrimp_model::member::Role;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName};
 use scrimp_model::pool::Refused;
@@ -240,7 +241,7 @@ async fn readyz(State(shared): Node) -> Response {
 async fn metrics(State(shared): Node, headers: HeaderMap) -> Response {
     let accept = headers.get(ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let format = Format::accepted(accept);
-    let mut totals = shared.totals.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut totals = shared.totals.lock();
     match metrics::encode(&shared.sources, &mut totals, format) {
         Ok(text) => ([(CONTENT_TYPE, format.content_type())], text).into_response(),
         Err(error) => failure(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot format the metrics: {error}")),
@@ -280,7 +281,7 @@ async fn overview(State(shared): Node, RawQuery(query): RawQuery) -> Response {
         Ok(range) => range,
         Err(error) => return failure(StatusCode::BAD_REQUEST, error),
     };
-    let history = shared.sources.history.lock().unwrap_or_else(PoisonError::into_inner).view(range);
+    let history = shared.sources.history.lock().view(range);
     Json(show::overview(&shared.sources, history, SystemTime::now())).into_response()
 }
 

@@ -1,7 +1,7 @@
 //! Accepts connections to the admin API and serves HTTP on them. Their number, size and duration are limited.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -11,6 +11,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use scrimp_sys::watch::Watched as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
@@ -72,7 +73,7 @@ fn via(listener: &Listener) -> Via {
 async fn follow_pools(sources: &Sources, totals: &Mutex<RequestTotals>) {
     if let Some(mut pools) = sources.pools.clone() {
         loop {
-            totals.lock().unwrap_or_else(PoisonError::into_inner).update(&pools.get_and_update());
+            totals.lock().update(&pools.get_and_update());
             if pools.changed().await.is_err() {
                 break;
             }

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use http::{Request, StatusCode};
@@ -13,6 +13,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use scrimp_sys::inherited::{self, PassedSocket};
 use scrimp_sys::watch::Watched as _;
 use socket2::Type;
@@ -150,7 +151,7 @@ async fn serve_connection(stream: TcpStream, sites: watch::Receiver<Arc<Site>>, 
 
 fn log_failure(site: &Site, error: &io::Error) {
     static LOGGED_AT: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut logged_at = LOGGED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut logged_at = LOGGED_AT.lock();
     if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
         *logged_at = Some(Instant::now());
         tracing::warn!("cannot open a file in {}, so the request gets 500: {error}", site.directory.display());

@@ -3,10 +3,11 @@
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use scrimp_model::invitation::Terms;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::pass::{Credentials, Removals};
@@ -141,7 +142,7 @@ impl Inviter {
     /// Locks the issuer, and gives it the present keys. A panic cannot leave it in an invalid state, so poisoning is
     /// ignored.
     fn lock(&self) -> MutexGuard<'_, Issuer> {
-        let mut issuer = self.issuer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut issuer = self.issuer.lock();
         for id in issuer.set_keys(&self.credentials.get().cluster_keys, Instant::now()) {
             info!("invitation {id} was revoked because a cluster key was added or removed");
         }

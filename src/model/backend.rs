@@ -15,7 +15,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 pub use app_load::{AppLoad, Rank};
@@ -25,6 +25,7 @@ pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFail
 use last_minute::LastMinute;
 pub use outcomes::ClientSet;
 pub(crate) use outcomes::{Counts, Outcomes, Tally};
+use parking_lot::Mutex;
 pub use refusals::Refusals;
 pub use responses::{BOUNDS_MICROS, ResponseCounts, ResponseTimes, Responses};
 use serde::{Deserialize, Serialize};
@@ -152,7 +153,7 @@ impl Load {
 
     /// Publishes a step of the backend's drain to its open requests. `None` ends the drain.
     pub fn set_drain(&self, drain: Option<Drain>) {
-        *self.drain.lock().unwrap_or_else(PoisonError::into_inner) = drain;
+        *self.drain.lock() = drain;
         if self.is_draining.swap(drain.is_some(), Ordering::AcqRel) != drain.is_some() {
             self.changed.notify_waiters();
         }
@@ -167,7 +168,7 @@ impl Load {
     /// Returns the drain in progress, if there is one.
     #[must_use]
     pub fn drain(&self) -> Option<Drain> {
-        self.is_draining().then(|| *self.drain.lock().unwrap_or_else(PoisonError::into_inner))?
+        self.is_draining().then(|| *self.drain.lock())?
     }
 
     /// Whether the backend was removed: see [`Load::removed`].
@@ -186,24 +187,24 @@ impl Load {
     }
 
     pub(crate) fn record_remote_member(&self, name: &NodeName, now: Instant) {
-        *self.remote_member.lock().unwrap_or_else(PoisonError::into_inner) = Some((name.clone(), now));
+        *self.remote_member.lock() = Some((name.clone(), now));
     }
 
     /// Returns the last member that has connected from another site without TLS, and when.
     #[must_use]
     pub fn remote_member(&self) -> Option<(NodeName, Instant)> {
-        self.remote_member.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.remote_member.lock().clone()
     }
 
     /// Records which node offers the application.
     pub(crate) fn set_pass(&self, pass: Option<Arc<Pass>>) {
-        *self.pass.lock().unwrap_or_else(PoisonError::into_inner) = pass;
+        *self.pass.lock() = pass;
     }
 
     /// Returns the pass of the last node that has offered the application. A listed backend has none.
     #[must_use]
     pub fn pass(&self) -> Option<Arc<Pass>> {
-        self.pass.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.pass.lock().clone()
     }
 
     /// Removes the backend and cuts its connections, whatever `lb.on-removal` says. Requests that can be retried go to

@@ -288,14 +288,15 @@ fn explain(name: &Path, directory: &Path, user: &str, error: io::Error) -> Comma
 mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
-    use std::sync::{Mutex, MutexGuard, PoisonError};
+
+    use parking_lot::{Mutex, MutexGuard};
 
     use super::*;
 
     /// Hold this lock to start a process. Tests are threads of one process, and `Family::begin` changes a limit of all.
     pub(super) fn lock_spawning() -> MutexGuard<'static, ()> {
         static SPAWNING: Mutex<()> = Mutex::new(());
-        SPAWNING.lock().unwrap_or_else(PoisonError::into_inner)
+        SPAWNING.lock()
     }
 
     #[tokio::test]

@@ -8,9 +8,9 @@ mod services;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use scrimp_model::name::Hostname;
 use tokio::time::{Instant, sleep};
 
@@ -320,7 +320,7 @@ impl Dns {
         let is_long = listed.ttl.is_some_and(|ttl| u64::from(ttl) > self.settings.ttl.as_secs());
         if is_long && set.has_addresses() && matches!(self.client, Client::Hosted(_)) {
             let key = self.zone_key(set);
-            self.zones().retain(|name, (_, found)| *name != key || found.elapsed() < LONG_TTL_KEPT);
+            self.zones.lock().retain(|name, (_, found)| *name != key || found.elapsed() < LONG_TTL_KEPT);
         }
         Ok(listed)
     }
@@ -431,7 +431,7 @@ impl Dns {
     }
 
     async fn find_zone(&self, name: &str) -> Result<Option<Zone>, ProviderError> {
-        let known = self.zones().get(name).map(|(zone, _)| zone.clone());
+        let known = self.zones.lock().get(name).map(|(zone, _)| zone.clone());
         if known.is_some() {
             return Ok(known);
         }
@@ -441,7 +441,7 @@ impl Dns {
             Client::Route53(route53) => route53.zone(name).await?,
             Client::Hosted(hosted) => hosted.zone(name).await?,
         };
-        let mut zones = self.zones();
+        let mut zones = self.zones.lock();
         if zones.len() >= ZONES_MAX {
             zones.pop_first();
         }
@@ -451,12 +451,8 @@ impl Dns {
 
     fn forget_zone(&self, set: &RecordSet, error: &ProviderError) {
         if error.kind != ErrorKind::Conflict {
-            self.zones().remove(&self.zone_key(set));
+            self.zones.lock().remove(&self.zone_key(set));
         }
-    }
-
-    fn zones(&self) -> MutexGuard<'_, BTreeMap<String, (Zone, Instant)>> {
-        self.zones.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

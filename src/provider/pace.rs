@@ -3,9 +3,9 @@
 //! A read is sent again beside its first attempt. A write is given up, so that its caller reads and decides again. Each
 //! slow answer and each write that was given up gives the next writes more time.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum time for one request. An API is slowest during an outage, when a failover needs it.
@@ -48,7 +48,7 @@ impl Pace {
 
     /// Returns whether a request may be sent again, and counts it if so.
     pub(crate) fn may_resend(&self) -> bool {
-        let (mut state, now) = (self.state(), Instant::now());
+        let (mut state, now) = (self.0.lock(), Instant::now());
         let paid_at = state.paid_at.map_or(now, |at| at.max(now)) + RESEND_COST;
         let is_allowed = paid_at <= now + RESEND_COST * RESEND_BURST;
         if is_allowed {
@@ -59,19 +59,15 @@ impl Pace {
 
     /// Returns twice the time of the slowest recent request, from 4 s to 30 s.
     fn write_timeout(&self) -> Duration {
-        let extended = self.state().extended;
+        let extended = self.0.lock().extended;
         extended.filter(|(_, since)| since.elapsed() < SLOWNESS_KEPT).map_or(LOST_AFTER, |(limit, _)| limit)
     }
 
     fn note(&self, time: Duration) {
         let limit = time.saturating_mul(2).min(TIMEOUT);
         if limit >= self.write_timeout() {
-            self.state().extended = Some((limit, Instant::now()));
+            self.0.lock().extended = Some((limit, Instant::now()));
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The events of the last day: members that come and go, applications, ports and certificates. This module does no I/O.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use scrimp_model::deploy::DeployOutcome;
 use scrimp_model::name::AppName;
 use scrimp_sys::time::Time;
@@ -109,13 +109,13 @@ impl EventLog {
 
     fn push(&self, at: SystemTime, is_bad: bool, node: Option<&str>, text: &str, deploy: Option<Box<DeployView>>) {
         let event = Event { number: 0, at, is_bad, node: node.map(Into::into), text: cut(text), deploy };
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(event);
+        self.0.lock().push(event);
     }
 
     /// Puts the events of an earlier process before those of this one, whose numbers then continue theirs. After an
     /// upgrade, this process's good events so far are dropped: they only repeat which members and routes there are.
     pub fn restore(&self, saved: EventsView, is_upgrade: bool) {
-        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.0.lock();
         let first = saved.events.first().and_then(|event| u32::try_from(event.number).ok()).unwrap_or(0);
         let (count, restored_since) = (first.saturating_sub(1).into(), Some(saved.since.get()));
         let own = std::mem::replace(&mut *events, Events { count, restored_since, ..Events::default() }).kept;
@@ -125,7 +125,7 @@ impl EventLog {
 
     /// Returns the events after the one with the number `after`, the oldest first. `started` is the start of the node.
     pub fn view(&self, after: u64, started: SystemTime, now: SystemTime) -> EventsView {
-        let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = self.0.lock();
         events.drop_old(now);
         // A higher number comes from an older process of this node, whose events had their own numbers.
         let after = if after > events.count { 0 } else { after };

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use scrimp_model::backend::ClientSet;
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_sys::time::Time;
@@ -59,7 +59,7 @@ struct Table {
 impl FailedRequests {
     /// Adds a request of `client`.
     pub fn add(&self, client: IpAddr, request: FailedRequest) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table.added += 1;
         let number = table.added;
         let clients = table.apps.entry(request.app.clone()).or_default();
@@ -72,13 +72,9 @@ impl FailedRequests {
     /// Returns the requests, the oldest first.
     #[must_use]
     pub fn list(&self) -> Vec<FailedRequest> {
-        let mut all: Vec<_> = self.lock().apps.values().flat_map(BTreeMap::values).flatten().cloned().collect();
+        let mut all: Vec<_> = self.0.lock().apps.values().flat_map(BTreeMap::values).flatten().cloned().collect();
         all.sort_by_key(|(number, _)| *number);
         all.into_iter().map(|(_, request)| request).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

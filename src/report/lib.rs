@@ -17,11 +17,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
 pub use internal::{Availability, UseReport};
+use parking_lot::Mutex;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::deploy::TrafficReport;
 use scrimp_model::document::digest_of;
@@ -88,7 +89,7 @@ pub struct AppCounters(Mutex<BTreeMap<AppName, u64>>);
 impl AppCounters {
     /// Adds one for this application.
     pub fn inc(&self, app: &AppName) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         if let Some(count) = counts.get_mut(app) {
             *count += 1;
         } else if counts.len() < APPS_MAX {
@@ -99,7 +100,7 @@ impl AppCounters {
     /// Returns all counts.
     #[must_use]
     pub fn get(&self) -> BTreeMap<AppName, u64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

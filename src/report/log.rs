@@ -13,10 +13,10 @@ use std::io::{self, IsTerminal, Write as _};
 use std::os::fd::AsFd;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{env, panic};
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::fstat;
 use rustix::io::Errno;
@@ -86,7 +86,7 @@ fn log_panics() {
     let print_backtrace = panic::take_hook();
     let limiter = Mutex::new(Limiter::new(Duration::from_secs(1)));
     panic::set_hook(Box::new(move |panic| {
-        let passed = limiter.lock().unwrap_or_else(PoisonError::into_inner).pass("panic", Instant::now());
+        let passed = limiter.lock().pass("panic", Instant::now());
         let more = match passed {
             None => return,
             Some(0) => String::new(),
@@ -189,10 +189,11 @@ fn write_within(limit: Duration, out: impl AsFd, mut bytes: &[u8]) -> Result<(),
 /// real node fail. Release builds do not have it.
 #[cfg(debug_assertions)]
 fn panic_for_test(line: &[u8]) {
-    use std::sync::{LazyLock, Mutex, PoisonError};
+    use parking_lot::Mutex;
+    use std::sync::LazyLock;
     static TEXT: LazyLock<Mutex<Option<String>>> = LazyLock::new(|| Mutex::new(env::var("SCRIMP_TEST_PANIC").ok()));
     let is_in_line = |text: &mut String| String::from_utf8_lossy(line).contains(text.as_str());
-    let text = TEXT.lock().unwrap_or_else(PoisonError::into_inner).take_if(is_in_line);
+    let text = TEXT.lock().take_if(is_in_line);
     assert!(text.is_none(), "requested by SCRIMP_TEST_PANIC");
 }
 
@@ -379,7 +380,9 @@ impl Default for Limiter {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::*;
 
@@ -388,7 +391,7 @@ mod tests {
 
     impl io::Write for Kept {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
+            self.0.lock().extend_from_slice(bytes);
             Ok(bytes.len())
         }
         fn flush(&mut self) -> io::Result<()> {
@@ -401,7 +404,7 @@ mod tests {
         let writer = kept.clone();
         let subscriber = subscriber(look, filter, move || writer.clone()).unwrap();
         tracing::subscriber::with_default(subscriber, act);
-        let bytes = kept.0.lock().unwrap().clone();
+        let bytes = kept.0.lock().clone();
         String::from_utf8(bytes).unwrap()
     }
 

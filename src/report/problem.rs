@@ -17,9 +17,10 @@ mod alerting;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::{Mutex, MutexGuard};
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{NodeName, Port};
 use scrimp_sys::time::Time;
@@ -318,7 +319,7 @@ impl Board {
     }
 
     fn note_at(&self, kind: Kind, subject: &str, problem: impl FnOnce() -> Problem, now: Instant) {
-        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notes = self.notes.lock();
         let shown = || notes.iter().filter(|(other, ..)| other.name == kind.name);
         if shown().count() < SHOWN_MAX && shown().all(|(_, shown, _)| shown.subject != subject) {
             notes.push((kind, problem(), now + NOTE_SHOWN));
@@ -334,7 +335,7 @@ impl Board {
     /// Logs the lines that were delayed and are due at `now`. Returns when to call this again, or `None` if no line
     /// waits.
     pub fn log_due(&self, now: Instant) -> Option<Instant> {
-        let mut notes = self.notes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut notes = self.notes.lock();
         let ended: Vec<_> = notes.extract_if(.., |(.., end)| *end <= now).collect();
         ended.into_iter().for_each(|(kind, ..)| self.show_notes(&notes, kind, now));
         drop(notes);
@@ -402,7 +403,7 @@ impl Board {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Section>> {
-        self.sections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sections.lock()
     }
 }
 

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::error::Error;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
@@ -23,6 +23,7 @@ use aws_sdk_s3::primitives::ByteStream;
 use aws_sdk_s3::types::Object;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
+use parking_lot::Mutex;
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::redact;
 use scrimp_sys::http_client;
@@ -104,7 +105,7 @@ impl S3Store {
                 Err(problem) => listing.invalid.push(InvalidObject::new(&file_name_of(node), problem)),
             }
         }
-        *self.lock_cache() = objects;
+        *self.cache.lock() = objects;
         Ok(listing)
     }
 
@@ -154,7 +155,7 @@ impl S3Store {
         let mut contents = HashMap::new();
         let mut missing = Vec::new();
         for (node, tag) in candidates {
-            match self.lock_cache().get(&node).filter(|cached| !tag.is_empty() && cached.tag == tag) {
+            match self.cache.lock().get(&node).filter(|cached| !tag.is_empty() && cached.tag == tag) {
                 Some(cached) => drop(contents.insert(node, cached.clone())),
                 None => missing.push((node, tag)),
             }
@@ -175,17 +176,13 @@ impl S3Store {
         }
     }
 
-    fn lock_cache(&self) -> MutexGuard<'_, HashMap<NodeName, CachedObject>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn bucket(&self) -> Result<Arc<Bucket>, SeedError> {
-        let built = self.lock_bucket().clone();
+        let built = self.bucket.lock().clone();
         match built {
             Some(bucket) => Ok(bucket),
             None => {
                 let bucket = Arc::new(Bucket::open(self.location.clone()).await?);
-                Ok(Arc::clone(self.lock_bucket().insert(bucket)))
+                Ok(Arc::clone(self.bucket.lock().insert(bucket)))
             }
         }
     }
@@ -195,13 +192,9 @@ impl S3Store {
     fn check_credentials<T>(&self, result: Result<T, SeedError>) -> Result<T, SeedError> {
         result.inspect_err(|error| {
             if matches!(error.kind, SeedErrorKind::Forbidden | SeedErrorKind::NoCredentials) {
-                *self.lock_bucket() = None;
+                *self.bucket.lock() = None;
             }
         })
-    }
-
-    fn lock_bucket(&self) -> MutexGuard<'_, Option<Arc<Bucket>>> {
-        self.bucket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

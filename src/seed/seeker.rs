@@ -3,9 +3,10 @@
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::name::{ClusterName, NodeName};
@@ -269,7 +270,7 @@ impl StoreTask {
         let (mut reads, mut isolation, mut outage) = (0, Isolation::default(), Outage::default());
         let mut next_prune = Instant::now() + about(self.pace.prune, &mut rng);
         while !self.shutdown.is_cancelled() && !found.is_closed() {
-            let was_written = self.status().was_written;
+            let was_written = self.status.lock().was_written;
             let listing = tokio::select! {
                 listing = self.store.list() => listing,
                 () = self.shutdown.cancelled() => return,
@@ -329,7 +330,7 @@ impl StoreTask {
         let Some(own) = own else { return };
         let mut objects = listing.objects.iter().map(|stored| &stored.object);
         let Some(other) = objects.find(|object| object.node == self.me && object.epoch != own.epoch) else { return };
-        if !std::mem::replace(&mut self.status().is_conflict_logged, true) {
+        if !std::mem::replace(&mut self.status.lock().is_conflict_logged, true) {
             warn!(
                 store = %self.url, node = %self.me, addresses = ?other.addresses,
                 "another balancer uses this node's name, and both write the same seed object; give each its own node.name"
@@ -419,7 +420,7 @@ impl StoreTask {
     }
 
     fn record_read(&self, listing: &Result<Listing, SeedError>) {
-        let mut status = self.status();
+        let mut status = self.status.lock();
         match listing {
             Ok(listing) => {
                 self.counters.reads.inc();
@@ -447,7 +448,7 @@ impl StoreTask {
     }
 
     fn record_write(&self, result: Result<(), SeedError>) {
-        let mut status = self.status();
+        let mut status = self.status.lock();
         match &result {
             Ok(()) => {
                 self.counters.writes.inc();
@@ -479,10 +480,6 @@ impl StoreTask {
                 change(store);
             }
         });
-    }
-
-    fn status(&self) -> MutexGuard<'_, StoreStatus> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,9 +1,9 @@
 //! Thread heartbeats, with which the watchdog detects a thread that hangs. The same list of threads counts their tasks.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::time::sleep;
 
@@ -30,7 +30,7 @@ impl Drop for Guard {
 }
 
 fn threads() -> MutexGuard<'static, Vec<Thread>> {
-    THREADS.lock().unwrap_or_else(PoisonError::into_inner)
+    THREADS.lock()
 }
 
 /// Gives the calling thread a heartbeat. Run this as a task of a runtime that has only this thread: it beats for as long as

@@ -10,9 +10,9 @@ use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, recvmsg};
 use socket2::{SockAddr, Socket, Type};
 
@@ -65,7 +65,7 @@ pub fn are_shared() -> bool {
 }
 
 fn sockets() -> MutexGuard<'static, Vec<PassedSocket>> {
-    SOCKETS.lock().unwrap_or_else(PoisonError::into_inner)
+    SOCKETS.lock()
 }
 
 /// Adds sockets that were passed to this process.

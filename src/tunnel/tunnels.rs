@@ -8,10 +8,11 @@ use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use scrimp_model::member::{Member, MemberState, Reach, Roster};
 use scrimp_model::pass::{BackendKey, Credentials, Pass, PassDigest, Removals};
 use scrimp_model::tunnel::TunnelTarget;
@@ -83,7 +84,7 @@ impl Tunnels {
     pub fn add_spare(self: &Arc<Self>, accepted: Accepted) {
         let node = accepted.pass.digest();
         let Ok(spare) = Spare::new(accepted) else { return };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.is_closed || !state.accepts(&spare.pass, node, &spare.source.key) {
             return;
         }
@@ -110,7 +111,7 @@ impl Tunnels {
     pub(crate) async fn wait_until_revoked(&self, pass: &Pass, key: &BackendKey) {
         loop {
             let restricted = self.restricted.notified();
-            if !self.lock().accepts(pass, pass.digest(), key) {
+            if !self.state.lock().accepts(pass, pass.digest(), key) {
                 return;
             }
             restricted.await;
@@ -136,7 +137,7 @@ impl Tunnels {
     fn follow(&self, roster: &Roster) -> HashMap<PassDigest, Member> {
         let present = roster.members.iter().filter(|member| member.state != MemberState::Left);
         let members = present.filter_map(|member| Some(member.pass.as_ref()?.digest())).collect();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.members = members;
         self.limit_guests(&mut state);
         drop(state);
@@ -169,13 +170,13 @@ impl Tunnels {
     /// connect that takes long meanwhile may only wait behind that data.
     #[must_use]
     pub fn delivers_for(&self, node: PassDigest) -> Option<Duration> {
-        self.lock().links.get(&node)?.delivers_for(Instant::now())
+        self.state.lock().links.get(&node)?.delivers_for(Instant::now())
     }
 
     /// Returns the shorter round trip of a node's last two handshakes, or zero if it has no tunnel.
     #[must_use]
     pub fn round_trip(&self, node: PassDigest) -> Duration {
-        self.lock().links.get(&node).map_or(Duration::ZERO, |link| link.round_trip().min(ROUND_TRIP_MAX))
+        self.state.lock().links.get(&node).map_or(Duration::ZERO, |link| link.round_trip().min(ROUND_TRIP_MAX))
     }
 
     /// Tests whether [`Tunnels::open`] would succeed. An application at a TCP port does not notice. This matters, because
@@ -218,7 +219,7 @@ impl Tunnels {
     /// Moves a spare to the present runtime, and enters it into the table of the connections in use.
     fn register(&self, node: PassDigest, spare: &mut Spare) -> io::Result<()> {
         let socket = spare.stream.get_mut().0.move_here()?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_valid = state.accepts(&spare.pass, node, &spare.source.key);
         let link = state.links.get_mut(&node).filter(|_| is_valid);
         let handle = link.map(|link| link.register(socket, spare.source.clone()));
@@ -244,7 +245,7 @@ impl Tunnels {
 
     /// Cuts the connections of removed nodes and of deleted cluster keys, and takes no more of them.
     pub fn restrict(&self, credentials: Arc<Credentials>, removals: Arc<Removals>) {
-        let (mut state, rules) = (self.lock(), (credentials, removals));
+        let (mut state, rules) = (self.state.lock(), (credentials, removals));
         for (node, link) in &mut state.links {
             self.change(*node, link, |link| {
                 link.cut(|pass, source| !is_valid(&rules, pass, *node, &source.key));
@@ -261,7 +262,7 @@ impl Tunnels {
     /// Closes all spares and takes no more, because a newer process has taken over. Connections in use stay open, and
     /// [`Tunnels::connected`] keeps its last value.
     pub fn close_spares(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.is_closed = true;
         state.links.values_mut().for_each(Link::close);
     }
@@ -269,7 +270,7 @@ impl Tunnels {
     /// Whether [`Tunnels::close_spares`] was called.
     #[must_use]
     pub fn is_closed(&self) -> bool {
-        self.lock().is_closed
+        self.state.lock().is_closed
     }
 
     /// Asks members for spares when they have none left, follows their addresses, and cuts forgotten connections. `send`
@@ -298,7 +299,7 @@ impl Tunnels {
     /// Cuts the connections in use that a router has forgotten, if their requests can be retried.
     fn cut_forgotten(&self) {
         let all: Vec<(PassDigest, Vec<_>)> =
-            self.lock().links.iter().map(|(node, link)| (*node, link.handles().collect())).collect();
+            self.state.lock().links.iter().map(|(node, link)| (*node, link.handles().collect())).collect();
         for (node, mut handles) in all {
             handles.retain(|handle| handle.is_repeatable() && handle.is_forgotten());
             if !handles.is_empty() {
@@ -313,7 +314,7 @@ impl Tunnels {
 
     /// Returns the requests that are due at `now`, and when to call this again.
     fn review(&self, members: &HashMap<PassDigest, Member>, now: Instant) -> (Vec<SpareRequest>, Option<Instant>) {
-        let (mut state, mut requests, mut deadlines) = (self.lock(), Vec::new(), Vec::new());
+        let (mut state, mut requests, mut deadlines) = (self.state.lock(), Vec::new(), Vec::new());
         if state.is_closed {
             return (requests, None);
         }
@@ -334,7 +335,7 @@ impl Tunnels {
     }
 
     fn with_link(&self, node: PassDigest, change: impl FnOnce(&mut Link)) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_closed = state.is_closed;
         match state.links.get_mut(&node) {
             Some(link) if is_closed => change(link),
@@ -361,10 +362,6 @@ impl Tunnels {
                 let _ = if is_connected { all.insert(node) } else { all.remove(&node) };
             });
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

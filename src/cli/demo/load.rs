@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use http::header::CONNECTION;
 use http::{Request, StatusCode};
+use parking_lot::Mutex;
 use scrimp_sys::http_client::{Client, Route};
 use scrimp_sys::tls_client::Trust;
 use tokio_util::sync::CancellationToken;
@@ -98,10 +99,6 @@ impl Tally {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The running clients.
 pub(super) struct Load {
     tally: Arc<Mutex<Tally>>,
@@ -121,18 +118,18 @@ impl Load {
     }
 
     pub(super) fn counts(&self) -> Counts {
-        lock(&self.tally).counts.clone()
+        self.tally.lock().counts.clone()
     }
 
     /// Waits until the latest response of `backend` is from this `version`.
     pub(super) async fn served_by(&self, backend: &str, version: u8) -> anyhow::Result<()> {
-        let served = poll(|| std::future::ready(lock(&self.tally).versions.get(backend) == Some(&version))).await;
+        let served = poll(|| std::future::ready(self.tally.lock().versions.get(backend) == Some(&version))).await;
         served.with_context(|| format!("{backend} does not serve version {version}"))
     }
 
     /// Counts the errors of the bad version separately, until [`Self::wait_for_end_of_bad_version`] returns.
     pub(super) fn expect_bad_version(&self) {
-        lock(&self.tally).is_bad_version_deployed = true;
+        self.tally.lock().is_bad_version_deployed = true;
     }
 
     /// Waits until the bad version has answered nothing for [`QUIET`]. Its later errors count as failed requests.
@@ -143,7 +140,7 @@ impl Load {
             self.counts().bad_version == before
         };
         poll(is_quiet).await.context("the bad version still answers after its rollback")?;
-        lock(&self.tally).is_bad_version_deployed = false;
+        self.tally.lock().is_bad_version_deployed = false;
         Ok(())
     }
 
@@ -152,7 +149,7 @@ impl Load {
         for client in self.clients {
             let _ = client.await;
         }
-        lock(&self.tally).counts.clone()
+        self.tally.lock().counts.clone()
     }
 }
 
@@ -161,7 +158,7 @@ pub(super) async fn answers_from(target: SocketAddr, backends: usize) -> anyhow:
     let (seen, client) = (Mutex::new(BTreeSet::new()), http_client());
     let has_all = || async {
         let answer = ask(target, false, &client).await;
-        let mut seen = lock(&seen);
+        let mut seen = seen.lock();
         seen.extend(answer.ok().map(|answer| answer.backend));
         seen.len() >= backends
     };
@@ -181,9 +178,9 @@ pub(super) async fn poll<F: Future<Output = bool>>(mut condition: impl FnMut() -
 async fn client(target: SocketAddr, keep_alive: bool, tally: Arc<Mutex<Tally>>, stop: CancellationToken) {
     let client = http_client();
     while !stop.is_cancelled() {
-        let began_in_bad_deploy = lock(&tally).is_bad_version_deployed;
+        let began_in_bad_deploy = tally.lock().is_bad_version_deployed;
         let answer = ask(target, keep_alive, &client).await;
-        lock(&tally).add(answer, began_in_bad_deploy);
+        tally.lock().add(answer, began_in_bad_deploy);
         tokio::time::sleep(PAUSE).await;
     }
 }

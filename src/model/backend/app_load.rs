@@ -1,9 +1,9 @@
 //! The load of one application across all its backends, and its retry budget.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::bandwidth::{SharedPace, Way};
@@ -127,19 +127,19 @@ impl AppLoad {
     #[must_use]
     pub fn take_retry(&self, now: Instant) -> bool {
         let requests = (self.counts.load(Ordering::Relaxed) >> 32) as u32;
-        self.resends.lock().unwrap_or_else(PoisonError::into_inner).take(requests, now)
+        self.resends.lock().take(requests, now)
     }
 
     /// Takes back the share of the budget that a further attempt earns, if that attempt has taken no retry itself.
     pub fn cancel_earning(&self) {
-        let mut resends = self.resends.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut resends = self.resends.lock();
         resends.left = (resends.left - RETRY_SHARE).max(-RETRY_BUDGET_MAX);
     }
 
     /// Refunds `count` retries to the retry budget, because the request was answered. So one broken backend among
     /// healthy ones fails no request that can be retried.
     pub fn refund_retries(&self, count: usize) {
-        let mut resends = self.resends.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut resends = self.resends.lock();
         resends.left = (resends.left + count as f64).min(RETRY_BUDGET_MAX);
     }
 }

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::{Backend, ClientSet, Load};
 use crate::deploy::Uncompared;
@@ -32,14 +34,14 @@ impl Overdue {
     /// Begins to count a request of `client`.
     #[must_use]
     pub fn new(load: Arc<Load>, client: IpAddr) -> Self {
-        *lock(&load.comparison.overdue).entry(ClientSet::of(client)).or_default() += 1;
+        *load.comparison.overdue.lock().entry(ClientSet::of(client)).or_default() += 1;
         Self(load, ClientSet::of(client))
     }
 }
 
 impl Drop for Overdue {
     fn drop(&mut self) {
-        lock(&self.0.comparison.overdue).entry(self.1).and_modify(|count| *count -= 1);
+        self.0.comparison.overdue.lock().entry(self.1).and_modify(|count| *count -= 1);
     }
 }
 
@@ -47,7 +49,7 @@ impl Comparison {
     /// Returns the old program, or `None` if no watch is in progress.
     #[must_use]
     pub fn old(&self) -> Option<Arc<Backend>> {
-        lock(&self.old).clone()
+        self.old.lock().clone()
     }
 
     /// Whether a watch is in progress.
@@ -59,12 +61,12 @@ impl Comparison {
 
     pub(crate) fn set_old(&self, old: Option<Arc<Backend>>) {
         self.is_watched.store(old.is_some(), Ordering::Relaxed);
-        *lock(&self.old) = old;
+        *self.old.lock() = old;
     }
 
     /// Counts a failed request of `client` that the old program did not get.
     pub fn record_uncompared(&self, client: IpAddr) {
-        lock(&self.uncompared).add(client);
+        self.uncompared.lock().add(client);
     }
 
     /// Counts a request that `client` has given up, unless clients had to wait for the old program too.
@@ -83,7 +85,7 @@ impl Comparison {
 
     /// Returns the number of further regressions if the clients of all [`Overdue`] requests gave up now.
     pub(super) fn waiting(&self) -> u8 {
-        let (known, overdue) = (self.uncompared(), lock(&self.overdue).clone());
+        let (known, overdue) = (self.uncompared(), self.overdue.lock().clone());
         let clients = overdue.into_iter().flat_map(|(client, count)| (0..count.min(2)).map(move |_| client));
         let all = clients.filter(|_| self.was_quick()).map(Uncompared::of).fold(known, Uncompared::and);
         u8::try_from(all.regressions() - known.regressions()).unwrap_or(u8::MAX)
@@ -92,15 +94,11 @@ impl Comparison {
     /// Returns the failed requests that the old program did not get.
     #[must_use]
     pub fn uncompared(&self) -> Uncompared {
-        *lock(&self.uncompared)
+        *self.uncompared.lock()
     }
 
     /// Counts a request that the new program has failed and the old one has served.
     pub fn record_regression(&self) {
         self.regressions.fetch_add(1, Ordering::Relaxed);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,11 +4,12 @@
 //! request, and ends when the head of the final response arrives. It includes the queue, connecting and retries.
 
 use std::ops::AddAssign;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use histogram::{AtomicHistogram32, Bucket, Config, SparseHistogram32};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// Upper bounds of the buckets for Prometheus, in microseconds. One more bucket holds longer times. Each bucket is a
@@ -75,7 +76,7 @@ impl Responses {
     #[must_use]
     pub fn take_times(&self) -> ResponseTimes {
         let Some(new) = self.new_times.get() else { return ResponseTimes::default() };
-        let mut taken = self.taken_times.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.taken_times.lock();
         let times = SparseHistogram32::from(&new.drain());
         add_to_wide_buckets(&mut taken, times.iter());
         ResponseTimes(times)
@@ -84,7 +85,7 @@ impl Responses {
     /// Returns the counts since the start.
     #[must_use]
     pub fn get(&self) -> ResponseCounts {
-        let taken = self.taken_times.lock().unwrap_or_else(PoisonError::into_inner);
+        let taken = self.taken_times.lock();
         let mut times = *taken;
         if let Some(new) = self.new_times.get() {
             add_to_wide_buckets(&mut times, SparseHistogram32::from(&new.load()).iter());

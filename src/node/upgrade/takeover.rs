@@ -9,10 +9,11 @@ use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
+use parking_lot::Mutex;
 use scrimp_failover::leave::Drain;
 use scrimp_model::member::Member;
 use scrimp_model::name::AppName;
@@ -62,7 +63,7 @@ pub fn detach() -> Option<ExitCode> {
 
 /// Tells the old process why this one cannot replace it. Does nothing if this process replaces none.
 pub fn report_failure(reason: &str) {
-    let old = OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let old = OLD_PROCESS.lock().take();
     if let Some(mut old) = old {
         // The old process also notices when this one ends.
         let _ = old.write_all(format!("failed {}\n", reason.trim().replace('\n', "; ")).as_bytes());
@@ -77,7 +78,7 @@ pub fn connect() {
         io::Result::Ok(old)
     };
     if is_successor() {
-        *OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner) = connect().ok();
+        *OLD_PROCESS.lock() = connect().ok();
     }
 }
 
@@ -109,7 +110,7 @@ pub(crate) struct Takeover(Link);
 impl Takeover {
     /// Receives the sockets of the old process. Returns `None` if there is none.
     pub(crate) fn start() -> anyhow::Result<Option<Self>> {
-        let old = OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner);
+        let old = OLD_PROCESS.lock();
         let Some(old) = old.as_ref() else { return Ok(None) };
         let receive = || {
             old.set_read_timeout(Some(STEP_TIMEOUT))?;
@@ -154,7 +155,7 @@ impl Takeover {
         self.0.send("ready", "").await.context(GONE)?;
         anyhow::ensure!(self.receive().await?.0 == "finish", GONE);
         inherited::set_predecessor(false);
-        OLD_PROCESS.lock().unwrap_or_else(PoisonError::into_inner).take();
+        OLD_PROCESS.lock().take();
         Ok(())
     }
 

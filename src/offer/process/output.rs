@@ -8,8 +8,9 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, PipeReader, PipeWriter, Read as _, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{Mode, OFlags, fstat, open};
 use scrimp_report::log;
@@ -87,7 +88,7 @@ impl Output {
     }
 
     fn keep(&self, bytes: &[u8]) {
-        let mut tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tail = self.tail.lock();
         tail.extend(&bytes[bytes.len().saturating_sub(BYTES_MAX)..]);
         let excess = tail.len().saturating_sub(BYTES_MAX);
         tail.drain(..excess);
@@ -100,7 +101,7 @@ impl Output {
 
     /// Returns the last 20 lines within the last 4 KiB. Their control characters are escaped.
     pub(super) fn last_lines(&self) -> Vec<String> {
-        let mut tail = self.tail.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tail = self.tail.lock();
         let text = String::from_utf8_lossy(tail.make_contiguous());
         let lines = text.trim_end().lines().rev().take(LINES_MAX);
         let mut lines: Vec<String> = lines.map(|line| log::escape(&line.replace('\t', "    "))).collect();

@@ -4,11 +4,11 @@
 //! needs `ec2:DescribeInstances`.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use http::Request;
 use http::header::CONTENT_TYPE;
+use parking_lot::Mutex;
 use scrimp_sys::address::Ec2Metadata;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -156,7 +156,7 @@ impl Ec2 {
     }
 
     async fn associate(&self, own: &MachineId, more: &[(&str, &str)]) -> Result<Bytes, Failure> {
-        let known = self.allocation().clone();
+        let known = self.allocation.lock().clone();
         let id = match known {
             Some(id) => id,
             None => self.describe().await?.allocation_id,
@@ -177,7 +177,7 @@ impl Ec2 {
             Err(failure) if failure.code == "InvalidAddress.NotFound" => None,
             Err(failure) => return Err(failure.error),
         };
-        *self.allocation() = found.as_ref().map(|found| found.allocation_id.clone());
+        *self.allocation.lock() = found.as_ref().map(|found| found.allocation_id.clone());
         let (api, region) = self.api().await?;
         found.ok_or_else(|| {
             api.error(ErrorKind::Refused, &format!("knows no Elastic IP {address}"))
@@ -263,10 +263,6 @@ impl Ec2 {
             Ok((Api::new("AWS", endpoint, REMEDY), region))
         };
         self.api.get_or_try_init(|| Box::pin(find)).await
-    }
-
-    fn allocation(&self) -> MutexGuard<'_, Option<String>> {
-        self.allocation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,10 +1,10 @@
 //! Floating IPs of Hetzner Cloud: <https://docs.hetzner.cloud/reference/cloud#floating-ips>.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::{Method, StatusCode};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -99,18 +99,18 @@ impl Hetzner {
     pub(super) async fn holder(&self) -> Result<Option<Holder>, ProviderError> {
         let Some(server) = self.floating_ip().await?.server else { return Ok(None) };
         let machine = MachineId(server.to_string());
-        let known = self.cache().holder.clone().filter(|holder| holder.machine == machine);
+        let known = self.cache.lock().holder.clone().filter(|holder| holder.machine == machine);
         if known.is_some() {
             return Ok(known);
         }
         let listed = self.machines().await?.into_iter().find(|listed| listed.id == machine);
         let holder = Some(Holder { machine, address: listed.and_then(|listed| listed.own_address(self.address)) });
-        self.cache().holder.clone_from(&holder);
+        self.cache.lock().holder.clone_from(&holder);
         Ok(holder)
     }
 
     pub(super) async fn take(&self, own: &MachineId) -> Result<(), ProviderError> {
-        let known = self.cache().id;
+        let known = self.cache.lock().id;
         let id = match known {
             Some(id) => id,
             None => self.floating_ip().await?.id,
@@ -133,7 +133,7 @@ impl Hetzner {
     /// Reads the address by its id. Without an id that still leads to it, searches the list.
     async fn floating_ip(&self) -> Result<FloatingIp, ProviderError> {
         let is_ours = |found: &FloatingIp| Network::parse(&found.ip).is_some_and(|ip| ip.contains(self.address));
-        let known = self.cache().id;
+        let known = self.cache.lock().id;
         if let Some(id) = known {
             let reply = self.json.get(&format!("/floating_ips/{id}")).await?;
             if reply.status() != StatusCode::NOT_FOUND {
@@ -142,14 +142,14 @@ impl Hetzner {
                     return Ok(found);
                 }
             }
-            *self.cache() = Cache::default();
+            *self.cache.lock() = Cache::default();
         }
         let all = self.json.list("/floating_ips", PAGE_SIZE, Page::<FloatingIp>::split).await?;
         let found = all.into_iter().find(is_ours).ok_or_else(|| {
             let error = self.json.api.error(ErrorKind::Refused, &format!("knows no Floating IP {}", self.address));
             error.with_remedy("check lb.floating-ip.address, and that the token belongs to the project of the address")
         })?;
-        self.cache().id = Some(found.id);
+        self.cache.lock().id = Some(found.id);
         Ok(found)
     }
 
@@ -159,9 +159,5 @@ impl Hetzner {
             (servers.iter().map(Server::machine).collect(), has_more)
         };
         self.json.list("/servers", PAGE_SIZE, split).await
-    }
-
-    fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,8 +5,10 @@
 //! and the clients that are near their limit are forgotten last. This module does no I/O.
 
 use std::hash::{BuildHasher as _, Hash, RandomState};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Number of entries in a set.
 const WAYS: usize = 8;
@@ -63,7 +65,7 @@ impl<A: Allowance> Allowances<A> {
     fn lock(&self, hash: u64) -> MutexGuard<'_, Set<A>> {
         let sets = self.sets.get_or_init(|| (0..A::ENTRIES.div_ceil(WAYS)).map(|_| Mutex::default()).collect());
         let at = usize::try_from(hash % sets.len() as u64).unwrap_or(0);
-        sets[at].lock().unwrap_or_else(PoisonError::into_inner)
+        sets[at].lock()
     }
 
     /// Returns the memory of the table in bytes.

@@ -2,8 +2,9 @@
 //! The memory budget evicts connections from it too.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
 use crate::limit::hosts::{Hosts, network};
@@ -44,7 +45,7 @@ struct Client {
 impl Clients {
     /// Adds a connection of `address` and returns its position in the table.
     pub(crate) fn add(&self, address: Option<IpAddr>, usage: Arc<Usage>) -> u32 {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         table.count(address);
         table.last_number += 1;
         let client = Some(Client { address, task: None, is_ended: false, number: table.last_number, usage });
@@ -58,7 +59,7 @@ impl Clients {
 
     /// Counts a connection for `address` from now on: a trusted proxy has sent the client's address.
     pub(crate) fn set_address(&self, at: u32, address: IpAddr) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         let Some(client) = table.client(at).filter(|client| !client.is_ended) else { return };
         let before = client.address.replace(address);
         table.uncount(before);
@@ -67,7 +68,7 @@ impl Clients {
 
     /// Remembers the task that serves a connection from now on, so that it can be evicted.
     pub(crate) fn set_task(&self, at: u32, task: AbortHandle) {
-        let before = match self.lock().client(at) {
+        let before = match self.0.lock().client(at) {
             Some(client) if !client.is_ended => client.task.replace(task),
             _ => Some(task).inspect(AbortHandle::abort),
         };
@@ -77,7 +78,7 @@ impl Clients {
 
     /// Removes a connection that is closed.
     pub(crate) fn remove(&self, at: u32) {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         let client = table.slots.get_mut(at as usize).and_then(Option::take);
         table.free.push(at);
         if let Some(client) = client.as_ref().filter(|client| !client.is_ended) {
@@ -93,23 +94,23 @@ impl Clients {
 
     /// Returns the number of connections that `address` has.
     pub(crate) fn count(&self, address: IpAddr) -> usize {
-        self.lock().hosts.count(address)
+        self.0.lock().hosts.count(address)
     }
 
     /// Returns the network of a connection, or `None` for a trusted proxy.
     pub(crate) fn network(&self, at: u32) -> Option<IpAddr> {
-        self.lock().client(at)?.address.map(network)
+        self.0.lock().client(at)?.address.map(network)
     }
 
     /// Returns the number of addresses. Each connection of a trusted proxy counts as one.
     pub(crate) fn address_count(&self) -> usize {
-        let table = self.lock();
+        let table = self.0.lock();
         table.hosts.len() + table.proxy_connections
     }
 
     /// Evicts a connection of the address with the most, if the newcomer has fewer. Returns whether it evicted one.
     pub(crate) fn evict_from_busiest(&self, newcomer: Option<IpAddr>) -> bool {
-        let ended = self.lock().take_one_of_busiest(newcomer);
+        let ended = self.0.lock().take_one_of_busiest(newcomer);
         ended.inspect(AbortHandle::abort).is_some()
     }
 
@@ -120,7 +121,7 @@ impl Clients {
         choose: impl FnOnce(Vec<Candidate>) -> Vec<Candidate>,
         mark: impl Fn(&Usage),
     ) -> Vec<Candidate> {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         let candidates = table.slots.iter().enumerate().filter_map(|(at, client)| {
             let Client { address, number, usage, .. } = client.as_ref().filter(|client| !client.is_ended)?;
             Some(Candidate { at, number: *number, network: address.map(network), bytes: usage.bytes() })
@@ -134,10 +135,6 @@ impl Clients {
         drop(table);
         tasks.iter().for_each(AbortHandle::abort);
         victims
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

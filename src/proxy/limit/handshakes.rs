@@ -1,8 +1,8 @@
 //! Limits the TLS handshakes in progress. At the limit, the oldest handshake of the address with the most is evicted.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use scrimp_model::fair_table::{FairTable, Key};
 use tokio::sync::oneshot;
 
@@ -46,7 +46,7 @@ impl Handshakes {
     }
 
     fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -8,12 +8,13 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
+use parking_lot::{Mutex, MutexGuard};
 use scrimp_model::app::{User, Users};
 use scrimp_model::pool::Scope;
 use tokio::sync::Mutex as Turns;
@@ -199,7 +200,7 @@ impl Logins {
     }
 
     fn clients(&self) -> MutexGuard<'_, WaitingClients> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clients.lock()
     }
 }
 

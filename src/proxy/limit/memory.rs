@@ -18,12 +18,13 @@ pub(crate) mod victims;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 pub(crate) use account::{Account, Charge, Ledger, Usage};
+use parking_lot::Mutex;
 use scrimp_report::ProxyCounters;
 use scrimp_sys::procfs;
 use tokio::sync::Semaphore;
@@ -132,7 +133,7 @@ impl Budget {
 
     /// Returns the last round of evictions, if there was one.
     pub(crate) fn last_eviction(&self) -> Option<Eviction> {
-        *lock(&self.last_eviction)
+        *self.last_eviction.lock()
     }
 
     /// Evicts some of `clients` if the budget is exceeded. Returns `false` if the calling task must let others run first:
@@ -145,7 +146,7 @@ impl Budget {
 
     #[cold]
     fn make_room_under_pressure(&self, clients: &Clients, at: Option<u32>) -> bool {
-        let mut last = lock(&self.last_eviction);
+        let mut last = self.last_eviction.lock();
         let within = |time| last.filter(|last| last.at.elapsed() < time);
         let (used, limit) = (self.used(), self.limit());
         if used > limit {
@@ -191,14 +192,14 @@ impl Budget {
             Arc::new(Share { bytes: AtomicUsize::new(0), queued: Semaphore::new(QUEUED_MAX) })
         };
         match network {
-            Some(network) => Arc::clone(lock(&self.shares).entry(network).or_insert_with(create)),
+            Some(network) => Arc::clone(self.shares.lock().entry(network).or_insert_with(create)),
             None => create(),
         }
     }
 
     /// Removes the share of `network` if no other connection has it.
     fn leave_share(&self, network: Option<IpAddr>, share: Arc<Share>) {
-        let mut shares = lock(&self.shares);
+        let mut shares = self.shares.lock();
         drop(share);
         if let Some(network) = network {
             if shares.get(&network).is_none_or(|share| Arc::strong_count(share) > 1) {
@@ -218,10 +219,6 @@ fn replace_part(sum: &AtomicUsize, before: usize, after: usize) -> usize {
     // Wraps around to a subtraction if `after` is lower.
     let change = after.wrapping_sub(before);
     sum.fetch_add(change, Relaxed).wrapping_add(change)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -259,7 +256,7 @@ mod tests {
         assert_eq!([same.spare(), other.spare()], [0, 8 * MIB]);
         assert!(same.is_short() && !other.is_short());
         drop((charge, first, same, other));
-        assert_eq!((budget.share_count.load(Relaxed), lock(&budget.shares).len()), (0, 0));
+        assert_eq!((budget.share_count.load(Relaxed), budget.shares.lock().len()), (0, 0));
     }
 
     #[tokio::test(start_paused = true)]

@@ -15,9 +15,10 @@ use std::os::unix::fs::FileExt;
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate, fstatfs, fstatvfs};
 use scrimp_report::problem::Problem;
 use tokio::runtime::Handle;
@@ -117,7 +118,7 @@ impl Usage {
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskShares<Owner>> {
-        self.shares.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shares.lock()
     }
 }
 

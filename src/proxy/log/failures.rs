@@ -4,9 +4,9 @@
 //! immediately, later ones once per second. A batch describes at most [`DESCRIBED_MAX`] failures and counts the others.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use scrimp_model::name::AppName;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -33,7 +33,7 @@ impl FailureLog {
     /// Records a failure of an application. `describe` returns the line for the log. It is called only if the batch has
     /// room for that line, so that thousands of failures per second cost little.
     pub(crate) fn record(&self, app: &AppName, describe: impl FnOnce() -> String) {
-        let mut batch = self.lock();
+        let mut batch = self.batch.lock();
         if batch.apps.is_empty() {
             self.has_failed.notify_one();
         }
@@ -53,14 +53,10 @@ impl FailureLog {
     }
 
     fn write(&self) {
-        let batch = std::mem::take(&mut *self.lock());
+        let batch = std::mem::take(&mut *self.batch.lock());
         for line in batch.into_lines() {
             tracing::warn!(target: "scrimp_proxy", "{line}");
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Batch> {
-        self.batch.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

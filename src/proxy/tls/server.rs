@@ -3,10 +3,11 @@
 use std::io;
 use std::net::Shutdown;
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
+use parking_lot::Mutex;
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::Port;
 use tokio::net::TcpStream;
@@ -121,7 +122,7 @@ impl Server {
 
     /// Changes the sources of certificates, then the table of those in use.
     fn update<T>(&self, change: impl FnOnce(&mut Sources) -> T) -> T {
-        let mut sources = self.sources.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sources = self.sources.lock();
         let result = change(&mut sources);
         self.certificates.0.store(Arc::new(sources.table()));
         result

@@ -5,8 +5,8 @@
 //! user of each client.
 
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustix::process::geteuid;
 use scrimp_model::app::IpProtocol;
 use scrimp_report::problem::{Alerting, Kind, Problem};
@@ -30,7 +30,7 @@ pub(crate) struct Gate(Mutex<Option<ExternalProxy>>);
 
 impl Gate {
     pub(super) fn set(&self, proxy: Option<ExternalProxy>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = proxy;
+        *self.0.lock() = proxy;
     }
 
     /// Returns whether the socket at `client` may use `alias`, and reports a refusal.
@@ -38,7 +38,7 @@ impl Gate {
     /// A socket that is closed already has no user. nginx leaves such a socket if its own client only sends and closes. In
     /// generate mode it passes if `is_open`: each process of this machine could reach the application through nginx too.
     pub(crate) fn admits(&self, protocol: IpProtocol, client: SocketAddr, alias: SocketAddr, is_open: bool) -> bool {
-        let proxy = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let proxy = *self.0.lock();
         let Some(user) = user_of_client(protocol, client, alias) else {
             return is_open && proxy.is_some_and(|proxy| proxy.serves_tcp);
         };

@@ -4,8 +4,9 @@
 //! connection of the node that has the most. It waits instead if that would not make the shares more even.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use scrimp_model::fair_table::{FairTable, Key};
 use scrimp_model::pass::PassDigest;
 use tokio::sync::Notify;
@@ -56,7 +57,7 @@ impl Slots {
     }
 
     fn lock(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.taken.lock()
     }
 }
 

@@ -1,9 +1,9 @@
 //! The parts of a tunnel connection for UDP that both of its ends have: the queue of frames, and the table of flows.
 
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
@@ -25,22 +25,18 @@ pub(super) struct Link<T> {
     has_frames: Notify,
 }
 
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl<T> Link<T> {
     pub(super) fn new(flows_max: usize) -> Self {
         Self { flows: Mutex::new(Flows::new(flows_max)), queue: Mutex::default(), has_frames: Notify::new() }
     }
 
     pub(super) fn flows(&self) -> MutexGuard<'_, Flows<T>> {
-        lock(&self.flows)
+        self.flows.lock()
     }
 
     /// Queues a datagram for the other end. Drops it if the queue is full.
     pub(super) fn send(&self, flow: Flow, datagram: &[u8]) {
-        let mut queue = lock(&self.queue);
+        let mut queue = self.queue.lock();
         if queue.len() < QUEUE_BYTES_MAX {
             frame::encode(flow, datagram, &mut queue);
             self.has_frames.notify_one();
@@ -64,7 +60,7 @@ impl<T> Link<T> {
     async fn write(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
         loop {
             self.has_frames.notified().await;
-            let frames = std::mem::take(&mut *lock(&self.queue));
+            let frames = std::mem::take(&mut *self.queue.lock());
             writer.write_all(&frames).await?;
             writer.flush().await?;
         }
@@ -103,6 +99,6 @@ mod tests {
     fn datagrams_are_dropped_while_the_queue_is_full() {
         let link = Link::<()>::new(1);
         (0..1000).for_each(|_| link.send(frame::REFUSED, &[0; 1016]));
-        assert_eq!(lock(&link.queue).len(), QUEUE_BYTES_MAX);
+        assert_eq!(link.queue.lock().len(), QUEUE_BYTES_MAX);
     }
 }

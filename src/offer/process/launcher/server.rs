@@ -5,10 +5,11 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use rustix::net::{Shutdown, shutdown};
@@ -101,7 +102,7 @@ struct Runs(Arc<Mutex<BTreeMap<u32, Run>>>);
 impl Runs {
     /// Locks the table. Do nothing that can hang while it is locked.
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u32, Run>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn get(&self, id: u32) -> Option<Run> {
