@@ -1,5 +1,6 @@
 //! The proxy without free file descriptors. The limit holds for a whole process, so this is a test program of its own
 //! with a single test, which runs all parts one after another.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};

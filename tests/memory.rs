@@ -1,5 +1,6 @@
 //! The memory that connections take. The test measures the heap of its whole process, so it is a test program of its
 //! own.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::alloc::System;
 use std::io::{Read, Write};

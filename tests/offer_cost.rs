@@ -1,5 +1,6 @@
 //! The memory and processor time that the offers of one key take on a balancer. The test measures the heap of its whole
 //! process, so it is a test program of its own.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::alloc::System;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -112,6 +112,7 @@ pub async fn run(command: Command) -> Result<(), End> {
 
 /// Returns the value of an environment variable, for [`Sources::env`].
 #[must_use]
+#[expect(clippy::disallowed_methods, reason = "the crate config reads its variables through this function")]
 pub fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }

@@ -1,5 +1,6 @@
 //! Stops a build for a system other than Linux with one clear error, before the compiler reports many unclear ones.
 
+#[expect(clippy::disallowed_methods, reason = "Cargo sets this variable")]
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     // `cfg!(target_os)` would name the system that compiles, and refuse a cross build from macOS for Linux.

@@ -146,6 +146,7 @@ impl Node {
 }
 
 /// Whether systemd, or a program like it, can be told that another process is this service now.
+#[expect(clippy::disallowed_methods, reason = "systemd sets this variable")]
 pub(super) fn has_service_manager() -> bool {
     env::var_os("NOTIFY_SOCKET").is_some()
 }

@@ -39,6 +39,7 @@ pub(super) async fn run() {
 
 /// Returns the time after which systemd restarts a service that sends no message. `WATCHDOG_PID` may name the process that
 /// this one has replaced, so it does not matter.
+#[expect(clippy::disallowed_methods, reason = "systemd sets this variable")]
 fn limit() -> Option<Duration> {
     let microseconds = env::var("WATCHDOG_USEC").ok()?.parse().ok()?;
     Some(Duration::from_micros(microseconds)).filter(|limit| !limit.is_zero())

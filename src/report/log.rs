@@ -72,6 +72,7 @@ const QUIET: &str = "aws_=warn,aws_config=error,aws_smithy_runtime=error,aws_sdk
 ///
 /// # Errors
 /// If the filter is invalid, or if the log was already started.
+#[expect(clippy::disallowed_methods, reason = "the terminal sets this variable")]
 pub fn init(format: LogFormat, filter: &str) -> Result<(), String> {
     let look = Look::choose(format, io::stderr().is_terminal(), env::var_os("NO_COLOR").is_some(), is_journal());
     let subscriber = subscriber(look, filter, || StandardError)?;
@@ -188,6 +189,7 @@ fn write_within(limit: Duration, out: impl AsFd, mut bytes: &[u8]) -> Result<(),
 /// Panics at the first line that contains the text of `SCRIMP_TEST_PANIC`. With it, tests make a thread or a task of a
 /// real node fail. Release builds do not have it.
 #[cfg(debug_assertions)]
+#[expect(clippy::disallowed_methods, reason = "a test sets this variable")]
 fn panic_for_test(line: &[u8]) {
     use parking_lot::Mutex;
     use std::sync::LazyLock;
@@ -222,6 +224,7 @@ impl Look {
 /// Returns whether standard error leads to the journal. Child processes of a service inherit `JOURNAL_STREAM` even if
 /// their output goes elsewhere, so compare the device and the inode in it.
 #[must_use]
+#[expect(clippy::disallowed_methods, reason = "systemd sets this variable")]
 pub fn is_journal() -> bool {
     let Some(stream) = env::var_os("JOURNAL_STREAM") else {
         return false;

@@ -53,6 +53,7 @@ pub struct Ec2Metadata {
 impl Ec2Metadata {
     /// Reads both settings from the environment.
     #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "Amazon's own tools read these variables too")]
     pub fn from_env() -> Self {
         let disabled = std::env::var("AWS_EC2_METADATA_DISABLED").unwrap_or_default();
         let endpoint = std::env::var("AWS_EC2_METADATA_SERVICE_ENDPOINT").ok().filter(|endpoint| !endpoint.is_empty());

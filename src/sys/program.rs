@@ -15,6 +15,7 @@ const OUTPUT_GRACE: Duration = Duration::from_millis(500);
 /// Returns the names of scrimp's own variables in the environment: its settings (`SCRIMP_…`), and its credentials for a
 /// seed store (`AWS_…`). The user's programs must not get them.
 #[must_use]
+#[expect(clippy::disallowed_methods, reason = "it filters the environment of other programs")]
 pub fn private_variables() -> Vec<OsString> {
     let names = std::env::vars_os().map(|(name, _)| name);
     names.filter(|name| ["SCRIMP_", "AWS_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix))).collect()
@@ -23,6 +24,7 @@ pub fn private_variables() -> Vec<OsString> {
 /// Returns the environment for a backend's program: that of this process, without the [`private_variables`] and those
 /// that systemd has set for scrimp. See systemd.exec(5).
 #[must_use]
+#[expect(clippy::disallowed_methods, reason = "it filters the environment of other programs")]
 pub fn inherited_variables() -> Vec<(OsString, OsString)> {
     const OF_SYSTEMD: [&str; 16] = [
         "CACHE_DIRECTORY",

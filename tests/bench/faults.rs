@@ -8,6 +8,7 @@
 //! Each proxy has three applications of its own. 16 clients keep their connections and send GET and POST requests, of which
 //! one in 200 takes 3 s. All proxies get the same faults from the same clients, one after another. `rivals.rs` has their
 //! configurations.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(missing_docs, unreachable_pub)]
 
 mod programs;

@@ -11,6 +11,7 @@
 //!
 //! `--ablate` measures instead what our additions to foca are worth: each is left out once, in the case that needs it.
 //! The exit status is then 1 if an addition makes no difference.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::collections::VecDeque;
 use std::process::ExitCode;

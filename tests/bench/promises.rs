@@ -10,6 +10,7 @@
 //!
 //! Six tests run side by side, and can disturb each other. So a test with a broken promise is measured once more, alone,
 //! and that run counts. The report shows both runs. A test that fails is not run again.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,6 @@
 //! Benchmark of gossip envelopes: the time to seal one, to open one, and to drop an invalid one.
 //! Run it with `cargo bench --bench seal`. It fails if a drop takes more than 5 µs.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(missing_docs)]
 
 use std::hint::black_box;

@@ -1,4 +1,5 @@
 //! Processes of the program, as users run them.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 /// Commands, their messages, and what people see of a cluster.
 mod anywhere;

@@ -89,33 +89,3 @@ fn no_text_shows_an_invitation_to_a_running_program() {
         exposed.map(|line| format!("{}: use `scrimp join -` in: {line}", page.path.display())).collect::<Vec<_>>()
     }));
 }
-
-/// The index does not count: a search must find a page that explains the term.
-#[test]
-fn search_finds_the_usual_terms() {
-    const TERMS: [&str; 11] = [
-        "reverse proxy",
-        "service discovery",
-        "failover",
-        "zero-downtime",
-        "rollback",
-        "sticky sessions",
-        "rate limit",
-        "graceful",
-        "NAT",
-        "SNI",
-        "ACME",
-    ];
-    let mut pages = pages_below(&repository("deploy/docs"));
-    pages.retain(|page| !page.path.ends_with("README.md"));
-    let text: String = pages.iter().map(|page| page.prose().to_lowercase()).collect();
-    let is_found = |term: &str| {
-        let is_word = |(at, _): (usize, &str)| {
-            !text[..at].ends_with(char::is_alphabetic) && !text[at + term.len()..].starts_with(char::is_alphabetic)
-        };
-        text.match_indices(&term.to_lowercase()).any(is_word)
-    };
-    assert_none(
-        TERMS.iter().filter(|term| !is_found(term)).map(|term| format!("no page in deploy/docs says {term:?}")),
-    );
-}

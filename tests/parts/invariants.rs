@@ -121,26 +121,6 @@ fn modules_without_io_keep_their_promise() {
     assert_absent(&sources, IO_NAMES);
 }
 
-#[test]
-fn only_configuration_and_commands_read_the_environment() {
-    let allowed = [
-        "config/",
-        "cli/",
-        "report/log.rs",
-        // This reads only the names, to keep secrets from other programs.
-        "sys/program.rs",
-        // These read the variables of Amazon's own tools (`AWS_…`).
-        "seed/s3.rs",
-        "sys/address.rs",
-        // These read variables that an older process or systemd has set.
-        "node/upgrade",
-        "node/watchdog.rs",
-    ];
-    let mut sources = sources();
-    sources.retain(|(file, _)| !allowed.iter().any(|start| file.starts_with(start)));
-    assert_absent(&sources, &["env::var"]);
-}
-
 /// Another user may be able to change a path, so `scrimp_sys::paths` opens it. These files may do that themselves.
 #[test]
 fn paths_are_opened_in_one_place() {
@@ -173,10 +153,4 @@ fn paths_are_opened_in_one_place() {
     let files = ["File::open(", "File::create(", "File::options(", "OpenOptions::", "fs::open(", "openat("];
     let whole = ["fs::read(", "fs::read_to_string(", "fs::write(", "fs::copy(", "from_pem_file("];
     assert_absent(&sources, &[&files[..], &whole, &["UnixStream::connect(", ".unix_socket("]].concat());
-}
-
-/// These macros panic when the disk is full or the reader has gone. `log::complain` and `write_out` do not.
-#[test]
-fn nothing_prints_with_a_macro_that_panics() {
-    assert_absent(&sources(), &["println!(", "print!(", "dbg!("]);
 }

@@ -1,4 +1,5 @@
 //! The parts of a node other than the proxy, in the test's process.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod admin;
 mod clock;

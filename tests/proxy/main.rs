@@ -1,4 +1,5 @@
 //! The proxy, in the test's process. Clients are plain sockets or real programs, and origins are real servers.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod explain;
 mod grpc;

@@ -9,6 +9,7 @@
 //! | `tests/memory.rs`, `tests/descriptors.rs` | one test each, because it changes its whole process |
 //!
 //! Names such as `caddy_7222_...` begin with a public thread: scrimp does not have the fault that was reported there.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(missing_docs, clippy::new_without_default, reason = "only tests use this crate")]
 
 pub mod application;

@@ -163,6 +163,7 @@ impl Processes {
     }
 
     /// Prepares a `scrimp` command for a node of the demo's cluster.
+    #[expect(clippy::disallowed_methods, reason = "it filters the environment of other programs")]
     fn scrimp(&self, role: &str, name: &str) -> anyhow::Result<Command> {
         let mut command = self.command(self.program.as_os_str(), name)?;
         for (variable, _) in std::env::vars_os().filter(|(variable, _)| is_scrimp_setting(variable)) {

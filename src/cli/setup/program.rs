@@ -14,6 +14,7 @@ use scrimp_sys::users::{self, PROGRAM_USER};
 use super::services::Manager;
 
 /// Returns the program for a machine with this role, or `None` without a command. Fails if it could not start.
+#[expect(clippy::disallowed_methods, reason = "the user's shell sets this variable")]
 pub(crate) fn choose(options: &args::ProgramOptions, role: Role) -> anyhow::Result<Option<ProcessConfig>> {
     if options.command.is_empty() {
         let has_options = options.user.is_some() || options.directory.is_some() || options.environment_file.is_some();
@@ -57,6 +58,7 @@ pub(crate) fn name(config: &Config) -> Option<ProgramName> {
 
 /// Returns an absolute path. It keeps the links through which the shell has entered the current directory, so that a link
 /// such as `/srv/shop/current` can be moved to the next release.
+#[expect(clippy::disallowed_methods, reason = "the user's shell sets this variable")]
 pub(crate) fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
     if path.is_absolute() {
         return Ok(path.components().collect());

@@ -43,6 +43,7 @@ static OLD_PROCESS: Mutex<Option<UnixStream>> = Mutex::new(None);
 /// this one. The second process becomes a child of systemd, which would not notice the exit of a grandchild. Returns
 /// `None` if there is nothing to do.
 #[must_use]
+#[expect(clippy::disallowed_methods, reason = "the old process sets this variable")]
 pub fn detach() -> Option<ExitCode> {
     if env::var(VARIABLE).as_deref() != Ok(ATTACHED) {
         return None;
@@ -83,6 +84,7 @@ pub fn connect() {
 }
 
 /// Whether this process was started to replace another one.
+#[expect(clippy::disallowed_methods, reason = "the old process sets this variable")]
 pub(crate) fn is_successor() -> bool {
     env::var(VARIABLE).as_deref() == Ok(DETACHED)
 }

@@ -16,6 +16,7 @@
 //! If a goal is missed, the benchmark prints what was tried to reach it, and counts the system calls of all proxies.
 //! It ends with a Markdown table of all goals.
 //! The exit status is 1 only if something could not be measured.
+#![allow(clippy::print_stdout, clippy::print_stderr)]
 #![allow(missing_docs, unreachable_pub)]
 
 mod chart;

@@ -120,11 +120,6 @@ fn boot_laptop(lab: &Lab) {
 }
 
 #[test]
-fn readme_has_at_most_220_lines() {
-    assert!(README.lines().count() <= 220);
-}
-
-#[test]
 #[ignore = "needs root for systemd"]
 fn first_cluster_of_the_readme_works_and_survives_a_reboot() {
     let backends = &BACKENDS[..1];

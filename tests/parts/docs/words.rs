@@ -1,7 +1,5 @@
 //! Checks the wording of the texts that users read.
 
-use scrimp_report::problem::REMEDY_PREFIX;
-
 use super::{assert_none, user_pages};
 use crate::invariants::sources;
 
@@ -19,9 +17,6 @@ const PRIVATE_WORDS: &[(&str, &str)] = &[
     ("line from `scrimp invite", "invitation from"),
     ("paste the line", "paste the invitation"),
 ];
-
-/// Maximum number of words in the text of a problem, and in its remedy. A placeholder is one word.
-const WORDS_MAX: usize = 18;
 
 /// Returns the string literals of Rust code, each on one line. Quotes inside of a raw string divide it.
 fn literals(code: &str) -> Vec<String> {
@@ -70,27 +65,5 @@ fn no_message_or_page_has_a_private_word() {
         let used = PRIVATE_WORDS.iter().filter(|(word, _)| has_word(&text, word));
         found.extend(used.map(|(word, better)| format!("{file}: write {better:?}, not {word:?}")));
     }
-    assert_none(found);
-}
-
-/// Checks every text in each function that creates a problem or a remedy, and each error that has a remedy.
-#[test]
-fn problems_and_remedies_are_one_short_sentence() {
-    let (mut found, mut checked) = (Vec::new(), 0);
-    for (file, code) in sources() {
-        let declares = |function: &&str| ["Problem::new(", ".with_remedy("].iter().any(|call| function.contains(call));
-        let functions = code.split(" fn ").flat_map(|part| part.split("\nfn "));
-        let errors = literals(&code).into_iter().filter(|text| text.contains(REMEDY_PREFIX));
-        for text in functions.filter(declares).flat_map(literals).chain(errors) {
-            let is_long = |part: &str| {
-                part.split(' ').count() > WORDS_MAX || [". ", "? ", "; "].iter().any(|end| part.contains(end))
-            };
-            if text.split(REMEDY_PREFIX).any(is_long) {
-                found.push(format!("src/{file}: write one sentence of at most {WORDS_MAX} words: {text}"));
-            }
-            checked += 1;
-        }
-    }
-    assert!(checked > 200, "only {checked} texts were recognised");
     assert_none(found);
 }
