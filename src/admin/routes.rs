@@ -26,7 +26,7 @@ use tokio::time::timeout;
 use super::history::Range;
 use super::metrics::{self, Format};
 use super::request_totals::RequestTotals;
-use super::view::{DoneView, ErrorView, ErrorsView, RoutingView};
+use super::view::{DoneView, ErrorView, ErrorsView, RevisionView, RoutingView};
 use super::{Lifecycle, Sources, explain, invitations, page, removals, show};
 
 /// Maximum size of a request body. No request needs a body so far.
@@ -38,8 +38,8 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(50);
 const DRAIN_LIMITS: [Duration; 2] = [Duration::from_secs(30), Duration::from_secs(24 * 3600)];
 
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
-                     /v1/errors, /v1/explain, /v1/routing, /v1/invitations; POST /v1/reload, /v1/drain, /v1/undrain, \
-                     /v1/restart, /v1/invite, /v1/invitations/revoke, /v1/remove";
+                     /v1/errors, /v1/explain, /v1/routing, /v1/revision, /v1/invitations; POST /v1/reload, /v1/drain, \
+                     /v1/undrain, /v1/restart, /v1/invite, /v1/invitations/revoke, /v1/remove";
 
 /// The kind of address at which a request arrived. It decides whether the request may change something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,6 +130,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/errors", get(errors))
         .route("/v1/explain", get(explain))
         .route("/v1/routing", get(routing))
+        .route("/v1/revision", get(revision))
         .route("/v1/reload", post(reload))
         .route("/v1/drain", change(BackendAction::Drain))
         .route("/v1/undrain", change(BackendAction::Undrain))
@@ -271,6 +272,21 @@ async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
         snapshot: pools.snapshot(),
         certificates: shared.sources.managed.get().summary(),
         left_out,
+    }))
+}
+
+/// Returns whether requests follow the newest routing table, or `null` on a backend.
+async fn revision(State(shared): Node) -> Json<Option<RevisionView>> {
+    let sources = &shared.sources;
+    let Some(pools) = &sources.pools else { return Json(None) };
+    let pools = pools.get();
+    // The pools are computed on this thread, so the next ones follow this roster or a newer one.
+    let is_behind = pools.roster.as_ptr() != Arc::as_ptr(&sources.roster.get());
+    let of_proxy = sources.proxy_counters.as_ref().map(|counters| counters.revision.get());
+    let of_file = sources.generate_counters.as_ref().map(|counters| counters.revision.get());
+    Json(Some(RevisionView {
+        newest: pools.revision + u64::from(is_behind),
+        in_use: of_proxy.or(of_file).unwrap_or(0),
     }))
 }
 

@@ -513,6 +513,15 @@ pub struct TrafficView {
     pub p99: Vec<Option<f64>>,
 }
 
+/// `GET /v1/revision`. Each process counts the revisions of its routing table from 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevisionView {
+    /// The revision that has each change which the admin API has shown so far.
+    pub newest: u64,
+    /// The revision that new connections use, or 0 if there is none yet.
+    pub in_use: u64,
+}
+
 /// `GET /v1/errors`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorsView {

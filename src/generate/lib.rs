@@ -525,6 +525,7 @@ impl Run {
             self.retry = Some(Instant::now() + pause);
             self.pause = BACKOFF.after(self.pause);
         } else {
+            self.generator.counters.revision.set(pools.revision);
             self.pause = BACKOFF.initial;
             self.retry = Some(Instant::now() + RECHECK);
             warnings.extend_from_slice(self.generator.apply.warnings());

@@ -69,8 +69,8 @@ mod sticky;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 pub use access::RemoteMember;
@@ -352,6 +352,10 @@ pub struct Refused {
 /// All routes that this balancer can serve now, and all endpoints.
 #[derive(Debug, Default)]
 pub struct Pools {
+    /// Grows by one with each call of [`Pools::next`].
+    pub revision: u64,
+    /// The roster of the gossip that these pools follow. The admin API may show a newer one.
+    pub roster: Weak<Roster>,
     /// The routes of each listen port.
     pub ports: BTreeMap<(Port, IpProtocol), PortRoutes>,
     /// All routes, sorted by port, host and path.
@@ -525,6 +529,8 @@ impl Pools {
         let (ports, listed) = (routes::by_port(&routes, keeps_port_80), Arc::clone(&inputs.listed));
         let name = roster.this_node().and_then(|me| me.name.clone());
         Self {
+            revision: self.revision + 1,
+            roster: Weak::new(),
             members: access::member_addresses(roster),
             internal,
             remote_members: access::remote_members(roster, &offers.map, &inputs.settings.direct),

@@ -156,6 +156,8 @@ pub struct SeedCounters {
 /// Counters of the proxy.
 #[derive(Debug, Default)]
 pub struct ProxyCounters {
+    /// The revision of the pools that new requests use.
+    pub revision: Gauge,
     /// Client connections accepted.
     pub connections: Counter,
     /// Client connections closed.
@@ -306,6 +308,8 @@ impl RuleStep {
 /// Counters of the configuration generator.
 #[derive(Debug, Default)]
 pub struct GenerateCounters {
+    /// The revision of the pools that nginx or HAProxy has loaded.
+    pub revision: Gauge,
     /// Rendered configurations.
     pub renders: Counter,
     /// Files written. A configuration that has not changed is not written.

@@ -323,10 +323,38 @@ impl Node {
         self.get(path).and_then(|(_, body)| serde_json::from_str(&body).ok()).unwrap_or(Value::Null)
     }
 
+    /// Waits until requests meet each change that the admin API has shown so far. The other waits end with this one.
+    ///
+    /// Returns at once if there is no effect to wait for: the node is a backend, has ended, or cannot load its file.
+    pub fn wait_in_use(&self) {
+        let mut wanted = u64::MAX;
+        let is_in_use = || {
+            let revision = self.json("/v1/revision");
+            let Some(newest) = revision["newest"].as_u64() else { return Some(()) };
+            // The first answer counts, unless an upgrade has begun a new count.
+            wanted = wanted.min(newest);
+            let has_failed = || self.json("/v1/status")["generate"]["error"].is_string();
+            (revision["in_use"].as_u64() >= Some(wanted) || has_failed()).then_some(())
+        };
+        let context = || format!("{} of {}; its log:\n{}", self.json("/v1/revision"), self.name, self.log());
+        eventually_within(PATIENCE, "requests use the newest routing table", context, is_in_use);
+    }
+
+    /// Waits until `condition` returns a value, and then for the effect on requests. A balancer that is still starting has
+    /// no routing table, and tests may want to see that.
+    fn wait<T>(&self, what: &str, context: impl Fn() -> String, condition: impl FnMut() -> Option<T>) -> T {
+        let context = || format!("{}\nthe log of {}:\n{}", context(), self.name, self.log());
+        let value = eventually_within(PATIENCE, what, context, condition);
+        if self.json("/v1/revision")["in_use"] != 0 {
+            self.wait_in_use();
+        }
+        value
+    }
+
     /// Waits until a JSON response of the admin API fulfils `condition`, and returns it.
     pub fn wait_json(&self, path: &str, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
-        let context = || format!("{path} of {} says {:#}\nits log:\n{}", self.name, self.json(path), self.log());
-        eventually_within(PATIENCE, what, context, || Some(self.json(path)).filter(|value| condition(value)))
+        let context = || format!("{path} says {:#}", self.json(path));
+        self.wait(what, context, || Some(self.json(path)).filter(|value| condition(value)))
     }
 
     /// Waits until the node knows the address that it advertises, and returns it.
@@ -370,8 +398,8 @@ impl Node {
     #[track_caller]
     pub fn wait_problem(&self, fragments: &[&str]) -> String {
         let start = Instant::now();
-        let context = || format!("{}\nthe log of {}:\n{}", self.problems(), self.name, self.log());
-        let problem = eventually_within(PATIENCE, &format!("a problem with {fragments:?}"), context, || {
+        let context = || self.problems();
+        let problem = self.wait(&format!("a problem with {fragments:?}"), context, || {
             let problems = self.problems();
             let problem = problems.lines().find(|line| fragments.iter().all(|fragment| line.contains(fragment)));
             problem.map(str::to_owned)
@@ -384,7 +412,7 @@ impl Node {
     /// after its start, and a test must not race that timer.
     #[track_caller]
     pub fn wait_no_problem(&self) {
-        let context = || format!("{}\nthe log of {}:\n{}", self.problems(), self.name, self.log());
+        let context = || self.problems();
         let is_lone_balancer = || {
             let view = self.json("/v1/members");
             view["members"].as_array().is_some_and(|all| all.len() == 1 && all[0]["role"] == "balancer")
@@ -393,7 +421,7 @@ impl Node {
             problem.starts_with("this node is alone: the seed stores name no other node") && is_lone_balancer()
         };
         let is_well = || self.problems().lines().all(is_allowed).then_some(());
-        eventually_within(PATIENCE, "no problems", context, is_well);
+        self.wait("no problems", context, is_well);
     }
 
     /// Waits until `/readyz` answers with status 200.
@@ -416,11 +444,11 @@ impl Node {
 
     /// Waits until this node considers exactly these members alive. `names` are sorted.
     pub fn wait_alive(&self, names: &[&str]) {
-        let context = || format!("{} sees {:?}; its log:\n{}", self.name, self.alive(), self.log());
-        eventually_within(PATIENCE, &format!("alive: {names:?}"), context, || (self.alive() == names).then_some(()));
+        let context = || format!("it sees {:?}", self.alive());
+        self.wait(&format!("alive: {names:?}"), context, || (self.alive() == names).then_some(()));
     }
 
-    /// Waits until an application has `count` ready backends and all listen ports are open.
+    /// Waits until an application has `count` ready backends, all listen ports are open, and requests use both.
     pub fn wait_ready_backends(&self, app: &str, count: usize) {
         let apps =
             self.wait_json("/v1/apps", &format!("{count} ready backends of {app}"), |apps| ready(apps, app) == count);
@@ -432,6 +460,7 @@ impl Node {
             let is_open = |listener: &Value| listener["addresses"].as_array().is_some_and(|at| !at.is_empty());
             wanted.iter().all(|port| listeners.iter().any(|one| one["port"] == *port && is_open(one)))
         });
+        self.wait_in_use();
     }
 
     /// Like [`Node::wait_ready_backends`], and then waits until each ready backend of `app` has the path `via`.

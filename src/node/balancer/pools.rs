@@ -168,12 +168,14 @@ pub(super) async fn update_pools(
     loop {
         // This machine's addresses may have changed since the last time.
         let addresses = address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip).collect();
-        let members = inputs.trust.apply(roster.get_and_update(), &pools.last());
+        let newest = roster.get_and_update();
+        let source = Arc::downgrade(&newest);
+        let members = inputs.trust.apply(newest, &pools.last());
         let next = {
             let machine = Machine { addresses, ..machine.clone() };
             pools.last().next(&members, &inputs.read(machine), Instant::now())
         };
-        let next = Arc::new(next);
+        let next = Arc::new(Pools { roster: source, ..next });
         pools.publish(&next);
         loop {
             scrimp_admin::problems::set_offers(problem::board(), &members, &next);

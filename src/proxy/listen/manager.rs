@@ -131,6 +131,8 @@ impl Manager {
             }
             self.open_ports();
             self.publish_ports();
+            // A worker reads the newest pools for each request, and the kernel queues the clients of a new port.
+            self.shared.counters.revision.set(self.pools.get().revision);
         }
         if !stop.is_cancelled() {
             self.refuse_new_clients().await;
