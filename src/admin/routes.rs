@@ -312,7 +312,10 @@ async fn events(State(shared): Node, RawQuery(query): RawQuery) -> Response {
 
 async fn errors(State(shared): Node) -> Response {
     let reason = match (&shared.sources.proxy_counters, shared.sources.node.role) {
-        (Some(counters), _) => return Json(ErrorsView { errors: counters.failed_requests.list() }).into_response(),
+        (Some(counters), _) => {
+            let view = ErrorsView { errors: counters.failed_requests.list(), saved: counters.saved_requests.list() };
+            return Json(view).into_response();
+        }
         (None, Role::Backend) => "this node is a backend: ask a balancer for its failed requests",
         (None, Role::Balancer) => "nginx or HAProxy serves the requests: read its log",
     };

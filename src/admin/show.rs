@@ -131,6 +131,7 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         programs,
         maintenance,
         errors: sources.proxy_counters.as_ref().map(|counters| counters.failed_requests.list()).unwrap_or_default(),
+        saved: sources.proxy_counters.as_ref().map(|counters| counters.saved_requests.list()).unwrap_or_default(),
         apps: apps(sources).apps,
         members: members(sources).members,
         machines: active

@@ -447,6 +447,9 @@ pub struct OverviewView {
     /// See [`ErrorsView::errors`].
     #[serde(default)]
     pub errors: Vec<FailedRequest>,
+    /// See [`ErrorsView::saved`].
+    #[serde(default)]
+    pub saved: Vec<FailedRequest>,
     /// The applications and their backends.
     pub apps: Vec<AppView>,
     /// The members.
@@ -525,8 +528,11 @@ pub struct RevisionView {
 /// `GET /v1/errors`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorsView {
-    /// The last 100 failed requests since this process started, the oldest first.
+    /// The last 100 requests that a client saw fail since this process started, the oldest first.
     pub errors: Vec<FailedRequest>,
+    /// The last 100 requests that failed at one backend, and then got a good response.
+    #[serde(default)]
+    pub saved: Vec<FailedRequest>,
 }
 
 /// `GET /v1/explain?url=URL`.

@@ -56,7 +56,8 @@ pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
     let mut view: ErrorsView = client(&args.show.client).await?.get("/v1/errors").await.map_err(anyhow::Error::new)?;
     if let Some(id) = &args.id {
         view.errors.retain(|request| request.id == *id);
-        if view.errors.is_empty() {
+        view.saved.retain(|request| request.id == *id);
+        if view.errors.is_empty() && view.saved.is_empty() {
             let message = "this id is not among the last 100 failed requests of this balancer: ask the other balancers";
             return Err(anyhow::anyhow!(message).into());
         }

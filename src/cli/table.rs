@@ -20,6 +20,7 @@ use scrimp_admin::view::{
 };
 use scrimp_model::name::{NodeName, Release};
 use scrimp_model::tunnel::SOCKET_PORT;
+use scrimp_report::failed_requests::{FailedRequest, RequestOutcome};
 use scrimp_report::{CertificateReport, CertificateState, ListReport, ListenReport, StoreReport};
 use scrimp_sys::time::Time;
 use textwrap::{WordSeparator, WordSplitter, WrapAlgorithm};
@@ -333,13 +334,32 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
 /// Formats the answer of `scrimp errors`.
 #[must_use]
 pub fn errors(view: &ErrorsView, width: usize) -> String {
-    if view.errors.is_empty() {
-        return "no failed requests\n".to_owned();
+    let mut text = String::new();
+    // The failed requests come last, where a terminal still shows them.
+    if !view.saved.is_empty() {
+        text += &format!("{}, whose visitors saw no error:\n", number(view.saved.len(), "saved request"));
+        text += &request_table(&view.saved, width);
+        text += "\n";
     }
+    if view.errors.is_empty() {
+        return text + "no failed requests\n";
+    }
+    if !view.saved.is_empty() {
+        text += &format!("{}:\n", number(view.errors.len(), "failed request"));
+    }
+    text + &request_table(&view.errors, width)
+}
+
+fn request_table(requests: &[FailedRequest], width: usize) -> String {
     let mut table = Table::default();
     table.row(["TIME", "APP", "STATUS", "BACKEND", "DURATION", "ID", "REQUEST"]);
-    for request in &view.errors {
-        let note = if request.is_repeated { " (then sent to the old program)" } else { "" };
+    for request in requests {
+        let note = match request.outcome {
+            RequestOutcome::Failed => "",
+            RequestOutcome::Incomplete => " (incomplete response)",
+            RequestOutcome::SavedByRetry => " (saved by a retry)",
+            RequestOutcome::SavedByOldProgram => " (saved by the old program)",
+        };
         table.row([
             &request.at.to_string(),
             request.app.as_str(),

@@ -31,6 +31,7 @@ mod challenge;
 pub(crate) mod client;
 mod compress;
 pub(crate) mod downstream;
+mod error_list;
 mod fallback;
 pub(crate) mod filter;
 mod http1;

@@ -15,7 +15,22 @@ const KEPT: usize = 100;
 /// The status of a request that its client has given up, as in nginx's log.
 pub const ABANDONED: u16 = 499;
 
-/// A request that got a status of 500 or more, or that its client has given up after 2 s.
+/// The end of a failed request, as its client has seen it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RequestOutcome {
+    /// The client got a status of 500 or more, or gave up after 2 s.
+    #[default]
+    Failed,
+    /// The response began, but the client did not get all of it.
+    Incomplete,
+    /// A later attempt got a good response, usually from another backend.
+    SavedByRetry,
+    /// The old program gave a good response, during a watched deploy.
+    SavedByOldProgram,
+}
+
+/// A request that failed, for its client or only at one backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedRequest {
     /// When it failed.
@@ -30,13 +45,13 @@ pub struct FailedRequest {
     pub path: String,
     /// The status of the backend or of the balancer, or [`ABANDONED`].
     pub status: u16,
-    /// The node of the last backend that was tried, if there was one.
+    /// The node of the last backend that has failed it, if there was one.
     pub backend: Option<NodeName>,
     /// How long it has waited for a backend and its response, in milliseconds.
     pub duration_ms: u64,
-    /// Whether the old program got the request afterwards, during a watched deploy.
+    /// What its client got in the end.
     #[serde(default)]
-    pub is_repeated: bool,
+    pub outcome: RequestOutcome,
     /// The value of `X-Request-Id`.
     pub id: String,
 }
@@ -110,7 +125,7 @@ mod tests {
             status: 500,
             backend: None,
             duration_ms: 1,
-            is_repeated: false,
+            outcome: RequestOutcome::Failed,
             id,
         };
         all.add([10, 0, 0, client].into(), request);

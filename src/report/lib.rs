@@ -207,8 +207,10 @@ pub struct ProxyCounters {
     pub loops: Counter,
     /// Responses 5xx of the proxy by application, because its backends could not answer.
     pub unanswered: AppCounters,
-    /// The last failed requests.
+    /// The last requests that a client saw fail.
     pub failed_requests: failed_requests::FailedRequests,
+    /// The last requests that a later attempt has saved. They have their own list, so that they push out no failed one.
+    pub saved_requests: failed_requests::FailedRequests,
     /// Attempts that were repeated on another backend.
     pub retries: Counter,
     /// Failed connects to backends.

@@ -102,13 +102,15 @@ function readApp(routes, sites, context) {
     const named = sites.flat().flatMap((route) => route.domains).filter((domain) => text.includes(` ${domain} `));
     return first === name && (word === "of" ? isOwn(node) : !named.length || named.some(serves));
   };
+  const ownRequests = (all) => all.filter(({ app, host }) => app === name && (isOnly || serves(host))).toReversed();
   const app = {
     id: isOnly ? name : `${name}-${site}`,
     name,
     site: !isOnly && site,
     releases: [...new Set(present(backends.map((backend) => backend.settings?.release)))],
     problems: context.overview.problem_details.filter(isNamed),
-    errors: context.overview.errors.filter(({ app, host }) => app === name && (isOnly || serves(host))).toReversed(),
+    errors: ownRequests(context.overview.errors),
+    saved: ownRequests(context.overview.saved),
     isInMaintenance: routes.every((route) => route.maintenance),
     routes: routes.map((route) => ({ ...route, usesTls: usesTls(route, context.overview.certificates) })),
     backends,

@@ -96,7 +96,7 @@ function showApps({ apps, now }) {
     const { open } = card.element;
     update(card.row, appRow(app, now));
     update(card.head, open && appHead(app));
-    update(card.tail, open && [backendTable(app), errorList(app, now)]);
+    update(card.tail, open && [backendTable(app), errorLists(app, now)]);
     showChart(card, app);
   });
 }

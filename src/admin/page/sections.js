@@ -5,6 +5,10 @@
 const SHORT = { problems: 5, routes: 6, backends: 10, errors: 5, members: 10, failover: 4, certificates: 6, events: 7 };
 /** Number of bars in the small history of a backend. */
 const BARS = 30;
+/** The notes on listed requests, by their outcome. */
+const OUTCOMES = new Map(Object.entries({
+  incomplete: "incomplete response", "saved-by-retry": "saved by a retry", "saved-by-old-program": "saved by the old program",
+}));
 
 /** The names of the lists that show all their items. */
 const expanded = new Set();
@@ -72,19 +76,21 @@ function appRow(app, now) {
   ];
 }
 
-function failedRequest({ at, method, host, path, status, backend, duration_ms: millis, is_repeated: isRepeated, id }, now) {
+function failedRequest({ at, method, host, path, status, backend, duration_ms: millis, outcome, id }, now) {
   const result = status === 499 ? "given up by its client" : `status ${status}`;
-  const facts = present([`${result} after ${formatMillis(millis)}`, backend, isRepeated && "then sent to the old program", formatTime(parseTime(at), now)]);
+  const facts = present([`${result} after ${formatMillis(millis)}`, backend, OUTCOMES.get(outcome), formatTime(parseTime(at), now)]);
   return [html("b", "", `${method} ${host}${path}`), ` · ${facts.join(" · ")} · `, html("code", "", id)];
 }
 
-function errorList({ id, name, errors }, now) {
-  const [shown, button] = shorten(`errors ${id}`, errors, SHORT.errors);
-  const items = shown.map((error) => html("li", "detail", failedRequest(error, now)));
-  return errors.length && [
-    html("div", "failed", html("h3", "", "Failed requests"), html("ul", { "aria-label": `Failed requests of ${name}` }, items)),
-    button,
-  ];
+/** Lists the requests that a visitor saw fail, and then those that a later attempt has saved. */
+function errorLists({ id, name, errors, saved }, now) {
+  const list = (kind, title, requests) => {
+    const [shown, button] = shorten(`${kind} ${id}`, requests, SHORT.errors);
+    const items = shown.map((request) => html("li", "detail", failedRequest(request, now)));
+    const label = `${capitalize(kind)} requests of ${name}`;
+    return requests.length && [html("div", kind, html("h3", "", title), html("ul", { "aria-label": label }, items)), button];
+  };
+  return [list("failed", "Failed requests", errors), list("saved", "Saved requests: their visitors saw no error", saved)];
 }
 
 function appHead(app) {
@@ -141,9 +147,11 @@ function routeItems({ protocol, listen, https, usesTls, domains, domains_hidden,
 
 function backendTable(app) {
   if (!app.backends.length) return html("p", "empty", "All machines that offered this application are gone.");
+  // The errors of a backend include saved requests. They are alarming only if visitors see errors too.
+  const classOf = (figures) => (app.figures.errorShare ? errorClass(figures) : "");
   const columns = app.figures ? present([
     { title: capitalize(app.unit), text: (figures) => formatRate(figures.rate) },
-    { title: "Errors", text: (figures) => formatShare(figures.errorShare), classOf: errorClass },
+    { title: "Failed attempts", text: (figures) => formatShare(figures.errorShare), classOf },
     app.isHttp && ["p50", "p99"].map((key) => ({ title: key, text: (figures) => formatMillis(figures[key]) })),
   ]) : [];
   const heading = (title, classes = "") => html("th", { scope: "col", class: classes }, title);

@@ -173,6 +173,7 @@ mod tests {
             maintenance: Vec::new(),
             programs: Vec::new(),
             errors: Vec::new(),
+            saved: Vec::new(),
             problems: vec!["web-3 does not answer this balancer's probes".into()],
             problem_count: 1,
             problem_details: Vec::new(),

@@ -3,6 +3,7 @@
 //! The exchange of the backend's HTTP version (`http1`, `http2`) runs an [`Attempt`]. It reads the request's body from a
 //! [`Downstream`] and writes the response to it.
 
+use std::cell::Cell;
 use std::fmt;
 use std::future::poll_fn;
 use std::io;
@@ -33,6 +34,7 @@ use crate::forward::stream;
 use crate::forward::upload;
 use crate::http::chunked::Output;
 use crate::http::head::{Field, Length, ResponseHead};
+use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::request_id::REQUEST_ID;
 use crate::io::boundary::Boundaries;
@@ -105,6 +107,20 @@ pub(crate) struct FailedAttempt {
 }
 
 impl FailedAttempt {
+    /// Returns the status that stands for this failure. `None` if the backend has done nothing wrong.
+    pub(super) fn status(&self) -> Option<u16> {
+        match self.error {
+            AttemptError::ServerError(status) => Some(status),
+            AttemptError::BackendTimeout => Some(Page::GatewayTimeout.status()),
+            AttemptError::NotSent if self.connect_error.is_some() => Some(Page::BadGateway.status()),
+            AttemptError::ConnectionLost
+            | AttemptError::ConnectionFailed
+            | AttemptError::InvalidResponse(_)
+            | AttemptError::BackendSuspected => Some(Page::BadGateway.status()),
+            _ => None,
+        }
+    }
+
     /// Whether the backend may be able to take the request soon.
     pub(crate) fn is_transient(&self) -> bool {
         self.connect_error.as_ref().is_none_or(connect::is_transient)
@@ -208,6 +224,10 @@ pub(crate) struct Attempt<'a> {
     pub(super) fallback: Option<Arc<Backend>>,
     /// The new program that has failed the request, if this attempt asks the old one.
     pub(super) replaces: Option<&'a Backend>,
+    /// The status of the response. A gRPC stream has 200 until its trailers arrive.
+    pub(super) status: Cell<u16>,
+    /// Whether the response has a 5xx status, or a gRPC status of that kind.
+    pub(super) has_error_response: Cell<bool>,
 }
 
 impl<'a> Attempt<'a> {
@@ -241,6 +261,8 @@ impl<'a> Attempt<'a> {
             lacks_file: false,
             fallback: None,
             replaces: None,
+            status: Cell::new(200),
+            has_error_response: Cell::new(false),
         }
     }
 
@@ -435,6 +457,8 @@ impl<'a> Attempt<'a> {
     /// Counts the outcome of the request, whose response has `status`. Call it once.
     #[inline]
     pub(crate) fn record_outcome(&self, status: u16, is_error: bool, now: Instant) {
+        self.status.set(status);
+        self.has_error_response.set(is_error);
         self.lease.record_outcome(self.request.client, is_error, now.into());
         if is_error || self.replaces.is_some() {
             self.record_comparison(status, is_error);

@@ -5,12 +5,10 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use scrimp_model::backend::{Backend, Pace, Way};
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::pool::PortRoutes;
-use scrimp_report::failed_requests::FailedRequest;
 
 use crate::forward::attempt::FailedAttempt;
 use crate::forward::route;
@@ -141,25 +139,6 @@ impl Client {
             let [method, host, path] = request.summary();
             format!("{method} {host}{path} for {}: {reason} (request {})", request.client, request.id())
         });
-    }
-
-    /// Adds a request to the list of `scrimp errors`.
-    #[cold]
-    pub(crate) fn list_failure(&self, request: &Request, app: &AppName, backend: Option<&Backend>, status: u16) {
-        let [method, host, path] = request.summary();
-        let failed = FailedRequest {
-            at: SystemTime::now().into(),
-            app: app.clone(),
-            method,
-            host,
-            path,
-            status,
-            backend: backend.map(|backend| backend.node_name.clone()),
-            duration_ms: u64::try_from(request.waited().as_millis()).unwrap_or(u64::MAX),
-            is_repeated: request.has_fallen_back && backend.is_some_and(|backend| backend.load.comparison.is_watched()),
-            id: request.id().to_owned(),
-        };
-        self.worker.shared.counters.failed_requests.add(request.client, failed);
     }
 
     /// Logs and counts a request that is answered with `page`, unless that is the client's own fault. `failed` is the last attempt.

@@ -10,9 +10,7 @@ use scrimp_model::backend::{Backend, Lease};
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, FailedAttempt};
-use crate::forward::client::Client;
 use crate::forward::retry::is_upgrade_to_http2_backend;
-use crate::http::page::Page;
 use crate::http::request::Request;
 
 impl Attempt<'_> {
@@ -54,23 +52,22 @@ fn old_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
 /// `chosen` is the program that [`Attempt::falls_back`] has kept.
 #[cold]
 pub(super) fn begin(
-    client: &Client,
     request: &mut Request,
     lease: &Lease,
     failed: &FailedAttempt,
     chosen: Option<Arc<Backend>>,
 ) -> Option<Arc<Backend>> {
-    let status = match failed.error {
-        AttemptError::ServerError(status) => status,
-        _ if is_upgrade_to_http2_backend(lease, request) => return None,
-        AttemptError::BackendTimeout if lease.backend().load.is_flooded() => return None,
-        AttemptError::BackendTimeout => Page::GatewayTimeout.status(),
-        AttemptError::ConnectionLost | AttemptError::ConnectionFailed | AttemptError::InvalidResponse(_) => {
-            Page::BadGateway.status()
-        }
-        AttemptError::NotSent if failed.connect_error.is_some() => Page::BadGateway.status(),
-        _ => return None,
+    let is_blamed = match failed.error {
+        AttemptError::ServerError(_) => true,
+        _ if is_upgrade_to_http2_backend(lease, request) => false,
+        AttemptError::BackendTimeout => !lease.backend().load.is_flooded(),
+        // The old program is on the same machine.
+        AttemptError::BackendSuspected => false,
+        _ => failed.status().is_some(),
     };
+    if !is_blamed {
+        return None;
+    }
     let (old, now) = (chosen.or_else(|| old_program(lease, request))?, Instant::now().into());
     request.has_fallen_back = true;
     lease.record_failure(now);
@@ -79,6 +76,5 @@ pub(super) fn begin(
         lease.backend().load.record_success(now);
     }
     lease.record_outcome(request.client, true, now);
-    client.list_failure(request, &old.app, Some(lease.backend()), status);
     Some(old)
 }

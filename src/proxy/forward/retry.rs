@@ -41,6 +41,8 @@ pub(super) async fn until_answered<F: Downstream>(
     let mut failed: Option<FailedAttempt> = None;
     // The old program, if the next attempt asks it in place of the backend in `failed`.
     let mut old: Option<Arc<Backend>> = None;
+    // The last failure of a backend, for the list of saved requests.
+    let mut unlisted = None;
     let mut attempts = Attempts::default();
     let mut hold = None;
     // A backend's 404 was dropped. If no other backend answers, the client gets a 404 of the proxy.
@@ -124,6 +126,11 @@ pub(super) async fn until_answered<F: Downstream>(
         if result.is_ok() && (attempts.received() > 0 || lacks_file) && !attempt.lacks_file {
             lease.backend().load.app().refund_retries(attempts.received() + usize::from(lacks_file));
         }
+        if let Ok(result) = &result
+            && (unlisted.is_some() || matches!(result, AttemptResult::Interrupted(_)))
+        {
+            attempt.list_end(result, unlisted.take());
+        }
         match result {
             Ok(AttemptResult::Complete) => return Ok(Outcome::Complete),
             Ok(AttemptResult::Interrupted(error)) => {
@@ -161,7 +168,8 @@ pub(super) async fn until_answered<F: Downstream>(
                 }
                 drop(attempt);
                 let this = failed.insert(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
-                old = fallback::begin(client, request, &lease, this, chosen);
+                unlisted = this.entry(request).or(unlisted);
+                old = fallback::begin(request, &lease, this, chosen);
                 // The old program's attempt takes nothing from the retry budget. A 404 does no harm to a backend.
                 let was_given = old.is_none() && !matches!(error, AttemptError::NotSent | AttemptError::FileNotFound);
                 lacks_file |= error == AttemptError::FileNotFound;

@@ -72,7 +72,7 @@ impl ProgramSite {
     fn cause_regressions(&self, at: usize, count: usize) {
         eventually("the new program fails", || {
             assert_eq!(http_get(self.listen[at], "x", BROKEN_PAGE).unwrap().0, 200);
-            self.balancers[at].json("/v1/errors")["errors"].as_array().unwrap().len() == count
+            self.balancers[at].json("/v1/errors")["saved"].as_array().unwrap().len() == count
         });
     }
 
