@@ -1,6 +1,6 @@
 //! `scrimp demo`: runs a cluster on this machine. A balancer and some backends run as processes on loopback, with
-//! encrypted gossip and a temporary directory as seed store. While requests run, the demo replaces a killed backend,
-//! deploys a good version, and deploys two bad ones. scrimp rolls back the first, and refuses the second.
+//! encrypted gossip and a temporary directory as seed store. While requests run, the demo kills a backend and starts
+//! it again. Then it deploys a good version and two bad ones. scrimp rolls back the first, and refuses the second.
 
 pub mod app;
 mod load;
@@ -17,6 +17,7 @@ use load::Load;
 use nginx::Nginx;
 use output::{Outcome, OutputClosed, Printer, Start, Steps};
 use processes::Processes;
+use scrimp_admin::view::{ErrorsView, StatusView};
 use scrimp_config::args;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -35,6 +36,9 @@ const GOOD_WATCH: Duration = Duration::from_secs(1);
 const BAD_WATCH: Duration = Duration::from_secs(30);
 /// Interval between lines with the counts, without `--for`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The backend that is killed, and that gets the bad versions.
+const VICTIM: &str = "web-1";
 
 const FIRST: Release = Release { version: 1, fault: None };
 const GOOD: Release = Release { version: 2, fault: None };
@@ -113,8 +117,8 @@ async fn start(args: &args::Demo, processes: &mut Processes, printer: &Printer) 
         ))?;
     }
     processes.start_balancer()?;
-    for _ in 0..backends {
-        processes.start_backend(FIRST)?;
+    for number in 1..=backends {
+        processes.start_backend(&format!("web-{number}"), FIRST)?;
     }
     let seeds = processes.seed_url();
     printer
@@ -138,8 +142,8 @@ struct Tour<'a> {
 
 impl Tour<'_> {
     async fn run(mut self, has_nginx: bool) -> anyhow::Result<Steps> {
-        self.begin("1. Failover: a machine dies").await?;
-        let (killed, replacement) = self.replace_backend().await?;
+        self.begin("1. Failover: a machine dies, and comes back").await?;
+        self.kill_and_restart(VICTIM).await?;
         self.begin("2. Zero-downtime deploy: version 2 goes to one backend after the other").await?;
         let deployed = self.deploy().await?;
         // A balancer in generate mode sees no responses. Only the health check can find the bad version there.
@@ -151,10 +155,12 @@ impl Tour<'_> {
         if has_nginx {
             self.load.expect_bad_version();
         }
-        let rolled_back = self.deploy_bad(fault).await?;
+        self.deploy_bad(VICTIM, fault).await?;
         self.begin("4. Smoke test: version 4 passes its health check, but its home page answers with 500").await?;
-        self.deploy_broken(&rolled_back).await?;
-        Ok(Steps { killed, replacement, deployed, rolled_back })
+        self.deploy_broken(VICTIM).await?;
+        self.begin("5. The balancer's own report").await?;
+        self.report(has_nginx).await?;
+        Ok(Steps { killed: VICTIM, deployed, rolled_back: VICTIM })
     }
 
     async fn begin(&self, title: &str) -> anyhow::Result<()> {
@@ -166,18 +172,18 @@ impl Tour<'_> {
         self.printer.print(&format!("so far {}", self.load.counts().to_text()))
     }
 
-    /// Kills a backend without warning, starts another one and waits until that answers requests. Returns the names of
-    /// both.
-    async fn replace_backend(&mut self) -> anyhow::Result<(String, String)> {
-        self.load.served_by(&self.oldest_backend()?, FIRST.version).await?;
-        let killed = self.processes.kill_oldest_backend().context("there is no backend to kill")?;
-        self.printer.print(&format!("killed {killed} without warning (kill -9), requests go on"))?;
-        let replacement = self.processes.start_backend(FIRST)?;
+    /// Kills a backend without warning. Starts it again when the balancer has noticed, and waits until it serves.
+    async fn kill_and_restart(&mut self, name: &str) -> anyhow::Result<()> {
+        self.load.served_by(name, FIRST.version).await?;
+        self.processes.kill_backend(name).await?;
+        self.printer.print(&format!("killed {name} without warning (kill -9), requests go on"))?;
+        self.wait_for_status(|status| status.problem_count > 0).await.context("the balancer reports no problem")?;
+        self.printer.print("the balancer reports the problem")?;
+        self.processes.start_backend(name, FIRST)?;
         let began = Instant::now();
-        self.load.served_by(&replacement, FIRST.version).await?;
-        self.printer.print(&format!("started {replacement}; it serves after {} ms", began.elapsed().as_millis()))?;
-        self.print_counts()?;
-        Ok((killed, replacement))
+        self.load.served_by(name, FIRST.version).await?;
+        self.printer.print(&format!("started {name} again; it serves after {} ms", began.elapsed().as_millis()))?;
+        self.print_counts()
     }
 
     /// Deploys the good version to all backends, and returns their names.
@@ -194,24 +200,22 @@ impl Tour<'_> {
         Ok(backends)
     }
 
-    /// Deploys the bad version to one backend, and waits until the good one serves there again. Returns its name.
-    async fn deploy_bad(&self, fault: Fault) -> anyhow::Result<String> {
-        let name = self.oldest_backend()?;
-        self.processes.install(&name, Release { version: BAD_VERSION, fault: Some(fault) })?;
+    /// Deploys the bad version to one backend, and waits until the good one serves there again.
+    async fn deploy_bad(&self, name: &str, fault: Fault) -> anyhow::Result<()> {
+        self.processes.install(name, Release { version: BAD_VERSION, fault: Some(fault) })?;
         self.printer.print(&format!("{name}: scrimp restart --watch {BAD_WATCH:?}"))?;
-        let reason = match post_restart(&self.processes.node(&name), None, Some(BAD_WATCH), TIMEOUT).await {
+        let reason = match post_restart(&self.processes.node(name), None, Some(BAD_WATCH), TIMEOUT).await {
             Ok(text) => anyhow::bail!("{name} has kept the bad version: {text}"),
             Err(ClientError::Refused { message, .. }) if message.contains("serves again") => message,
             Err(error) => return Err(error).context(format!("the bad version got no request on {name}")),
         };
-        self.processes.install(&name, GOOD)?;
-        self.load.served_by(&name, GOOD.version).await?;
+        self.processes.install(name, GOOD)?;
+        self.load.served_by(name, GOOD.version).await?;
         self.load.wait_for_end_of_bad_version().await?;
         let reason = reason.lines().next().unwrap_or_default();
         self.printer
             .print(&format!("{name}: rolled back to version 2; no other backend got the bad one\n  {reason}"))?;
-        self.print_counts()?;
-        Ok(name)
+        self.print_counts()
     }
 
     /// Deploys a version that fails its smoke test, so that no client reaches it.
@@ -227,7 +231,23 @@ impl Tour<'_> {
         self.print_counts()
     }
 
-    fn oldest_backend(&self) -> anyhow::Result<String> {
-        self.processes.backend_names().into_iter().next().context("no backend runs")
+    /// Waits until the balancer has no problem, and prints its counts of failed and saved requests.
+    async fn report(&self, has_nginx: bool) -> anyhow::Result<()> {
+        self.wait_for_status(|status| status.problem_count == 0).await.context("the balancer still has a problem")?;
+        self.printer.print("scrimp status: no problems")?;
+        if has_nginx {
+            return Ok(());
+        }
+        let ErrorsView { errors, saved } = self.processes.balancer().get("/v1/errors").await?;
+        self.printer.print(&format!(
+            "scrimp errors: lists {} failed requests, and {} that a retry or the old version saved",
+            errors.len(),
+            saved.len()
+        ))
+    }
+
+    async fn wait_for_status(&self, condition: impl Fn(&StatusView) -> bool) -> anyhow::Result<()> {
+        let balancer = self.processes.balancer();
+        load::poll(|| async { balancer.status().await.is_ok_and(|status| condition(&status)) }).await
     }
 }

@@ -121,8 +121,9 @@ impl Load {
         self.tally.lock().counts.clone()
     }
 
-    /// Waits until the latest response of `backend` is from this `version`.
+    /// Waits for a new response of `backend` from this `version`.
     pub(super) async fn served_by(&self, backend: &str, version: u8) -> anyhow::Result<()> {
+        self.tally.lock().versions.remove(backend);
         let served = poll(|| std::future::ready(self.tally.lock().versions.get(backend) == Some(&version))).await;
         served.with_context(|| format!("{backend} does not serve version {version}"))
     }

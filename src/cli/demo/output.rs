@@ -65,10 +65,9 @@ pub(super) struct Start {
 /// The names of the backends in each step.
 #[derive(Debug)]
 pub(super) struct Steps {
-    pub(super) killed: String,
-    pub(super) replacement: String,
+    pub(super) killed: &'static str,
     pub(super) deployed: Vec<String>,
-    pub(super) rolled_back: String,
+    pub(super) rolled_back: &'static str,
 }
 
 /// The results of a demo that has taken all steps.
@@ -94,7 +93,6 @@ impl Outcome {
             "all_backends_ms": start.all_backends.as_millis() as u64,
             "idle_memory_bytes": { "balancer": start.memory.balancer, "backend": start.memory.backend },
             "killed": steps.killed,
-            "replacement": steps.replacement,
             "deployed": steps.deployed,
             "rolled_back": steps.rolled_back,
             "requests": counts.requests(),

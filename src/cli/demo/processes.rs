@@ -1,5 +1,6 @@
 //! Starts and stops the demo's processes, which share a temporary directory.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -38,10 +39,8 @@ pub(super) struct Processes {
     nginx: Option<Nginx>,
     nginx_master: Option<Child>,
     balancer: Option<Child>,
-    /// The running backends with their names, oldest first.
-    backends: Vec<(String, Child)>,
-    /// How many backends were started so far. Numbers their names.
-    started: usize,
+    /// The running backends by their names.
+    backends: BTreeMap<String, Child>,
 }
 
 impl Processes {
@@ -66,8 +65,7 @@ impl Processes {
             nginx,
             nginx_master: None,
             balancer: None,
-            backends: Vec::new(),
-            started: 0,
+            backends: BTreeMap::new(),
         };
         fs::create_dir(processes.directory.join("seeds")).context("cannot create the seed store")?;
         processes.write("key", &scrimp_config::keygen())?;
@@ -112,9 +110,9 @@ impl Processes {
         self.node("lb")
     }
 
-    /// Returns the names of the running backends, oldest first.
+    /// Returns the names of the running backends.
     pub(super) fn backend_names(&self) -> Vec<String> {
-        self.backends.iter().map(|(name, _)| name.clone()).collect()
+        self.backends.keys().cloned().collect()
     }
 
     /// Starts nginx, and returns the path of the file that the balancer writes for it. `None`: the demo has no nginx.
@@ -142,17 +140,15 @@ impl Processes {
         Ok(())
     }
 
-    /// Starts one more backend with this release of the application, and returns its name.
-    pub(super) fn start_backend(&mut self, release: Release) -> anyhow::Result<String> {
-        self.started += 1;
-        let name = format!("web-{}", self.started);
-        let file = self.install(&name, release)?;
-        let mut command = self.scrimp("backend", &name)?;
+    /// Starts a backend with this release of the application.
+    pub(super) fn start_backend(&mut self, name: &str, release: Release) -> anyhow::Result<()> {
+        let file = self.install(name, release)?;
+        let mut command = self.scrimp("backend", name)?;
         command.arg("--config").arg(self.directory.join("backend.toml"));
         command.arg("--app").arg(format!("web:auto,listen={},health={HEALTH_PATH}", self.listen.port()));
-        command.arg("--").arg(&self.program).args(["demo-app", "--name", &name, "--release"]).arg(file);
-        self.backends.push((name.clone(), command.spawn().context("cannot start a backend")?));
-        Ok(name)
+        command.arg("--").arg(&self.program).args(["demo-app", "--name", name, "--release"]).arg(file);
+        self.backends.insert(name.to_owned(), command.spawn().context("cannot start a backend")?);
+        Ok(())
     }
 
     /// Writes the release that the next program of `backend` runs, and returns the path of its file.
@@ -192,14 +188,10 @@ impl Processes {
         Ok(command)
     }
 
-    /// Kills the oldest backend without warning, like a power failure, and returns its name.
-    pub(super) fn kill_oldest_backend(&mut self) -> Option<String> {
-        if self.backends.is_empty() {
-            return None;
-        }
-        let (name, mut child) = self.backends.remove(0);
-        child.start_kill().ok()?;
-        Some(name)
+    /// Kills a backend without warning, like a power failure.
+    pub(super) async fn kill_backend(&mut self, name: &str) -> anyhow::Result<()> {
+        let mut child = self.backends.remove(name).with_context(|| format!("{name} does not run"))?;
+        child.kill().await.with_context(|| format!("cannot kill {name}"))
     }
 
     /// Returns the resident memory of the balancer, and of the largest backend.
@@ -208,7 +200,7 @@ impl Processes {
             |child: &Child| child.id().and_then(|id| procfs::Process::with_id(id)?.resident_bytes()).unwrap_or(0);
         Memory {
             balancer: self.balancer.as_ref().map_or(0, resident),
-            backend: self.backends.iter().map(|(_, child)| resident(child)).max().unwrap_or(0),
+            backend: self.backends.values().map(resident).max().unwrap_or(0),
         }
     }
 
@@ -224,8 +216,10 @@ impl Processes {
 
     /// Ends all processes and removes the directory.
     pub(super) async fn stop(&mut self) {
-        let children =
-            self.backends.drain(..).map(|(_, child)| child).chain(self.balancer.take()).chain(self.nginx_master.take());
+        let children = std::mem::take(&mut self.backends)
+            .into_values()
+            .chain(self.balancer.take())
+            .chain(self.nginx_master.take());
         let mut children: Vec<Child> = children.collect();
         for child in &children {
             let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));

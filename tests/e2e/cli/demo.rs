@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
+use support::browser::Browser;
 use support::node::scrimp;
 use support::{Running, promise, require};
 
@@ -31,17 +32,13 @@ fn demo_fails_over_deploys_and_rolls_back() {
     let result: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(result["ok"], true);
     assert_eq!(result["failed"], 0);
-    assert_eq!(result["deployed"], json!(["web-2", "web-3", "web-4"]));
-    assert_eq!(result["rolled_back"], "web-2");
+    assert_eq!(result["deployed"], json!(["web-1", "web-2", "web-3"]));
+    assert_eq!(result["rolled_back"], "web-1");
     let count = |value: &Value| value.as_u64().unwrap();
     let (versions, errors) = (&result["by_version"], count(&result["bad_version_errors"]));
     assert_eq!(errors, 0, "clients have seen the bad version");
     assert_eq!(count(&versions["1"]) + count(&versions["2"]) + errors, count(&result["requests"]));
-    let killed = result["killed"].as_str().unwrap();
-    let replacement = result["replacement"].as_str().unwrap();
-    assert_ne!(killed, replacement);
-    let answered_by = |backend: &str| result["by_backend"][backend].as_u64().unwrap();
-    assert!(answered_by(killed) > 0 && answered_by(replacement) > 0);
+    assert_eq!(result["killed"], "web-1");
     let first = Duration::from_millis(result["first_request_ms"].as_u64().unwrap());
     promise::time("first answered request of the demo", first, FIRST_REQUEST_MAX);
     for role in ["balancer", "backend"] {
@@ -81,6 +78,34 @@ impl Terminal {
 fn get(url: &str) -> String {
     let output = require::command("curl").args(["-siL", "--noproxy", "*", "-m", "60", "-b", "", url]).output().unwrap();
     String::from_utf8_lossy(&output.stdout).to_lowercase()
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn page_in_chromium_ends_green_and_agrees_with_the_terminal() {
+    require::sandbox();
+    let directory = tempfile::tempdir().unwrap();
+    let mut demo = scrimp();
+    demo.arg("demo");
+    let mut terminal = Terminal::start(demo, directory.path());
+    let url = terminal.after("the status page:");
+    let rest = terminal.after("scrimp errors: lists 0 failed requests, and");
+    let saved: usize = rest.split(' ').next().unwrap().parse().unwrap();
+    terminal.after("press Ctrl-C");
+
+    let page = Browser::open(&url);
+    assert_eq!(page.text(".verdict.good"), "All applications are served 3 of 3 backends are ready.");
+    page.wait_text("#app-web .saved", "saved by the old program");
+    assert_eq!(page.text(".failed, .alarming"), "");
+    assert_eq!(page.text("[aria-label=Machines]").matches("Alive").count(), 4);
+    page.audit("demo", &[1280]);
+    let show_all = "[data-list='saved web']";
+    if !page.text(show_all).is_empty() {
+        page.press(Some(show_all), "Enter");
+    }
+    assert_eq!(page.text("#app-web .saved li").matches("saved by").count(), saved);
+    terminal.press_ctrl_c();
+    terminal.after("No request failed.");
 }
 
 #[test]
