@@ -5,6 +5,7 @@ mod both_modes;
 mod browser;
 mod disk;
 mod lists;
+mod settings;
 
 use std::collections::BTreeSet;
 use std::fs;

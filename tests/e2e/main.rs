@@ -1,8 +1,11 @@
-//! Processes of the program, as users run them.
+//! Processes of the program, as users run them, also under faults and attacks. Only `tests/run` builds these tests.
+//!
+//! `SCRIMP_TEST_PROGRAM` runs them against another build.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
-/// Commands, their messages, and what people see of a cluster.
 mod anywhere;
+
+/// Commands, their messages, and what people see of a cluster.
 mod cli {
     mod bad_input;
     mod commands;
@@ -22,6 +25,7 @@ mod cluster {
     mod faults;
     mod hosts;
     mod keys;
+    mod reboot;
     mod settings;
 }
 
@@ -30,6 +34,7 @@ mod deploy {
     mod accidents;
     mod departures;
     mod drain;
+    mod graceful;
     mod notices;
     mod program;
     mod several;
@@ -39,28 +44,45 @@ mod deploy {
 /// Seed stores, and backends that run no scrimp.
 mod discovery {
     mod lists;
+    mod local_ports;
     mod s3;
 }
 
 mod failover;
-
+mod faults;
 mod generate;
 
 /// Certificates from files and from a certificate authority.
 mod https {
     mod acme;
+    mod certificates;
     mod tls;
 }
 
 mod monitoring;
 mod program_site;
+
+/// Attacks that try to open a service or to steal a secret.
+mod security {
+    mod access;
+    mod admin;
+    mod login;
+    mod migrate;
+    mod trust;
+}
+
 mod sites;
+mod soak;
 
 /// Each protocol through a balancer, and the balancer's limits.
 mod traffic {
+    mod bodies;
     mod http;
     mod limits;
+    mod memory;
+    mod messages;
     mod overload;
+    pub(crate) mod retries;
     mod tcp;
     mod udp;
 }

@@ -5,7 +5,7 @@
 //! | `tests/proxy` | the proxy, in the test's process: [`TestProxy`] in front of an [`Origin`] |
 //! | `tests/parts` | the other parts, in the test's process |
 //! | `tests/e2e` | processes of the program: a [`Site`] or a [`node::Cluster`] on loopback, or a [`hosts::Lab`] of several hosts |
-//! | `tests/safety` | processes too: faults that lose data, open a service or run a request twice |
+//! | `tests/main_paths.rs` | processes too, for `cargo test`: each main path once |
 //! | `tests/memory.rs`, `tests/descriptors.rs` | one test each, because it changes its whole process |
 //!
 //! Names such as `caddy_7222_...` begin with a public thread: scrimp does not have the fault that was reported there.

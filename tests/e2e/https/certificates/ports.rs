@@ -9,7 +9,7 @@ use support::tls::{self, Authority};
 use support::{Origin, eventually, require};
 
 use super::setting;
-use crate::retries::generating;
+use crate::traffic::retries::generating;
 
 const HOST: &str = "shop.test";
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use support::repository;
 
-const PAGE: &str = include_str!("../../../deploy/docs/security.md");
+const PAGE: &str = include_str!("../../../../deploy/docs/security.md");
 
 /// The first sentence after each "Cannot" without its links, and the names of tests in `tests` or `src`.
 const PROMISES: &[(&str, &[&str])] = &[
