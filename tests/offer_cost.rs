@@ -270,7 +270,7 @@ fn random_offers_of_one_key_take_at_most_16_mb() {
     let _alone = alone();
     let cases = ProptestConfig { failure_persistence: None, max_shrink_iters: 40, ..ProptestConfig::default() };
     // Only the long tier looks for new failures.
-    let seed = support::test_seed(short_or_full(1, fastrand::u64(..)));
+    let seed = support::test_seed();
     let cases = ProptestConfig { cases: short_or_full(24, 600), rng_seed: RngSeed::Fixed(seed), ..cases };
     let shapes = prop::collection::vec(shape(), 1..=2);
     proptest!(cases, |(shapes in shapes, template in templates(), runs in 1..=RUNS_MAX, changes in 0..3_u64)| {

@@ -11,6 +11,7 @@ use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::Documents;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, NodeId, Role, Roster};
+use scrimp_model::testing::test_seed;
 use scrimp_shared::Reader as _;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -346,16 +347,9 @@ impl World {
     }
 }
 
-/// Returns a random seed, or the one of an earlier run that is given at compile time.
-fn seed() -> u64 {
-    let seed = option_env!("SCRIMP_TEST_SEED").map_or_else(|| fastrand::u64(..), |seed| seed.parse().unwrap());
-    println!("SCRIMP_TEST_SEED={seed}");
-    seed
-}
-
 #[test]
 fn year_with_wrong_clocks_and_outages_has_no_avoidable_end() {
-    let seed = seed();
+    let seed = test_seed();
     for lifetime in [45 * DAY, 160 * HOUR] {
         let mut world = World::new(seed, lifetime, 3);
         world.refusals = 50;
@@ -375,7 +369,7 @@ fn year_with_wrong_clocks_and_outages_has_no_avoidable_end() {
 #[test]
 fn month_without_authority_and_store_harms_nobody() {
     for (lifetime, outage) in [(90 * DAY, 30 * DAY), (45 * DAY, 14 * DAY), (160 * HOUR, 3 * DAY)] {
-        let mut world = World::new(seed(), lifetime, 3);
+        let mut world = World::new(test_seed(), lifetime, 3);
         // The outage begins at the worst moment: just before the renewals.
         world.run(if lifetime < 10 * DAY { lifetime * 48 / 100 } else { lifetime * 65 / 100 });
         assert_eq!(world.issued.values().map(Vec::len).sum::<usize>(), world.names.len());

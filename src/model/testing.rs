@@ -1,7 +1,52 @@
-//! The test vectors of `deploy/docs/protocol.md`, for the tests of the crates that have the formats.
+//! For the tests of all crates: random seeds, sizes, and the test vectors of `deploy/docs/protocol.md`.
+
+use std::ops::Range;
+use std::sync::LazyLock;
 
 use crate::key::ClusterKey;
 use crate::pass::{Credentials, IssuedName, Origin, Pass};
+
+#[expect(clippy::disallowed_methods, reason = "tests/run sets these variables")]
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+/// Returns `short`, or `full` if `SCRIMP_TEST_FULL` is set. `tests/run long` sets it.
+pub fn short_or_full<T>(short: T, full: T) -> T {
+    if variable("SCRIMP_TEST_FULL").is_some() { full } else { short }
+}
+
+/// Returns `quick` in `cargo test`, whose build is not optimized, and `usual` in `tests/run`.
+pub fn quick_or_usual<T>(quick: T, usual: T) -> T {
+    if variable("SCRIMP_TEST_OPTIMIZED").is_some() { usual } else { quick }
+}
+
+/// Returns the first `count` seeds for a simulation. `cargo test` runs a tenth of them, and at least one.
+#[must_use]
+pub fn seeds(count: u64) -> Range<u64> {
+    0..quick_or_usual(count.div_ceil(10), count)
+}
+
+/// Returns the number in `SCRIMP_TEST_SEED`. Of a range such as `1-200`, it is the first one.
+///
+/// # Panics
+/// If the variable has another value.
+#[must_use]
+pub fn given_seed() -> Option<u64> {
+    let text = variable("SCRIMP_TEST_SEED")?;
+    Some(text.split('-').next()?.parse().expect("SCRIMP_TEST_SEED must be a number"))
+}
+
+/// Returns the seed for a test's random input, and prints it. Without [`given_seed`] it is 1, so that a test cannot fail
+/// by chance. Only `tests/run long` draws a new one for each test.
+#[must_use]
+#[allow(clippy::print_stdout)]
+pub fn test_seed() -> u64 {
+    static DRAWN: LazyLock<u32> = LazyLock::new(|| fastrand::u32(..));
+    let seed = given_seed().unwrap_or_else(|| short_or_full(1, u64::from(*DRAWN)));
+    println!("SCRIMP_TEST_SEED={seed}");
+    seed
+}
 
 /// The cluster key of all vectors.
 pub const CLUSTER_KEY: ClusterKey = ClusterKey([1; 32]);

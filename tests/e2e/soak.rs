@@ -108,7 +108,7 @@ fn number_from(variable: &str) -> Option<u64> {
 #[test]
 #[ignore = "slow: takes 30 minutes at full size, and then needs root for a cgroup"]
 fn mixed_traffic_and_changes_fail_no_request_and_leak_nothing() {
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     let minutes = short_or_full(0, number_from("SCRIMP_TEST_SOAK_MINUTES").unwrap_or(30));
     let (is_full, length) = (minutes > 0, Duration::from_secs(60 * minutes));
     let cgroup = is_full.then(|| Cgroup::new(MEMORY_LIMIT));

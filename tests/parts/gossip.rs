@@ -166,7 +166,7 @@ async fn forged_and_replayed_datagrams_change_nothing() {
         ];
         all.map(scrimp_report::Counter::get)
     };
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     let dropped = || reasons().iter().sum();
     let random = fastrand::Rng::with_seed(seed);
     let mut flood = Flood { to: lb_address, ours: &ours, foreign: &foreign, batch: 64, dropped: &dropped, random };

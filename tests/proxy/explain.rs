@@ -84,7 +84,7 @@ fn ask(proxy: &TestProxy, port: Port, requests: &[(&str, &str)]) -> Vec<(u16, St
 
 #[test]
 fn explanation_agrees_with_the_proxy_in_10_000_cases() {
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     let mut random = Rng::with_seed(seed);
     // One worker, so that all connections see new applications at the same time.
     let proxy = TestProxy::with(|config| config.workers = 1);

@@ -346,7 +346,7 @@ fn new_rule_ends_open_connections_and_uploads_of_its_path_only() {
 
 #[test]
 fn no_random_path_passes_by_a_rule() {
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     let (mut random, count) = (fastrand::Rng::with_seed(seed), short_or_full(1000, 20_000));
     let mut path = || (0..random.u8(1..8)).map(|_| random.u8(128..)).collect::<Vec<u8>>();
     let passed = (0..count).filter(|_| support::fuzz::rules::passes(&path())).count();

@@ -144,8 +144,7 @@ fn exchange(stream: &TcpStream, bytes: usize, mut random: fastrand::Rng) {
 fn bulk_data_arrives_unchanged_in_both_directions() {
     const BYTES: usize = 12_000_000;
     const CLIENTS: u64 = 4;
-    let seed: u64 = rand::random();
-    println!("seed {seed}");
+    let seed = support::test_seed();
     let proxy = TestProxy::new();
     let port = proxy.free_port();
     let origin = Origin::start(move |stream| {

@@ -80,8 +80,8 @@ impl Server {
         let probe = client(address);
         probe.send(b"end").unwrap();
         drop(self);
+        // Each refusal fails only the next call, so every result counts.
         until("datagrams are refused", || {
-            let _ = probe.send(b"?");
             probe.send(b"?").is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
         });
     }

@@ -51,7 +51,7 @@ impl Faulty {
             requests.push(line.clone());
             let kind = |line: &str| line.rsplit_once('/').map(|(kind, _)| kind.to_owned());
             let is_first = requests.iter().filter(|one| kind(one) == kind(&line)).count() == 1;
-            line.starts_with("POST") && (is_first || fastrand::u8(..100) < 5)
+            line.starts_with("POST") && (is_first || crate::seeded_bytes::<1>()[0].is_multiple_of(20))
         };
         let answer = match line.as_str() {
             "POST /order-plz" if self.count("POST /order-plz") % 4 == 1 => error(429, "rateLimited"),

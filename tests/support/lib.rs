@@ -53,10 +53,12 @@ mod wire;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, Mutex};
 
 pub use origin::{Origin, echo};
 pub use proxy::{Node, TestProxy, app, http_app, tcp_app, with_policy};
 pub use running::Running;
+pub use scrimp_model::testing::{quick_or_usual, short_or_full, test_seed};
 pub use site::Site;
 pub use sockets::{
     BlackHole, closed_address, connect_from, fill, free_port, is_ended, is_reset, read_all, read_exactly, reset,
@@ -95,16 +97,15 @@ pub fn use_debug_build() {
     NEEDS_DEBUG_BUILD.store(true, Ordering::Relaxed);
 }
 
-/// Returns `short`, or `full` if `SCRIMP_TEST_FULL` is set. `tests/run long` sets it.
-pub fn short_or_full<T>(short: T, full: T) -> T {
-    if std::env::var_os("SCRIMP_TEST_FULL").is_some() { full } else { short }
+/// Returns new bytes for a fixture, such as a key. They follow from the test's seed and the number of earlier calls.
+pub fn seeded_bytes<const N: usize>() -> [u8; N] {
+    static RANDOM: LazyLock<Mutex<fastrand::Rng>> = LazyLock::new(|| Mutex::new(fastrand::Rng::with_seed(test_seed())));
+    let mut bytes = [0; N];
+    RANDOM.lock().unwrap().fill(&mut bytes);
+    bytes
 }
 
-/// Returns the seed in `SCRIMP_TEST_SEED`, or else `default`. Prints it, so that a failed run can be repeated.
-#[must_use]
-pub fn test_seed(default: u64) -> u64 {
-    let given = std::env::var("SCRIMP_TEST_SEED").ok().filter(|seed| !seed.is_empty());
-    let seed = given.map_or(default, |seed| seed.parse().expect("SCRIMP_TEST_SEED must be a number"));
-    println!("SCRIMP_TEST_SEED={seed}");
-    seed
+/// Returns a new cluster key from [`seeded_bytes`], as a line for a key file.
+pub fn keygen() -> String {
+    scrimp_config::key_line(&scrimp_model::key::ClusterKey(seeded_bytes()))
 }

@@ -114,7 +114,7 @@ impl Cluster {
         let words: Vec<&str> = flags.split_whitespace().collect();
         let values = |flag| words.chunks(2).filter(|pair| pair[0] == flag).map(|pair| pair[1]).collect::<Vec<_>>();
         let pass = Pass {
-            id: fastrand::u128(..).to_be_bytes(),
+            id: crate::seeded_bytes(),
             node: IssuedName { name: name.parse().unwrap(), key: self.cluster_key().id(), generation: 0 },
             origin: Origin::Invitation,
             rights: Rights::parse(&values("--domain"), &values("--offer"), &values("--use"))
@@ -227,7 +227,7 @@ fn finish(command: &mut Command) -> (ExitStatus, String) {
 /// Writes a new key to a file and returns its path.
 pub fn write_key(directory: &Path, name: &str) -> PathBuf {
     let path = directory.join(name);
-    fs::write(&path, scrimp_config::keygen()).unwrap();
+    fs::write(&path, crate::keygen()).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     path
 }

@@ -177,10 +177,12 @@ impl TestProxy {
         self.proxy.as_ref().unwrap().reload_certificates(config)
     }
 
-    /// Makes these the proxy's only backends, and returns the new pools.
+    /// Makes these the proxy's only backends, waits until new requests use them, and returns the new pools.
     pub fn publish(&self, nodes: &[Node]) -> Arc<Pools> {
         let next = Arc::new(self.pools.get().next(&roster(nodes), &self.pool_inputs, Instant::now()));
         self.pools.send_replace(Arc::clone(&next));
+        // A proxy that drains takes no new pools.
+        until("the pools are in use", || self.proxy.is_none() || self.counters.revision.get() >= next.revision);
         next
     }
 

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use scrimp_model::testing::{seeds, test_seed};
+
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -297,7 +299,7 @@ fn newcomer_with_a_lower_name_repeats_nothing() {
 
 #[test]
 fn last_message_is_true_after_partitions_and_kills() {
-    for seed in 0..40 {
+    for seed in seeds(40) {
         let mut world = World::new(seed, 3);
         world.run(SECOND * 3);
         for _ in 0..12 {
@@ -334,7 +336,7 @@ fn last_message_is_true_after_partitions_and_kills() {
 
 #[test]
 fn week_of_deploys_drains_and_notices_sends_nothing() {
-    let mut world = World::new(fastrand::u64(..), 3);
+    let mut world = World::new(test_seed(), 3);
     (world.step, world.after) = (SECOND * 5, MINUTE);
     let end = world.time + HOUR * 24 * 7;
     while world.time < end {

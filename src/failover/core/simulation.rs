@@ -9,6 +9,7 @@ mod world;
 
 use std::net::IpAddr;
 
+use scrimp_model::testing::{given_seed, quick_or_usual, short_or_full};
 use scrimp_provider::dns::RecordSet;
 use scrimp_provider::floating::{Holder, MachineId};
 
@@ -238,11 +239,13 @@ fn run_history(seed: u64, totals: &mut Totals) {
 /// Runs the histories of one kind of provider. Each third seed belongs to it.
 fn run_histories(first: u64) {
     let mut totals = Totals::default();
-    if let Ok(seed) = std::env::var("SCRIMP_TEST_SEED") {
-        seed.parse().into_iter().filter(|seed| seed % 3 == first).for_each(|seed| run_history(seed, &mut totals));
+    if let Some(seed) = given_seed() {
+        if seed % 3 == first {
+            run_history(seed, &mut totals);
+        }
         return;
     }
-    let count = if std::env::var_os("SCRIMP_TEST_FULL").is_some() { 10_000 } else { 300 };
+    let count = short_or_full(quick_or_usual(30, 300), 10_000);
     (first..count).step_by(3).for_each(|seed| run_history(seed, &mut totals));
     println!("{} histories: {totals:?}", count / 3);
     assert!(totals.changes as u64 > count / 3, "too little has happened");

@@ -5,6 +5,7 @@ use foca::{Codec as _, Header, State};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::Member;
 use scrimp_model::pass::PassDigest;
+use scrimp_model::testing;
 
 use super::nat_tests::converge;
 use super::scenario::offer;
@@ -316,7 +317,7 @@ fn holder_that_only_claims_the_new_key_is_expelled() {
 
 #[test]
 fn restarted_balancer_has_its_backends_back_at_once() {
-    for seed in 0..5 {
+    for seed in testing::seeds(5) {
         let mut sim = cluster(seed);
         sim.crash(1);
         sim.run(30 * SECOND);

@@ -1,6 +1,7 @@
 //! Simulations of members behind NAT, behind firewalls and in different IP families.
 
 use scrimp_model::member::{Member, MemberState};
+use scrimp_model::testing;
 
 use super::scenario::{self, Setup};
 use super::site::{Site, ipv6_of, router_of};
@@ -63,7 +64,7 @@ fn assert_calm(sim: &mut Simulation, time: Duration) {
 
 #[test]
 fn homes_with_one_address_are_never_suspected() {
-    for seed in 0..3 {
+    for seed in testing::seeds(3) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME, HOME, Site::Open]);
         assert_eq!(sim.host(2).unwrap().addr, sim.host(3).unwrap().addr);
         assert_calm(&mut sim, 10 * MINUTE);
@@ -85,7 +86,7 @@ fn backends_without_open_ports_are_never_suspected() {
 
 #[test]
 fn ipv4_and_ipv6_machines_meet_through_balancers_with_both() {
-    for seed in 0..5 {
+    for seed in testing::seeds(5) {
         let mut sim = cluster(seed, 2, &[Site::DualStack, Site::DualStack, Site::Ipv6, Site::Open, HOME, Site::Ipv6]);
         sim.run(10 * SECOND);
         assert_calm(&mut sim, MINUTE);
@@ -103,7 +104,7 @@ fn backends_reach_a_balancer_at_its_forwarded_port() {
 
 #[test]
 fn new_nat_address_keeps_identity_and_rotation() {
-    for seed in 0..10 {
+    for seed in testing::seeds(10) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME]);
         sim.run(70 * MS * seed as u32);
         sim.sites.of.insert(2, Site::Home(50_000));
@@ -138,7 +139,7 @@ fn homes_find_their_restarted_balancer() {
 
 #[test]
 fn backends_follow_a_balancer_to_its_new_address() {
-    for seed in 0..6 {
+    for seed in testing::seeds(6) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, Site::Open, Site::Firewalled, HOME]);
         let moved = seed as u32 % 2;
         let address = router_of(moved, 7377);
@@ -153,7 +154,7 @@ fn backends_follow_a_balancer_to_its_new_address() {
 
 #[test]
 fn homes_outlive_one_of_two_balancers() {
-    for seed in 0..10 {
+    for seed in testing::seeds(10) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME, HOME, HOME, Site::Open]);
         sim.crash(seed as u32 % 2);
         sim.run(30 * SECOND);
@@ -197,7 +198,7 @@ fn private_network_needs_no_forwarding() {
 
 fn assert_met(case: &str, seeds: u64) {
     let case = scenario::cases().into_iter().find(|known| known.name == case).unwrap();
-    for seed in 0..seeds {
+    for seed in testing::seeds(seeds) {
         for mut measure in case.run(&Setup::new(seed, Mode::Scrimp, true)) {
             measure.values.sort_by(f64::total_cmp);
             println!("{}, seed {seed}: {}: {:?}", case.name, measure.name, measure.values);
@@ -232,7 +233,7 @@ fn no_member_changes_its_state_with_nat() {
 /// The backend misses all updates about itself, and the balancer that suspects it is cut off before it can mark it as down.
 #[test]
 fn suspicion_that_its_member_has_missed_ends() {
-    for seed in 0..20 {
+    for seed in testing::seeds(20) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, Site::Open, Site::Firewalled, HOME]);
         for (parts, millis) in
             [([0, 0, 0, 1, 0], 800), ([2, 0, 0, 1, 0], 2200), ([2, 0, 0, 0, 0], 4000), ([0; 5], 15_000)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use rand::RngExt as _;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Roster;
+use scrimp_model::testing;
 
 use super::scenario::{self, Measure, Setup, offer};
 use super::*;
@@ -92,7 +93,7 @@ fn cluster(seed: u64, hosts: u32) -> Simulation {
 
 #[test]
 fn five_nodes_form_cluster_within_a_second() {
-    for seed in 0..20 {
+    for seed in testing::seeds(20) {
         let mut sim = Simulation::ours(seed);
         for host in 1..=5 {
             sim.add(host, &[1]);
@@ -158,7 +159,7 @@ fn offer_is_delivered_when_all_members_acknowledge_or_time_out() {
 
 #[test]
 fn missed_change_is_noticed_later() {
-    for seed in 0..10 {
+    for seed in testing::seeds(10) {
         let mut sim = cluster(seed, 3);
         // 2 s in one direction are enough to lose all attempts to send the record, but not to mark the node as down.
         sim.network.cut.insert((2, 1));
@@ -172,7 +173,7 @@ fn missed_change_is_noticed_later() {
 
 #[test]
 fn only_the_dead_node_is_marked_down() {
-    for seed in 0..20 {
+    for seed in testing::seeds(20) {
         let mut sim = cluster(seed, 6);
         sim.crash(4);
         let took = sim.until(8 * SECOND, "the dead node is down", |sim| sim.all_see(&[1, 2, 3, 5, 6]));
@@ -183,7 +184,7 @@ fn only_the_dead_node_is_marked_down() {
 
 #[test]
 fn leaving_node_is_seen_as_left_at_once_and_for_good() {
-    for seed in 0..20 {
+    for seed in testing::seeds(20) {
         let mut sim = cluster(seed, 5);
         sim.input(3, Input::Leave);
         let took = sim.until(300 * MS, "the node has left", |sim| sim.state(1, 3) == Some(MemberState::Left));
@@ -198,7 +199,7 @@ fn leaving_node_is_seen_as_left_at_once_and_for_good() {
 
 #[test]
 fn restarted_node_replaces_its_old_run() {
-    for seed in 0..20 {
+    for seed in testing::seeds(20) {
         let mut sim = cluster(seed, 4);
         sim.crash(2);
         sim.run(300 * MS);
@@ -216,7 +217,7 @@ fn restarted_node_replaces_its_old_run() {
 
 #[test]
 fn packet_loss_marks_no_member_down() {
-    for seed in 0..2 {
+    for seed in testing::seeds(2) {
         let mut sim = cluster(seed, 10);
         sim.reset_counters();
         sim.network.loss = 0.3;
@@ -283,7 +284,7 @@ fn broken(setup: &Setup, case: impl Fn(&Setup) -> Vec<Measure>) -> Vec<String> {
 
 /// Runs the short version of a case with several seeds. All measures must meet their goals.
 fn is_met(seeds: u64, case: impl Fn(&Setup) -> Vec<Measure>) {
-    for seed in 0..seeds {
+    for seed in testing::seeds(seeds) {
         let broken = broken(&Setup::new(seed, Mode::Scrimp, true), &case);
         assert!(broken.is_empty(), "seed {seed}: {broken:?}");
     }

@@ -95,8 +95,7 @@ mod tests {
 
     #[test]
     fn busy_half_of_a_thousand_is_avoided() {
-        let seed = fastrand::u64(..);
-        println!("seed {seed}");
+        let seed = crate::testing::test_seed();
         fastrand::seed(seed);
         let client = IpAddr::from([1, 1, 1, 1]);
         let backends = many(1000, |_| 100);

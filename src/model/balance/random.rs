@@ -81,8 +81,7 @@ mod tests {
 
     #[test]
     fn draws_follow_weights_of_ten_thousand() {
-        let seed = fastrand::u64(..);
-        println!("seed {seed}");
+        let seed = crate::testing::test_seed();
         fastrand::seed(seed);
         let weights: Vec<u16> = (0..10_000).map(|at| if at % 100 == 7 { 900 } else { 100 }).collect();
         let random = Random::new(&weights);

@@ -242,8 +242,7 @@ mod tests {
 
     #[test]
     fn busy_host_loses_flows_to_hosts_with_fewer() {
-        let seed = fastrand::u64(..);
-        println!("seed {seed}");
+        let seed = scrimp_model::testing::test_seed();
         fastrand::seed(seed);
         let (mut flows, start) = (Flows::default(), Instant::now());
         let group = flows.open_group();
@@ -278,8 +277,7 @@ mod tests {
     /// Compares the table with a plain list over many random steps.
     #[test]
     fn flows_behave_like_a_plain_list() {
-        let seed = rand::random();
-        println!("seed {seed}");
+        let seed = scrimp_model::testing::test_seed();
         let mut random = fastrand::Rng::with_seed(seed);
         let (mut flows, start) = (Flows::default(), Instant::now());
         let groups = [flows.open_group(), flows.open_group()];

@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::SocketAddr;
 
-use scrimp_config::keygen;
+use support::keygen;
 use support::node::{Cluster, Node, http_get, run};
 use support::{Origin, PATIENCE, eventually_within};
 

@@ -270,7 +270,7 @@ fn rotate_under_load(via: Via) {
     balancers.iter().for_each(|lb| lb.wait_ready_via("web", 2, via));
     let traffic = Traffic::start(&[listen, SocketAddr::from((second.ip, listen.port()))], Load::light());
     traffic.wait_for(50);
-    let new = scrimp_config::keygen();
+    let new = support::keygen();
     set_keys(&cluster, &balancers, &format!("{new}\n{old}"));
     for (backend, key) in backends.iter().zip(&keys) {
         renew(backend, key, &invite(&balancers[0], &format!("--renew {}", backend.name)));
@@ -307,7 +307,7 @@ fn backend_is_renewed_after_the_old_key_was_deleted() {
     wait_answer(lb, listen, "shop");
     let (is_done, text) = command(lb, &format!("join {} --renew --key {}", invite(lb, ""), cluster.key.display()));
     assert!(!is_done && text.contains("this may be a balancer"), "{text}");
-    set_keys(&cluster, &balancers, &scrimp_config::keygen());
+    set_keys(&cluster, &balancers, &support::keygen());
     lb.wait_alive(&["lb"]);
     renew(&backend, &cluster.path("web.key").display().to_string(), &invite(lb, "--renew web"));
     lb.wait_alive(&["lb", "web"]);

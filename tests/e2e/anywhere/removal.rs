@@ -160,7 +160,7 @@ fn removal_cuts_direct_connections() {
 
 #[test]
 fn deleting_its_cluster_key_cuts_direct_connections() {
-    check_cut_by("", |_, _| {}, |cluster, lb| set_keys(cluster, lb, &scrimp_config::keygen()));
+    check_cut_by("", |_, _| {}, |cluster, lb| set_keys(cluster, lb, &support::keygen()));
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn deleting_its_key_ends_the_problem_of_a_silent_balancer() {
     lb.wait_alive(&["lb-1", "lb-2"]);
     stolen.kill();
     lb.wait_problem(&["balancer lb-2 at", "start it again"]);
-    let (old, new) = (fs::read_to_string(&cluster.key).unwrap(), scrimp_config::keygen());
+    let (old, new) = (fs::read_to_string(&cluster.key).unwrap(), support::keygen());
     set_keys(&cluster, &lb, &format!("{}\n{old}", new.trim()));
     lb.wait_json("/v1/status", "lb-2 is down", |status| status["members"]["down"] == 1);
     assert!(lb.problems().contains("start it again"), "its key still works: {}", lb.problems());
@@ -414,7 +414,7 @@ impl Shop {
 #[ignore = "needs pebble"]
 fn new_key_waits_for_all_balancers_and_then_revokes_the_old_certificate() {
     let shop = Shop::start();
-    let (old_key, new_key) = (fs::read_to_string(&shop.cluster.key).unwrap(), scrimp_config::keygen());
+    let (old_key, new_key) = (fs::read_to_string(&shop.cluster.key).unwrap(), support::keygen());
     fs::write(&shop.cluster.key, format!("{}\n{new_key}", old_key.trim())).unwrap();
     let (first, second) = (shop.balancer(1, &[]), shop.balancer(2, &[]));
     let _backend = shop.cluster.invited_backend("one", &["shop.test"], &[&shop.app()]);
@@ -440,7 +440,7 @@ fn new_key_waits_for_all_balancers_and_then_revokes_the_old_certificate() {
 #[ignore = "needs pebble"]
 fn balancer_that_gets_the_new_key_late_fetches_the_new_certificate() {
     let mut shop = Shop::start();
-    let (old_key, new_key) = (fs::read_to_string(&shop.cluster.key).unwrap(), scrimp_config::keygen());
+    let (old_key, new_key) = (fs::read_to_string(&shop.cluster.key).unwrap(), support::keygen());
     let late_file = write_key(shop.cluster.directory.path(), "late.key");
     fs::write(&late_file, &old_key).unwrap();
     let first = shop.balancer(1, &["--app", &shop.app()]);
@@ -466,7 +466,7 @@ fn deleted_key_loses_its_account_and_its_certificate() {
     let shop = Shop::start();
     let lb = shop.balancer(1, &["--app", &shop.app()]);
     let old = shop.wait_served(1, &lb);
-    set_keys(&shop.cluster, &lb, &scrimp_config::keygen());
+    set_keys(&shop.cluster, &lb, &support::keygen());
     shop.wait_revoked(&old);
     assert!(!shop.is_revoked(&shop.served(1).unwrap()));
     assert!(lb.log().contains("the account at the CA has the new key"), "{}", lb.log());

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use scrimp_config::keygen;
 use support::flood::{Flood, Kind, Relay};
+use support::keygen;
 use support::node::{Cluster, Node, http_get, run, scrimp};
 use support::{Origin, PATIENCE, Running, eventually, eventually_within, promise, short_or_full};
 
@@ -85,7 +85,7 @@ impl Clients {
 #[test]
 #[ignore = "slow: waits until a node is lost and has returned"]
 fn key_change_node_by_node_fails_no_request() {
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     let mut random = fastrand::Rng::with_seed(seed);
     // The ids of these keys differ in their first byte. With the same byte, the old key would count as `unauthenticated`.
     let (cluster, old, new) = (Cluster::new(), "1234".repeat(16), "5678".repeat(16));
@@ -271,7 +271,7 @@ fn flood_of_invalid_datagrams_changes_nothing() {
     let (ours, [stranger, elsewhere]) = (relay.recorded(50), sinks.each_ref().map(|sink| sink.recorded(4)));
     strangers.iter_mut().for_each(Node::kill);
     let (members, lines, own) = (crate::steady_members(&lb), lb.log().lines().count(), dropped(&web, "replayed"));
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     let counted = || all_dropped(&lb);
     let random = fastrand::Rng::with_seed(seed);
     let mut flood = Flood { to: gossip, ours: &ours, foreign: &stranger, batch: 200, dropped: &counted, random };

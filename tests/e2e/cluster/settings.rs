@@ -39,7 +39,7 @@ fn output(node: &Node, arguments: &[&str]) -> String {
 
 #[test]
 fn render_prints_the_written_file_for_random_settings() {
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     let mut random = Rng::with_seed(seed);
     let cluster = Cluster::new();
     // The three balancers share 30 connections, so each may open 10.
@@ -96,7 +96,7 @@ fn render_prints_the_written_file_for_random_settings() {
 #[test]
 fn unknown_required_setting_refuses_only_its_application() {
     let cluster = Cluster::new();
-    let key = ClusterKey(std::array::from_fn(|_| fastrand::u8(..)));
+    let key = ClusterKey(support::seeded_bytes());
     fs::write(&cluster.key, scrimp_config::key_line(&key)).unwrap();
     let (origin, listen) = (Origin::http_line("web"), cluster.listen());
     let lb = cluster.balancer("lb", "hold = \"0s\"");

@@ -192,7 +192,7 @@ fn panic_in_a_request_or_probe_ends_only_that() {
 
 #[test]
 fn key_in_place_of_its_path_is_not_shown() {
-    let key = scrimp_config::keygen();
+    let key = support::keygen();
     for (words, status) in [("lb", 78), ("backend --app web:1", 78), ("check --role lb", 78), ("seeds", 78)] {
         let output = scrimp().args(words.split(' ')).env("SCRIMP_KEY", &key).output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();

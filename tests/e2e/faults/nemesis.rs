@@ -263,7 +263,7 @@ fn rotate_key(world: &World, inviter: &Machine) -> Result<(), String> {
             if machine.host.is_balancer() { insist(world, || world.command(machine, "reload")) } else { Ok(()) }
         })
     };
-    let new = scrimp_config::keygen();
+    let new = support::keygen();
     set_keys(&format!("{}\n{}", new.trim(), fs::read_to_string(&inviter.files.key).unwrap()))?;
     for backend in Host::BACKENDS.map(|host| world.machine(host)) {
         insist(world, || {

@@ -762,7 +762,7 @@ fn new_cluster_key_moves_the_account_and_replaces_the_certificates() {
     wait_held(&lb, 1);
     let shown = || leaf(&connect((cluster.ip, 443).into(), &any_client(), Some("shop.test")).unwrap());
     let (first, old) = (shown(), std::fs::read_to_string(&cluster.key).unwrap());
-    std::fs::write(&cluster.key, format!("{}\n{old}", scrimp_config::keygen())).unwrap();
+    std::fs::write(&cluster.key, format!("{}\n{old}", support::keygen())).unwrap();
     let (status, _) = run(&["reload", "--admin", &format!("unix:{}", lb.socket.display())]);
     assert!(status.success());
     eventually("a certificate with the new key", || shown() != first);

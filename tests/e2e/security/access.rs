@@ -335,7 +335,7 @@ fn upload_cannot_reach_a_protected_application_that_appears_meanwhile() {
 
 #[test]
 fn application_with_an_unknown_protection_keeps_its_path() {
-    let (cluster, key) = (Cluster::new(), ClusterKey(std::array::from_fn(|_| fastrand::u8(..))));
+    let (cluster, key) = (Cluster::new(), ClusterKey(support::seeded_bytes()));
     fs::write(&cluster.key, scrimp_config::key_line(&key)).unwrap();
     let (origin, listen) = (Origin::named("web"), cluster.listen());
     let lb = cluster.balancer("lb", "hold = \"0s\"");

@@ -57,7 +57,7 @@ fn adding_or_removing_a_key_revokes_invitations() {
     let cluster = Cluster::new();
     let lb = cluster.balancer("lb", "");
     lb.wait_ready();
-    let (old, new) = (fs::read_to_string(&cluster.key).unwrap(), scrimp_config::keygen());
+    let (old, new) = (fs::read_to_string(&cluster.key).unwrap(), support::keygen());
     let (old, new) = (old.trim(), new.trim());
     for (step, keys, survives) in [
         ("reload", old.to_owned(), true),

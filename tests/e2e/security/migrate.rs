@@ -401,8 +401,8 @@ fn port_that_scrimplb_refuses_is_left_out() {
 
 /// Compares the translations of random configurations with the old server: see `tests/tools/compare_migration.py`.
 fn compare_random(kind: &str, server: &std::path::Path) {
-    // Only the long tier looks for new failures.
-    let seed = support::test_seed(support::short_or_full(5880, fastrand::u32(..).into())).to_string();
+    // The short run has a seed that once found a defect.
+    let seed = support::short_or_full(5880, support::test_seed()).to_string();
     let mut command = require::command("python3");
     command.arg(support::repository("tests/tools/compare_migration.py")).arg(kind).arg(server).arg(support::program());
     let output = command.arg(&seed).arg(support::short_or_full(30, 1000).to_string()).output().unwrap();

@@ -218,7 +218,7 @@ fn no_spelling_passes_a_protection_of_express_or_django() {
     let mut django = require::command("python3");
     django.args(["-m", "gunicorn", "--bind", &format!("127.0.0.1:{}", ports[1]), "guarded_django"]);
     django.env("PYTHONPATH", require::tool("django")).env("PYTHONDONTWRITEBYTECODE", "1");
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     for (mut command, port) in [express, django].into_iter().zip(ports) {
         let _server = Running(command.current_dir(repository("tests/tools")).stderr(Stdio::null()).spawn().unwrap());
         let (site, mut random, mut passed) = (Site::start(port, rules), fastrand::Rng::with_seed(seed), 0);

@@ -1264,7 +1264,7 @@ fn unusual_requests_do_no_harm() {
 /// `SCRIMP_TEST_SEED` repeats a run.
 #[test]
 fn randomly_damaged_requests_do_no_harm() {
-    let seed = support::test_seed(fastrand::u64(..));
+    let seed = support::test_seed();
     let mut random = fastrand::Rng::with_seed(seed);
     let smuggled = "GET /smuggled HTTP/1.1\r\nHost: a.example\r\n\r\n";
     let valid = [

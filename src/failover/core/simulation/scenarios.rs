@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use scrimp_model::testing;
 use scrimp_provider::ErrorKind;
 use scrimp_provider::dns::RecordSet;
 
@@ -19,7 +20,7 @@ const FLOATING: [Kind; 3] = [Kind::Hetzner, Kind::Aws, Kind::Exec];
 /// Runs a scenario with each kind and number of machines, and with different delays. No balancer runs yet.
 fn each_new(kinds: &[Kind], counts: &[usize], scenario: impl Fn(&mut World)) {
     for (kind, count) in kinds.iter().flat_map(|kind| counts.iter().map(move |count| (*kind, *count))) {
-        for seed in 0..4 {
+        for seed in testing::seeds(4) {
             println!("{kind:?} with {count} machines");
             let _seed = Seed(seed);
             scenario(&mut World::new(seed, kind, count));
@@ -188,7 +189,7 @@ fn last_balancer_keeps_its_assignment() {
 fn set_that_two_have_emptied_is_refilled() {
     for kind in DNS {
         let mut emptied = 0;
-        for seed in 0..30 {
+        for seed in testing::seeds(30) {
             let (_seed, mut world) = (Seed(seed), World::new(seed, kind, 2));
             world.start_all();
             // Each withdraws in favour of the other, and does not hear that the other does the same.

@@ -160,7 +160,7 @@ impl World {
             calls: Vec::new(),
             queue: BTreeMap::new(),
             counter: 0,
-            is_traced: std::env::var_os("SCRIMP_TEST_SEED").is_some(),
+            is_traced: scrimp_model::testing::given_seed().is_some(),
         };
         for _ in 0..count {
             let machine = world.new_machine(false);

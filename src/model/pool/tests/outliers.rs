@@ -179,7 +179,9 @@ impl Site {
 
 /// Returns a site for each number of backends and each seed.
 fn sites(policy: PolicyName, rate: u32, seeds: u64) -> impl Iterator<Item = Site> {
-    [2, 3, 10].into_iter().flat_map(move |count| (0..seeds).map(move |seed| Site::new(count, policy, rate, seed)))
+    [2, 3, 10]
+        .into_iter()
+        .flat_map(move |count| crate::testing::seeds(seeds).map(move |seed| Site::new(count, policy, rate, seed)))
 }
 
 #[test]

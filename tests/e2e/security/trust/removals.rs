@@ -109,7 +109,7 @@ fn removals_of_a_stolen_balancer_end_with_its_key() {
     thief.kill();
     let problems = lb.problems();
 
-    fs::write(&cluster.key, scrimp_config::keygen()).unwrap();
+    fs::write(&cluster.key, support::keygen()).unwrap();
     lb.expect("reload", 0, &[]);
     let remove = || Some(lb.command("remove web-2 --force")).filter(|(status, _)| *status == 0);
     eventually_within(PATIENCE, "a removal works", || lb.command("remove web-2 --force").1, remove);

@@ -76,7 +76,7 @@ fn join(line: &str) -> bool {
 fn leaked_line_of_a_renewal_gives_no_key() {
     let site = start(&["shop.example"]);
     let old = credentials(&site);
-    let keys = format!("{}\n{}", scrimp_config::keygen(), fs::read_to_string(&site.cluster.key).unwrap());
+    let keys = format!("{}\n{}", support::keygen(), fs::read_to_string(&site.cluster.key).unwrap());
     let neighbour = site.cluster.invited("db", &[]);
     fs::write(&site.cluster.key, keys).unwrap();
     site.lb.expect("reload", 0, &[]);
