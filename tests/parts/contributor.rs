@@ -1,5 +1,6 @@
-//! The messages that a contributor gets on a machine that lacks something.
+//! A contributor's first build, and the messages on a machine that lacks something.
 
+use std::collections::BTreeSet;
 use std::process::Command;
 
 use support::repository;
@@ -40,4 +41,26 @@ fn build_for_another_system_stops_with_one_sentence() {
     };
     assert_eq!(errors("linux"), [""; 0]);
     assert_eq!(errors("macos"), ["scrimp runs only on Linux: build it in a Linux container or virtual machine."]);
+}
+
+/// Returns each crate of a build with its features.
+fn crates(options: &[&str]) -> BTreeSet<String> {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--frozen", "--prefix=none", "--format={p} [{f}]"]).args(options).current_dir(repository(""));
+    let output = cargo.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8(output.stdout).unwrap();
+    text.lines().filter(|line| !line.starts_with("scrimp v")).map(|line| line.replace(" (*)", "")).collect()
+}
+
+#[test]
+#[ignore = "needs the crates of `cargo fetch`"]
+fn tests_use_the_build_of_the_demo_and_packages_have_no_test_code() {
+    let readme = std::fs::read_to_string(repository("README.md")).unwrap();
+    let options = readme.lines().find_map(|line| line.strip_prefix("cargo run ")?.strip_suffix(" -- demo")).unwrap();
+    let demo = crates(&options.split(' ').chain(["--edges=no-dev"]).collect::<Vec<_>>());
+    let rebuilt = &demo - &crates(&[]);
+    assert!(rebuilt.is_empty(), "the tests give these crates more features; add them to `testing`: {rebuilt:#?}");
+    let has_test_code = |line: &&String| line.contains("testing]") || line.contains("test-util");
+    assert_eq!(crates(&["--edges=no-dev"]).iter().find(has_test_code), None);
 }

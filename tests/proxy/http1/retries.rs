@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use scrimp_report::failed_requests::{FailedRequests, RequestOutcome};
 use support::http_proxy::{GET, HttpProxy, POST, without_timeouts};
 use support::recorder::Recorder;
 use support::{BlackHole, Origin, TestProxy, Wire, closed_address, ok, until};
@@ -167,4 +168,33 @@ fn failing_application_gets_at_most_a_fifth_twice() {
     });
     let sends = sends.load(Ordering::SeqCst);
     assert!((REQUESTS..=REQUESTS * 12 / 10 + 20).contains(&sends), "{sends} sends of {REQUESTS} requests");
+}
+
+#[test]
+fn request_counts_as_saved_only_with_a_good_and_whole_response() {
+    // The response to the retry, and the entries of the failed and of the saved requests.
+    let cases = [
+        ("200 OK\r\ncontent-length: 0", vec![], vec![(502, RequestOutcome::SavedByRetry)]),
+        ("500 Error\r\ncontent-length: 0", vec![(500, RequestOutcome::Failed)], vec![]),
+        ("200 OK\r\ncontent-length: 9", vec![(200, RequestOutcome::Incomplete)], vec![]),
+        ("no status", vec![(502, RequestOutcome::Failed)], vec![]),
+    ];
+    for (head, failed, saved) in cases {
+        let requests = Arc::new(AtomicUsize::new(0));
+        let origins = [Arc::clone(&requests), requests].map(|requests| {
+            Origin::start(move |stream| {
+                let mut wire = Wire::new(stream);
+                if wire.request().is_some() && requests.fetch_add(1, Ordering::SeqCst) > 0 {
+                    wire.send(format!("HTTP/1.1 {head}\r\n\r\n"));
+                }
+            })
+        });
+        let proxy = HttpProxy::on(TestProxy::new(), &[origins[0].address, origins[1].address]);
+        let mut wire = proxy.wire();
+        wire.send("GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n");
+        let _ = support::read_all(&wire.stream);
+        let entries = |all: &FailedRequests| Vec::from_iter(all.list().iter().map(|one| (one.status, one.outcome)));
+        assert_eq!(entries(&proxy.counters.failed_requests), failed, "{head}");
+        assert_eq!(entries(&proxy.counters.saved_requests), saved, "{head}");
+    }
 }
