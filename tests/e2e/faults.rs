@@ -151,7 +151,7 @@ fn campaign() {
 }
 
 #[test]
-#[ignore = "needs root, nginx, pebble, Knot and SeaweedFS"]
+#[ignore = "interop: needs root, nginx, pebble, Knot and SeaweedFS"]
 fn three_short_histories_keep_the_invariants() {
     let histories = [6, 11, 19].map(History::random);
     let kinds = histories.each_ref().map(|history| (history.has_nginx, history.is_planned()));

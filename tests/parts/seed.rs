@@ -47,7 +47,7 @@ async fn folder_store_meets_the_contract() {
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 async fn s3_store_meets_the_contract() {
     let server = S3::start();
     let url = server.url("a/prefix");
@@ -146,7 +146,7 @@ async fn check_concurrent_writers(url: &str) {
 // ---- stores that refuse access, fail or send wrong responses
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 async fn s3_errors_name_cause_and_remedy() {
     let server = S3::start();
     open(&server.url("p")).publish(&object("lb-1", 1)).await.unwrap();
@@ -174,7 +174,7 @@ async fn s3_errors_name_cause_and_remedy() {
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 async fn corrected_credentials_work_without_restart() {
     let server = S3::start();
     let directory = tempfile::tempdir().unwrap();
@@ -192,7 +192,7 @@ async fn corrected_credentials_work_without_restart() {
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 async fn instance_role_gives_access_to_the_bucket() {
     let server = S3::start();
     open(&server.url("p")).publish(&object("lb-1", 1)).await.unwrap();
@@ -247,7 +247,7 @@ async fn list_with_credentials_from_environment() {
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 async fn store_is_usable_after_s3_server_restart() {
     let mut server = S3::start();
     let store = open(&server.url("p"));
@@ -410,7 +410,7 @@ async fn read_all_keeps_the_order_of_stores() {
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 async fn objects_rewritten_since_listing_are_not_pruned() {
     let (directory, server, stub) = (tempfile::tempdir().unwrap(), S3::start(), Stub::start().await);
     let (file, credentials) = (format!("file://{}", directory.path().display()), credentials_file());
@@ -605,7 +605,7 @@ async fn hanging_store_delays_neither_others_nor_shutdown() {
 }
 
 #[tokio::test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 async fn seeker_recovers_after_s3_server_restart() {
     let mut server = S3::start();
     let pace = Pace { alone_max: Duration::from_millis(500), refresh: Duration::from_secs(1), ..Pace::default() };

@@ -40,7 +40,7 @@ fn serve(certificate: Option<&TestCertificate>) -> Server {
 }
 
 #[test]
-#[ignore = "needs python3 and grpcio"]
+#[ignore = "interop: needs python3 and grpcio"]
 fn every_kind_of_grpc_call_works() {
     let authority = Authority::new();
     let servers = [(Protocol::H2c, serve(None)), (Protocol::H2, serve(Some(&authority.site("a", &["127.0.0.1"]))))];
@@ -60,7 +60,7 @@ fn every_kind_of_grpc_call_works() {
 }
 
 #[test]
-#[ignore = "needs python3 and grpcio"]
+#[ignore = "interop: needs python3 and grpcio"]
 fn h2_backend_needs_a_good_certificate_and_alpn() {
     let authority = Authority::new();
     let [right, wrong] = ["127.0.0.1", "other.example"].map(|name| authority.site(name, &[name]));
@@ -79,7 +79,7 @@ fn h2_backend_needs_a_good_certificate_and_alpn() {
 }
 
 #[test]
-#[ignore = "needs nginx, haproxy, python3 and grpcio"]
+#[ignore = "interop: needs nginx, haproxy, python3 and grpcio"]
 fn nginx_and_haproxy_reach_h2_backends() {
     const CALL: &str = "POST /test.Test/Echo HTTP/1.1\r\nHost: HOST\r\nContent-Type: application/grpc\r\nTE: trailers\r\n\
                         Content-Length: 10\r\n\r\n\0\0\0\0\x05hello";

@@ -24,7 +24,7 @@ fn python(package: &str, arguments: &[&str]) -> Command {
 }
 
 #[test]
-#[ignore = "needs python3 and websockets"]
+#[ignore = "interop: needs python3 and websockets"]
 fn websocket_client_and_server_work_through_the_proxy() {
     let script = repository("tests/tools/websocket.py");
     let script = script.to_str().unwrap();
@@ -137,26 +137,26 @@ fn attack(mode: &[&str], path: &str) {
 }
 
 #[test]
-#[ignore = "needs slowhttptest"]
+#[ignore = "interop: needs slowhttptest"]
 fn slowloris_attack_does_not_block_other_clients() {
     attack(&["-H", "-i", "1"], "/");
 }
 
 #[test]
-#[ignore = "needs slowhttptest"]
+#[ignore = "interop: needs slowhttptest"]
 fn slowbody_attack_does_not_block_other_clients() {
     // Each attacker announces a Content-Length and sends a few bytes of the body every second.
     attack(&["-B", "-i", "1", "-x", "10"], "/");
 }
 
 #[test]
-#[ignore = "needs slowhttptest"]
+#[ignore = "interop: needs slowhttptest"]
 fn slowread_attack_does_not_block_other_clients() {
     attack(&["-X", "-w", "512", "-y", "1024", "-n", "5", "-z", "32"], "/large");
 }
 
 #[test]
-#[ignore = "needs python3 and httplint"]
+#[ignore = "interop: needs python3 and httplint"]
 fn generated_error_responses_pass_httplint() {
     let silent = Recorder::new(|_| vec![Step::UntilEnd]);
     let proxy = HttpProxy::with(&[silent.address], |config| {

@@ -47,10 +47,11 @@ const PACKAGES: &[(&str, &str)] = &[
 #[track_caller]
 pub fn program(name: &str) -> PathBuf {
     assert_is_ignored(name);
+    let package = PACKAGES.iter().find(|(program, _)| *program == name).map_or(name, |(_, package)| package);
+    assert_is_in_tier(package);
     let directories = env::var_os("PATH").unwrap_or_default();
     let found = env::split_paths(&directories).map(|directory| directory.join(name)).find(|path| path.is_file());
     let Some(path) = found else {
-        let package = PACKAGES.iter().find(|(program, _)| *program == name).map_or(name, |(_, package)| package);
         panic!("{name} is not on the PATH. Install it with `tests/install` or `apt-get install {package}`.");
     };
     path
@@ -68,6 +69,7 @@ pub fn command(name: &str) -> Command {
 pub fn file(path: impl AsRef<Path>, package: &str) -> PathBuf {
     let path = path.as_ref();
     assert_is_ignored(package);
+    assert_is_in_tier(package);
     assert!(
         path.exists(),
         "{} is missing. Install it with `tests/install` or `apt-get install {package}`.",
@@ -80,6 +82,7 @@ pub fn file(path: impl AsRef<Path>, package: &str) -> PathBuf {
 #[track_caller]
 pub fn tool(path: &str) -> PathBuf {
     assert_is_ignored(path);
+    assert_is_in_tier(path.split('/').next().unwrap());
     let path = repository("target/tools").join(path);
     assert!(path.exists(), "{} is missing. Install it with `tests/install`.", path.display());
     path
@@ -97,7 +100,7 @@ pub(crate) fn is_in_sandbox() -> bool {
     env::var_os("SCRIMP_TEST_SANDBOX").is_some()
 }
 
-/// Requires the sandbox and real root, which can become other users. The reason in `#[ignore]` must start with
+/// Requires the sandbox and real root, which can become other users. The reason in `#[ignore]` must have
 /// "needs root", so that `tests/run` reports the test as skipped for other users.
 #[track_caller]
 pub fn root() {
@@ -123,5 +126,19 @@ fn assert_is_ignored(needed: &str) {
     assert!(
         !is_plain_test,
         "plain `cargo test` must not need {needed}. Add #[ignore = \"needs {needed}\"] to this test."
+    );
+}
+
+/// Fails if a test of the tier `cluster` uses a package that only the tier `interop` installs. `tests/run` names the tests
+/// that may use one.
+#[track_caller]
+fn assert_is_in_tier(package: &str) {
+    let Ok(allowed) = env::var("SCRIMP_TEST_INTEROP") else { return };
+    let Ok(test) = env::var("NEXTEST_TEST_NAME") else { return };
+    let (_, rest) = include_str!("../install").split_once("want_interop() {").unwrap();
+    let is_interop = rest.split_whitespace().take_while(|word| *word != "}").any(|word| word == package);
+    assert!(
+        !is_interop || allowed.lines().any(|name| name == test),
+        "`tests/run cluster` does not install {package}. Start the reason in this test's #[ignore] with \"interop: \"."
     );
 }

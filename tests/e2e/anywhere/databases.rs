@@ -107,7 +107,7 @@ impl Machines {
 }
 
 #[test]
-#[ignore = "needs root, Postgres, Redis and MariaDB"]
+#[ignore = "interop: needs root, Postgres, Redis and MariaDB"]
 fn no_query_is_in_clear_text_and_no_port_is_open() {
     let all = Machines::start(&[POSTGRES, REDIS, MARIADB], "", "");
     let mut captures = ["lb-1", "lb-2", "db", "web"].map(|host| all.0.capture(host));
@@ -148,7 +148,7 @@ fn no_query_is_in_clear_text_and_no_port_is_open() {
 }
 
 #[test]
-#[ignore = "needs root and Postgres"]
+#[ignore = "interop: needs root and Postgres"]
 fn pgbench_is_served_after_the_balancer_in_use_loses_power() {
     let all = Machines::start(&[POSTGRES], "", "");
     all.run(
@@ -195,7 +195,7 @@ fn session_of_a_dead_machine_ends_although_its_answer_is_on_the_way() {
 
 /// The handshakes need over 10 s on this line. All at once, they would time out.
 #[test]
-#[ignore = "needs root and Redis"]
+#[ignore = "interop: needs root and Redis"]
 fn burst_of_connections_passes_a_slow_line() {
     let all = Machines::start(&[REDIS], "", "");
     all.run("router-2", "tc qdisc add dev eth0 root tbf rate 256kbit burst 4k latency 1500ms");
@@ -211,7 +211,7 @@ fn burst_of_connections_passes_a_slow_line() {
 }
 
 #[test]
-#[ignore = "needs root and Postgres"]
+#[ignore = "interop: needs root and Postgres"]
 fn dump_arrives_unchanged() {
     let (all, megabytes) = (Machines::start(&[POSTGRES], "", ""), short_or_full(10, 1000));
     let rows = format!("SELECT n, repeat(md5(n::text), 32768) FROM generate_series(1, {megabytes}) n");
@@ -223,7 +223,7 @@ fn dump_arrives_unchanged() {
 }
 
 #[test]
-#[ignore = "needs root and Postgres"]
+#[ignore = "interop: needs root and Postgres"]
 fn listen_session_outlasts_tcp_idle_and_the_nat() {
     let all = Machines::start(&[POSTGRES], "timeouts.tcp-idle = '2s'", "");
     let script = "import psycopg2, select
@@ -240,7 +240,7 @@ select.select([db], [], [], 60); db.poll(); print(db.notifies[0].payload)";
 }
 
 #[test]
-#[ignore = "needs root, Postgres and gunicorn"]
+#[ignore = "interop: needs root, Postgres and gunicorn"]
 fn request_in_flight_reaches_the_database_after_term() {
     require::program("gunicorn");
     let directory = tempfile::tempdir().unwrap();

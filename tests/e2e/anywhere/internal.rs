@@ -287,7 +287,7 @@ fn under_load<T>(ask: impl Fn() + Sync, work: impl FnOnce() -> T) -> T {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn deploy_of_an_http_service_fails_no_request() {
     require::program("node");
     let (cluster, port) = (Cluster::new(), free_port());

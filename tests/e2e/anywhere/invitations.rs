@@ -190,7 +190,7 @@ fn offline_line_waits_for_a_balancer_and_ends_with_its_removal() {
 }
 
 #[test]
-#[ignore = "needs namespaces and SeaweedFS"]
+#[ignore = "interop: needs namespaces and SeaweedFS"]
 fn backends_and_reusable_line_outlive_all_balancers() {
     let (mut cluster, origin) = (Cluster::new(), Origin::named("shop"));
     require::sandbox();

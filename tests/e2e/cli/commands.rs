@@ -672,7 +672,7 @@ fn completions_name_commands_and_flags() {
 }
 
 #[test]
-#[ignore = "needs bash, zsh and fish"]
+#[ignore = "interop: needs bash, zsh and fish"]
 fn completions_are_valid_shell_scripts() {
     for shell in ["bash", "zsh", "fish"] {
         let (status, script) = run_scrimp(&format!("completions {shell}"));

@@ -81,7 +81,7 @@ fn get(url: &str) -> String {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn page_in_chromium_ends_green_and_agrees_with_the_terminal() {
     require::sandbox();
     let directory = tempfile::tempdir().unwrap();

@@ -55,7 +55,7 @@ fn init_names_the_obstacle_and_writes_nothing() {
 }
 
 #[test]
-#[ignore = "needs namespaces and SeaweedFS"]
+#[ignore = "interop: needs namespaces and SeaweedFS"]
 fn init_tests_the_bucket_and_leaves_nothing_in_it() {
     require::sandbox();
     let (server, directory) = (S3::start(), tempfile::tempdir().unwrap());
@@ -82,7 +82,7 @@ state() { stat -c '%n %i %y %a %U %G' /etc/scrimp/*; systemctl show --property M
 "#;
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn one_command_makes_a_machine_balancer_and_backend() {
     let lab = Lab::new();
     let run = |machine, script: &str| lab.run(machine, &format!("{FUNCTIONS}{script}"));

@@ -183,7 +183,7 @@ fn nginx_translations_match_their_snapshots() {
 }
 
 #[test]
-#[ignore = "needs Caddy"]
+#[ignore = "interop: needs Caddy"]
 fn caddy_translation_matches_its_snapshot() {
     let cluster = Cluster::new();
     let file = adapt(&cluster, &copy(&cluster, "Caddyfile", &fixed_words()));
@@ -249,7 +249,7 @@ fn balancer_answers_like_the_nginx_that_it_replaces() {
 }
 
 #[test]
-#[ignore = "needs namespaces, Caddy and curl"]
+#[ignore = "interop: needs namespaces, Caddy and curl"]
 fn balancer_answers_like_the_caddy_that_it_replaces() {
     let mut lab = Lab::new(&[LB], false);
     write_certificate(&lab);

@@ -120,7 +120,7 @@ fn boot_laptop(lab: &Lab) {
 }
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn first_cluster_of_the_readme_works_and_survives_a_reboot() {
     let backends = &BACKENDS[..1];
     let lab = empty_machines(backends);
@@ -131,7 +131,7 @@ fn first_cluster_of_the_readme_works_and_survives_a_reboot() {
 }
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn first_site_of_the_guide_works_and_survives_a_reboot() {
     require::program("gunicorn");
     require::file("/usr/bin/pg_ctlcluster", "postgresql");
@@ -175,7 +175,7 @@ fn wait_for_page(lab: &Lab, url: &str, text: &str) {
 }
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn several_programs_of_the_guide_leave_each_other_alone() {
     require::file("/usr/bin/rq", "python3-rq");
     let (lab, web, guide) = (machines_with_the_package(&["blog", "staging", "extra"]), BACKENDS[0].1, blocks(SEVERAL));
@@ -238,7 +238,7 @@ fn frameworks_of_the_guide_work() {
 /// The new balancers cannot connect to the backend, so only the DNS name can bring them together. scrimp orders no
 /// certificate for their addresses, so HTTPS works only with the one from the backup.
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn backup_of_the_guide_restores_the_site_at_a_new_address() {
     let (backends, restored, successor) = (&BACKENDS[..1], "203.0.113.2", "203.0.113.3");
     let (lab, guide, name) = (empty_machines(backends), blocks(BACKUP), format!("lb.{DOMAIN}"));
@@ -294,7 +294,7 @@ done
 "#;
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn podman_recipe_of_the_guide_works_and_survives_a_reboot() {
     for name in ["busybox", "podman", "runc", "runuser"] {
         require::program(name);

@@ -49,7 +49,7 @@ fn sum(history: &Value) -> u64 {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn killed_backend_is_on_the_page_within_2_s() {
     let mut site = start(&["web-1", "web-2"]);
     // The machine is gone, and so is its application.
@@ -229,7 +229,7 @@ fn events_follow_the_cluster() {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn ui_opens_only_for_its_own_url() {
     let site = start(&["web-1"]);
     let admin = format!("unix:{}", site.lb.socket.display());
@@ -267,7 +267,7 @@ fn ui_opens_only_for_its_own_url() {
 
 /// Other users of the machine see the arguments of the browser.
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn browser_gets_a_private_file_without_the_secret_in_its_arguments() {
     let site = start(&["web-1"]);
     let home = site.cluster.path("home");

@@ -312,7 +312,7 @@ fn run_under_systemd(script: &str, files: Option<&Path>) -> String {
 }
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn program_has_its_own_user_and_nothing_of_scrimp() {
     for name in ["curl", "pgrep", "python3", "runuser"] {
         require::program(name);
@@ -321,7 +321,7 @@ fn program_has_its_own_user_and_nothing_of_scrimp() {
 }
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn units_work_with_systemd() {
     require::program("bash");
     require::program("runuser");
@@ -429,7 +429,7 @@ fn build_packages(directory: &Path, mask: &str) -> PathBuf {
 }
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn packages_install_and_upgrade_without_a_lost_request() {
     require::root();
     for name in ["bash", "curl", "dpkg", "gzip", "python3", "tar"] {
@@ -582,7 +582,7 @@ impl Service {
 }
 
 #[test]
-#[ignore = "needs root for the user of the services"]
+#[ignore = "interop: needs root for the user of the services"]
 fn packaged_balancer_and_backend_share_a_machine() {
     let machine = Machine::new();
     machine.install("scrimp-lb.service");
@@ -719,7 +719,7 @@ fn backend_unit_does_not_restrict_the_program() {
 }
 
 #[test]
-#[ignore = "needs node"]
+#[ignore = "interop: needs node"]
 fn packaged_backend_can_run_node() {
     require::program("node");
     let mut cluster = Cluster::new();

@@ -104,7 +104,7 @@ fn check_names_each_mistake_in_a_list_of_programs() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn each_process_gets_term_and_its_time_whatever_its_wrapper_does() {
     require::program("npm");
     let site = site("");
@@ -170,7 +170,7 @@ fn worker_that_keeps_exiting_causes_an_alert() {
 }
 
 #[test]
-#[ignore = "needs root and Node.js"]
+#[ignore = "interop: needs root and Node.js"]
 fn trouble_and_changes_of_one_program_stay_its_own() {
     require::root();
     let site = site("");
@@ -219,7 +219,7 @@ fn trouble_and_changes_of_one_program_stay_its_own() {
 }
 
 #[test]
-#[ignore = "needs root and Node.js"]
+#[ignore = "interop: needs root and Node.js"]
 fn another_user_gets_neither_the_port_of_a_program_nor_a_place_among_its_processes() {
     require::root();
     let site = site("");
@@ -241,7 +241,7 @@ fn another_user_gets_neither_the_port_of_a_program_nor_a_place_among_its_process
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn port_of_a_crashed_program_gets_no_request() {
     let site = site("");
     let script = "[ -e crashed ] && exec sleep 1000; exec node server.js";
@@ -256,7 +256,7 @@ fn port_of_a_crashed_program_gets_no_request() {
 }
 
 #[test]
-#[ignore = "needs root and Node.js"]
+#[ignore = "interop: needs root and Node.js"]
 fn at_a_stop_each_program_ends_when_its_own_requests_have() {
     require::root();
     let site = site("");
@@ -277,7 +277,7 @@ fn at_a_stop_each_program_ends_when_its_own_requests_have() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn upgrade_of_the_only_backend_keeps_its_program_and_fails_no_request() {
     for (lb, address) in [("", "0.0.0.0"), ("direct = []", "127.0.0.1")] {
         let site = site(lb);

@@ -119,7 +119,7 @@ fn redirects_do_not_make_a_remote_list_local() {
 }
 
 #[test]
-#[ignore = "needs namespaces and Redis"]
+#[ignore = "interop: needs namespaces and Redis"]
 fn remote_registry_cannot_name_the_balancers_machine() {
     let mut hosts = Hosts::new();
     let options = ["--port", "7000", "--save", "", "--protected-mode", "no"];

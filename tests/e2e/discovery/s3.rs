@@ -25,7 +25,7 @@ const FOLDER: &str = "clusters/default/seeds/";
 // ---- discovery
 
 #[test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 fn five_nodes_find_each_other_in_two_seconds() {
     let (server, origin) = (S3::start(), Origin::line("hello"));
     let bucket = Bucket::of(&server);
@@ -59,7 +59,7 @@ fn five_nodes_find_each_other_in_two_seconds() {
 }
 
 #[test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 fn killed_balancers_object_does_not_prevent_joining() {
     let (server, origin) = (S3::start(), Origin::line("hello"));
     let (cluster, bucket) = (cluster_at(&server.url("p")), Bucket::of(&server));
@@ -88,7 +88,7 @@ fn killed_balancers_object_does_not_prevent_joining() {
 // ---- without the S3 server
 
 #[test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 fn running_cluster_survives_s3_outage() {
     let (mut server, origin) = (S3::start(), Origin::line("hello"));
     let cluster = cluster_at(&server.url("p"));
@@ -147,7 +147,7 @@ fn running_cluster_survives_s3_outage() {
 }
 
 #[test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 fn balancer_starts_without_s3_and_registers_later() {
     let (mut server, origin) = (S3::start(), Origin::line("hello"));
     server.stop();
@@ -177,7 +177,7 @@ fn balancer_starts_without_s3_and_registers_later() {
 // ---- S3 refuses access
 
 #[test]
-#[ignore = "needs SeaweedFS"]
+#[ignore = "interop: needs SeaweedFS"]
 fn refused_access_is_logged_once_and_fixed_without_restart() {
     let server = S3::start();
     let check = |user: &str, prefix: &str, problem: &str| {
@@ -224,7 +224,7 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
 // ---- traffic to other machines
 
 #[test]
-#[ignore = "needs SeaweedFS and namespaces"]
+#[ignore = "interop: needs SeaweedFS and namespaces"]
 fn nothing_leaves_loopback() {
     require::sandbox();
     // Nothing is behind the sandbox's interface. With this route, it counts every packet for another machine.
@@ -264,7 +264,7 @@ fn packets_out() -> u64 {
 // ---- scrimp seeds
 
 #[test]
-#[ignore = "needs SeaweedFS and faketime"]
+#[ignore = "interop: needs SeaweedFS and faketime"]
 fn seeds_command_lists_bucket_and_prunes_dead_balancers() {
     support::use_debug_build();
     let server = S3::start();

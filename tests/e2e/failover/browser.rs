@@ -13,7 +13,7 @@ use super::site::{FLOATING, FailoverSite, NAME, PAIR, Way};
 const SECURE_NAME: &str = "secure.example.com";
 
 #[test]
-#[ignore = "needs namespaces, Chromium, Node.js, Knot and unbound"]
+#[ignore = "interop: needs namespaces, Chromium, Node.js, Knot and unbound"]
 fn open_connections_go_on_within_5_s() {
     let (mut site, authority) = (FailoverSite::new(Way::Hetzner), Authority::new());
     let files = authority.site("secure", &[SECURE_NAME]).files;

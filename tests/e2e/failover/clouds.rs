@@ -13,7 +13,7 @@ use support::{eventually, poll_slowly};
 const DEADLINE: Duration = Duration::from_secs(60);
 
 #[test]
-#[ignore = "needs moto and namespaces"]
+#[ignore = "interop: needs moto and namespaces"]
 fn elastic_ip_moves_to_the_surviving_balancer() {
     let mut lab = Lab::new(&["aws", "client", "web", "lb1", "lb2"], false);
     let floating = IpAddr::from([10, 77, 0, 100]);

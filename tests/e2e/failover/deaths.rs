@@ -52,7 +52,7 @@ fn lose_holder(site: &mut FailoverSite, what: &str, holder: &str) -> Duration {
 }
 
 #[test]
-#[ignore = "needs namespaces, Knot, unbound and keepalived"]
+#[ignore = "interop: needs namespaces, Knot, unbound and keepalived"]
 fn address_leaves_a_dead_holder_and_never_moves_back() {
     let mut site = FailoverSite::new(Way::Hetzner);
     let [master, backup] = KEEPALIVED_HOSTS;

@@ -43,7 +43,7 @@ const PARTS: [(&str, &str); 9] = [
 ];
 
 #[test]
-#[ignore = "needs Chromium, Node.js and nginx"]
+#[ignore = "interop: needs Chromium, Node.js and nginx"]
 fn browser_sees_the_same_site_through_proxy_and_nginx() {
     let ((_site, port), authority) = (start_site(), Authority::new());
     let certificate = authority.site("site", &["site.example"]);

@@ -234,7 +234,7 @@ fn realistic_site(authority: &Authority) -> TestCertificate {
 }
 
 #[test]
-#[ignore = "needs sslyze"]
+#[ignore = "interop: needs sslyze"]
 fn sslyze_confirms_mozilla_intermediate_profile() {
     let python = require::tool("sslyze/bin/python");
     let authority = Authority::new();

@@ -376,7 +376,7 @@ fn test_command_names_each_failure_without_the_secret() {
 }
 
 #[test]
-#[ignore = "needs ntfy"]
+#[ignore = "interop: needs ntfy"]
 fn real_ntfy_server_shows_the_alert() {
     let site = AlertingCluster::new();
     let address = site.cluster.listen();

@@ -62,7 +62,7 @@ fn page_allows_only_its_own_files() {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn full_page_has_no_findings_in_any_size() {
     const LONG_NAME: &str = "ip-10-0-12-1.eu-central-1.compute.internal";
     const MARKUP: &str = "<img src=x onerror=alert(1)>";
@@ -123,13 +123,13 @@ fn show_applications(count: usize) {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn failing_application_is_visible_without_scrolling() {
     support::short_or_full(&[10][..], &[1, 10, 50]).iter().copied().for_each(show_applications);
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn staging_has_its_own_row_and_another_balancer_counts() {
     let site = Site::with_page("");
     let (good, bad) = (Origin::named("good"), Origin::http(|_| Some(FAILURE.to_vec())));
@@ -150,7 +150,7 @@ fn staging_has_its_own_row_and_another_balancer_counts() {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn broken_deploy_turns_the_page_red() {
     let site = Site::with_page("");
     let is_broken = Arc::new(AtomicBool::new(false));
@@ -183,7 +183,7 @@ fn broken_deploy_turns_the_page_red() {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn page_is_not_green_while_some_requests_fail() {
     let site = Site::with_page("");
     let requests = AtomicUsize::new(0);
@@ -206,7 +206,7 @@ fn page_is_not_green_while_some_requests_fail() {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn page_is_not_green_while_all_requests_hang() {
     let site = Site::with_page("");
     let gate = Arc::new(Mutex::new(()));
@@ -233,7 +233,7 @@ fn page_is_not_green_while_all_requests_hang() {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn chart_shows_values_and_deploys_by_mouse_and_keyboard() {
     let site = Site::with_page("");
     let application = Application::new(site.cluster.directory.path());
@@ -273,7 +273,7 @@ fn chart_shows_values_and_deploys_by_mouse_and_keyboard() {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn page_says_when_its_node_does_not_answer() {
     let (site, origin) = (Site::with_page(""), Origin::named("web"));
     let _backend = site.backend("web-1", shop(origin.port()));
@@ -289,7 +289,7 @@ fn page_says_when_its_node_does_not_answer() {
 }
 
 #[test]
-#[ignore = "needs Chromium and Node.js"]
+#[ignore = "interop: needs Chromium and Node.js"]
 fn nodes_without_counters_do_not_claim_to_serve() {
     let (cluster, origin) = (Cluster::new(), Origin::named("web"));
     let generate = format!("target = {:?}\ncheck = [\"true\"]\nreload = [\"true\"]\n", cluster.path("nginx.conf"));
@@ -307,7 +307,7 @@ fn nodes_without_counters_do_not_claim_to_serve() {
 }
 
 #[test]
-#[ignore = "needs Chromium, Node.js and Knot"]
+#[ignore = "interop: needs Chromium, Node.js and Knot"]
 fn page_shows_the_records_and_a_failing_provider() {
     const FAILOVER: &str = "[aria-label=Failover]";
     let (knot, origin) = (Knot::start(), Origin::named("web"));

@@ -126,13 +126,13 @@ fn refuse_broken_releases(site: &Site, framework: Framework, keys: &str, timeout
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn release_that_fails_its_smoke_test_reaches_no_visitor() {
     refuse_broken_releases(&Site::new(""), Framework::Flask, "", "10s");
 }
 
 #[test]
-#[ignore = "needs Node.js and nginx"]
+#[ignore = "interop: needs Node.js and nginx"]
 fn release_that_fails_its_smoke_test_reaches_no_visitor_of_nginx() {
     let nginx = Nginx::start();
     let cluster = Cluster::new();
@@ -143,7 +143,7 @@ fn release_that_fails_its_smoke_test_reaches_no_visitor_of_nginx() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn repair_goes_on_but_a_page_that_worked_must_work() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], ",smoke-test=/broken,smoke-test=/cart?key=secret");
@@ -157,7 +157,7 @@ fn repair_goes_on_but_a_page_that_worked_must_work() {
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn one_visitor_in_10_s_takes_a_bad_release_back_and_sees_no_error() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Flask], "");
@@ -183,7 +183,7 @@ fn one_visitor_in_10_s_takes_a_bad_release_back_and_sees_no_error() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn busy_site_takes_a_bad_release_back_and_repeats_no_post() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], "");
@@ -212,7 +212,7 @@ fn busy_site_takes_a_bad_release_back_and_repeats_no_post() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn posts_that_fail_for_three_visitors_take_a_release_back() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], "");
@@ -228,7 +228,7 @@ fn posts_that_fail_for_three_visitors_take_a_release_back() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn release_that_lets_patient_visitors_wait_is_taken_back() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], "");
@@ -250,7 +250,7 @@ fn release_that_lets_patient_visitors_wait_is_taken_back() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn watched_machine_that_dies_leaves_its_requests_to_another() {
     let site = Site::new("");
     let [watched, _other] = shop(&site, [Framework::Express; 2], "");
@@ -284,7 +284,7 @@ fn fixed_port_is_tested_after_its_restart_also_in_maintenance() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn smoke_test_speaks_tls_and_http2() {
     let authority = Authority::new();
     let files = authority.site("shop", &[HOST]).files;
@@ -327,7 +327,7 @@ fn check_names_a_wrong_smoke_test() {
 }
 
 #[test]
-#[ignore = "needs Node.js, gunicorn and Flask"]
+#[ignore = "interop: needs Node.js, gunicorn and Flask"]
 fn page_that_fails_in_both_releases_undoes_no_deploy_and_ejects_nothing() {
     let site = Site::new("");
     let machines = shop(&site, [Framework::Express, Framework::Flask], "");
@@ -345,7 +345,7 @@ fn page_that_fails_in_both_releases_undoes_no_deploy_and_ejects_nothing() {
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn one_visitor_reveals_that_the_database_is_down() {
     let hook = Recorder::named("hook");
     let site = Site::new(&format!("[lb.alerts]\nwebhook = 'http://{}/'\nafter = '2s'", hook.address));
@@ -375,7 +375,7 @@ fn one_visitor_reveals_that_the_database_is_down() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn backend_that_hangs_is_ejected_after_one_visitor_has_given_up() {
     let site = Site::new("");
     let machines = shop(&site, [Framework::Express; 2], "");
@@ -399,7 +399,7 @@ fn backend_that_hangs_is_ejected_after_one_visitor_has_given_up() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn visitor_who_gives_up_in_http2_causes_a_smoke_test_through_the_tunnel() {
     let site = Site::new("direct = []");
     let [machine] = shop(&site, [Framework::Express], ",path=/shop,strip-path=true,canonical=a.example");
@@ -477,7 +477,7 @@ fn held_requests_are_listed_if_they_leave_and_get_the_maintenance_page() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn page_that_fails_in_both_releases_is_no_problem() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], "");
@@ -491,7 +491,7 @@ fn page_that_fails_in_both_releases_is_no_problem() {
 }
 
 #[test]
-#[ignore = "needs Node.js"]
+#[ignore = "interop: needs Node.js"]
 fn one_client_is_enough_without_a_smoke_test() {
     let site = Site::new("");
     let _machines = shop(&site, [Framework::Express], ",smoke-test=off");

@@ -37,7 +37,7 @@ fn is_echoed(mut stream: &TcpStream) -> bool {
 }
 
 #[test]
-#[ignore = "needs redis and namespaces"]
+#[ignore = "interop: needs redis and namespaces"]
 fn database_serves_members_and_refuses_the_internet() {
     let mut lab = Lab::new(&["lb", "db", "member", "stranger"], false);
     for (host, last) in [("lb", 1), ("db", 2), ("member", 3), ("stranger", 4)] {

@@ -268,7 +268,7 @@ fn ordinary_site_of_nginx_is_served() {
 }
 
 #[test]
-#[ignore = "needs namespaces and Caddy"]
+#[ignore = "interop: needs namespaces and Caddy"]
 fn forward_auth_of_caddy_is_protection() {
     let (text, protected) = sites(
         site,
@@ -284,7 +284,7 @@ fn forward_auth_of_caddy_is_protection() {
 }
 
 #[test]
-#[ignore = "needs namespaces and Caddy"]
+#[ignore = "interop: needs namespaces and Caddy"]
 fn paths_that_caddy_refuses_stay_closed() {
     let (mut text, mut protected) = sites(
         site,
@@ -317,7 +317,7 @@ fn paths_that_caddy_refuses_stay_closed() {
 }
 
 #[test]
-#[ignore = "needs namespaces and Caddy"]
+#[ignore = "interop: needs namespaces and Caddy"]
 fn address_list_that_some_clients_of_caddy_bypass_is_reported() {
     let mut machine = Machine::new();
     let lines = "@office remote_ip 10.8.0.0/16\n@out {\npath /a /a/*\nnot remote_ip 10.8.0.0/24\n}
@@ -348,7 +348,7 @@ fn login_proxy_that_is_left_out_stays_protection() {
 }
 
 #[test]
-#[ignore = "needs namespaces and Caddy"]
+#[ignore = "interop: needs namespaces and Caddy"]
 fn proxy_of_caddy_that_is_left_out_opens_nothing() {
     let (mut text, mut protected) =
         sites(site, &[("pattern", "@admin path_regexp ^/admin[0-9]*\nreverse_proxy @admin gate:9000", "/admin")]);
@@ -421,7 +421,7 @@ fn random_configurations_of_nginx_keep_their_answers() {
 }
 
 #[test]
-#[ignore = "needs namespaces, nginx and Caddy"]
+#[ignore = "interop: needs namespaces, nginx and Caddy"]
 fn random_configurations_of_caddy_keep_their_answers() {
     compare_random("caddy", &require::tool("caddy/bin/caddy"));
 }

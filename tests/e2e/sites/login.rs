@@ -20,7 +20,7 @@ fn block(comment: &str) -> &'static str {
 }
 
 #[test]
-#[ignore = "needs oauth2-proxy, namespaces and Chromium"]
+#[ignore = "interop: needs oauth2-proxy, namespaces and Chromium"]
 fn login_of_the_guide_works_in_chromium_at_both_balancers() {
     let mut lab = Lab::public(&["lb-1", "lb-2", "router", "wiki", "visitor"]);
     lab.add_home("router", "sso", 20);

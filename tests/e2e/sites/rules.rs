@@ -173,7 +173,7 @@ fn location_at_the_own_host_gets_the_prefix_unless_that_is_off() {
 }
 
 #[test]
-#[ignore = "needs Express and Django"]
+#[ignore = "interop: needs Express and Django"]
 fn no_spelling_passes_a_protection_of_express_or_django() {
     const PARTS: [&str; 30] = [
         "/",

@@ -57,7 +57,7 @@ impl Drop for Clients {
 /// The clients that keep cookies have another address for each connection. The default client of Node.js keeps none, and
 /// has one address.
 #[test]
-#[ignore = "needs socket.io and chromium"]
+#[ignore = "interop: needs socket.io and chromium"]
 fn socket_io_clients_keep_their_machine() {
     let cluster = Cluster::new();
     let servers = ["a", "b", "c", "d", "c"].map(|name| (name, free_port()));

@@ -44,7 +44,7 @@ fn chunk(length: usize) -> String {
 }
 
 #[test]
-#[ignore = "needs Django and curl"]
+#[ignore = "interop: needs Django and curl"]
 fn django_reads_a_long_chunked_put() {
     let django = Django::start();
     let site = serve(django.port);
@@ -77,7 +77,7 @@ fn paused_body_and_body_with_trailers_arrive_with_their_length() {
 }
 
 #[test]
-#[ignore = "needs Django"]
+#[ignore = "interop: needs Django"]
 fn no_stalled_upload_blocks_django() {
     let django = Django::start();
     let site = serve(format!("{},connections=2", django.port));

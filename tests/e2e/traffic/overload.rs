@@ -163,19 +163,19 @@ fn visitor_is_served(http: Http, factor: u32) {
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn visitor_is_served_at_three_times_the_capacity_with_http2() {
     visitor_is_served(Http::Two, 3);
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn visitor_is_served_at_ten_times_the_capacity_with_http1() {
     visitor_is_served(Http::One, 10);
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn requests_that_pile_up_are_named_with_the_keys_that_help() {
     let (shop, began) = (Shop::start(""), Instant::now());
     flood(Http::One, &shop.addresses, 3, || {
@@ -206,19 +206,19 @@ fn deploy_outlasts_a_flood(progress: &str) {
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn flood_that_begins_in_a_watch_undoes_no_deploy() {
     deploy_outlasts_a_flood("is on trial");
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn flood_in_the_last_seconds_of_a_watch_undoes_no_deploy() {
     deploy_outlasts_a_flood("watched for 16 s");
 }
 
 #[test]
-#[ignore = "needs gunicorn and Flask"]
+#[ignore = "interop: needs gunicorn and Flask"]
 fn flood_behind_a_limit_keeps_a_good_release_and_hides_none_that_hangs() {
     let (site, tools) = (Site::new(""), repository("tests/tools"));
     let broken = site.cluster.path("broken");
@@ -339,7 +339,7 @@ fn pipelined_requests_do_not_pass_a_visitor() {
 }
 
 #[test]
-#[ignore = "needs Chromium"]
+#[ignore = "interop: needs Chromium"]
 fn waiting_page_passes_in_chromium_without_scripts() {
     let (site, recorder, gate) = one_room("1m", "");
     let url = format!("http://{}/cart?a=1#end", site.listen);
@@ -361,7 +361,7 @@ fn waiting_page_passes_in_chromium_without_scripts() {
 }
 
 #[test]
-#[ignore = "needs fail2ban and nftables"]
+#[ignore = "interop: needs fail2ban and nftables"]
 fn fail2ban_of_the_guide_bans_only_the_loud_address() {
     let (directory, origin) = (Cluster::new(), Origin::named("web"));
     let root = directory.path("").display().to_string();

@@ -51,7 +51,7 @@ fn requests_wait_behind_a_slow_post(cluster: &Cluster, listen: SocketAddr) {
 }
 
 #[test]
-#[ignore = "needs django"]
+#[ignore = "interop: needs django"]
 fn requests_wait_for_a_busy_application() {
     let cluster = Cluster::new();
     let _lb = cluster.balancer("lb", "hold = \"500ms\"\n");
@@ -59,7 +59,7 @@ fn requests_wait_for_a_busy_application() {
 }
 
 #[test]
-#[ignore = "needs django and nginx"]
+#[ignore = "interop: needs django and nginx"]
 fn requests_wait_for_a_busy_application_behind_nginx() {
     let (cluster, mut nginx) = (Cluster::new(), Nginx::prepare());
     let _lb = generating(&cluster, &mut nginx, "");
@@ -117,7 +117,7 @@ fn tls_handshake_waits_for_a_busy_application() {
 }
 
 #[test]
-#[ignore = "needs django"]
+#[ignore = "interop: needs django"]
 fn busy_new_program_is_not_rolled_back() {
     let mut cluster = Cluster::new();
     let variables = [("PYTHONPATH", require::tool("django")), ("REQUESTS", cluster.path("requests"))];
@@ -154,13 +154,13 @@ fn slow_request_runs_once(method: &str, body: &str) {
 }
 
 #[test]
-#[ignore = "needs django"]
+#[ignore = "interop: needs django"]
 fn slow_delete_runs_once() {
     slow_request_runs_once("DELETE", "");
 }
 
 #[test]
-#[ignore = "needs django"]
+#[ignore = "interop: needs django"]
 fn slow_put_runs_once() {
     slow_request_runs_once("PUT", "content");
 }

@@ -29,7 +29,7 @@ fn stored(moto: &Moto, zone: &str, set: &RecordSet) -> Values {
 }
 
 #[tokio::test]
-#[ignore = "needs moto"]
+#[ignore = "interop: needs moto"]
 async fn values_are_added_listed_and_removed() {
     if !has_environment("route53::values_are_added_listed_and_removed", &ENVIRONMENT) {
         return;

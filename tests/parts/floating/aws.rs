@@ -60,7 +60,7 @@ fn call(endpoint: &str, steps: &str, changes: &[(&str, &str)]) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "needs moto"]
+#[ignore = "interop: needs moto"]
 fn elastic_ip_moves_between_instances() {
     let moto = Moto::start();
     let (subnet, endpoint) = (moto.add_subnet("10.0.0.0/24"), moto.endpoint());

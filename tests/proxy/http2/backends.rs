@@ -310,7 +310,7 @@ fn flooding_backend_gives_502() {
 }
 
 #[test]
-#[ignore = "needs h2load"]
+#[ignore = "interop: needs h2load"]
 fn h2load_reports_no_failed_request() {
     let count = short_or_full("10000", "100000");
     let (origin, _) = origin();

@@ -29,7 +29,7 @@ fn curl(options: &[&str], url: &str) -> Vec<String> {
 
 /// A page with 100 pictures, in a browser that has 16 KB of cookies for it.
 #[test]
-#[ignore = "needs h2load"]
+#[ignore = "interop: needs h2load"]
 fn parallel_requests_with_large_cookies_are_served() {
     let origin = Origin::http(|_| {
         thread::sleep(Duration::from_millis(50));

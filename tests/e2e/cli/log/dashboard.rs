@@ -12,7 +12,7 @@ use support::{Origin, Running, eventually_within, free_port, require, tls};
 const LIMIT: Duration = Duration::from_secs(40);
 
 #[test]
-#[ignore = "needs prometheus and curl"]
+#[ignore = "interop: needs prometheus and curl"]
 fn each_panel_of_the_dashboard_has_data() {
     let (cluster, origin, authority) = (Cluster::new(), Origin::named("web"), tls::Authority::new());
     let (at, site) = (cluster.listen(), authority.site("site", &["a.example"]));

@@ -25,7 +25,7 @@ Host *
 ";
 
 #[test]
-#[ignore = "needs root for sshd, which changes its user"]
+#[ignore = "interop: needs root for sshd, which changes its user"]
 fn page_of_another_machine_is_shown_through_ssh() {
     require::root();
     require::program("ssh");

@@ -16,7 +16,7 @@ fn serve(cluster: &Cluster, app: &str) -> (Node, Node, SocketAddr) {
 }
 
 #[test]
-#[ignore = "needs node, ws and socket.io"]
+#[ignore = "interop: needs node, ws and socket.io"]
 fn websockets_move_to_the_other_machine_and_the_command_runs() {
     let cluster = Cluster::new();
     let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());
@@ -66,7 +66,7 @@ fn streams_end_while_a_download_and_a_slow_request_go_on() {
 }
 
 #[test]
-#[ignore = "needs python3 and grpcio"]
+#[ignore = "interop: needs python3 and grpcio"]
 fn grpc_streams_end_with_status_unavailable() {
     /// A server stream, and a call in both directions in which nothing is said.
     const CLIENT: &str = r#"
@@ -131,7 +131,7 @@ fn streams_of_grpc_web_and_connect_end_with_status_unavailable() {
 }
 
 #[test]
-#[ignore = "needs redis-server"]
+#[ignore = "interop: needs redis-server"]
 fn drain_of_one_application_leaves_the_database_alone() {
     let (cluster, app, port) = (Cluster::new(), StreamingApp::new("a"), free_port());
     let mut redis = require::command("redis-server");

@@ -81,7 +81,7 @@ fn replaced_balancer_closes_websockets_when_their_backend_drains() {
 }
 
 #[test]
-#[ignore = "needs node and ws"]
+#[ignore = "interop: needs node and ws"]
 fn restart_moves_websockets_to_the_new_program() {
     let mut cluster = Cluster::new();
     let (lb, listen) = (cluster.balancer("lb", ""), cluster.listen());

@@ -7,7 +7,7 @@ use support::{haproxy, nginx, read_all, read_exactly};
 use super::*;
 
 #[test]
-#[ignore = "needs node and ws"]
+#[ignore = "interop: needs node and ws"]
 fn no_request_fails_while_a_websocket_reconnects() {
     let cluster = Cluster::new();
     let (lb, listen) = (cluster.balancer("lb", "hold = \"20s\"\n"), cluster.listen());

@@ -102,7 +102,7 @@ fn await_answers(lab: &Lab, backend: &Node, expected: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs root for Podman"]
+#[ignore = "interop: needs root for Podman"]
 fn containers_with_a_label_are_offered() {
     require::root();
     require::program("runc");

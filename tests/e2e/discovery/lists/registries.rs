@@ -30,19 +30,19 @@ trait Registry {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "interop: needs etcd"]
 fn etcd_is_followed_and_its_outage_costs_no_request() {
     follow("etcd", Etcd(Server::new()));
 }
 
 #[test]
-#[ignore = "needs Redis"]
+#[ignore = "interop: needs Redis"]
 fn redis_is_followed_and_its_outage_costs_no_request() {
     follow("redis", Redis::new());
 }
 
 #[test]
-#[ignore = "needs ZooKeeper and Java"]
+#[ignore = "interop: needs ZooKeeper and Java"]
 fn zookeeper_is_followed_and_its_outage_costs_no_request() {
     follow("zookeeper", ZooKeeper(Server::new()));
 }
@@ -58,7 +58,7 @@ fn kubernetes_is_followed_and_its_outage_costs_no_request() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "interop: needs etcd"]
 fn etcd_accepts_the_client_certificate() {
     let (cluster, a, authority) = (Cluster::new(), Origin::http_line("a"), Authority::new());
     let (server, client) = (authority.site("etcd", &["127.0.0.1"]).files, authority.site("lb", &["lb"]).files);
@@ -78,13 +78,13 @@ fn etcd_accepts_the_client_certificate() {
 }
 
 #[test]
-#[ignore = "needs etcd"]
+#[ignore = "interop: needs etcd"]
 fn etcd_fails_over_to_the_next_server() {
     fail_over(Etcd(Server::new()));
 }
 
 #[test]
-#[ignore = "needs ZooKeeper and Java"]
+#[ignore = "interop: needs ZooKeeper and Java"]
 fn zookeeper_fails_over_to_the_next_server() {
     fail_over(ZooKeeper(Server::new()));
 }
@@ -101,7 +101,7 @@ fn fail_over(mut registry: impl Registry) {
 }
 
 #[test]
-#[ignore = "needs Redis"]
+#[ignore = "interop: needs Redis"]
 fn rediss_reads_its_database_and_refuses_a_long_reply() {
     let (mut cluster, a, b) = (Cluster::new(), Origin::http_line("a"), Origin::http_line("b"));
     let (mut redis, listen) = (Redis::new(), cluster.listen());

@@ -132,7 +132,7 @@ echo 'users = "/srv/shop/users"' >> /etc/scrimp/scrimp.toml
 "#;
 
 #[test]
-#[ignore = "needs root for systemd"]
+#[ignore = "interop: needs root for systemd"]
 fn program_gains_nothing_by_links_with_the_package() {
     let lab = Lab::with_release();
     lab.create("lb", &["10.0.0.1"]);

@@ -8,7 +8,7 @@ use support::{Origin, Wire, eventually, ok, require};
 use super::{Express, PROXY, TRUSTING, VISITOR, get, get_http2, serve};
 
 #[test]
-#[ignore = "needs curl and express-ntlm"]
+#[ignore = "interop: needs curl and express-ntlm"]
 fn next_client_is_not_the_ntlm_user() {
     // With two backends, the handshake also needs the same one for each of its steps.
     let servers = [Express::start("ntlm"), Express::start("ntlm")];

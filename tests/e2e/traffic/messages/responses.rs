@@ -73,7 +73,7 @@ fn interim_response_is_a_sign_of_life() {
 const IMPATIENT: &str = "[lb.timeouts]\nresponse = \"1s\"";
 
 #[test]
-#[ignore = "needs python3 and grpcio"]
+#[ignore = "interop: needs python3 and grpcio"]
 fn grpc_stream_may_be_silent_at_first() {
     let python = |script: &str| {
         let mut python = require::command("python3");

@@ -20,7 +20,7 @@ fn hash_uses_the_client_behind_a_proxy() {
 }
 
 #[test]
-#[ignore = "needs socket.io"]
+#[ignore = "interop: needs socket.io"]
 fn socket_io_clients_connect_with_hash() {
     let servers = [Express::start("socket.io"), Express::start("socket.io")];
     let site = serve("trusted-proxies = [\"127.0.0.0/8\"]", &[servers[0].port, servers[1].port], ",policy=hash");
