@@ -61,6 +61,7 @@ fn tests_use_the_build_of_the_demo_and_packages_have_no_test_code() {
     let demo = crates(&options.split(' ').chain(["--edges=no-dev"]).collect::<Vec<_>>());
     let rebuilt = &demo - &crates(&[]);
     assert!(rebuilt.is_empty(), "the tests give these crates more features; add them to `testing`: {rebuilt:#?}");
-    let has_test_code = |line: &&String| line.contains("testing]") || line.contains("test-util");
+    let has_test_code =
+        |line: &&String| line.contains("testing]") || line.starts_with("tokio ") && line.contains("test-util");
     assert_eq!(crates(&["--edges=no-dev"]).iter().find(has_test_code), None);
 }

@@ -177,7 +177,7 @@ fn broken_deploy_turns_the_page_red() {
         assert!(title.starts_with("✗ ") && icon != green_icon, "{title}");
         page.wait_text("#app-web tbody:has(.state.bad)", "Ejected");
         page.wait_text("#app-web tbody:has(.alarming) th", "web-3");
-        assert_eq!(page.text("#app-web tbody:not(:has(.alarming)) [data-label=Errors]"), "0 % 0 %");
+        assert_eq!(page.text("#app-web tbody:not(:has(.alarming)) [data-label='Failed attempts']"), "0 % 0 %");
     });
     page.audit("broken", &[360]);
 }

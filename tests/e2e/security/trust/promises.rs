@@ -227,7 +227,7 @@ fn promises_of(page: &str) -> Vec<String> {
 
 /// Whether `tests/run` runs a test with the attribute `ignore`.
 fn is_run(attributes: &str) -> bool {
-    ["\"needs ", "\"slow: "].iter().any(|reason| attributes.contains(reason))
+    ["\"needs ", "\"interop: ", "\"slow: "].iter().any(|reason| attributes.contains(reason))
 }
 
 /// Returns the names of the tests in a directory and below it that `tests/run` runs.
