@@ -240,7 +240,7 @@ impl Tour<'_> {
         }
         let ErrorsView { errors, saved } = self.processes.balancer().get("/v1/errors").await?;
         self.printer.print(&format!(
-            "scrimp errors: lists {} failed requests, and {} that a retry or the old version saved",
+            "scrimp errors: {} failed requests; it also lists the last {} that a retry or the old version saved",
             errors.len(),
             saved.len()
         ))

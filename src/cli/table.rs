@@ -337,7 +337,7 @@ pub fn errors(view: &ErrorsView, width: usize) -> String {
     let mut text = String::new();
     // The failed requests come last, where a terminal still shows them.
     if !view.saved.is_empty() {
-        text += &format!("{}, whose visitors saw no error:\n", number(view.saved.len(), "saved request"));
+        text += "saved requests, whose visitors saw no server error:\n";
         text += &request_table(&view.saved, width);
         text += "\n";
     }
@@ -345,7 +345,7 @@ pub fn errors(view: &ErrorsView, width: usize) -> String {
         return text + "no failed requests\n";
     }
     if !view.saved.is_empty() {
-        text += &format!("{}:\n", number(view.errors.len(), "failed request"));
+        text += "failed requests:\n";
     }
     text + &request_table(&view.errors, width)
 }

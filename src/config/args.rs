@@ -81,7 +81,7 @@ Examples:
   scrimp demo --nginx      the same cluster drives a real nginx
 
 Exit status: 0 if no request failed, apart from those that the bad version answers before its
-rollback. The demo counts these separately.")]
+rollback. The demo counts these separately. The balancer must end without a problem.")]
     Demo(Demo),
     /// Make this machine the first balancer: create the key and the configuration, and start the service
     #[command(after_help = "\

@@ -90,7 +90,7 @@ function errorLists({ id, name, errors, saved }, now) {
     const label = `${capitalize(kind)} requests of ${name}`;
     return requests.length && [html("div", kind, html("h3", "", title), html("ul", { "aria-label": label }, items)), button];
   };
-  return [list("failed", "Failed requests", errors), list("saved", "Saved requests: their visitors saw no error", saved)];
+  return [list("failed", "Failed requests", errors), list("saved", "Saved requests: their visitors saw no server error", saved)];
 }
 
 function appHead(app) {

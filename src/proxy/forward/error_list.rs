@@ -6,7 +6,7 @@ use scrimp_model::backend::Backend;
 use scrimp_model::name::AppName;
 use scrimp_report::failed_requests::{FailedRequest, RequestOutcome};
 
-use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttempt};
+use crate::forward::attempt::{Attempt, FailedAttempt};
 use crate::forward::client::Client;
 use crate::http::request::Request;
 
@@ -32,6 +32,16 @@ impl Client {
     pub(super) fn list_failure(&self, request: &Request, app: &AppName, backend: Option<&Backend>, status: u16) {
         self.worker.shared.counters.failed_requests.add(request.client, entry(request, app, backend, status));
     }
+
+    /// Lists a request whose response began with `status`, and then broke off.
+    pub(super) fn list_incomplete(&self, request: &Request, backend: &Backend, status: u16) {
+        // A 5xx was listed when it began.
+        if status < 500 {
+            let mut failed = entry(request, &backend.app, Some(backend), status);
+            failed.outcome = RequestOutcome::Incomplete;
+            self.worker.shared.counters.failed_requests.add(request.client, failed);
+        }
+    }
 }
 
 impl FailedAttempt {
@@ -43,30 +53,16 @@ impl FailedAttempt {
 }
 
 impl Attempt<'_> {
-    /// Lists a request whose response has ended: as failed if that is incomplete, or as saved after an `earlier` failure.
+    /// Lists a request that an earlier attempt has failed, and whose client now has the whole response.
     #[cold]
-    pub(super) fn list_end(&self, result: &AttemptResult, earlier: Option<Box<FailedRequest>>) {
-        // An error has saved nothing, and a 5xx was listed when it began.
+    pub(super) fn list_saved(&self, mut earlier: FailedRequest) {
         if self.has_error_response.get() {
             return;
         }
-        let counters = &self.client.worker.shared.counters;
-        if matches!(result, AttemptResult::Interrupted(error) if !is_caused_by_client(*error)) {
-            let backend = self.lease.backend();
-            let mut failed = entry(self.request, &backend.app, Some(backend), self.status.get());
-            failed.outcome = RequestOutcome::Incomplete;
-            counters.failed_requests.add(self.request.client, failed);
-        } else if let Some(mut saved) = earlier {
-            saved.outcome = match self.replaces {
-                Some(_) => RequestOutcome::SavedByOldProgram,
-                None => RequestOutcome::SavedByRetry,
-            };
-            counters.saved_requests.add(self.request.client, *saved);
-        }
+        earlier.outcome = match self.replaces {
+            Some(_) => RequestOutcome::SavedByOldProgram,
+            None => RequestOutcome::SavedByRetry,
+        };
+        self.client.worker.shared.counters.saved_requests.add(self.request.client, earlier);
     }
-}
-
-fn is_caused_by_client(error: AttemptError) -> bool {
-    use AttemptError::{ClientForbidden, ClientGone, ClientTimeout, InvalidRequestBody, OverMaxBody};
-    matches!(error, ClientGone | ClientTimeout | ClientForbidden | OverMaxBody | InvalidRequestBody(_))
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use scrimp_model::backend::{Backend, Lease};
-use scrimp_report::failed_requests::ABANDONED;
+use scrimp_report::failed_requests::{ABANDONED, FailedRequest};
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttempt, OtherRequests};
@@ -42,7 +42,7 @@ pub(super) async fn until_answered<F: Downstream>(
     // The old program, if the next attempt asks it in place of the backend in `failed`.
     let mut old: Option<Arc<Backend>> = None;
     // The last failure of a backend, for the list of saved requests.
-    let mut unlisted = None;
+    let mut unlisted: Option<Box<FailedRequest>> = None;
     let mut attempts = Attempts::default();
     let mut hold = None;
     // A backend's 404 was dropped. If no other backend answers, the client gets a 404 of the proxy.
@@ -126,16 +126,17 @@ pub(super) async fn until_answered<F: Downstream>(
         if result.is_ok() && (attempts.received() > 0 || lacks_file) && !attempt.lacks_file {
             lease.backend().load.app().refund_retries(attempts.received() + usize::from(lacks_file));
         }
-        if let Ok(result) = &result
-            && (unlisted.is_some() || matches!(result, AttemptResult::Interrupted(_)))
+        if result.as_ref().is_ok_and(|end| !matches!(end, AttemptResult::Interrupted(_)))
+            && let Some(earlier) = unlisted.take()
         {
-            attempt.list_end(result, unlisted.take());
+            attempt.list_saved(*earlier);
         }
         match result {
             Ok(AttemptResult::Complete) => return Ok(Outcome::Complete),
             Ok(AttemptResult::Interrupted(error)) => {
+                let status = attempt.status.get();
                 drop(attempt);
-                record_interrupted(client, request, &lease, error);
+                record_interrupted(client, request, &lease, status, error);
                 return Ok(Outcome::Interrupted(error));
             }
             Ok(AttemptResult::Upgraded(upstream)) => {
@@ -303,7 +304,7 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
 }
 
 /// Counts and logs an incomplete response, unless that is the client's own fault.
-fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, error: AttemptError) {
+fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, status: u16, error: AttemptError) {
     let counters = &client.worker.shared.counters;
     match error {
         AttemptError::BackendRemoved => counters.killed.inc(),
@@ -317,6 +318,7 @@ fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, err
         return;
     }
     request.log(Entry::set_broken);
+    client.list_incomplete(request, lease.backend(), status);
     let failed = FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error: None };
     client.log_failure(request, &failed.backend.app, format_args!("the response is incomplete: {failed}"));
     if matches!(error, AttemptError::ConnectionLost | AttemptError::InvalidResponse(_)) {

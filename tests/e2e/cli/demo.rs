@@ -89,7 +89,7 @@ fn page_in_chromium_ends_green_and_agrees_with_the_terminal() {
     demo.arg("demo");
     let mut terminal = Terminal::start(demo, directory.path());
     let url = terminal.after("the status page:");
-    let rest = terminal.after("scrimp errors: lists 0 failed requests, and");
+    let rest = terminal.after("scrimp errors: 0 failed requests; it also lists the last");
     let saved: usize = rest.split(' ').next().unwrap().parse().unwrap();
     terminal.after("press Ctrl-C");
 

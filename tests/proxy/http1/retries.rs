@@ -198,3 +198,18 @@ fn request_counts_as_saved_only_with_a_good_and_whole_response() {
         assert_eq!(entries(&proxy.counters.saved_requests), saved, "{head}");
     }
 }
+
+#[test]
+fn retry_that_hangs_in_its_body_saves_no_request() {
+    let hanging = Origin::http(|_| Some(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nab".to_vec()));
+    let proxy = HttpProxy::on(TestProxy::new(), &[closed_address(), hanging.address]);
+    until("a request is retried", || {
+        let mut wire = proxy.wire();
+        wire.send(GET);
+        assert_eq!(wire.head().unwrap().status(), 200);
+        support::reset(wire.stream);
+        proxy.counters.retries.get() > 0
+    });
+    proxy.until_all_closed();
+    assert_eq!(proxy.counters.saved_requests.list(), []);
+}
