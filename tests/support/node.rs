@@ -326,10 +326,14 @@ impl Node {
     /// Waits until requests meet each change that the admin API has shown so far. The other waits end with this one.
     ///
     /// Returns at once if there is no effect to wait for: the node is a backend, has ended, or cannot load its file.
+    /// After a repair of the last, call [`Node::wait_no_problem`].
     pub fn wait_in_use(&self) {
         let mut wanted = u64::MAX;
         let is_in_use = || {
-            let revision = self.json("/v1/revision");
+            let Some((_, body)) = self.get("/v1/revision") else {
+                return UnixStream::connect(&self.socket).is_err().then_some(());
+            };
+            let revision: Value = serde_json::from_str(&body).ok()?;
             let Some(newest) = revision["newest"].as_u64() else { return Some(()) };
             // The first answer counts, unless an upgrade has begun a new count.
             wanted = wanted.min(newest);
