@@ -271,7 +271,11 @@ fn random_offers_of_one_key_take_at_most_16_mb() {
     let cases = ProptestConfig { failure_persistence: None, max_shrink_iters: 40, ..ProptestConfig::default() };
     // Only the long tier looks for new failures.
     let seed = support::test_seed();
-    let cases = ProptestConfig { cases: short_or_full(24, 600), rng_seed: RngSeed::Fixed(seed), ..cases };
+    let cases = ProptestConfig {
+        cases: short_or_full(support::quick_or_usual(2, 24), 600),
+        rng_seed: RngSeed::Fixed(seed),
+        ..cases
+    };
     let shapes = prop::collection::vec(shape(), 1..=2);
     proptest!(cases, |(shapes in shapes, template in templates(), runs in 1..=RUNS_MAX, changes in 0..3_u64)| {
         println!("{runs} runs and {changes} changes with {template:?}: {shapes:?}");
@@ -308,6 +312,7 @@ fn long_lists_of_clients_take_at_most_16_mb() {
 
 /// A rule takes about 20 bytes in gossip, and 300 when it is decoded.
 #[test]
+#[ignore = "slow: 6 s of processor time"]
 fn many_short_rules_take_at_most_16_mb() {
     let _alone = alone();
     for rules in [9, RULES_MAX] {
@@ -342,6 +347,7 @@ fn exceeds_budget(template: Option<TemplateSource>, offers: impl IntoIterator<It
 
 /// All these rules are merged into one table, for each spelling of the path.
 #[test]
+#[ignore = "slow: 4 s of processor time"]
 fn many_rules_for_one_route_are_cheap() {
     let _alone = alone();
     let shared = Shape { hosts: Hosts::Shared, has_one_name: true, are_paths_alike: true, ..Shape::plain() };
@@ -471,6 +477,7 @@ fn number_that_nginx_cannot_read_is_refused() {
 
 /// Each of these keys stays within its budget.
 #[test]
+#[ignore = "slow: 22 s of processor time"]
 fn file_is_written_although_many_keys_add_up() {
     let _alone = alone();
     let values = [Values { headers: 20, header_bytes: 190, ..Values::default() }, Values::default()];

@@ -1355,7 +1355,7 @@ fn environments() -> impl Strategy<Value = Environment> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: support::quick_or_usual(30, 300), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn any_offers_give_only_known_directives(

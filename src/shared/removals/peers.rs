@@ -170,6 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow: 5 s of processor time"]
     fn longest_lists_fit_into_documents() {
         let keys: Vec<ClusterKey> = (1..).take(KEYS_MAX).map(|byte| ClusterKey([byte; 32])).collect();
         let names = (0..Removals::NAMES_MAX).map(|number| (format!("{number:064}").parse().unwrap(), u32::MAX));
