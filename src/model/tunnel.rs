@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::app::Protocol;
 use crate::name::{AppName, Port};
@@ -23,6 +24,10 @@ pub const ALIAS_PORTS: [u16; 2] = [737, 7376];
 pub const INTERNAL_LISTEN: Port = Port::new(ALIAS_PORTS[0]).unwrap();
 /// Maximum number of internal applications that one node may use.
 pub const USES_MAX: usize = 16;
+
+/// How long the old process still delivers UDP answers after an upgrade, in the proxy and in the tunnel. A DNS client
+/// waits as long: see `timeout` in resolv.conf(5).
+pub const UDP_UPGRADE_GRACE: Duration = Duration::from_secs(5);
 
 /// Whether the address of an endpoint is that of an internal application: an alias with port 0, at which no socket can listen.
 #[must_use]

@@ -34,8 +34,8 @@ mod upstream;
 mod worker;
 
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
 use std::thread::{JoinHandle, available_parallelism};
 use std::time::Duration;
 
@@ -126,6 +126,7 @@ impl Proxy {
             leaving: watch::Sender::new(false),
             draining: CancellationToken::new(),
             closing: CancellationToken::new(),
+            replaced_at: OnceLock::new(),
             stop: CancellationToken::new(),
             stopped: CancellationToken::new(),
         });
@@ -208,8 +209,9 @@ impl Proxy {
     }
 
     /// Ends the proxy while another process accepts clients from the same sockets. Each connection ends after its next
-    /// response. Returns how many connections were still open at `deadline`, and are cut.
+    /// response, and UDP flows end after 5 s. Returns how many connections were still open at `deadline`, and are cut.
     pub async fn finish(mut self, deadline: Duration) -> usize {
+        self.shared.replaced_at.get_or_init(Instant::now);
         self.shared.draining.cancel();
         self.shared.closing.cancel();
         // Until then, the workers have noticed that they must accept nothing more.

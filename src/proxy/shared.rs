@@ -1,8 +1,8 @@
 //! State shared by all workers and the manager of the listen ports.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use scrimp_report::ProxyCounters;
@@ -10,6 +10,7 @@ use scrimp_report::balancers::BalancerState;
 use scrimp_tunnel::Tunnels;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::limit::admission::Admission;
@@ -53,6 +54,8 @@ pub(super) struct Shared {
     pub(super) draining: CancellationToken,
     /// Cancelled when the listen ports close.
     pub(super) closing: CancellationToken,
+    /// When a new process has taken over the listen ports, in an upgrade. It is set before `closing` is cancelled.
+    pub(super) replaced_at: OnceLock<Instant>,
     /// Cancelled when everything must end at once.
     pub(super) stop: CancellationToken,
     /// Cancelled when a worker or another part of the proxy has ended, since each holds a drop guard of this token.

@@ -30,6 +30,7 @@ use scrimp_model::app::AppState;
 use scrimp_model::backend::{Backend, BackendHealth, Lease, Load};
 use scrimp_model::name::Port;
 use scrimp_model::pool::Pool;
+use scrimp_model::tunnel::UDP_UPGRADE_GRACE;
 use scrimp_report::Counter;
 use socket::Received;
 use tokio::io::Interest;
@@ -68,6 +69,10 @@ struct GroupGuard {
 impl Drop for GroupGuard {
     fn drop(&mut self) {
         let (udp, shared) = (&self.worker.udp, &self.worker.shared);
+        if shared.replaced_at.get().is_some() {
+            // Any flow may still get answers. `sweep` ends them.
+            return;
+        }
         let mut flows = udp.flows.borrow_mut();
         for id in flows.of_group(self.group) {
             let awaits_answer = flows.get(id).is_some_and(|entry| entry.flow.awaits_answer(Instant::now()));
@@ -116,8 +121,12 @@ pub(super) async fn sweep(worker: Rc<Worker>) {
         tokio::time::sleep((idle / 4).clamp(SWEEP.0, SWEEP.1)).await;
         let now = Instant::now();
         let mut flows = udp.flows.borrow_mut();
-        // During a drain, the remaining flows only wait for one answer.
-        let idle = if shared.closing.is_cancelled() { idle.min(ANSWER_TIMEOUT) } else { idle };
+        let idle = match shared.replaced_at.get() {
+            Some(replaced_at) if *replaced_at + UDP_UPGRADE_GRACE <= now => Duration::ZERO,
+            // During a drain, the remaining flows only wait for one answer.
+            None if shared.closing.is_cancelled() => idle.min(ANSWER_TIMEOUT),
+            _ => idle,
+        };
         while let Some(id) = flows.idle(now.into(), idle) {
             flows.remove(id);
         }
@@ -517,7 +526,7 @@ fn forward_answer(worker: &Worker, flow: &Flow, bytes: &[u8]) {
     let Some(id) = flow.id.get() else {
         return;
     };
-    if shared.closing.is_cancelled() {
+    if shared.closing.is_cancelled() && shared.replaced_at.get().is_none() {
         return end_flow(worker, flow);
     }
     let mut flows = worker.udp.flows.borrow_mut();

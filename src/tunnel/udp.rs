@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, getrlimit};
 use scrimp_model::app::{IpProtocol, Protocol};
-use scrimp_model::tunnel::TunnelTarget;
+use scrimp_model::tunnel::{TunnelTarget, UDP_UPGRADE_GRACE};
 use scrimp_sys::watch::Watched as _;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
@@ -54,7 +54,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an alias refuses datagrams after the application has refused one, or the tunnel has failed.
 const REFUSAL_TIME: Duration = Duration::from_millis(250);
-/// How long answers are still delivered after an alias has stopped reading, for example in an upgrade.
+/// How long answers are still delivered after an alias has lost its target. New datagrams wait in the socket meanwhile.
 const LAST_ANSWERS_TIME: Duration = Duration::from_millis(500);
 
 /// Time after which the user of a flow is checked again. Another user may have taken the port of a closed socket.
@@ -128,7 +128,7 @@ async fn connect_and_forward(
             () = pass_on_refusals => {}
             () = outdated => {}
         }
-        sleep(LAST_ANSWERS_TIME).await;
+        sleep(if tunnels.is_closed() { UDP_UPGRADE_GRACE } else { LAST_ANSWERS_TIME }).await;
         Ok(())
     };
     tokio::select! {

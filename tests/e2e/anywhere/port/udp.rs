@@ -11,8 +11,8 @@ use rustix::process::{Pid, Signal};
 use scrimp_generate::TemplateSource;
 use support::hosts::Lab;
 use support::nginx::Nginx;
-use support::node::{Cluster, Node};
-use support::{eventually, free_port, require};
+use support::node::{Cluster, Node, Via};
+use support::{PATIENCE, eventually, free_port, require};
 
 use crate::anywhere::relay::Successor;
 
@@ -154,11 +154,63 @@ fn udp_goes_on_through_an_upgrade() {
     eventually("a new process serves", || {
         ask(&client, "during").0 == "a" && lb.log().contains(" has replaced this one")
     });
-    let successor = || lb.log().split(" has replaced this one").next()?.rsplit("process ").next()?.parse().ok();
-    let _successor = Successor(successor().and_then(Pid::from_raw).unwrap());
+    let _successor = successor_of(&lb);
     assert!(lb.wait_end().success());
     check_flows(listen, &[1]);
     assert!(!lb.log().contains("cannot listen"), "{}", lb.log());
+}
+
+/// Returns the process that has replaced a balancer.
+fn successor_of(lb: &Node) -> Successor {
+    let process = || lb.log().split(" has replaced this one").next()?.rsplit("process ").next()?.parse().ok();
+    Successor(process().and_then(Pid::from_raw).unwrap())
+}
+
+#[test]
+fn late_udp_answers_outlast_an_upgrade() {
+    answer_after_upgrade(Via::Direct);
+}
+
+#[test]
+fn late_udp_answers_outlast_an_upgrade_in_the_tunnel() {
+    answer_after_upgrade(Via::Tunnel);
+}
+
+/// A DNS client asks for A and AAAA from one socket. A slow server answers both only after the balancer's upgrade.
+fn answer_after_upgrade(via: Via) {
+    /// A balancer that stops, without an upgrade, has closed the flow by then.
+    const ANSWER_DELAY: Duration = Duration::from_millis(2100);
+    const QUESTIONS: [&[u8]; 2] = [b"A", b"AAAA"];
+    let (cluster, port) = (Cluster::new(), free_port());
+    let server = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
+    let (listen, mut lb) = (cluster.listen(), cluster.balancer("lb", via.setting()));
+    let _backend = cluster.backend("a", &[&format!("dns:{port}/udp,listen={}", listen.port())]);
+    lb.wait_ready_via("dns", 1, via);
+    let (client, mut buffer) = (client(listen), [0; 100]);
+    for socket in [&client, &server] {
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    }
+    let received = QUESTIONS.map(|question| {
+        client.send(question).unwrap();
+        loop {
+            // Health checks send datagrams too.
+            let (length, from) = server.recv_from(&mut buffer).unwrap();
+            if buffer[..length] == *question {
+                return (question, from);
+            }
+        }
+    });
+
+    lb.signal(Signal::USR2);
+    eventually("a new process serves", || lb.log().contains(" has replaced this one"));
+    let _successor = successor_of(&lb);
+    std::thread::sleep(ANSWER_DELAY);
+    for (question, from) in received {
+        server.send_to(question, from).unwrap();
+        let length = client.recv(&mut buffer).expect("the answer is lost");
+        assert_eq!(&buffer[..length], question);
+    }
+    assert!(lb.wait_end().success(), "the old process ends although the flow is not idle yet");
 }
 
 #[test]
