@@ -91,6 +91,8 @@ struct Pair {
     roster: watch::Sender<Arc<Roster>>,
     /// The highest number of waiting clients in a request for spares.
     most_waiting: Arc<AtomicUsize>,
+    /// The number of connections that the backend has dialed.
+    dials: Arc<AtomicUsize>,
     _tasks: JoinSet<()>,
 }
 
@@ -129,8 +131,9 @@ impl Pair {
                 let _ = requests.send(SpareRequest { node: NodeId(0), ..request });
             }
         }));
-        tasks.spawn(accept_spares(listener, Arc::clone(&tunnels)));
-        let pair = Self { tunnels, target, app, apps, credentials, roster, most_waiting, _tasks: tasks };
+        let dials = Arc::<AtomicUsize>::default();
+        tasks.spawn(accept_spares(listener, Arc::clone(&tunnels), Arc::clone(&dials)));
+        let pair = Self { tunnels, target, app, apps, credentials, roster, most_waiting, dials, _tasks: tasks };
         pair.wait_until_connected(true).await;
         pair
     }
@@ -161,9 +164,10 @@ impl Pair {
     }
 }
 
-async fn accept_spares(listener: TcpListener, tunnels: Arc<Tunnels>) {
+async fn accept_spares(listener: TcpListener, tunnels: Arc<Tunnels>, dials: Arc<AtomicUsize>) {
     loop {
         let ((tcp, _), tunnels) = (listener.accept().await.unwrap(), Arc::clone(&tunnels));
+        dials.fetch_add(1, Ordering::Relaxed);
         tokio::spawn(async move {
             if let Ok(accepted) = tls::accept(tcp, &holder(&[NEW_KEY, KEY]), &Removals::default()).await {
                 tunnels.add_spare(accepted);
@@ -474,6 +478,9 @@ async fn removal_and_deleted_key_cut_connections() {
         assert_eq!([error_of(&mut client).await, error_of(&mut app).await], [ErrorKind::ConnectionReset; 2]);
         assert_eq!(pair.open_error(&pair.target).await, ErrorKind::HostUnreachable);
         pair.wait_until_connected(false).await;
+        // For up to 5 s, the balancer has asked five times a second, and has closed each spare after its handshake.
+        let dials = pair.dials.load(Ordering::Relaxed);
+        assert!(dials < 100, "the backend has dialed {dials} times, without a backoff");
     }
 }
 
@@ -509,7 +516,7 @@ async fn new_address_cuts_only_after_a_spare_from_there() {
 
     let ((listener, address), socket) = (listen().await, tokio::net::TcpSocket::new_v4().unwrap());
     socket.bind(new).unwrap();
-    tokio::spawn(accept_spares(listener, Arc::clone(&pair.tunnels)));
+    tokio::spawn(accept_spares(listener, Arc::clone(&pair.tunnels), Arc::default()));
     let _spare = tls::connect(socket.connect(address).await.unwrap(), &invited("web-1"), Purpose::Spare).await.unwrap();
     assert_eq!(error_of(&mut client).await, ErrorKind::ConnectionReset);
 }

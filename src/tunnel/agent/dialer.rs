@@ -33,7 +33,7 @@ const SPARES: usize = 4;
 const SURPLUS_AGE_MAX: Duration = Duration::from_secs(60);
 /// A spare that ends sooner counts as a failure, so that a balancer that closes each one is not dialed in a loop.
 const LIFE_MIN: Duration = Duration::from_millis(500);
-/// The delays after failures. A request of the balancer ends the delay.
+/// The delays after failures. A request of the balancer is served at once all the same.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// Timeout of the TCP connect. It allows for one lost SYN. A new connect is faster than the kernel's later retries.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
@@ -179,10 +179,8 @@ impl Dialer {
 
     fn add(&mut self, dialed: io::Result<Box<Stream>>) {
         match dialed {
-            Ok(stream) => {
-                self.spares.push_back(Spare { stream, dialed: Instant::now(), is_doubted: false });
-                self.paused_until = None;
-            }
+            // This ends no pause, because the balancer may still close the spare at once.
+            Ok(stream) => self.spares.push_back(Spare { stream, dialed: Instant::now(), is_doubted: false }),
             Err(error) => {
                 debug!("cannot dial a tunnel connection to {}: {error}", self.balancer);
                 if self.orders.is_down {
@@ -199,6 +197,7 @@ impl Dialer {
             return self.pause();
         }
         self.failures = 0;
+        self.paused_until = None;
         if is_used {
             self.target = SPARES;
             self.relays.spawn(relay::serve(spare.stream, self.apps.get(), self.lost.clone()));
