@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use app::{Fault, Release};
 use load::Load;
 use nginx::Nginx;
-use output::{Outcome, OutputClosed, Printer, Start, Steps};
+use output::{Outcome, OutputClosed, Printer, Start};
 use processes::Processes;
 use scrimp_admin::view::{ErrorsView, StatusView};
 use scrimp_config::args;
@@ -34,6 +34,8 @@ const PAUSE: Duration = Duration::from_secs(2);
 const GOOD_WATCH: Duration = Duration::from_secs(1);
 /// `--watch` for the bad version. The rollback ends it early.
 const BAD_WATCH: Duration = Duration::from_secs(30);
+/// Pause before each request for the balancer's status.
+const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between lines with the counts, without `--for`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -89,13 +91,13 @@ async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signal
         printer.print(&addresses)?;
         let load = Load::start(processes.target(), !args.nginx);
         let pause = args.duration.map_or(PAUSE, |duration| PAUSE.min(duration / 10));
-        let steps = Tour { processes, printer: &printer, load: &load, pause }.run(args.nginx).await?;
+        let deployed = Tour { processes, printer: &printer, load: &load, pause }.run(args.nginx).await?;
         if let Some(duration) = args.duration {
             tokio::time::sleep(duration.saturating_sub(began.elapsed())).await;
         }
-        anyhow::Ok((start, load, steps))
+        anyhow::Ok((start, load, deployed))
     };
-    let (start, load, steps) = tokio::select! {
+    let (start, load, deployed) = tokio::select! {
         done = work => done?,
         () = signals.next() => return Err(Interrupted.into()),
     };
@@ -105,7 +107,7 @@ async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signal
             printer.print(&load.counts().to_text())?;
         }
     }
-    Ok(Outcome { backends: args.backends, start, steps, counts: load.stop().await })
+    Ok(Outcome { backends: args.backends, start, deployed, counts: load.stop().await })
 }
 
 /// Starts the cluster, and waits until each backend has answered a request.
@@ -141,7 +143,8 @@ struct Tour<'a> {
 }
 
 impl Tour<'_> {
-    async fn run(mut self, has_nginx: bool) -> anyhow::Result<Steps> {
+    /// Takes all steps, and returns the backends that got the good version.
+    async fn run(mut self, has_nginx: bool) -> anyhow::Result<Vec<String>> {
         self.begin("1. Failover: a machine dies, and comes back").await?;
         self.kill_and_restart(VICTIM).await?;
         self.begin("2. Zero-downtime deploy: version 2 goes to one backend after the other").await?;
@@ -160,7 +163,7 @@ impl Tour<'_> {
         self.deploy_broken(VICTIM).await?;
         self.begin("5. The balancer's own report").await?;
         self.report(has_nginx).await?;
-        Ok(Steps { killed: VICTIM, deployed, rolled_back: VICTIM })
+        Ok(deployed)
     }
 
     async fn begin(&self, title: &str) -> anyhow::Result<()> {
@@ -177,7 +180,10 @@ impl Tour<'_> {
         self.load.served_by(name, FIRST.version).await?;
         self.processes.kill_backend(name).await?;
         self.printer.print(&format!("killed {name} without warning (kill -9), requests go on"))?;
-        self.wait_for_status(|status| status.problem_count > 0).await.context("the balancer reports no problem")?;
+        let is_reported = |status: &StatusView| status.problems.iter().any(|problem| problem.contains(name));
+        self.wait_for_status(is_reported)
+            .await
+            .with_context(|| format!("the balancer reports no problem with {name}"))?;
         self.printer.print("the balancer reports the problem")?;
         self.processes.start_backend(name, FIRST)?;
         let began = Instant::now();
@@ -248,6 +254,10 @@ impl Tour<'_> {
 
     async fn wait_for_status(&self, condition: impl Fn(&StatusView) -> bool) -> anyhow::Result<()> {
         let balancer = self.processes.balancer();
-        load::poll(|| async { balancer.status().await.is_ok_and(|status| condition(&status)) }).await
+        load::poll(|| async {
+            tokio::time::sleep(STATUS_INTERVAL).await;
+            balancer.status().await.is_ok_and(|status| condition(&status))
+        })
+        .await
     }
 }

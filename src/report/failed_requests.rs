@@ -49,7 +49,7 @@ pub struct FailedRequest {
     pub backend: Option<NodeName>,
     /// How long it has waited for a backend and its response, in milliseconds.
     pub duration_ms: u64,
-    /// What its client got in the end.
+    /// Whether the request failed for its client, or was saved.
     #[serde(default)]
     pub outcome: RequestOutcome,
     /// The value of `X-Request-Id`.

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
+use super::VICTIM;
 use super::load::Counts;
 use crate::write_out;
 
@@ -62,20 +63,13 @@ pub(super) struct Start {
     pub(super) memory: Memory,
 }
 
-/// The names of the backends in each step.
-#[derive(Debug)]
-pub(super) struct Steps {
-    pub(super) killed: &'static str,
-    pub(super) deployed: Vec<String>,
-    pub(super) rolled_back: &'static str,
-}
-
 /// The results of a demo that has taken all steps.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) backends: u8,
     pub(super) start: Start,
-    pub(super) steps: Steps,
+    /// The backends that got the good version.
+    pub(super) deployed: Vec<String>,
     pub(super) counts: Counts,
 }
 
@@ -85,16 +79,16 @@ impl Outcome {
     }
 
     pub(super) fn to_json(&self) -> String {
-        let Self { backends, start, steps, counts } = self;
+        let Self { backends, start, deployed, counts } = self;
         let value = serde_json::json!({
             "ok": self.is_good(),
             "backends": backends,
             "first_request_ms": start.first_request.as_millis() as u64,
             "all_backends_ms": start.all_backends.as_millis() as u64,
             "idle_memory_bytes": { "balancer": start.memory.balancer, "backend": start.memory.backend },
-            "killed": steps.killed,
-            "deployed": steps.deployed,
-            "rolled_back": steps.rolled_back,
+            "killed": VICTIM,
+            "deployed": deployed,
+            "rolled_back": VICTIM,
             "requests": counts.requests(),
             "bad_version_errors": counts.bad_version,
             "failed": counts.failed,
