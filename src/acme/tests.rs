@@ -11,7 +11,7 @@ use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::Documents;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, NodeId, Role, Roster};
-use scrimp_model::testing::test_seed;
+use scrimp_model::testing::{quick_or_usual, test_seed};
 use scrimp_shared::Reader as _;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -353,7 +353,7 @@ fn year_with_wrong_clocks_and_outages_has_no_avoidable_end() {
     for lifetime in [45 * DAY, 160 * HOUR] {
         let mut world = World::new(seed, lifetime, 3);
         world.refusals = 50;
-        for _ in 0..365 * 24 {
+        for _ in 0..quick_or_usual(60, 365) * 24 {
             world.disturb();
             world.run(HOUR);
         }

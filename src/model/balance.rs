@@ -230,6 +230,8 @@ pub(crate) mod tests {
     }
 
     proptest! {
+        #![proptest_config(proptest::test_runner::Config::with_cases(crate::testing::quick_or_usual(25, 256)))]
+
         #[test]
         fn every_untried_backend_is_chosen_once(
             weights in proptest::collection::vec(1_u16..=1000, 0..100),

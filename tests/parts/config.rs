@@ -797,6 +797,8 @@ fn invalid_spec_names_the_wrong_part() {
 }
 
 proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(support::quick_or_usual(25, 256)))]
+
     #[test]
     fn spec_parser_never_panics(any in "(?s).{0,40}", near in "[a-z]{0,3}:?[0-9]{0,6}(/[a-z]{0,4})?(,[a-z]{0,7}=?[a-z0-9/.:*-]{0,9}){0,4}") {
         let etc = tempfile::tempdir().unwrap();

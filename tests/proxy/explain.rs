@@ -6,8 +6,8 @@ use scrimp_model::app::{App, AppState};
 use scrimp_model::name::Port;
 use support::{Message, Node, Origin, TestProxy, Wire, eventually, http_app};
 
-/// Number of sets of applications, and of requests for each.
-const ROUNDS: (usize, usize) = (25, 400);
+/// The number of random clusters.
+const ROUNDS: usize = 25;
 const DOMAINS: [&str; 7] =
     ["example.com", "*.example.com", "www.example.com", "*.www.example.com", "shop.test", "*.test", ""];
 const PREFIXES: [&str; 7] = ["/", "/", "/api", "/api/v1", "/a", "/a/b", "/public"];
@@ -83,15 +83,16 @@ fn ask(proxy: &TestProxy, port: Port, requests: &[(&str, &str)]) -> Vec<(u16, St
 }
 
 #[test]
-fn explanation_agrees_with_the_proxy_in_10_000_cases() {
+fn explanation_agrees_with_the_proxy_in_random_cases() {
     let seed = support::test_seed();
     let mut random = Rng::with_seed(seed);
     // One worker, so that all connections see new applications at the same time.
     let proxy = TestProxy::with(|config| config.workers = 1);
     let origins: Vec<Origin> = (0..6).map(|at| Origin::http_line(&format!("app-{at}"))).collect();
     let ports = [proxy.free_port(), proxy.free_port()];
+    let cases_per_round = support::quick_or_usual(40, 400);
     let (mut cases, mut served, mut waiting) = (0, 0, 0);
-    for round in 0..ROUNDS.0 {
+    for round in 0..ROUNDS {
         // This host tells when a worker has the new applications.
         let marker = format!("round-{round}.marker");
         let mut apps: Vec<App> =
@@ -108,7 +109,7 @@ fn explanation_agrees_with_the_proxy_in_10_000_cases() {
         for port in ports {
             proxy.until_open(port);
             eventually("the worker has the new applications", || ask(&proxy, port, &[(&marker, "/")])[0].0 == 200);
-            let requests = (0..ROUNDS.1 / 2).map(|_| (pick(&mut random, &HOSTS), pick(&mut random, &PATHS)));
+            let requests = (0..cases_per_round / 2).map(|_| (pick(&mut random, &HOSTS), pick(&mut random, &PATHS)));
             let wanted = |(host, path): &(&str, &str)| {
                 let target: Target = format!("http://{host}:{port}{path}").parse().unwrap();
                 expected(&decide(&pools, &target, true))
@@ -125,5 +126,5 @@ fn explanation_agrees_with_the_proxy_in_10_000_cases() {
         }
     }
     println!("{cases} cases, {served} of them served, {waiting} without a ready backend");
-    assert!(cases == ROUNDS.0 * ROUNDS.1 && served > cases / 50 && waiting > 0 && served + waiting < cases);
+    assert!(cases == ROUNDS * cases_per_round && served > cases / 50 && waiting > 0 && served + waiting < cases);
 }

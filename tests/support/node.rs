@@ -323,10 +323,10 @@ impl Node {
         self.get(path).and_then(|(_, body)| serde_json::from_str(&body).ok()).unwrap_or(Value::Null)
     }
 
-    /// Waits until requests meet each change that the admin API has shown so far. The other waits end with this one.
+    /// Waits until each change that the admin API has shown so far applies to requests. The other waits call this too.
     ///
     /// Returns at once if there is no effect to wait for: the node is a backend, has ended, or cannot load its file.
-    /// After a repair of the last, call [`Node::wait_no_problem`].
+    /// After you have repaired that file, call [`Node::wait_no_problem`].
     pub fn wait_in_use(&self) {
         let mut wanted = u64::MAX;
         let is_in_use = || {

@@ -56,8 +56,9 @@ pub fn eventually_within<T>(
             return value;
         }
         assert!(start.elapsed() < limit, "not within {limit:?}: {what}\n{}", context());
-        // Long waits ask less often, to save processor time. That adds at most 2 % to them.
-        thread::sleep((start.elapsed() / 50).clamp(Duration::from_millis(2), Duration::from_millis(100)));
+        // Long waits ask less often, to save processor time. That adds at most 10 % to them, or 2 % where times are judged.
+        let pause = start.elapsed() / crate::short_or_full(10, 50);
+        thread::sleep(pause.clamp(Duration::from_millis(2), Duration::from_millis(100)));
     }
 }
 

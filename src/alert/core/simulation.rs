@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use scrimp_model::testing::{seeds, test_seed};
+use scrimp_model::testing::{quick_or_usual, seeds, test_seed};
 
 use super::*;
 
@@ -233,6 +233,11 @@ impl World {
 /// The steps from the beginning of an outage until after its recovery has been sent.
 const OUTAGE_STEPS: u32 = 120;
 
+/// Returns the steps of an outage at which a test injects its fault.
+fn moments() -> impl Iterator<Item = u32> {
+    (0..OUTAGE_STEPS).step_by(quick_or_usual(11, 1))
+}
+
 #[test]
 fn lowest_name_sends_one_message_and_one_recovery() {
     for balancers in 1..=4 {
@@ -249,7 +254,7 @@ fn lowest_name_sends_one_message_and_one_recovery() {
 #[test]
 fn kill_of_the_sender_at_any_moment_loses_nothing() {
     for (balancers, pause) in [(1, Some(1)), (2, None), (2, Some(0)), (2, Some(8)), (3, Some(20))] {
-        for steps in 0..OUTAGE_STEPS {
+        for steps in moments() {
             let (mut world, mut killed) = (World::new(steps.into(), balancers), Duration::ZERO);
             let mut told = world.outage_with(steps, |world| {
                 killed = world.time;
@@ -272,7 +277,7 @@ fn kill_of_the_sender_at_any_moment_loses_nothing() {
 #[test]
 fn restart_or_upgrade_at_any_moment_repeats_nothing() {
     for (balancers, is_upgrade) in [(1, false), (1, true), (2, false), (2, true)] {
-        for steps in 0..OUTAGE_STEPS {
+        for steps in moments() {
             let mut world = World::new(steps.into(), balancers);
             world.post_time = SECOND * world.random.u32(1..=4);
             let told = world.outage_with(steps, |world| {
@@ -289,7 +294,7 @@ fn restart_or_upgrade_at_any_moment_repeats_nothing() {
 
 #[test]
 fn newcomer_with_a_lower_name_repeats_nothing() {
-    for steps in 0..OUTAGE_STEPS {
+    for steps in moments() {
         let mut world = World::new(steps.into(), 3);
         world.post_time = SECOND * 8;
         world.kill(0);
@@ -338,7 +343,7 @@ fn last_message_is_true_after_partitions_and_kills() {
 fn week_of_deploys_drains_and_notices_sends_nothing() {
     let mut world = World::new(test_seed(), 3);
     (world.step, world.after) = (SECOND * 5, MINUTE);
-    let end = world.time + HOUR * 24 * 7;
+    let end = world.time + HOUR * 24 * quick_or_usual(1, 7);
     while world.time < end {
         let (index, pause) = (world.random.usize(..3), world.seconds(5..50));
         match world.random.u8(..4) {

@@ -179,6 +179,7 @@ fn one_member_introduces_at_most_1024_unheard_members() {
 }
 
 #[test]
+#[ignore = "slow: 4,096 members"]
 fn cluster_has_at_most_4096_members() {
     let now = Instant::now();
     let mut core = balancer(now);

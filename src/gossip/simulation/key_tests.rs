@@ -349,7 +349,7 @@ fn epoch_of_a_thief_locks_no_balancer_out() {
 /// `scrimp remove` waits only for the balancers in the roster.
 #[test]
 fn thief_at_the_address_of_a_balancer_hides_it_only_until_its_key_is_deleted() {
-    for (seed, ahead) in (0..12).zip([1000, 1 << 45].into_iter().cycle()) {
+    for (seed, ahead) in testing::seeds(12).zip([1000, 1 << 45].into_iter().cycle()) {
         let mut sim = cluster(seed);
         sim.run(MINUTE);
         let old_key = Seal::Cluster(ClusterKey([1; 32]).id());

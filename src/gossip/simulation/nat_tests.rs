@@ -67,7 +67,7 @@ fn homes_with_one_address_are_never_suspected() {
     for seed in testing::seeds(3) {
         let mut sim = cluster(seed, 2, &[Site::Open, Site::Open, HOME, HOME, HOME, Site::Open]);
         assert_eq!(sim.host(2).unwrap().addr, sim.host(3).unwrap().addr);
-        assert_calm(&mut sim, 10 * MINUTE);
+        assert_calm(&mut sim, testing::quick_or_usual(2, 10) * MINUTE);
         for balancer in 0..2 {
             let (home, open) = (member(&sim, balancer, 2), member(&sim, balancer, 5));
             assert_eq!((home.address, home.is_behind_nat), (router_of(2, 40_000), true));
@@ -78,6 +78,7 @@ fn homes_with_one_address_are_never_suspected() {
 
 /// With 60 members, firewalls forget the flow between two backends before the next probe.
 #[test]
+#[ignore = "slow: 60 members"]
 fn backends_without_open_ports_are_never_suspected() {
     let mut sites = [Site::Firewalled; 60];
     sites[0] = Site::Open;
@@ -116,6 +117,7 @@ fn new_nat_address_keeps_identity_and_rotation() {
 }
 
 #[test]
+#[ignore = "slow: 60 members"]
 fn home_without_applications_keeps_its_nat_open() {
     let mut sites = [Site::Open; 60];
     sites[1] = HOME;
@@ -220,6 +222,7 @@ fn loss_removes_none_of_150_members_with_nat() {
 }
 
 #[test]
+#[ignore = "slow: two clusters with 30 % loss"]
 fn loss_removes_no_backend_behind_nat() {
     assert_met("nat-false-removals-30-10-lb1", 1);
     assert_met("nat-false-removals-30-10-lb2", 1);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rand::RngExt as _;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Roster;
-use scrimp_model::testing;
+use scrimp_model::testing::{self, quick_or_usual};
 
 use super::scenario::{self, Measure, Setup, offer};
 use super::*;
@@ -221,7 +221,7 @@ fn packet_loss_marks_no_member_down() {
         let mut sim = cluster(seed, 10);
         sim.reset_counters();
         sim.network.loss = 0.3;
-        sim.run(5 * MINUTE);
+        sim.run(quick_or_usual(1, 5) * MINUTE);
         // Stricter than the benchmark, which only shows how many members were marked as down.
         let counted = (sim.false_removals, sim.identity_changes(), sim.false_downs);
         assert_eq!(counted, (0, 0, 0), "seed {seed}: backends removed, identities changed, members marked as down");
@@ -229,7 +229,7 @@ fn packet_loss_marks_no_member_down() {
         let all: Vec<u32> = (1..=10).collect();
         sim.until(20 * SECOND, "all nodes see each other", |sim| sim.all_see(&all));
     }
-    is_met(1, |setup| scenario::false_removals(setup, 10, 0.3, 2 * MINUTE));
+    is_met(1, |setup| scenario::false_removals(setup, 10, 0.3, quick_or_usual(20, 120) * SECOND));
 }
 
 #[test]
@@ -290,6 +290,11 @@ fn is_met(seeds: u64, case: impl Fn(&Setup) -> Vec<Measure>) {
     }
 }
 
+/// Returns the number of members for cases that simulate many minutes.
+fn size() -> u32 {
+    quick_or_usual(6, 10)
+}
+
 #[test]
 fn same_seed_gives_same_run() {
     let run = || {
@@ -297,7 +302,7 @@ fn same_seed_gives_same_run() {
         sim.network = Network { loss: 0.5, ..Network::ordinary() };
         (500..506).for_each(|old| sim.store.leave_stale(old, address_of(old)));
         (0..8).for_each(|host| sim.begin(host, 3, Seeds::Store));
-        sim.run(MINUTE);
+        sim.run(quick_or_usual(10, 60) * SECOND);
         sim.crash(5);
         sim.run(20 * SECOND);
         let bytes: Vec<u64> = sim.alive().map(|(_, node)| node.counters.bytes_out).collect();
@@ -389,7 +394,7 @@ fn loss_bursts_and_churn_remove_no_healthy_backend() {
 
 #[test]
 fn restarts_of_half_the_cluster_affect_no_other_member() {
-    is_met(2, |setup| scenario::restart_storm(setup, 20, MINUTE));
+    is_met(2, |setup| scenario::restart_storm(setup, quick_or_usual(10, 20), MINUTE));
 }
 
 #[test]
@@ -404,22 +409,22 @@ fn paused_node_marks_no_peer_down() {
 
 #[test]
 fn repeatedly_paused_balancer_marks_no_peer_down() {
-    is_met(2, |setup| scenario::stuttering(setup, 10));
+    is_met(2, |setup| scenario::stuttering(setup, size()));
 }
 
 #[test]
 fn node_that_cannot_receive_removes_no_other() {
-    is_met(2, |setup| scenario::deaf(setup, 10));
+    is_met(2, |setup| scenario::deaf(setup, size()));
 }
 
 #[test]
 fn node_with_a_single_link_removes_no_other() {
-    is_met(2, |setup| scenario::one_link(setup, 10));
+    is_met(2, |setup| scenario::one_link(setup, size()));
 }
 
 #[test]
 fn partition_heals_and_empties_no_pool() {
-    is_met(4, |setup| scenario::partition(setup, 10));
+    is_met(4, |setup| scenario::partition(setup, size()));
 }
 
 #[test]
@@ -514,7 +519,7 @@ fn duplicate_address_affects_no_other_member() {
 
 #[test]
 fn dead_members_do_not_reappear() {
-    is_met(1, |setup| scenario::ghosts(setup, 10));
+    is_met(1, |setup| scenario::ghosts(setup, size()));
 }
 
 #[test]

@@ -1307,7 +1307,7 @@ fn randomly_damaged_requests_do_no_harm() {
         b"_",
     ];
     let setup = Setup::new();
-    let (count, mut slowest) = (2000, Duration::ZERO);
+    let (count, mut slowest) = (support::quick_or_usual(200, 2000), Duration::ZERO);
     for _ in 0..count {
         let mut bytes = valid[random.usize(..valid.len())].clone().into_bytes();
         for _ in 0..random.usize(1..4) {

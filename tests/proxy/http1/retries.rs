@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use scrimp_report::failed_requests::{FailedRequests, RequestOutcome};
 use support::http_proxy::{GET, HttpProxy, POST, without_timeouts};
@@ -134,7 +134,7 @@ fn haproxy_1423_post_never_meets_a_closing_idle_connection() {
 
 #[test]
 fn failing_application_gets_at_most_a_fifth_twice() {
-    const REQUESTS: usize = 4000;
+    let requests: usize = support::quick_or_usual(800, 4000);
     let sends = Arc::new(AtomicUsize::new(0));
     let origins = [(); 4].map(|()| {
         let sends = Arc::clone(&sends);
@@ -148,18 +148,19 @@ fn failing_application_gets_at_most_a_fifth_twice() {
     for _ in 0..2 {
         thread::sleep(Duration::from_millis(100));
         let mut client = proxy.client();
-        let is_used_up = (0..REQUESTS).any(|_| {
+        let is_used_up = (0..requests).any(|_| {
             client.send(GET);
             assert_eq!(client.response("GET").status(), 502);
             sends.swap(0, Ordering::SeqCst) == 1
         });
         assert!(is_used_up, "all requests are repeated");
     }
+    let began = Instant::now();
     thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
                 let mut client = proxy.client();
-                for _ in 0..REQUESTS / 8 {
+                for _ in 0..requests / 8 {
                     client.send(GET);
                     assert_eq!(client.response("GET").status(), 502);
                 }
@@ -167,7 +168,9 @@ fn failing_application_gets_at_most_a_fifth_twice() {
         }
     });
     let sends = sends.load(Ordering::SeqCst);
-    assert!((REQUESTS..=REQUESTS * 12 / 10 + 20).contains(&sends), "{sends} sends of {REQUESTS} requests");
+    // On a slow machine, the budget's minimum of 10 retries a second applies at times.
+    let slack = 20 + 10 * began.elapsed().as_secs() as usize;
+    assert!((requests..=requests * 12 / 10 + slack).contains(&sends), "{sends} sends of {requests} requests");
 }
 
 #[test]

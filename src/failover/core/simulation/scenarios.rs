@@ -576,7 +576,7 @@ fn last_survivor_does_not_wait_for_its_lost_assignments() {
 
 #[test]
 fn flapping_backend_leaves_the_quota_for_repairs() {
-    for names in [1, 2, 16] {
+    for names in [1, 2, testing::quick_or_usual(4, 16)] {
         let mut world = World::new(0, Kind::ConditionalDns, 2);
         world.names = (0..names).map(|number| format!("shop-{number}.example.com").parse().unwrap()).collect();
         world.start_all();
