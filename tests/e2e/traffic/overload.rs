@@ -75,7 +75,7 @@ fn flood<T>(http: Http, balancers: &[SocketAddr], factor: u32, work: impl FnOnce
     })
 }
 
-/// Comes 3 s after a flood has begun. Asks for one page, and then for four a second with its cookie, at each balancer in turn.
+/// Comes 3 s after a flood has begun. Gets a cookie, and then asks for four pages a second, at each balancer in turn.
 /// Returns the percentage of the `count` requests that is served, and their median time.
 fn visit(http: Http, balancers: &[SocketAddr], count: usize) -> (usize, Duration) {
     let cookie = Mutex::new("a=b".to_owned());
@@ -86,14 +86,19 @@ fn visit(http: Http, balancers: &[SocketAddr], count: usize) -> (usize, Duration
         (status == 200).then(|| began.elapsed())
     };
     thread::sleep(Duration::from_secs(3));
-    let mut times = Vec::from_iter(ask(balancers[0]));
+    // A request that finds a free connection by chance gets no cookie. Other proxies never set one.
+    let mut first = vec![ask(balancers[0])];
+    while first.len() < 5 && first.iter().all(Option::is_some) && *cookie.lock().unwrap() == "a=b" {
+        first.push(ask(balancers[0]));
+    }
+    let mut times: Vec<Duration> = first.iter().copied().flatten().collect();
     thread::scope(|scope| {
         let start = |to: &SocketAddr| {
             let (ask, to) = (&ask, *to);
             thread::sleep(Duration::from_millis(250));
             scope.spawn(move || ask(to))
         };
-        let requests: Vec<_> = balancers.iter().cycle().take(count - 1).map(start).collect();
+        let requests: Vec<_> = balancers.iter().cycle().take(count - first.len()).map(start).collect();
         times.extend(requests.into_iter().filter_map(|request| request.join().unwrap()));
     });
     times.sort();
