@@ -89,7 +89,8 @@ fn page_in_chromium_ends_green_and_agrees_with_the_terminal() {
     demo.arg("demo");
     let mut terminal = Terminal::start(demo, directory.path());
     let url = terminal.after("the status page:");
-    let rest = terminal.after("scrimp errors: 0 failed requests; it also lists the last");
+    let errors = terminal.after("scrimp errors:");
+    let rest = errors.strip_prefix("0 failed requests; it also lists the last ").expect("requests have failed");
     let saved: usize = rest.split(' ').next().unwrap().parse().unwrap();
     terminal.after("press Ctrl-C");
 
