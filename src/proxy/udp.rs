@@ -39,6 +39,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::limit::admission::FlowSlot;
+use crate::shared::Shared;
 use crate::udp::flow::{Entry, Flow, Listener};
 use crate::upstream::connect::{is_local_error, is_own_listener};
 use crate::upstream::removal::{RemovalWatch, is_cut};
@@ -56,6 +57,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const TRIES: usize = 8;
 /// Shortest and longest interval between two searches for idle flows.
 const SWEEP: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+/// The same interval after the listen ports have closed. A restart waits for the last flow.
+const CLOSING_SWEEP: Duration = Duration::from_millis(100);
 
 /// Events for which sockets are watched. Not for room to write, which the kernel would report after each datagram.
 const INTEREST: Interest = Interest::READABLE.add(Interest::ERROR);
@@ -69,14 +72,10 @@ struct GroupGuard {
 impl Drop for GroupGuard {
     fn drop(&mut self) {
         let (udp, shared) = (&self.worker.udp, &self.worker.shared);
-        if shared.replaced_at.get().is_some() {
-            // Any flow may still get answers. `sweep` ends them.
-            return;
-        }
         let mut flows = udp.flows.borrow_mut();
         for id in flows.of_group(self.group) {
-            let awaits_answer = flows.get(id).is_some_and(|entry| entry.flow.awaits_answer(Instant::now()));
-            if !(awaits_answer && shared.closing.is_cancelled()) {
+            let is_needed = flows.get(id).is_some_and(|entry| entry.flow.outlasts_port(shared, Instant::now()));
+            if !(is_needed && shared.closing.is_cancelled()) {
                 flows.remove(id);
             }
         }
@@ -118,15 +117,13 @@ pub(super) async fn sweep(worker: Rc<Worker>) {
             udp.flow_started.notified().await;
         }
         let idle = shared.config.load().timeouts.udp_idle;
-        tokio::time::sleep((idle / 4).clamp(SWEEP.0, SWEEP.1)).await;
+        let interval = if shared.closing.is_cancelled() { CLOSING_SWEEP } else { (idle / 4).clamp(SWEEP.0, SWEEP.1) };
+        tokio::time::sleep(interval).await;
         let now = Instant::now();
         let mut flows = udp.flows.borrow_mut();
-        let idle = match shared.replaced_at.get() {
-            Some(replaced_at) if *replaced_at + UDP_UPGRADE_GRACE <= now => Duration::ZERO,
-            // During a drain, the remaining flows only wait for one answer.
-            None if shared.closing.is_cancelled() => idle.min(ANSWER_TIMEOUT),
-            _ => idle,
-        };
+        let is_closing = shared.closing.is_cancelled();
+        // Each flow keeps its listen port bound, which a restart needs.
+        let idle = if is_closing { idle.min(UDP_UPGRADE_GRACE) } else { idle };
         while let Some(id) = flows.idle(now.into(), idle) {
             flows.remove(id);
         }
@@ -135,7 +132,9 @@ pub(super) async fn sweep(worker: Rc<Worker>) {
         let quiet = flows.all_quiet(now.into(), ANSWER_TIMEOUT);
         let quiet = quiet.filter(|(_, entry)| is_unused(&entry.flow.lease.backend().load));
         let all = flows.all_quiet(now.into(), Duration::ZERO);
-        let overdue = all.filter(|(_, entry)| is_grace_over(entry.flow.lease.backend(), now));
+        let overdue = all.filter(|(_, Entry { flow, .. })| {
+            is_grace_over(flow.lease.backend(), now) || (is_closing && !flow.outlasts_port(shared, now))
+        });
         let ended: Vec<FlowId> = quiet.chain(overdue).map(|(id, _)| id).collect();
         ended.into_iter().for_each(|id| drop(flows.remove(id)));
     }
@@ -229,9 +228,7 @@ impl ReadBatch<'_> {
         for _ in 0..TRIES {
             match flow.backend.get_ref().send(bytes) {
                 Ok(_) => {
-                    if flow.asked_at.get().is_none() {
-                        flow.asked_at.set(Some(now));
-                    }
+                    flow.record_sent(now);
                     return self.count(|counters| &counters.udp_in);
                 }
                 // This error was caused by an earlier datagram.
@@ -403,6 +400,8 @@ impl ReadBatch<'_> {
                         pool: RefCell::new(Arc::clone(pool)),
                         id: Cell::new(None),
                         asked_at: Cell::new(None),
+                        sent_at: Cell::new(now),
+                        unanswered: Cell::new(0),
                         is_answered: Cell::new(false),
                         is_unreachable: Cell::new(false),
                     }));
@@ -424,9 +423,30 @@ impl ReadBatch<'_> {
 }
 
 impl Flow {
-    /// Whether a datagram of the client may still be answered.
+    fn record_sent(&self, now: Instant) {
+        self.sent_at.set(now);
+        self.unanswered.update(|count| count.saturating_add(1));
+        self.asked_at.update(|first| first.or(Some(now)));
+    }
+
+    fn record_answer(&self) {
+        self.unanswered.update(|count| count.saturating_sub(1));
+        self.asked_at.set(None);
+        self.is_answered.set(true);
+    }
+
+    /// Whether the client's last datagram may still be answered.
     fn awaits_answer(&self, now: Instant) -> bool {
-        self.asked_at.get().is_some_and(|at| now.duration_since(at) < ANSWER_TIMEOUT)
+        now < self.sent_at.get() + ANSWER_TIMEOUT
+    }
+
+    /// Whether the flow stays for its answers after the listen ports have closed. A stop waits only briefly, because no
+    /// process serves the ports meanwhile.
+    fn outlasts_port(&self, shared: &Shared, now: Instant) -> bool {
+        match shared.replaced_at.get() {
+            Some(replaced_at) => now < *replaced_at + UDP_UPGRADE_GRACE,
+            None => self.unanswered.get() > 0 && self.awaits_answer(now),
+        }
     }
 
     /// Records that the network reports the backend as unreachable.
@@ -513,8 +533,7 @@ fn read_answers(worker: &Worker, flow: &Flow) -> bool {
 
 fn forward_answer(worker: &Worker, flow: &Flow, bytes: &[u8]) {
     let (now, shared) = (Instant::now(), &worker.shared);
-    flow.asked_at.set(None);
-    flow.is_answered.set(true);
+    flow.record_answer();
     let load = &flow.lease.backend().load;
     load.record_success(now.into());
     load.refusals.clear();
@@ -526,7 +545,7 @@ fn forward_answer(worker: &Worker, flow: &Flow, bytes: &[u8]) {
     let Some(id) = flow.id.get() else {
         return;
     };
-    if shared.closing.is_cancelled() && shared.replaced_at.get().is_none() {
+    if shared.closing.is_cancelled() && !flow.outlasts_port(shared, now) {
         return end_flow(worker, flow);
     }
     let mut flows = worker.udp.flows.borrow_mut();

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, getrlimit};
 use scrimp_model::app::{IpProtocol, Protocol};
 use scrimp_model::tunnel::{TunnelTarget, UDP_UPGRADE_GRACE};
+use scrimp_report::log::Limiter;
 use scrimp_sys::watch::Watched as _;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
@@ -28,7 +29,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tracing::debug;
+use tracing::{debug, warn};
 
 #[cfg(any(test, feature = "testing"))]
 pub use self::frame::check_frames;
@@ -55,7 +56,7 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an alias refuses datagrams after the application has refused one, or the tunnel has failed.
 const REFUSAL_TIME: Duration = Duration::from_millis(250);
 /// How long answers are still delivered after an alias has lost its target. New datagrams wait in the socket meanwhile.
-const LAST_ANSWERS_TIME: Duration = Duration::from_millis(500);
+const LAST_ANSWERS_TIME: Duration = Duration::from_secs(1);
 
 /// Time after which the user of a flow is checked again. Another user may have taken the port of a closed socket.
 const ADMISSION_TIME: Duration = Duration::from_secs(1);
@@ -69,6 +70,7 @@ pub(crate) async fn forward(
     mut target: watch::Receiver<Arc<TunnelTarget>>,
     idle: watch::Receiver<Duration>,
 ) {
+    let (mut warnings, mut dropped) = (Limiter::default(), 0_u64);
     while target.has_changed().is_ok() && !tunnels.is_closed() {
         let current = target.get();
         let outdated = async { drop(target.wait_for(|newest| *newest != current).await) };
@@ -77,8 +79,19 @@ pub(crate) async fn forward(
         {
             debug!("a tunnel connection to {} at {} has failed: {error}", current.app, current.node_address);
             let _refusing = Refusing::begin(&alias);
-            // Drop the waiting datagrams: their clients will repeat them.
-            while alias.try_recv_from(&mut []).is_ok() {}
+            // These datagrams are stale. The refusals send the next ones to another backend.
+            let earlier = dropped;
+            while alias.try_recv_from(&mut []).is_ok() {
+                dropped += 1;
+            }
+            // After `ACK_TIMEOUT`, an unknown number is lost inside the connection.
+            if error.kind() == ErrorKind::TimedOut {
+                dropped = dropped.max(earlier + 1);
+            }
+            if dropped > earlier && warnings.pass("dropped", Instant::now()).is_some() {
+                let TunnelTarget { app, node_address, .. } = &*current;
+                warn!("the tunnel dropped datagrams for {app} at {node_address}, at least {dropped} so far: {error}");
+            }
             sleep(REFUSAL_TIME).await;
         }
     }

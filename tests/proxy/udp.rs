@@ -358,6 +358,11 @@ fn flow_gets_late_answer_of_backend_it_has_left() {
         let began = Instant::now();
         client.send(b"slow").unwrap();
         let (_, from) = asked.recv_timeout(SOON).unwrap();
+        // The answer to a second question leaves the first one open.
+        client.send(b"quick").unwrap();
+        asked.recv_timeout(SOON).unwrap();
+        slow.socket.send_to(b"quick", from).unwrap();
+        assert_eq!(receive(&client), b"quick");
         let mut next = vec![nodes[1].clone()];
         if case == "drains" {
             next.insert(0, nodes[0].clone().with_state(AppState::Draining));
@@ -590,20 +595,25 @@ fn drain_waits_only_for_expected_answers() {
     // Each drain keeps the ports open for 1 s.
     thread::sleep(Duration::from_secs(1));
     let began = Instant::now();
-    waiting.send(b"slow").unwrap();
-    let from = asked.recv_timeout(SOON).unwrap();
+    let senders = [(); 2].map(|()| {
+        waiting.send(b"slow").unwrap();
+        asked.recv_timeout(SOON).unwrap()
+    });
+    assert_eq!(ask(&waiting, b"quick"), b"quick");
     drop(holder);
     until("the idle flow is removed", || proxy.counters.udp_flows_closed.get() >= 1);
-    server.socket.send_to(b"late", from).unwrap();
-    let answered = Instant::now();
-    until("the answer arrives, or the flow is removed", || {
-        has_datagram(&waiting) || proxy.counters.udp_flows_closed.get() == 2
-    });
-    if has_datagram(&waiting) {
-        assert_eq!(receive(&waiting), b"late");
-    } else {
-        assert!(began.elapsed() >= ANSWER_TIMEOUT, "the drain has not waited for the answer");
+    for from in senders {
+        server.socket.send_to(b"late", from).unwrap();
+        until("the answer arrives, or the flow is removed", || {
+            has_datagram(&waiting) || proxy.counters.udp_flows_closed.get() == 2
+        });
+        if has_datagram(&waiting) {
+            assert_eq!(receive(&waiting), b"late");
+        } else {
+            assert!(began.elapsed() >= ANSWER_TIMEOUT, "the drain has not waited for the answer");
+        }
     }
+    let answered = Instant::now();
     assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
     promise::time("end of the drain after the last answer", answered.elapsed(), Duration::from_secs(1));
     until("the port closes", || UdpSocket::bind(proxy.address(port)).is_ok());

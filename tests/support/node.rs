@@ -11,7 +11,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use scrimp_model::invitation::Rights;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::pass::{Credentials, IssuedName, Origin, Pass};
@@ -325,8 +325,8 @@ impl Node {
 
     /// Waits until each change that the admin API has shown so far applies to requests. The other waits call this too.
     ///
-    /// Returns at once if there is no effect to wait for: the node is a backend, has ended, or cannot load its file.
-    /// After you have repaired that file, call [`Node::wait_no_problem`].
+    /// Does not wait for a backend, for a node that has exited, or while the generated file has an error.
+    /// After fixing such an error, call [`Node::wait_no_problem`].
     pub fn wait_in_use(&self) {
         let mut wanted = u64::MAX;
         let is_in_use = || {
@@ -508,9 +508,13 @@ impl Node {
         line.trim().trim_end_matches(" kB").trim().parse().unwrap()
     }
 
+    /// Sends a signal. After `STOP`, waits until all threads have stopped: they can still answer until then.
     pub fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
+        let pid = Pid::from_child(&self.child);
         kill_process(pid, signal).unwrap();
+        if signal == Signal::STOP {
+            waitid(WaitId::Pid(pid), WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
+        }
     }
 
     /// Kills the node without a chance to tell the others, like a power cut.

@@ -10,14 +10,14 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use scrimp_generate::TemplateSource;
 use socket2::SockRef;
 use support::application::Application;
 use support::haproxy::Haproxy;
 use support::hosts::Lab;
 use support::nginx::{Nginx, wait_for_old_workers};
-use support::node::{Cluster, Node, Via, http_get};
+use support::node::{Cluster, Node, Successor, Via, http_get};
 use support::traffic::{Load, Traffic};
 use support::{Origin, PATIENCE, Wire, echo, eventually, ok, require, tls};
 
@@ -250,15 +250,6 @@ fn haproxy_sends_http_and_tcp_through_the_tunnel() {
     check_half_close(tcp);
 }
 
-/// Kills the process that has replaced a balancer. It is not a child of the test.
-pub(super) struct Successor(pub(super) Pid);
-
-impl Drop for Successor {
-    fn drop(&mut self) {
-        let _ = kill_process(self.0, Signal::KILL);
-    }
-}
-
 #[test]
 #[ignore = "needs nginx"]
 fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
@@ -287,10 +278,7 @@ fn nginx_loses_nothing_through_an_upgrade_and_a_drain() {
     traffic.wait_for(100);
     let before = file();
 
-    lb.signal(Signal::USR2);
-    let successor = || lb.log().split(" has replaced this one").next()?.rsplit("process ").next()?.parse().ok();
-    eventually("a new process serves", || lb.log().contains(" has replaced this one"));
-    let _successor = Successor(successor().and_then(Pid::from_raw).unwrap());
+    let _successor = Successor::beside(&lb);
     traffic.wait_for(100);
     check_echo(&mut websocket);
     open_websocket(socket);

@@ -7,14 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal};
+use rustix::process::Signal;
 use scrimp_generate::TemplateSource;
 use support::hosts::Lab;
 use support::nginx::Nginx;
-use support::node::{Cluster, Node, Via};
+use support::node::{Cluster, Node, Successor, Via};
 use support::{PATIENCE, eventually, free_port, require};
-
-use crate::anywhere::relay::Successor;
 
 /// How long a client waits before it repeats a datagram.
 const RETRY: Duration = Duration::from_millis(100);
@@ -150,20 +148,26 @@ fn udp_goes_on_through_an_upgrade() {
     let (listen, mut lb) = (cluster.listen(), cluster.balancer("lb", "direct = []"));
     let (_backend, client) = (echo.offer(&cluster, "a", listen), client(listen));
     ask(&client, "before");
-    lb.signal(Signal::USR2);
-    eventually("a new process serves", || {
-        ask(&client, "during").0 == "a" && lb.log().contains(" has replaced this one")
+    let _successor = std::thread::scope(|scope| {
+        let upgrade = scope.spawn(|| Successor::beside(&lb));
+        eventually("a new process serves", || ask(&client, "during").0 == "a" && upgrade.is_finished());
+        upgrade.join().unwrap()
     });
-    let _successor = successor_of(&lb);
     assert!(lb.wait_end().success());
     check_flows(listen, &[1]);
     assert!(!lb.log().contains("cannot listen"), "{}", lb.log());
 }
 
-/// Returns the process that has replaced a balancer.
-fn successor_of(lb: &Node) -> Successor {
-    let process = || lb.log().split(" has replaced this one").next()?.rsplit("process ").next()?.parse().ok();
-    Successor(process().and_then(Pid::from_raw).unwrap())
+#[test]
+fn datagrams_that_a_silent_tunnel_drops_are_logged() {
+    let (cluster, echo) = (Cluster::new(), Echo::start("a"));
+    let (listen, lb) = (cluster.listen(), cluster.balancer("lb", "direct = []"));
+    let backend = echo.offer(&cluster, "a", listen);
+    lb.wait_ready_via("echo", 1, Via::Tunnel);
+    backend.signal(Signal::STOP);
+    client(listen).send(b"lost").unwrap();
+    eventually("the warning", || lb.log().contains("dropped datagrams for echo"));
+    assert!(lb.log().contains("at least 1 so far"), "{}", lb.log());
 }
 
 #[test]
@@ -201,9 +205,7 @@ fn answer_after_upgrade(via: Via) {
         }
     });
 
-    lb.signal(Signal::USR2);
-    eventually("a new process serves", || lb.log().contains(" has replaced this one"));
-    let _successor = successor_of(&lb);
+    let _successor = Successor::beside(&lb);
     std::thread::sleep(ANSWER_DELAY);
     for (question, from) in received {
         server.send_to(question, from).unwrap();
