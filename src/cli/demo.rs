@@ -34,8 +34,6 @@ const PAUSE: Duration = Duration::from_secs(2);
 const GOOD_WATCH: Duration = Duration::from_secs(1);
 /// `--watch` for the bad version. The rollback ends it early.
 const BAD_WATCH: Duration = Duration::from_secs(30);
-/// Pause before each request for the balancer's status.
-const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between lines with the counts, without `--for`.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -180,7 +178,7 @@ impl Tour<'_> {
         self.load.served_by(name, FIRST.version).await?;
         self.processes.kill_backend(name).await?;
         self.printer.print(&format!("killed {name} without warning (kill -9), requests go on"))?;
-        let is_reported = |status: &StatusView| status.problems.iter().any(|problem| problem.contains(name));
+        let is_reported = |status: &StatusView| status.problem_details.iter().any(|problem| problem.subject == name);
         self.wait_for_status(is_reported)
             .await
             .with_context(|| format!("the balancer reports no problem with {name}"))?;
@@ -254,10 +252,6 @@ impl Tour<'_> {
 
     async fn wait_for_status(&self, condition: impl Fn(&StatusView) -> bool) -> anyhow::Result<()> {
         let balancer = self.processes.balancer();
-        load::poll(|| async {
-            tokio::time::sleep(STATUS_INTERVAL).await;
-            balancer.status().await.is_ok_and(|status| condition(&status))
-        })
-        .await
+        load::poll(|| async { balancer.status().await.is_ok_and(|status| condition(&status)) }).await
     }
 }

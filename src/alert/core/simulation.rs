@@ -234,7 +234,7 @@ impl World {
 const OUTAGE_STEPS: u32 = 120;
 
 /// Returns the steps of an outage at which a test injects its fault.
-fn moments() -> impl Iterator<Item = u32> {
+fn fault_steps() -> impl Iterator<Item = u32> {
     (0..OUTAGE_STEPS).step_by(quick_or_usual(11, 1))
 }
 
@@ -254,7 +254,7 @@ fn lowest_name_sends_one_message_and_one_recovery() {
 #[test]
 fn kill_of_the_sender_at_any_moment_loses_nothing() {
     for (balancers, pause) in [(1, Some(1)), (2, None), (2, Some(0)), (2, Some(8)), (3, Some(20))] {
-        for steps in moments() {
+        for steps in fault_steps() {
             let (mut world, mut killed) = (World::new(steps.into(), balancers), Duration::ZERO);
             let mut told = world.outage_with(steps, |world| {
                 killed = world.time;
@@ -277,7 +277,7 @@ fn kill_of_the_sender_at_any_moment_loses_nothing() {
 #[test]
 fn restart_or_upgrade_at_any_moment_repeats_nothing() {
     for (balancers, is_upgrade) in [(1, false), (1, true), (2, false), (2, true)] {
-        for steps in moments() {
+        for steps in fault_steps() {
             let mut world = World::new(steps.into(), balancers);
             world.post_time = SECOND * world.random.u32(1..=4);
             let told = world.outage_with(steps, |world| {
@@ -294,7 +294,7 @@ fn restart_or_upgrade_at_any_moment_repeats_nothing() {
 
 #[test]
 fn newcomer_with_a_lower_name_repeats_nothing() {
-    for steps in moments() {
+    for steps in fault_steps() {
         let mut world = World::new(steps.into(), 3);
         world.post_time = SECOND * 8;
         world.kill(0);

@@ -28,8 +28,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Time without a response after which the bad version counts as gone. nginx's old and new workers overlap for 0.1 s.
 const QUIET: Duration = Duration::from_secs(1);
-/// Pause between two checks while waiting for an answer.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Shortest and longest pause between two checks of a condition.
+const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
 /// The results of all requests so far. Each request is in one of `by_backend`, `bad_version` and `failed`.
 #[derive(Debug, Clone, Default)]
@@ -168,9 +168,11 @@ pub(super) async fn answers_from(target: SocketAddr, backends: usize) -> anyhow:
 
 /// Waits until `condition` holds, at most for [`TIMEOUT`].
 pub(super) async fn poll<F: Future<Output = bool>>(mut condition: impl FnMut() -> F) -> anyhow::Result<()> {
+    let began = tokio::time::Instant::now();
     let attempts = async {
         while !condition().await {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // A long wait checks less often. That adds at most 5 % to the times that the demo prints.
+            tokio::time::sleep((began.elapsed() / 20).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, attempts).await.with_context(|| format!("this did not happen within {TIMEOUT:?}"))

@@ -291,7 +291,7 @@ fn is_met(seeds: u64, case: impl Fn(&Setup) -> Vec<Measure>) {
 }
 
 /// Returns the number of members for cases that simulate many minutes.
-fn size() -> u32 {
+fn member_count() -> u32 {
     quick_or_usual(6, 10)
 }
 
@@ -409,22 +409,22 @@ fn paused_node_marks_no_peer_down() {
 
 #[test]
 fn repeatedly_paused_balancer_marks_no_peer_down() {
-    is_met(2, |setup| scenario::stuttering(setup, size()));
+    is_met(2, |setup| scenario::stuttering(setup, member_count()));
 }
 
 #[test]
 fn node_that_cannot_receive_removes_no_other() {
-    is_met(2, |setup| scenario::deaf(setup, size()));
+    is_met(2, |setup| scenario::deaf(setup, member_count()));
 }
 
 #[test]
 fn node_with_a_single_link_removes_no_other() {
-    is_met(2, |setup| scenario::one_link(setup, size()));
+    is_met(2, |setup| scenario::one_link(setup, member_count()));
 }
 
 #[test]
 fn partition_heals_and_empties_no_pool() {
-    is_met(4, |setup| scenario::partition(setup, size()));
+    is_met(4, |setup| scenario::partition(setup, member_count()));
 }
 
 #[test]
@@ -519,7 +519,7 @@ fn duplicate_address_affects_no_other_member() {
 
 #[test]
 fn dead_members_do_not_reappear() {
-    is_met(1, |setup| scenario::ghosts(setup, size()));
+    is_met(1, |setup| scenario::ghosts(setup, member_count()));
 }
 
 #[test]

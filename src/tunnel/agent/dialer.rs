@@ -33,7 +33,7 @@ const SPARES: usize = 4;
 const SURPLUS_AGE_MAX: Duration = Duration::from_secs(60);
 /// A spare that ends sooner counts as a failure, so that a balancer that closes each one is not dialed in a loop.
 const LIFE_MIN: Duration = Duration::from_millis(500);
-/// The delays after failures. A request of the balancer is served at once all the same.
+/// The delays after failures. They do not apply when the balancer asks for a spare.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 /// Timeout of the TCP connect. It allows for one lost SYN. A new connect is faster than the kernel's later retries.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
