@@ -234,7 +234,7 @@ fn certificates_of_https_backends_are_verified() {
         ("node", ours.site("node", &["node-1"])),
     ];
     let ports = apps.each_ref().map(|(_, site)| https_origin(site));
-    let accepted = |backend_tls: BackendTls| {
+    let accepted = |apps: &[(&'static str, _)], backend_tls: BackendTls| {
         let (nginx, listen) = (Nginx::start(), free_port());
         let offered = apps.iter().zip(ports).map(|((name, _), port)| {
             let domain = if *name == "node" { "*.node.example".to_owned() } else { format!("{name}.example") };
@@ -252,11 +252,12 @@ fn certificates_of_https_backends_are_verified() {
     let pem = |path: &Path| std::fs::read_to_string(path).unwrap();
     let ca = Some(ours.write("ca.pem", &(pem(&ours.file()) + &pem(&listed.files.chain))));
     let default = BackendTls::default;
-    assert_eq!(accepted(BackendTls { ca: ca.clone(), ..default() }), ["right", "listed", "node"]);
-    assert_eq!(accepted(default()), [""; 0], "no CA of this machine signed them");
+    assert_eq!(accepted(&apps, BackendTls { ca: ca.clone(), ..default() }), ["right", "listed", "node"]);
+    // nginx parses all CAs of the machine again for each location, which is slow. One application shows the rule.
+    assert_eq!(accepted(&apps[..1], default()), [""; 0], "no CA of this machine signed it");
     let server_name = Some("all.example".parse().unwrap());
-    assert_eq!(accepted(BackendTls { ca, server_name, ..default() }), ["wrong"]);
-    assert_eq!(accepted(BackendTls { verify: false, ..default() }), apps.each_ref().map(|(name, _)| *name));
+    assert_eq!(accepted(&apps, BackendTls { ca, server_name, ..default() }), ["wrong"]);
+    assert_eq!(accepted(&apps, BackendTls { verify: false, ..default() }), apps.each_ref().map(|(name, _)| *name));
 }
 
 #[test]

@@ -41,6 +41,14 @@ pub async fn eventually_async(what: &str, mut condition: impl AsyncFnMut() -> bo
         assert!(start.elapsed() < PATIENCE, "not within {PATIENCE:?}: {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+    report_close_call(start, PATIENCE, what);
+}
+
+/// Reports a wait that took over half of its limit, and so may fail on a slower machine. `tests/run` lists these.
+fn report_close_call(start: Instant, limit: Duration, what: &str) {
+    if start.elapsed() > limit / 2 {
+        eprintln!("close call: {:.1} of {} s: {what}", start.elapsed().as_secs_f64(), limit.as_secs_f64());
+    }
 }
 
 /// Waits until `condition` returns a value, and returns it. Fails after `limit` with `what` and the text of `context`.
@@ -53,6 +61,7 @@ pub fn eventually_within<T>(
     let start = Instant::now();
     loop {
         if let Some(value) = condition() {
+            report_close_call(start, limit, what);
             return value;
         }
         assert!(start.elapsed() < limit, "not within {limit:?}: {what}\n{}", context());
