@@ -121,9 +121,6 @@ pub(super) async fn sweep(worker: Rc<Worker>) {
         tokio::time::sleep(interval).await;
         let now = Instant::now();
         let mut flows = udp.flows.borrow_mut();
-        let is_closing = shared.closing.is_cancelled();
-        // Each flow keeps its listen port bound, which a restart needs.
-        let idle = if is_closing { idle.min(UDP_UPGRADE_GRACE) } else { idle };
         while let Some(id) = flows.idle(now.into(), idle) {
             flows.remove(id);
         }
@@ -132,6 +129,7 @@ pub(super) async fn sweep(worker: Rc<Worker>) {
         let quiet = flows.all_quiet(now.into(), ANSWER_TIMEOUT);
         let quiet = quiet.filter(|(_, entry)| is_unused(&entry.flow.lease.backend().load));
         let all = flows.all_quiet(now.into(), Duration::ZERO);
+        let is_closing = shared.closing.is_cancelled();
         let overdue = all.filter(|(_, Entry { flow, .. })| {
             is_grace_over(flow.lease.backend(), now) || (is_closing && !flow.outlasts_port(shared, now))
         });
