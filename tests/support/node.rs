@@ -348,7 +348,8 @@ impl Node {
     /// no routing table, and tests may want to see that.
     fn wait<T>(&self, what: &str, context: impl Fn() -> String, condition: impl FnMut() -> Option<T>) -> T {
         let context = || format!("{}\nthe log of {}:\n{}", context(), self.name, self.log());
-        let value = eventually_within(PATIENCE, what, context, condition);
+        // Some states appear only after a timer of the node, such as its wait of 10 s for nginx.
+        let value = eventually_within(2 * PATIENCE, what, context, condition);
         if self.json("/v1/revision")["in_use"] != 0 {
             self.wait_in_use();
         }

@@ -102,7 +102,8 @@ impl Pebble {
         };
         for address in [&server, &queue, &roots, &management, &dns] {
             let what = format!("pebble listens at {address}");
-            eventually_within(PATIENCE, &what, || pebble.log(), || TcpStream::connect(address).ok());
+            // Pebble first generates RSA keys, which takes a random time.
+            eventually_within(3 * PATIENCE, &what, || pebble.log(), || TcpStream::connect(address).ok());
         }
         pebble
     }

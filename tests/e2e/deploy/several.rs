@@ -58,7 +58,10 @@ fn get(site: &Site, name: &str, path: &str) -> Option<(u16, String)> {
 }
 
 fn wait_until_served(site: &Site, name: &str) {
-    eventually(&format!("{name} is served"), || get(site, name, "/") == Some((200, name.to_owned())));
+    // The start of npm needs over a second of processor time.
+    until_within(&format!("{name} is served"), 3 * support::PATIENCE, || {
+        get(site, name, "/") == Some((200, name.to_owned()))
+    });
 }
 
 fn program(node: &Node, name: &str) -> Value {
