@@ -2,7 +2,7 @@
 //! ready at once:
 //!
 //! - It is not leaving.
-//! - It reaches a ready backend.
+//! - It reaches a ready backend. A busy one counts: it would be just as busy behind another balancer.
 //! - It accepts clients: it has an open port, or nginx or HAProxy runs. It has port 443 if another one serves HTTPS.
 //! - It serves every certificate that another balancer serves. So the first balancer needs none.
 //! - With `[lb.dns]` or `[lb.floating-ip]`, clients can reach it: see `readiness/failover.rs`.
@@ -21,12 +21,12 @@ use std::time::{Duration, Instant};
 use failover::FailoverCheck;
 pub use failover::FailoverFacts;
 use scrimp_model::app::{AppState, IpProtocol, Transport};
-use scrimp_model::backend::BackendHealth;
+use scrimp_model::backend::{BackendHealth, HealthReason};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::{CertificateName, Managed, covers};
 use scrimp_model::document::digest_of;
 use scrimp_model::name::{DomainPattern, HTTP_PORT, HTTPS_PORT, NodeName};
-use scrimp_model::pool::{Pool, Pools, Route};
+use scrimp_model::pool::{Endpoint, Pool, Pools, Route};
 use scrimp_report::balancers::{BalancerState, OtherBalancer, Readiness};
 use scrimp_report::{CertificateReport, GenerateReport, ListenReport};
 
@@ -67,7 +67,7 @@ pub struct Facts<'a> {
     pub failover: Option<&'a FailoverFacts>,
 }
 
-/// Returns whether a route has a backend that is ready and answers this balancer, or all routes are in maintenance.
+/// Returns whether a route has a backend that is ready and healthy or busy, or all routes are in maintenance.
 #[must_use]
 pub fn reaches_backend(pools: &Pools) -> bool {
     let mut in_service = pools.routes.iter().filter(|route| route.pool.drained_since.is_none()).peekable();
@@ -91,8 +91,17 @@ fn is_reached(pool: &Pool, pools: &Pools) -> bool {
     let mut endpoints =
         pool.all_backends().filter_map(|backend| pools.endpoints.get(&(backend.app.clone(), backend.address)));
     pool.drained_since.is_some()
-        || endpoints
-            .any(|one| one.condition.app_state == AppState::Ready && one.condition.health() == BackendHealth::Healthy)
+        || endpoints.any(|one| one.condition.app_state == AppState::Ready && is_on_network(one, pools))
+}
+
+/// Whether this balancer's packets reach an endpoint.
+fn is_on_network(endpoint: &Endpoint, pools: &Pools) -> bool {
+    let is_listed = || pools.listed.iter().flat_map(|app| &app.backends).any(|one| one.member.id == endpoint.node);
+    match endpoint.condition.reason {
+        // Without a node that answers, and without the regular probes of HTTP, a timeout may be a cut line.
+        HealthReason::CheckTimesOut => endpoint.protocol.transport() == Transport::Http || !is_listed(),
+        reason => reason.health() <= BackendHealth::Busy,
+    }
 }
 
 /// Returns `false` if the proxy could open no port of an application, or if nginx or HAProxy is not running.
@@ -397,7 +406,7 @@ pub(crate) mod tests {
     use scrimp_model::app::Protocol;
     use scrimp_model::member::{MemberState, NodeId, Reach, Roster};
     use scrimp_model::name::Port;
-    use scrimp_model::pool::PoolInputs;
+    use scrimp_model::pool::{ListedApp, ListedBackend, PoolInputs};
 
     use super::*;
 
@@ -607,6 +616,23 @@ pub(crate) mod tests {
             reaches_backend(&Pools::default().next(&roster, &PoolInputs::default(), at(0)))
         };
         assert!(reaches(Reach::Answers) && !reaches(Reach::Silent) && !reaches_backend(&Pools::default()));
+    }
+
+    #[test]
+    fn busy_backend_is_reached_unless_its_line_may_be_cut() {
+        for (protocol, is_listed, expected) in
+            [(Protocol::Http, true, true), (Protocol::Udp, false, true), (Protocol::Udp, true, false)]
+        {
+            let roster = Roster::of_one(([10, 0, 0, 1], 8080).into(), protocol, HTTP_PORT, Reach::Answers);
+            let mut pools = Pools::default().next(&roster, &PoolInputs::default(), at(0));
+            pools.endpoints.values_mut().for_each(|one| one.condition.reason = HealthReason::CheckTimesOut);
+            if is_listed {
+                let member = roster.members.iter().find(|member| member.offer.is_some()).unwrap().clone();
+                let app = member.offer.as_ref().unwrap().apps[0].0.clone();
+                pools.listed = vec![ListedApp { app, backends: vec![ListedBackend { member, priority: 0 }] }].into();
+            }
+            assert_eq!(reaches_backend(&pools), expected, "{protocol:?}, listed: {is_listed}");
+        }
     }
 
     #[test]

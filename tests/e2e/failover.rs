@@ -1,6 +1,7 @@
 //! Balancers that vanish, leave and return, with a floating IP address or DNS records that follow them.
 
 mod browser;
+mod busy;
 mod clouds;
 mod deaths;
 mod handover;

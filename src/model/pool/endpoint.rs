@@ -130,6 +130,9 @@ impl Unreachable {
 impl fmt::Display for Unreachable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { app, address, node_name, .. } = self;
+        if self.failure == ConnectFailure::Silent {
+            return write!(f, "{app} of {node_name} at {address} does not answer in time: {}", self.reason());
+        }
         write!(f, "cannot connect to {app} of {node_name} at {address}: {}", self.reason())
     }
 }

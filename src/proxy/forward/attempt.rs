@@ -553,7 +553,21 @@ impl<'a> Attempt<'a> {
     /// Returns an error if the attempt must be given up because its backend was removed or is suspected. Wakes the task
     /// of `cx` when that may have changed. `is_waiting` means that no response has begun.
     pub(crate) fn check_backend(&mut self, cx: &Context<'_>, is_waiting: bool) -> Option<AttemptError> {
-        self.watch_backend(cx, is_waiting && self.request.is_safe_to_repeat())
+        let error = self.watch_backend(cx, is_waiting && self.request.is_safe_to_repeat())?;
+        (error != AttemptError::BackendSuspected || !self.stays_with_busy_backend()).then_some(error)
+    }
+
+    /// Whether the backend is only busy, and a backup would be next. A slow request would then occupy that too.
+    #[cold]
+    fn stays_with_busy_backend(&self) -> bool {
+        let own = self.lease.backend();
+        let is_peer = |other: &Arc<Backend>| {
+            let is_untried = other.address != own.address && !self.tried.contains(&other.address);
+            is_untried && other.priority <= own.priority
+        };
+        !own.load.is_removed()
+            && self.client.worker.with_pools(|pools| pools.is_busy(own))
+            && route::current_pool(self.client, self.request).is_some_and(|pool| !pool.all_backends().any(is_peer))
     }
 
     /// Like [`Self::check_backend`]. `can_retry` means that another backend could take over without harm.

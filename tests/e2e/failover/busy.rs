@@ -1,0 +1,52 @@
+//! An application whose only worker has a slow request is busy, and not broken.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use support::node::{Via, http_get};
+use support::{Origin, Site, eventually, ok};
+
+/// Starts a site whose application answers nothing while the returned lock is held.
+fn one_worker(via: Via) -> (Site, Origin, Arc<Mutex<()>>) {
+    let (worker, probes) = (Arc::new(Mutex::new(())), Arc::new(AtomicUsize::new(0)));
+    let (needed, counted) = (Arc::clone(&worker), Arc::clone(&probes));
+    let origin = Origin::http(move |request| {
+        drop(needed.lock());
+        counted.fetch_add(usize::from(request.line.starts_with("OPTIONS")), Ordering::SeqCst);
+        Some(ok("main"))
+    });
+    let site = Site::new(via.setting()).with_backend("main", origin.port());
+    eventually("the application has answered a probe", || probes.load(Ordering::SeqCst) > 0);
+    assert_eq!(http_get(site.listen, "a.example", "/").unwrap().0, 200);
+    (site, origin, worker)
+}
+
+#[test]
+fn slow_request_leaves_the_balancer_ready() {
+    for via in [Via::Direct, Via::Tunnel] {
+        let (site, _origin, worker) = one_worker(via);
+        let is_ready = || site.lb.json("/v1/status")["balancers"][0]["ready"] == true;
+        eventually("the balancer is ready", is_ready);
+        let taken = worker.lock().unwrap();
+        let mut slow =
+            site.send_from([127, 0, 0, 2], "POST / HTTP/1.1\r\nhost: a.example\r\ncontent-length: 0\r\n\r\n");
+        site.lb.wait_problem(&["answers nothing"]);
+        assert!(is_ready(), "{}", site.lb.log());
+        assert!(!site.lb.problems().contains("cannot connect"), "{}", site.lb.problems());
+        drop(taken);
+        assert_eq!(slow.response().status(), 200);
+        assert!(is_ready(), "{}", site.lb.log());
+    }
+}
+
+#[test]
+fn backup_takes_new_requests_but_repeats_no_slow_one() {
+    let ((site, _origin, worker), backup) = (one_worker(Via::Direct), Origin::named("backup"));
+    let site = site.with_backend("backup", format!("{},priority=1", backup.port()));
+    let taken = worker.lock().unwrap();
+    let mut slow = site.send_from([127, 0, 0, 2], "GET /report HTTP/1.1\r\nhost: a.example\r\n\r\n");
+    site.lb.wait_problem(&["answers nothing"]);
+    assert_eq!(http_get(site.listen, "a.example", "/").unwrap().1, "backup");
+    drop(taken);
+    assert_eq!(slow.response().text(), "main");
+}
