@@ -21,7 +21,7 @@ use scrimp_model::app::{
 };
 use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, PathPrefix, Port, ProgramName, SmokePath, Weight};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, SOCKET_PORT};
-pub(super) use spec::spec_table;
+pub(super) use spec::{BOOLEAN_KEYS, INTEGER_KEYS, spec_table};
 
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::Section;

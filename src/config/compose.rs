@@ -12,7 +12,7 @@ use scrimp_model::shared_settings::SharedSetting;
 
 use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
 use super::section::Section;
-use super::tree::{Entry, Node, Value};
+use super::tree::{self, Entry, Node, Value};
 use super::{APPS_D, PROGRAMS_D, ProcessConfig, app, shared, uses};
 
 /// The settings that `scrimp init` and `scrimp join` write.
@@ -96,7 +96,7 @@ pub fn compose(machine: &Machine<'_>) -> Result<String, ConfigErrors> {
         };
         text += "\n[[app]]\n";
         write_keys(&mut text, "app.rule", &table);
-        read.extend(app::read(Section::new(table, &config_errors)));
+        read.extend(read_as_written(table, &config_errors));
     }
     let uses: Vec<Node> = uses.iter().filter_map(|spec| uses::spec_table(spec, &config_errors)).collect();
     for table in &uses {
@@ -156,7 +156,7 @@ pub fn compose_addition(addition: &Addition<'_>) -> Result<Vec<NewFile>, ConfigE
         let Some(table) = app::spec_table(&position, spec, &config_errors) else { continue };
         let mut text = String::new();
         write_keys(&mut text, "rule", &table);
-        let Some((_, app)) = app::read(Section::new(table, &config_errors)) else { continue };
+        let Some((_, app)) = read_as_written(table, &config_errors) else { continue };
         let needs_program = app.program.is_none() && app.files.is_none() && app.backends.is_empty();
         if let Some(name) = addition.program.filter(|_| needs_program) {
             text.insert_str(0, &format!("program = {}\n", quote(name.as_str())));
@@ -164,6 +164,18 @@ pub fn compose_addition(addition: &Addition<'_>) -> Result<Vec<NewFile>, ConfigE
         files.push(NewFile { path: path(APPS_D, app.app.name.as_str()), text });
     }
     config_errors.into_result(files)
+}
+
+/// Reads the table of a SPEC, and checks that its form in a file is valid too. So no broken file is written.
+fn read_as_written(table: Node, config_errors: &ErrorCollector) -> Option<app::Positioned> {
+    let mut text = String::new();
+    write_keys(&mut text, "rule", &table);
+    let given = app::read(Section::new(table, config_errors))?;
+    if config_errors.is_empty() {
+        let written = tree::parse(&Path::new("the new file").into(), &text, config_errors).whole();
+        app::read(Section::new(written, config_errors))?;
+    }
+    Some(given)
 }
 
 /// Appends the keys of a program.
@@ -217,8 +229,8 @@ fn value(key: &str, node: &Node) -> String {
             };
             format!("{{ {} }}", entries.iter().map(pair).collect::<Vec<_>>().join(", "))
         }
-        Value::Word(word) if ["compress", "buffer-requests", "strip-path", "internal"].contains(&key) => word.clone(),
-        Value::Word(word) if ["port", "listen", "weight", "connections", "burst", "status"].contains(&key) => {
+        Value::Word(word) if app::BOOLEAN_KEYS.contains(&key) => word.clone(),
+        Value::Word(word) if app::INTEGER_KEYS.contains(&key) => {
             word.parse::<u32>().map_or_else(|_| quote(word), |number| number.to_string())
         }
         // In the file, a relative path would refer to another directory.

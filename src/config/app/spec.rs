@@ -57,6 +57,12 @@ const RULE_KEYS: [&str; 16] = [
     "redirect",
     "respond",
 ];
+/// The keys whose value is `true` or `false`. A file has these without quotes.
+pub(crate) const BOOLEAN_KEYS: [&str; 7] =
+    ["internal", "strip-path", "rewrite-location", "compress", "buffer-requests", "challenge", "exact"];
+/// The keys whose value can be a number, by their names in a file. A file has numbers without quotes.
+pub(crate) const INTEGER_KEYS: [&str; 8] =
+    ["port", "listen", "weight", "priority", "connections", "burst", "status", "respond"];
 
 /// Converts `NAME:PORT[/PROTOCOL][,key=value]...`. Records an error for each part that does not have this form. With the
 /// key `socket`, `:PORT` is left out. Returns `None` if there is not even a `NAME:PORT`.
@@ -211,4 +217,40 @@ fn append(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
         _ => entries.push(entry(key, Node { position: node.position.clone(), value: Value::List(vec![node]) })),
     }
     true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Addition, app, compose_addition, section::Section, tree};
+
+    #[test]
+    fn each_key_keeps_its_meaning_in_a_written_file() {
+        let specs = [
+            "web:8080,listen=81,program=shop,domain=a.example,domain=b.example,canonical=a.example,path=/a,\
+             strip-path=true,rewrite-location=false,dotfiles=deny,weight=5,policy=cookie,priority=1,health=/up,\
+             health-port=9000,health-status=401,smoke-test=/a/b,address=127.0.0.1,drain-grace=3s,compress=true,\
+             buffer-requests=false,connections=8,connection-bandwidth=100000,bandwidth=1MB,client=private,\
+             auth=login.example,rate=5/m,burst=2,challenge=true,max-body=1000,response-timeout=5s,header=exact:true,\
+             request-header=priority:1,rule=/a/x,exact=true,method=GET,respond=204,rule=/a/y,extension=php,\
+             challenge=false,respond=off,rule=/a/z,redirect=/a/x",
+            "login:8080,domain=login.example,auth-path=/check",
+            "db:5432/tcp,internal=true",
+            "mail:25/tcp,proxy-protocol=v2",
+            "old:8080,backend=10.0.0.1",
+            "site:auto,files=/srv/site,fallback=/index.html,users=off",
+            "php,socket=/run/php.sock",
+        ];
+        for key in APP_KEYS.iter().chain(&RULE_KEYS) {
+            assert!(specs.concat().contains(&format!(",{key}=")), "add {key} to this test");
+        }
+        for spec in specs {
+            let addition = Addition { program: None, process: None, stop_timeout: None, apps: &[spec.to_owned()] };
+            let file = compose_addition(&addition).unwrap_or_else(|error| panic!("{error}")).remove(0);
+            let errors = ErrorCollector::default();
+            let read = |table| app::read(Section::new(table, &errors)).expect(&file.text).1;
+            let written = read(tree::parse(&file.path.as_path().into(), &file.text, &errors).whole());
+            assert_eq!(written, read(spec_table(&SourcePosition::nowhere(), spec, &errors).unwrap()));
+        }
+    }
 }
