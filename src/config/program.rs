@@ -49,7 +49,7 @@ pub enum Form {
 pub struct ProcessConfig {
     /// The program and its arguments. Never empty.
     pub command: Vec<OsString>,
-    /// The working directory. Links in it are followed at each start.
+    /// The working directory. Links in it are followed at the first start and at each deploy.
     pub directory: Option<PathBuf>,
     /// The file with the program's variables.
     pub environment_file: Option<PathBuf>,

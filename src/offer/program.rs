@@ -132,7 +132,7 @@ impl ProgramSupervisor {
         self.check_obstacle()?;
         let apps = self.apps();
         let program = Program::start(&self.launcher, &config.name, variables(&apps), false)?;
-        self.offer_release(&apps, &config, &program);
+        self.offer_release(&apps, self.launcher.release(&config, false), &program);
         self.set_program(program);
         Ok(())
     }
@@ -232,19 +232,13 @@ impl ProgramSupervisor {
         if self.is_worker() { WORKER_STABLE_AFTER } else { STABLE_AFTER }
     }
 
-    /// Offers the release of a program that was just started with `apps`, and returns it. Beside ports `auto`, a fixed
+    /// Offers the release of a program that was just started with `apps`. Beside ports `auto`, a fixed
     /// port may belong to another program.
-    fn offer_release(&self, apps: &[AppConfig], config: &ProgramConfig, program: &Program) -> Option<Release> {
-        let directory = config.process.directory.as_ref();
-        let release: Option<Release> =
-            directory.and_then(|path| path.canonicalize().ok()?.file_name()?.to_str()?.parse().ok());
+    fn offer_release(&self, apps: &[AppConfig], release: Option<Release>, program: &Program) {
         let has_auto = apps.iter().any(|app| app.has_auto_port);
         let own = apps.iter().filter(|app| app.has_auto_port || !has_auto);
         let user = program.id().and_then(Process::with_id).and_then(|process| process.user());
-        self.shared
-            .offering
-            .set_run(&own.cloned().collect::<Vec<_>>(), &Run { release: release.clone(), user, has_exited: false });
-        release
+        self.shared.offering.set_run(&own.cloned().collect::<Vec<_>>(), &Run { release, user, has_exited: false });
     }
 
     /// Replaces the program by a new one. Returns the old one.

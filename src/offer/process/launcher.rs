@@ -26,7 +26,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, socketpair};
 use rustix::process::{DumpableBehavior, geteuid, set_dumpable_behavior};
 use scrimp_config::{ProcessConfig, ProgramConfig};
-use scrimp_model::name::{Port, ProgramName};
+use scrimp_model::name::{Port, ProgramName, Release};
 use scrimp_sys::inherited::{self, PassedSocket};
 use scrimp_sys::users;
 use serde::de::DeserializeOwned;
@@ -62,6 +62,8 @@ pub(super) enum Request {
     /// Starts a program, and answers with its process id. With `is_next`, it has the settings of the last `Read`, and
     /// the end of its output is kept.
     Start { name: ProgramName, is_next: bool, ports: Vec<(String, Port)> },
+    /// Answers with the last part of the directory that `Start` uses, or `None`.
+    DirectoryName { name: ProgramName, is_next: bool },
     /// Answers with the output that is kept: whether more can come, and its last lines.
     Output(ProgramName),
     /// Answers with the exit status, or `None`.
@@ -190,6 +192,15 @@ impl Launcher {
     /// Uses the settings from [`Launcher::read`] for all further starts.
     pub(crate) fn keep(&self, name: &ProgramName) {
         let _ = self.ask::<()>(&Request::Keep(name.clone()));
+    }
+
+    /// Returns the release that a start runs. With `is_next`, it is that of the last [`Launcher::read`].
+    pub(crate) fn release(&self, program: &ProgramConfig, is_next: bool) -> Option<Release> {
+        match self.ask::<Option<String>>(&Request::DirectoryName { name: program.name.clone(), is_next }) {
+            Ok(name) => name?.parse().ok(),
+            // The launcher of an older version follows the link at each start.
+            Err(_) => program.process.directory.as_ref()?.canonicalize().ok()?.file_name()?.to_str()?.parse().ok(),
+        }
     }
 
     pub(crate) fn forget(&self, name: &ProgramName) {

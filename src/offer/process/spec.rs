@@ -47,10 +47,12 @@ pub fn find_program(name: &Path, directory: &Path, path: &OsStr) -> io::Result<P
     Err(kind.into())
 }
 
-/// The checked settings of a program, with the variables that its file had at that time.
+/// The checked settings of a program, with the variables and the release that it had at that time.
 #[derive(Debug)]
 pub(super) struct ProcessSpec {
     config: ProcessConfig,
+    /// The directory without links. With it, a start after a crash does not run a release that a deploy has refused.
+    release: Option<PathBuf>,
     /// `None` for the user of this process.
     pub(super) account: Option<Account>,
     /// The environment without the ports. Of two variables with the same name, the later one counts.
@@ -77,23 +79,26 @@ impl ProcessSpec {
             let read = environment::read(file, account.as_ref()).map_err(CommandError::Variables)?;
             variables.extend(read.into_iter().map(|(name, value)| (name.into(), value.into())));
         }
-        let spec = Self { config, account, variables };
-        match &spec.account {
-            Some(account) => {
-                account.run(|| spec.verify()).map_err(|_| CommandError::cannot_become(&account.name))??;
-            }
-            None => spec.verify()?,
-        }
-        Ok(spec)
+        let spec = Self { config, release: None, account, variables };
+        let verify = || spec.verify().and_then(|()| spec.directory());
+        let release = match &spec.account {
+            Some(account) => account.run(verify).map_err(|_| CommandError::cannot_become(&account.name))??,
+            None => verify()?,
+        };
+        Ok(Self { release, ..spec })
     }
 
     /// Returns the command, with its own process group. `streams` are its standard output and standard error. Call this
     /// with the permissions of the program's user.
     pub(super) fn command(&self, ports: &[(String, Port)], streams: [OwnedFd; 2]) -> Result<Command, CommandError> {
-        let mut command = Command::new(self.config.executable());
+        let (executable, directory) = (self.config.executable(), self.directory()?);
+        // An absolute path through the link must lead to the same release.
+        let in_release =
+            || Some(directory.as_ref()?.join(executable.strip_prefix(self.config.directory.as_ref()?).ok()?));
+        let mut command = Command::new(in_release().as_deref().unwrap_or(executable));
         command.args(self.config.command.iter().skip(1)).env_clear();
         command.envs(self.variables.iter().cloned()).envs(ports.iter().map(|(name, port)| (name, port.to_string())));
-        if let Some(directory) = self.directory()? {
+        if let Some(directory) = directory {
             command.env("PWD", &directory).current_dir(directory);
         }
         let [output, errors] = streams;
@@ -111,9 +116,11 @@ impl ProcessSpec {
         self.account.as_ref().map_or_else(|| super::OWN_USER.to_owned(), |account| format!("the user {}", account.name))
     }
 
-    /// Returns the working directory without links, so that a running program stays in its release.
-    fn directory(&self) -> Result<Option<PathBuf>, CommandError> {
-        let Some(directory) = &self.config.directory else { return Ok(None) };
+    /// Returns the working directory without links, so that a running program stays in its release. Follows the
+    /// links again only if that release was deleted. Call this with the permissions of the program's user.
+    pub(super) fn directory(&self) -> Result<Option<PathBuf>, CommandError> {
+        let release = self.release.as_ref().filter(|release| release.exists());
+        let Some(directory) = release.or(self.config.directory.as_ref()) else { return Ok(None) };
         // The dot needs a directory, and the permission to enter it.
         let real = access(directory.join("."), Access::EXEC_OK).map_err(io::Error::from);
         real.and_then(|()| directory.canonicalize()).map(Some).map_err(|error| {
@@ -137,5 +144,42 @@ impl ProcessSpec {
             io::ErrorKind::NotFound => CommandError::NotFound(name.display().to_string()),
             _ => self.explain(error),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn program_stays_in_its_release_until_that_is_deleted() {
+        let temporary = tempfile::tempdir().unwrap();
+        let [first, second, link] =
+            ["v1", "v2", "current"].map(|name| temporary.path().canonicalize().unwrap().join(name));
+        let install = |release: &Path| {
+            fs::create_dir(release).unwrap();
+            symlink("/bin/sh", release.join("run")).unwrap();
+            let _ = fs::remove_file(&link);
+            symlink(release, &link).unwrap();
+        };
+        install(&first);
+        let config = ProcessConfig {
+            command: vec![link.join("run").into()],
+            directory: Some(link.clone()),
+            ..ProcessConfig::default()
+        };
+        let spec = ProcessSpec::new(config, None, Vec::new()).unwrap();
+        let assert_starts = |release: &Path| {
+            let command = spec.command(&[], [(); 2].map(|()| tempfile::tempfile().unwrap().into())).unwrap();
+            assert_eq!(command.get_current_dir(), Some(release));
+            assert_eq!(command.get_program(), release.join("run"));
+        };
+        install(&second);
+        assert_starts(&first);
+        fs::remove_dir_all(&first).unwrap();
+        assert_starts(&second);
     }
 }

@@ -39,7 +39,7 @@ const OTHER_IN_PROGRESS: &str = "nothing has changed: another program of this ma
     status` shows its progress: try again when it has ended";
 const SMOKE_TEST: &str = "waiting for the smoke test of the new program";
 const STOPPING: &str = "this node began to shut down before the restart had ended";
-const FILES_ARE_NEW: &str = "The files are still the new ones: put the old ones back, or the next start runs them.";
+const FILES_ARE_NEW: &str = "The files are still the new ones: put the old ones back, or a later start may run them.";
 
 /// One restart in progress.
 struct Restart {
@@ -335,7 +335,8 @@ impl ProgramSupervisor {
         let (name, pid) = (self.name(), program.id().unwrap_or_default());
         info!("restart: a new {name} is starting as process {pid}");
         show(&self.report, &format!("waiting up to {:?} for the new {name} (process {pid}) to answer", restart.limit));
-        (restart.is_started, restart.release) = (true, self.offer_release(apps, &restart.config, &program));
+        (restart.is_started, restart.release) = (true, self.launcher.release(&restart.config, true));
+        self.offer_release(apps, restart.release.clone(), &program);
         Ok(program)
     }
 
@@ -391,9 +392,10 @@ impl ProgramSupervisor {
         show(&self.report, &format!("the new worker {name} (process {pid}) is on trial for {TRIAL:?}"));
         let remark = if restart.watch.is_some() { "; --watch skips a worker, which has no responses" } else { "" };
         match timeout(TRIAL, exit_status(&mut self.program)).await {
-            Ok(status) => {
-                Err(format!("{}. There is no rollback: a worker never runs twice", restart.exit_text(status)))
-            }
+            Ok(status) => Err(format!(
+                "{}. There is no rollback: a worker never runs twice. Its next start has the last good release",
+                restart.exit_text(status)
+            )),
             Err(_) => Ok(format!("restarted: the worker {name} runs as process {pid}{remark}")),
         }
     }

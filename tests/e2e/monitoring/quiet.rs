@@ -132,6 +132,29 @@ fn release_that_fails_its_smoke_test_reaches_no_visitor() {
 }
 
 #[test]
+#[ignore = "interop: needs Node.js"]
+fn crash_starts_the_last_good_release() {
+    let site = Site::new("");
+    let [machine] = shop(&site, [Framework::Express], "");
+    let process = || Pid::from_raw(machine.node.json("/v1/status")["program"]["pid"].as_i64()?.try_into().ok()?);
+    let crash = || {
+        let killed = process();
+        kill_process(killed.unwrap(), Signal::KILL).unwrap();
+        eventually("the node notices the crash", || process() != killed);
+    };
+    machine.install("r2", "500");
+    machine.node.expect("restart", 1, &["nothing has changed"]);
+    crash();
+    assert_serves(&site, "r1");
+    site.lb.expect("apps", 0, &["RELEASE", " r1"]);
+
+    machine.install("r3", "");
+    machine.node.expect("restart", 0, &[]);
+    crash();
+    assert_serves(&site, "r3");
+}
+
+#[test]
 #[ignore = "interop: needs Node.js and nginx"]
 fn release_that_fails_its_smoke_test_reaches_no_visitor_of_nginx() {
     let nginx = Nginx::start();

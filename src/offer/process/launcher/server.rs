@@ -218,6 +218,12 @@ impl Server {
                 let is_allowed = ports.iter().all(is_port) && own < RUNS_MAX && all < RUNS_MAX * NAMES_MAX;
                 return is_allowed.then(|| self.start(name, is_next, &ports).map(Value::from));
             }
+            Request::DirectoryName { name, is_next } => {
+                let program = self.programs.get(&name)?;
+                let spec = if is_next { &program.next } else { &program.current }.as_ref()?;
+                let directory = run_for(spec.account.as_ref(), || spec.directory()).ok()?.ok()?;
+                json!(directory.as_deref().and_then(|directory| directory.file_name()?.to_str()))
+            }
             Request::Output(name) => {
                 self.programs.get(&name).map(|known| json!((known.output.is_open(), known.output.last_lines())))?
             }
