@@ -13,12 +13,11 @@ mod responses;
 use std::cell::Cell;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-pub use app_load::{AppLoad, Rank};
+pub use app_load::{AppLoad, Queued, Rank};
 pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
 pub use comparison::{Comparison, Overdue};
 pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
@@ -49,6 +48,8 @@ const CONNECT_PAUSE_MS: u64 = 100;
 pub struct Load {
     /// Open requests and connections.
     pub active: AtomicU32,
+    /// The part of `active` that does not count for the connection limit: see [`Lease::begin_stream`].
+    streams: AtomicU32,
     /// Requests and connections since the start.
     pub requests: AtomicU64,
     /// Requests and connections that failed because of the backend.
@@ -397,7 +398,12 @@ impl Backend {
     /// Whether the backend has fewer requests and connections open than [`AppLimits::connections`] allows.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.limits.connections.is_none_or(|limit| self.load.active.load(Ordering::Relaxed) < limit.get())
+        self.has_room_at(self.load.active.load(Ordering::Relaxed))
+    }
+
+    fn has_room_at(&self, active: u32) -> bool {
+        let limited = || active.saturating_sub(self.load.streams.load(Ordering::Relaxed));
+        self.limits.connections.is_none_or(|limit| limited() < limit.get())
     }
 }
 
@@ -423,6 +429,7 @@ impl PartialEq for Backend {
 pub struct Lease {
     backend: Arc<Backend>,
     is_ended: Cell<bool>,
+    is_stream: Cell<bool>,
     /// The tally of the experiment in which the request takes part, until its outcome is counted.
     experiment: Cell<Option<Arc<Tally>>>,
 }
@@ -444,8 +451,7 @@ impl Lease {
     /// Like [`Lease::new`], but returns `None` if the backend has reached its connection limit.
     #[must_use]
     pub fn within_limit(backend: &Arc<Backend>) -> Option<Self> {
-        let limit = backend.limits.connections.map_or(u32::MAX, NonZeroU32::get);
-        let add = |active| (active < limit).then(|| active + 1);
+        let add = |active| backend.has_room_at(active).then(|| active + 1);
         backend.load.active.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
         Some(Self::begin(Arc::clone(backend)))
     }
@@ -453,7 +459,7 @@ impl Lease {
     fn begin(backend: Arc<Backend>) -> Self {
         backend.load.app.begin();
         backend.load.requests.fetch_add(1, Ordering::Relaxed);
-        Self { backend, is_ended: Cell::new(false), experiment: Cell::new(None) }
+        Self { backend, is_ended: Cell::new(false), is_stream: Cell::new(false), experiment: Cell::new(None) }
     }
 
     /// Makes the outcome of the request count in the tally of an experiment too.
@@ -487,14 +493,31 @@ impl Lease {
         }
     }
 
+    /// Frees its place under the connection limit, because an event stream or a WebSocket has begun. A few open browser
+    /// tabs would otherwise close the site.
+    #[cold]
+    pub fn begin_stream(&self) {
+        if !self.is_ended.get() && !self.is_stream.replace(true) {
+            self.backend.load.streams.fetch_add(1, Ordering::Relaxed);
+            self.offer_room();
+        }
+    }
+
+    fn offer_room(&self) {
+        if self.backend.limits.connections.is_some() {
+            self.backend.load.app.offer_room();
+        }
+    }
+
     /// Ends the use before the lease is dropped, because the backend has done its part.
     pub fn end(&self) {
         if !self.is_ended.replace(true) {
+            if self.is_stream.get() {
+                self.backend.load.streams.fetch_sub(1, Ordering::Relaxed);
+            }
             self.backend.load.active.fetch_sub(1, Ordering::Relaxed);
             self.backend.load.app.end();
-            if self.backend.limits.connections.is_some() {
-                self.backend.load.app.offer_room();
-            }
+            self.offer_room();
         }
     }
 

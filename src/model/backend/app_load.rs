@@ -31,11 +31,45 @@ pub struct AppLoad {
     room: [Notify; 2],
     /// The number of tasks of the first rank that wait for room.
     first_waiting: AtomicU32,
+    queue: Mutex<Queue>,
     /// The HTTP requests that found no room, since the start and in the last minute.
     turned_away: (AtomicU64, LastMinute),
     uploads: SharedPace,
     downloads: SharedPace,
     resends: Mutex<RetryBudget>,
+}
+
+/// The HTTP requests that wait for room.
+#[derive(Debug, Default)]
+struct Queue {
+    length: usize,
+    /// Whether a request has timed out since the queue was last empty.
+    has_timed_out: bool,
+}
+
+/// Counts an HTTP request as waiting for room, until it is dropped.
+#[derive(Debug)]
+pub struct Queued<'a>(&'a Mutex<Queue>);
+
+impl Queued<'_> {
+    /// Records that the request has waited for all of its time.
+    pub fn time_out(self) {
+        self.0.lock().has_timed_out = true;
+    }
+
+    /// Whether a request has timed out since the queue was last empty.
+    #[must_use]
+    pub fn is_overloaded(&self) -> bool {
+        self.0.lock().has_timed_out
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        let mut queue = self.0.lock();
+        queue.length -= 1;
+        queue.has_timed_out &= queue.length > 0;
+    }
 }
 
 /// The place of a request in the queue of an application whose backends are full.
@@ -77,6 +111,13 @@ impl AppLoad {
             Counted(&self.first_waiting)
         });
         (counted, self.room[rank as usize].notified())
+    }
+
+    /// Counts an HTTP request as waiting, also while it waits for a place from [`Self::join_queue`].
+    #[must_use]
+    pub fn count_queued(&self) -> Queued<'_> {
+        self.queue.lock().length += 1;
+        Queued(&self.queue)
     }
 
     /// Returns the rank that gets the next room.
@@ -177,6 +218,17 @@ mod tests {
             }
         }
         resent
+    }
+
+    #[test]
+    fn overload_lasts_from_a_timeout_until_the_queue_is_empty() {
+        let app = AppLoad::default();
+        let (first, second) = (app.count_queued(), app.count_queued());
+        assert!(!second.is_overloaded());
+        first.time_out();
+        assert!(second.is_overloaded() && app.count_queued().is_overloaded());
+        drop(second);
+        assert!(!app.count_queued().is_overloaded());
     }
 
     #[test]

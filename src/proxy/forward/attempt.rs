@@ -392,7 +392,10 @@ impl<'a> Attempt<'a> {
         let mut head = *head;
         if matches!(length, Length::Chunked | Length::UntilClose) {
             self.stream = stream::recognize(&head);
-            if self.stream.is_some() {
+            if let Some(stream) = &self.stream {
+                if !stream.may_be_unary() {
+                    self.lease.begin_stream();
+                }
                 // The backend's chunks are not passed on, so that the stream can end in the middle of one.
                 (head.length, length) = (Length::UntilClose, Length::UntilClose);
             }
@@ -410,10 +413,15 @@ impl<'a> Attempt<'a> {
     fn with_cookies<T>(&self, head: &ResponseHead<'_, '_>, send: impl FnOnce(&ResponseHead<'_, '_>) -> T) -> T {
         let is_https = self.client.is_tls() || self.request.is_from_https;
         let sticky = sticky::set_cookie(self.lease.backend(), is_https).filter(|_| self.request.needs_cookie);
-        let visitor = self.request.visitor_cookie.as_deref().filter(|_| !challenge::is_public(head));
+        let visitor = self.request.visitor_cookie.as_deref();
+        let private = visitor.and_then(|_| challenge::private_cache_control(self.request, head));
+        let visitor = visitor.filter(|_| private.is_some() || !challenge::is_public(head));
+        let private = private.as_deref().map(|value| Field { name: "cache-control", value });
+        let is_kept = |field: &Field<'_>| private.is_none() || !challenge::controls_caches(field.name);
         let cookies = sticky.as_deref().into_iter().chain(visitor);
         let cookies = cookies.map(|cookie| Field { name: "set-cookie", value: cookie.as_bytes() });
-        let fields: Vec<Field<'_>> = head.fields.iter().copied().chain(cookies).collect();
+        let fields: Vec<Field<'_>> =
+            head.fields.iter().copied().filter(is_kept).chain(private).chain(cookies).collect();
         send(&ResponseHead { fields: &fields, ..*head })
     }
 

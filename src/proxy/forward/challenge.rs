@@ -11,8 +11,9 @@ use scrimp_model::visitor::Visitor;
 use scrimp_report::RuleStep;
 
 use crate::forward::client::Client;
+use crate::forward::stream::is_type;
 use crate::http::answer::Answer;
-use crate::http::head::{Field, ResponseHead};
+use crate::http::head::ResponseHead;
 use crate::http::request::Request;
 
 /// The waiting page for browsers. It has no script, and nothing from the request.
@@ -73,11 +74,44 @@ pub(super) fn waiting_page(request: &Request) -> Box<Answer> {
 
 /// Whether a shared cache may keep a response, and so would pass its cookie on to other clients (RFC 9111, 3).
 pub(super) fn is_public(head: &ResponseHead<'_, '_>) -> bool {
-    let named =
-        |name: &'static str| head.fields.iter().filter(move |field: &&Field<'_>| field.name.eq_ignore_ascii_case(name));
-    let directives = named("cache-control").flat_map(|field| field.value.split(|byte| *byte == b','));
-    let directives: Vec<Vec<u8>> = directives.map(|one| one.trim_ascii().to_ascii_lowercase()).collect();
+    let directives = cache_directives(head);
     let has = |names: &[&str]| directives.iter().any(|one| names.iter().any(|name| one.starts_with(name.as_bytes())));
-    let has_lifetime = if has(&["max-age"]) { !has(&["max-age=0"]) } else { named("expires").next().is_some() };
+    let has_lifetime = if has(&["max-age"]) { !has(&["max-age=0"]) } else { values(head, "expires").next().is_some() };
     !has(&["private", "no-store"]) && (has_lifetime || has(&["public", "s-maxage"]))
+}
+
+/// Returns the value of `Cache-Control` with which an HTML page can set the cookie, which its assets need. Returns `None`
+/// for other responses.
+pub(super) fn private_cache_control(request: &Request, head: &ResponseHead<'_, '_>) -> Option<Vec<u8>> {
+    let is_html = match values(head, "content-type").next() {
+        Some(value) => is_type(value, b"text/html"),
+        None => head.status == 304 && request.accepts_html(),
+    };
+    if !is_html {
+        return None;
+    }
+    let mut directives = cache_directives(head);
+    // A 304 without the header must not replace the directives that the browser has stored.
+    if directives.is_empty() && head.status == 304 {
+        return None;
+    }
+    directives.retain(|one| one != b"public" && one != b"private" && !one.starts_with(b"s-maxage"));
+    directives.insert(0, b"private".to_vec());
+    Some(directives.join(&b", "[..]))
+}
+
+/// Whether a header is `Cache-Control`, or overrides that in a CDN or in nginx (RFC 9213).
+pub(super) fn controls_caches(name: &str) -> bool {
+    const NAMES: [&str; 4] = ["cache-control", "cdn-cache-control", "surrogate-control", "x-accel-expires"];
+    NAMES.iter().any(|known| name.eq_ignore_ascii_case(known))
+}
+
+/// Returns the directives of `Cache-Control`, in lower case.
+fn cache_directives(head: &ResponseHead<'_, '_>) -> Vec<Vec<u8>> {
+    let directives = values(head, "cache-control").flat_map(|value| value.split(|byte| *byte == b','));
+    directives.map(|one| one.trim_ascii().to_ascii_lowercase()).collect()
+}
+
+fn values<'b>(head: &ResponseHead<'_, 'b>, name: &'static str) -> impl Iterator<Item = &'b [u8]> {
+    head.fields.iter().filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
 }

@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use scrimp_model::backend::{Backend, Rank};
+use scrimp_model::backend::{Backend, Queued, Rank};
 use tokio::time::{Instant, sleep_until};
 
 use crate::forward::client::Client;
@@ -27,7 +27,8 @@ use crate::shared::Shared;
 /// looks half as often.
 const PAUSE: Duration = Duration::from_millis(100);
 const REQUESTS_PER_PAUSE: usize = 2000;
-/// How long a GET or HEAD of the second rank waits before it gets the waiting page.
+/// How long a GET or HEAD of the second rank waits before it gets the waiting page. This applies from the first
+/// timeout in the queue until the queue is empty. At other times, it waits for all of `lb.hold`.
 const SECOND_RANK_WAIT: Duration = Duration::from_secs(1);
 
 /// A held request. It is counted until this is dropped.
@@ -87,6 +88,7 @@ impl Hold {
             }
         };
         let mut freed = pin!(next_end());
+        let queued = full.as_ref().map(|app| app.count_queued());
         while Instant::now() < self.until {
             let held = self.shared.held_requests.load(Ordering::Relaxed);
             let pause = PAUSE * u32::try_from(held / REQUESTS_PER_PAUSE + 1).unwrap_or(u32::MAX);
@@ -118,17 +120,20 @@ impl Hold {
             }
             if let Some(since) = self.second_since.filter(|_| pool.are_backends_full()) {
                 let is_crowded = client.account.is_budget_crowded();
+                let is_late =
+                    Instant::now() >= since + SECOND_RANK_WAIT && queued.as_ref().is_some_and(Queued::is_overloaded);
                 // A page would lose the data of a form.
                 match request.is_get_or_head() {
-                    true if is_crowded || Instant::now() >= self.until.min(since + SECOND_RANK_WAIT) => {
-                        return HoldEnd::Challenged;
-                    }
+                    true if is_crowded || is_late => return HoldEnd::Challenged,
                     false if is_crowded => return HoldEnd::TimedOut,
                     _ => {}
                 }
             }
         }
-        HoldEnd::TimedOut
+        let is_full = route::current_pool(client, request).is_some_and(|pool| pool.are_backends_full());
+        let Some(queued) = queued.filter(|_| is_full) else { return HoldEnd::TimedOut };
+        queued.time_out();
+        if rank == Rank::Second && request.is_get_or_head() { HoldEnd::Challenged } else { HoldEnd::TimedOut }
     }
 }
 

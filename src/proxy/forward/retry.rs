@@ -141,6 +141,7 @@ pub(super) async fn until_answered<F: Downstream>(
             }
             Ok(AttemptResult::Upgraded(upstream)) => {
                 drop(attempt);
+                lease.begin_stream();
                 return Ok(Outcome::Upgraded(Box::new(Upgrade {
                     backend: *upstream,
                     lease,

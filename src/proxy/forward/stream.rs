@@ -53,7 +53,7 @@ pub(crate) fn is_grpc(content_type: &[u8]) -> bool {
 }
 
 /// Whether a value of `Content-Type` names the type `wanted`, with any suffix and parameters.
-fn is_type(value: &[u8], wanted: &[u8]) -> bool {
+pub(super) fn is_type(value: &[u8], wanted: &[u8]) -> bool {
     value.split_at_checked(wanted.len()).is_some_and(|(name, rest)| {
         matches!(rest, [] | [b';' | b'+' | b' ' | b'\t', ..]) && name.eq_ignore_ascii_case(wanted)
     })

@@ -248,6 +248,17 @@ fn one_room(hold: &str, rules: &str) -> (Site, Recorder, Gate) {
     let (recorder, gate) = Recorder::gated(|request, wait| match request.target() {
         "/hold" => vec![Step::Body, wait, Step::send(ok("held"))],
         "/public" => Step::answer("HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\ncontent-length: 0\r\n\r\n"),
+        "/html" => Step::answer(
+            "HTTP/1.1 200 OK\r\ncontent-type: text/html\r\nCache-Control: Public, s-maxage=9\r\n\
+             cache-control: max-age=60\r\ncontent-length: 0\r\n\r\n",
+        ),
+        "/events" => vec![Step::send("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\ndata: 1\n\n"), wait],
+        "/socket" => {
+            vec![
+                Step::send("HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n"),
+                wait,
+            ]
+        }
         _ => Step::answer(ok("page")),
     });
     let mut site = Site::new(&format!("hold = '{hold}'\nworkers = 1"));
@@ -274,11 +285,59 @@ fn fill(site: &Site, recorder: &Recorder) -> Wire {
     wire
 }
 
+/// Lets one request time out at a full site whose `hold` is 1 minute. Returns a POST that waits, so that the overload lasts.
+fn overload(site: &Site) -> Wire {
+    let waiting = send(site, 9, "POST /form", "");
+    // The only worker reads that request before it refuses this malformed one.
+    send(site, 9, "GET /", "host: twice.example\r\n").response();
+    let config = fs::read_to_string(&site.lb.config).unwrap();
+    let set_hold = |hold: &str| {
+        fs::write(&site.lb.config, config.replace("'1m'", hold)).unwrap();
+        site.lb.expect("reload", 0, &[]);
+    };
+    set_hold("'100ms'");
+    assert_eq!(send(site, 8, "GET /", "").response().status(), 503);
+    set_hold("'1m'");
+    waiting
+}
+
+#[test]
+fn burst_of_one_visitor_gets_no_waiting_page() {
+    let (site, recorder, gate) = one_room("1m", "");
+    let _held = fill(&site, &recorder);
+    let mut page = send(&site, 3, "GET /html", "");
+    let mut images = [(); 40].map(|()| send(&site, 3, "GET /public", ""));
+    // In an overload, the waiting page would come after 1 s.
+    thread::sleep(Duration::from_secs(2));
+    gate.open();
+    assert_eq!(images.each_mut().map(|image| image.response().status()), [200; 40]);
+    let page = page.response();
+    assert_eq!((page.field("cache-control"), page.field("set-cookie").is_some()), (Some("private, max-age=60"), true));
+}
+
+#[test]
+fn open_streams_leave_room_for_requests() {
+    let (site, recorder, _gate) = one_room("1s", "");
+    let upgrade = "connection: upgrade\r\nupgrade: websocket\r\n";
+    let streams = [("GET /events", "", 200), ("GET /socket", upgrade, 101)].map(|(line, headers, status)| {
+        let mut stream = send(&site, 3, line, headers);
+        assert_eq!(stream.head().unwrap().status(), status);
+        stream
+    });
+    let _held = fill(&site, &recorder);
+    assert_eq!(send(&site, 3, "GET /", "").response().status(), 503, "the limit still holds for requests");
+    let [events, _socket] = streams;
+    drop(events);
+    site.lb.wait_json("/v1/apps", "the stream has ended", |apps| apps["apps"][0]["backends"][0]["active"] == 2);
+    assert_eq!(send(&site, 3, "GET /", "").response().status(), 503, "a stream frees its place only once");
+}
+
 #[test]
 fn only_a_valid_cookie_or_a_rule_gives_the_first_rank() {
     let (site, recorder, gate) = one_room("1m", ",rule=/hook,challenge=false");
     assert_eq!(send(&site, 3, "GET /", "").response().field("set-cookie"), None);
     let _held = fill(&site, &recorder);
+    let _waiting = overload(&site);
     let page = send(&site, 3, "GET /<b>", "accept: text/html\r\n").response();
     let fields = ["retry-after", "cache-control", "refresh"].map(|name| page.field(name).unwrap());
     assert_eq!((page.status(), fields, page.text().contains("<b>")), (503, ["5", "no-store", "1"], false));
@@ -330,6 +389,7 @@ fn pipelined_requests_do_not_pass_a_visitor() {
         ["/hold", "/next", "/next"].map(|path| format!("GET {path} HTTP/1.1\r\nhost: a.example\r\n\r\n")).concat(),
     );
     eventually("the room is taken", || recorder.requests().iter().any(|seen| seen.target() == "/hold"));
+    let _waiting = overload(&site);
     let cookie = cookie_of(&send(&site, 3, "GET /", "").response());
     let mut visitor = send(&site, 3, "GET /visitor", &cookie);
     // This takes a second, in which the visitor has begun to wait.
@@ -357,6 +417,7 @@ fn waiting_page_passes_in_chromium_without_scripts() {
     // The start of a browser can take longer than a gate stays closed.
     assert_eq!(lines.next().as_deref(), Some("ready"));
     let _held = fill(&site, &recorder);
+    let _waiting = overload(&site);
     drop(browser.0.stdin.take());
     assert_eq!(lines.next().as_deref(), Some("503"));
     // Without its cookie, the browser would get the page again within the time of these three.
