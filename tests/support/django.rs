@@ -9,7 +9,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::NamedTempFile;
 
 use crate::node::http_get;
-use crate::{free_port, repository, require, until};
+use crate::{PATIENCE, free_port, repository, require, until_within};
 
 pub struct Django {
     pub port: u16,
@@ -32,7 +32,7 @@ impl Django {
             .spawn()
             .unwrap();
         let django = Self { port, requests, gunicorn };
-        until("Django answers", || matches!(http_get(address, "localhost", "/up"), Ok((200, _))));
+        until_within("Django answers", 2 * PATIENCE, || matches!(http_get(address, "localhost", "/up"), Ok((200, _))));
         django
     }
 

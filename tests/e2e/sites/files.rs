@@ -280,7 +280,7 @@ fn missing_file_is_sought_at_ten_backends_within_the_budget() {
     assert_eq!(get(at, "site", "/none.js"), "404");
     assert_eq!(retries() - before, 9.0);
     // The budget refills with time. Misses side by side outrun that also on a busy machine.
-    eventually("misses use up the retry budget", || {
+    support::until_within("misses use up the retry budget", 3 * PATIENCE, || {
         let before = retries();
         std::thread::scope(|scope| {
             for _ in 0..50 {
