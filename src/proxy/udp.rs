@@ -57,7 +57,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const TRIES: usize = 8;
 /// Shortest and longest interval between two searches for idle flows.
 const SWEEP: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
-/// The same interval after the listen ports have closed. A restart waits for the last flow.
+/// Interval between two searches after the listen ports have closed. A restart waits for the last flow.
 const CLOSING_SWEEP: Duration = Duration::from_millis(100);
 
 /// Events for which sockets are watched. Not for room to write, which the kernel would report after each datagram.
