@@ -225,8 +225,8 @@ impl Proxy {
     /// Ends the proxy without losing requests. Each connection ends after its next response, and new ones are still
     /// accepted, until all that were open at first have ended: for 1 s at least, so that others notice that this balancer
     /// leaves, and until `deadline` at most. Then the listen ports close. Connections that were accepted in the meantime
-    /// have until `deadline` too, but at least 5 s. A UDP flow is finished when it has its answers, or has waited 1 s for
-    /// them. Streams and idle TCP connections end after their `drain-grace`. Returns how many connections were cut.
+    /// have until `deadline` too, but at least 5 s. A UDP flow is finished 1 s after its client's last
+    /// datagram. Streams and idle TCP connections end after their `drain-grace`. Returns how many connections were cut.
     pub async fn drain(mut self, deadline: Duration) -> usize {
         let (admission, began) = (&self.shared.admission, Instant::now());
         admission.begin_drain();

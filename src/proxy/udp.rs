@@ -399,7 +399,6 @@ impl ReadBatch<'_> {
                         id: Cell::new(None),
                         asked_at: Cell::new(None),
                         sent_at: Cell::new(now),
-                        unanswered: Cell::new(0),
                         is_answered: Cell::new(false),
                         is_unreachable: Cell::new(false),
                     }));
@@ -423,17 +422,15 @@ impl ReadBatch<'_> {
 impl Flow {
     fn record_sent(&self, now: Instant) {
         self.sent_at.set(now);
-        self.unanswered.update(|count| count.saturating_add(1));
         self.asked_at.update(|first| first.or(Some(now)));
     }
 
     fn record_answer(&self) {
-        self.unanswered.update(|count| count.saturating_sub(1));
         self.asked_at.set(None);
         self.is_answered.set(true);
     }
 
-    /// Whether the client's last datagram may still be answered.
+    /// Whether the client's last datagram may still be answered. An answer may have any number of datagrams.
     fn awaits_answer(&self, now: Instant) -> bool {
         now < self.sent_at.get() + ANSWER_TIMEOUT
     }
@@ -443,7 +440,7 @@ impl Flow {
     fn outlasts_port(&self, shared: &Shared, now: Instant) -> bool {
         match shared.replaced_at.get() {
             Some(replaced_at) => now < *replaced_at + UDP_UPGRADE_GRACE,
-            None => self.unanswered.get() > 0 && self.awaits_answer(now),
+            None => self.awaits_answer(now),
         }
     }
 

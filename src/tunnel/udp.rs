@@ -7,6 +7,7 @@
 //! The connection begins with 4 bytes from the balancer: the seconds after which an idle flow ends, big-endian. The
 //! balancer opens it for the first datagram, and closes it when the last flow has ended.
 
+mod drops;
 mod flows;
 mod frame;
 mod link;
@@ -21,7 +22,6 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, getrlimit};
 use scrimp_model::app::{IpProtocol, Protocol};
 use scrimp_model::tunnel::{TunnelTarget, UDP_UPGRADE_GRACE};
-use scrimp_report::log::Limiter;
 use scrimp_sys::watch::Watched as _;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, Interest};
@@ -29,7 +29,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use tracing::{debug, warn};
+use tracing::debug;
 
 #[cfg(any(test, feature = "testing"))]
 pub use self::frame::check_frames;
@@ -70,31 +70,24 @@ pub(crate) async fn forward(
     mut target: watch::Receiver<Arc<TunnelTarget>>,
     idle: watch::Receiver<Duration>,
 ) {
-    let (mut warnings, mut dropped) = (Limiter::default(), 0_u64);
     while target.has_changed().is_ok() && !tunnels.is_closed() {
         let current = target.get();
         let outdated = async { drop(target.wait_for(|newest| *newest != current).await) };
         if let Err(error) = connect_and_forward(&alias, &gate, &tunnels, &current, &idle, outdated).await
             && !tunnels.is_closed()
         {
-            debug!("a tunnel connection to {} at {} has failed: {error}", current.app, current.node_address);
+            debug!("a tunnel connection to {} has failed: {error}", describe(&current));
             let _refusing = Refusing::begin(&alias);
             // These datagrams are stale. The refusals send the next ones to another backend.
-            let earlier = dropped;
-            while alias.try_recv_from(&mut []).is_ok() {
-                dropped += 1;
-            }
-            // After `ACK_TIMEOUT`, an unknown number is lost inside the connection.
-            if error.kind() == ErrorKind::TimedOut {
-                dropped = dropped.max(earlier + 1);
-            }
-            if dropped > earlier && warnings.pass("dropped", Instant::now()).is_some() {
-                let TunnelTarget { app, node_address, .. } = &*current;
-                warn!("the tunnel dropped datagrams for {app} at {node_address}, at least {dropped} so far: {error}");
-            }
+            let stale = std::iter::from_fn(|| alias.try_recv_from(&mut []).ok()).count();
+            drops::record(stale, &describe(&current), error);
             sleep(REFUSAL_TIME).await;
         }
     }
+}
+
+fn describe(target: &TunnelTarget) -> String {
+    format!("{} at {}", target.app, target.node_address)
 }
 
 /// Waits for a datagram, opens a connection, and uses it until the last flow has ended or `outdated` completes.
@@ -118,7 +111,7 @@ async fn connect_and_forward(
     let _ = SockRef::from(&stream.get_ref().0.tcp).set_tcp_user_timeout(Some(ACK_TIMEOUT));
     let seconds = u32::try_from(idle.get().as_secs().saturating_add(1)).unwrap_or(u32::MAX);
     stream.write_u32(seconds).await?;
-    let (link, refused) = (Link::new(FLOWS_MAX), Notify::new());
+    let (link, refused) = (Link::new(describe(target), FLOWS_MAX), Notify::new());
     let deliver = |flow, datagram: &[u8]| {
         if flow == REFUSED {
             refused.notify_waiters();
@@ -199,14 +192,17 @@ pub(crate) async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, addre
     answer(&mut stream, Status::Connected).await?;
     let idle = Duration::from_secs(stream.read_u32().await?.into());
     let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / DESCRIPTORS_PART;
-    let link = Arc::new(Link::<LocalFlow>::new(descriptors.min(FLOWS_MAX as u64) as usize));
+    let link = Arc::new(Link::<LocalFlow>::new(address.to_string(), descriptors.min(FLOWS_MAX as u64) as usize));
     let deliver = |flow, datagram: &[u8]| {
         let (mut flows, now) = (link.flows(), Instant::now());
         if flows.touch(flow, now).is_none() {
             match LocalFlow::open(flow, address, &link) {
                 Ok(local) => flows.add(flow, local, now),
                 // No file descriptor or port is free. The next datagram gets those of the evicted flow.
-                Err(_) => flows.evict(),
+                Err(error) => {
+                    drops::record(1, &address.to_string(), error);
+                    flows.evict();
+                }
             }
         }
         // tokio's `try_send` would drop the first datagram, because it knows a new socket as writable only later.

@@ -595,14 +595,13 @@ fn drain_waits_only_for_expected_answers() {
     // Each drain keeps the ports open for 1 s.
     thread::sleep(Duration::from_secs(1));
     let began = Instant::now();
-    let senders = [(); 2].map(|()| {
-        waiting.send(b"slow").unwrap();
-        asked.recv_timeout(SOON).unwrap()
-    });
+    waiting.send(b"slow").unwrap();
+    let from = asked.recv_timeout(SOON).unwrap();
     assert_eq!(ask(&waiting, b"quick"), b"quick");
     drop(holder);
     until("the idle flow is removed", || proxy.counters.udp_flows_closed.get() >= 1);
-    for from in senders {
+    // One question gets an answer of three datagrams.
+    for _ in 0..3 {
         server.socket.send_to(b"late", from).unwrap();
         until("the answer arrives, or the flow is removed", || {
             has_datagram(&waiting) || proxy.counters.udp_flows_closed.get() == 2
@@ -613,9 +612,8 @@ fn drain_waits_only_for_expected_answers() {
             assert!(began.elapsed() >= ANSWER_TIMEOUT, "the drain has not waited for the answer");
         }
     }
-    let answered = Instant::now();
     assert_eq!(drained.recv_timeout(SOON).unwrap(), 0);
-    promise::time("end of the drain after the last answer", answered.elapsed(), Duration::from_secs(1));
+    promise::time("end of the drain after the last question", began.elapsed(), ANSWER_TIMEOUT * 3 / 2);
     until("the port closes", || UdpSocket::bind(proxy.address(port)).is_ok());
 }
 

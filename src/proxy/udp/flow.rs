@@ -75,8 +75,6 @@ pub(crate) struct Flow {
     pub(crate) asked_at: Cell<Option<Instant>>,
     /// When the last datagram was sent.
     pub(crate) sent_at: Cell<Instant>,
-    /// The number of datagrams that still lack an answer. A DNS client asks for A and AAAA from one socket.
-    pub(crate) unanswered: Cell<u32>,
     pub(crate) is_answered: Cell<bool>,
     /// The network has reported that the backend is unreachable.
     pub(crate) is_unreachable: Cell<bool>,

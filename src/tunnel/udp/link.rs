@@ -1,12 +1,13 @@
 //! The parts of a tunnel connection for UDP that both of its ends have: the queue of frames, and the table of flows.
 
-use std::io;
+use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
+use super::drops;
 use super::flows::Flows;
 use super::frame::{self, Flow};
 
@@ -20,14 +21,16 @@ const SWEEP_MIN: Duration = Duration::from_millis(100);
 /// One end of a connection. `T` is the state of a flow.
 #[derive(Debug)]
 pub(super) struct Link<T> {
+    /// Names the application in warnings.
+    app: String,
     flows: Mutex<Flows<T>>,
     queue: Mutex<Vec<u8>>,
     has_frames: Notify,
 }
 
 impl<T> Link<T> {
-    pub(super) fn new(flows_max: usize) -> Self {
-        Self { flows: Mutex::new(Flows::new(flows_max)), queue: Mutex::default(), has_frames: Notify::new() }
+    pub(super) fn new(app: String, flows_max: usize) -> Self {
+        Self { app, flows: Mutex::new(Flows::new(flows_max)), queue: Mutex::default(), has_frames: Notify::new() }
     }
 
     pub(super) fn flows(&self) -> MutexGuard<'_, Flows<T>> {
@@ -40,6 +43,8 @@ impl<T> Link<T> {
         if queue.len() < QUEUE_BYTES_MAX {
             frame::encode(flow, datagram, &mut queue);
             self.has_frames.notify_one();
+        } else {
+            drops::record(1, &self.app, "they come faster than the connection carries them");
         }
     }
 
@@ -51,10 +56,22 @@ impl<T> Link<T> {
         deliver: impl FnMut(Flow, &[u8]),
     ) -> io::Result<()> {
         let (reader, writer) = tokio::io::split(stream);
-        tokio::select! {
+        let ended = tokio::select! {
             ended = read(reader, deliver) => ended,
             ended = self.write(writer) => ended,
-        }
+        };
+        self.count_lost(ended.as_ref().err().map_or(ErrorKind::UnexpectedEof, io::Error::kind));
+        ended
+    }
+
+    /// Counts the datagrams that are lost because the connection has ended with `error`.
+    fn count_lost(&self, error: ErrorKind) {
+        let queue = self.queue.lock();
+        let mut rest = &queue[..];
+        let queued = std::iter::from_fn(|| frame::decode(&mut rest)).count();
+        // After these errors, an unknown number is lost inside the connection.
+        let has_unread = matches!(error, ErrorKind::TimedOut | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
+        drops::record(queued.max(has_unread.into()), &self.app, error);
     }
 
     async fn write(&self, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
@@ -97,8 +114,11 @@ mod tests {
 
     #[test]
     fn datagrams_are_dropped_while_the_queue_is_full() {
-        let link = Link::<()>::new(1);
+        let link = Link::<()>::new("dns".to_owned(), 1);
         (0..1000).for_each(|_| link.send(frame::REFUSED, &[0; 1016]));
         assert_eq!(link.queue.lock().len(), QUEUE_BYTES_MAX);
+        assert!(drops::total() >= 744, "256 datagrams fit");
+        link.count_lost(ErrorKind::ConnectionReset);
+        assert!(drops::total() >= 1000);
     }
 }
