@@ -1,27 +1,31 @@
 //! Applications in maintenance: all their backends are drained until `scrimp undrain`.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use scrimp_model::name::AppName;
 use scrimp_model::pool::{Pools, Route};
-use scrimp_report::problem::{Alerting, Board, Kind, Problem};
+use scrimp_report::problem::{Alerting, Board, Kind};
+
+use crate::problems::sites;
 
 /// A maintenance lasts so long that it may have been forgotten.
-const LONG_MAINTENANCE: Kind = Kind::new("long-maintenance", Alerting::Application);
+const LONG_MAINTENANCE: Kind = Kind::new("long-maintenance", Alerting::Shared("maintenance of"));
 /// The time after which a maintenance is a problem.
 const USUAL_MAX: Duration = Duration::from_hours(1);
 
-/// Returns the applications in maintenance, each with one of its routes.
-pub(super) fn apps(pools: &Pools) -> BTreeMap<&AppName, &Route> {
-    pools.routes.iter().filter(|route| route.pool.is_in_maintenance()).map(|route| (&route.pool.app, route)).collect()
+/// Returns the applications in maintenance.
+pub(super) fn apps(pools: &Pools) -> BTreeSet<&AppName> {
+    pools.routes.iter().filter(|route| route.pool.is_in_maintenance()).map(|route| &route.pool.app).collect()
 }
 
 pub(super) fn set_problems(board: &Board, pools: &Pools, now: Instant) {
     let is_long = |route: &Route| route.pool.drained_since.is_some_and(|since| now >= since + USUAL_MAX);
-    let problems = apps(pools).into_iter().filter(|(_, route)| is_long(route)).map(|(app, route)| {
-        let node = route.nodes.first().map_or("its machine", |node| node.as_str());
-        Problem::new(app, format!("application {app} has been in maintenance for more than an hour"))
+    let sites = sites::all(pools);
+    let long = sites.iter().filter(|site| site.route.pool.is_in_maintenance() && is_long(site.route));
+    let problems = long.map(|site| {
+        let node = site.route.nodes.first().map_or("its machine", |node| node.as_str());
+        site.problem(format!("{site} has been in maintenance for more than an hour"))
             .with_remedy(format!("run `scrimp undrain` on {node}, or `scrimp remove --force` if that is gone for good"))
     });
     board.set(LONG_MAINTENANCE, problems);

@@ -5,18 +5,22 @@
 mod paths;
 pub(crate) mod rules;
 mod settings;
+pub(crate) mod sites;
 mod vanished;
 
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::time::{Duration, Instant, SystemTime};
 
+use scrimp_judge::DEADLINE;
+use scrimp_model::alert::Harm;
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::backend::{BackendHealth, ConnectFailure};
 use scrimp_model::certificate::covers;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName, Port};
-use scrimp_model::pool::{AutoHttps, Endpoint, Pools, Refused, Route};
+use scrimp_model::outlier::Severity;
+use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Refused, Route, Unreachable};
 use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, REMEDY_PREFIX, Summary};
 use scrimp_report::{
     CertificateReport, CertificateState, GenerateReport, JoinReport, ListReport, ListenReport, LocalAppReport,
@@ -28,7 +32,6 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::seeds::{alone, seed_stores};
-use super::view::EmptyRouteView;
 use super::{Lifecycle, Sources, config_files, maintenance, outliers, show};
 
 /// Time that a new node has to find others. Until then, missing members are not a problem.
@@ -91,7 +94,7 @@ fn update(sources: &Sources, now: SystemTime) {
     const IGNORED_APP: Kind = Kind::new("ignored-app", Alerting::Never).logged_after(START_DELAY);
     const DUPLICATE_NAME: Kind = Kind::new("duplicate-name", Alerting::Never).logged_after(START_DELAY);
     const NO_CERTIFICATE: Kind = Kind::new("no-certificate", Alerting::Shared("certificate")).logged_after(START_DELAY);
-    const FAILING_APP: Kind = Kind::new("failing-app", Alerting::Application);
+    const FAILING_APP: Kind = Kind::new("failing-app", Alerting::Site(Harm::Errors));
     let board = &*sources.problems;
     let (roster, join) = (sources.roster.get(), sources.join.get());
     let stores = seed_stores(&sources.seeds.get(), &join, &roster);
@@ -116,16 +119,17 @@ fn update(sources: &Sources, now: SystemTime) {
     if let Some(generate) = &sources.generate {
         set_generate(board, &generate.get());
     }
+    let mut named = Vec::new();
     if let Some(pools) = &sources.pools {
         let pools = pools.get();
         set_offers(board, &roster, &pools);
         paths::set(board, &roster, &pools, Instant::now());
         rules::set(board, &pools);
-        let empty = show::empty_routes(&pools);
         maintenance::set_problems(board, &pools, Instant::now());
-        set_routes(board, &empty, &show::routes(&pools, |pool| pool.is_last_resort));
-        board.set(FAILING_APP, failing(&pools, Instant::now()));
-        outliers::set_problems(board, &pools);
+        let sites = sites::all(&pools);
+        named = sites::set(board, &sites, &roster, &pools, Instant::now());
+        board.set(FAILING_APP, failing(&pools, &sites, Instant::now()));
+        outliers::set_problems(board, &pools, &sites);
         let certificates = show::certificates(sources);
         board.set(NO_CERTIFICATE, certificates.iter().flat_map(|all| without_certificate(&pools, all)));
     }
@@ -136,7 +140,7 @@ fn update(sources: &Sources, now: SystemTime) {
         board.set(IGNORED_APP, config_files::ignored_apps(&sources.files.get(), &roster));
     }
     set_feedback(board, &join);
-    vanished::set(board, sources.node.role, &roster);
+    vanished::set(board, sources.node.role, &roster, &named);
     if let Some(balancers) = &sources.balancers {
         settings::set(board, &sources.node.name, balancers);
         set_workers(board, &roster);
@@ -278,13 +282,21 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
             .with_impact(Impact::Offer(*node, feedback))
     };
     board.set(REFUSED, pools.refused.iter().map(refused));
-    let unreachable = pools.unreachable().into_iter().map(|one| {
+    let mut all = pools.unreachable();
+    all.retain(|one| one.failure != ConnectFailure::Silent || is_stuck(pools, one));
+    let sites = if all.is_empty() { Vec::new() } else { sites::all(pools) };
+    let unreachable = all.iter().map(|one| {
+        let is_quoted = |site: &sites::Site<'_>| match one.failure {
+            ConnectFailure::Silent => site.route.pool.is_last_resort && site.has(&one.app, &one.node_name),
+            _ => site.cause(pools, &all) == Some(one),
+        };
         let feedback = match one.failure {
             ConnectFailure::Silent => OfferProblem::Silent(one.app.clone(), one.address),
             _ => OfferProblem::Unreachable(one.app.clone(), one.address, one.reason().into()),
         };
         Problem::new(format_args!("{} of {} at {}", one.app, one.node_name, one.address), one.to_string())
             .logged_again_with(one.reason())
+            .quoted(sites.iter().any(is_quoted))
             .with_impact(Impact::Offer(one.node, feedback))
     });
     let ending = |ended: &Problem| {
@@ -302,28 +314,17 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     board.set_with_endings(UNREACHABLE, unreachable, ending);
 }
 
-/// Sets the problems of routes. [`scrimp_report::changes::routes`] logs each state of a route, with its backends.
-fn set_routes(board: &Board, empty: &[EmptyRouteView], last_resort: &[EmptyRouteView]) {
-    const NO_BACKEND: Kind = Kind::new("no-backend", Alerting::Application).not_logged();
-    const LAST_RESORT: Kind = Kind::new("last-resort", Alerting::Application).not_logged();
-    let problem = |EmptyRouteView { app, listen }: &EmptyRouteView, text: &str| {
-        Problem::new(format_args!("{app} on port {listen}"), format!("application {app} on port {listen} {text}"))
-            .alerts_as(app)
-    };
-    board.set(
-        NO_BACKEND,
-        empty.iter().map(|route| {
-            problem(route, "has no ready backend")
-                .with_remedy("run `scrimp status` on its machines, which `scrimp apps` lists")
-        }),
-    );
-    let text = "has no backend that answers this balancer: the remaining backends get requests as a last resort";
-    board.set(
-        LAST_RESORT,
-        last_resort.iter().map(|route| {
-            problem(route, text).with_remedy("check that the application runs, and that this balancer can reach it")
-        }),
-    );
+/// Whether a backend that answers nothing is a problem of its own: that has lasted, and the judge has not named it.
+fn is_stuck(pools: &Pools, Unreachable { node, node_name, app, address, .. }: &Unreachable) -> bool {
+    let alias = Port::new(address.port()).and_then(|port| pools.addresses.get(&(*node, app.clone(), port)));
+    let key = (app.clone(), *alias.unwrap_or(address));
+    pools.endpoints.get(&key).is_some_and(|endpoint| endpoint.condition.since.elapsed() >= DEADLINE)
+        && !is_named_by_judge(pools, &key, node_name)
+}
+
+fn is_named_by_judge(pools: &Pools, key: &EndpointKey, node: &NodeName) -> bool {
+    pools.findings.outliers.get(key).is_some_and(|outlier| outlier.severity != Severity::Unproven)
+        || pools.findings.symptoms.contains_key(&(key.0.clone(), node.clone()))
 }
 
 /// Sets the problems of this node's applications. [`scrimp_report::changes::apps`] logs each result of their health
@@ -331,15 +332,16 @@ fn set_routes(board: &Board, empty: &[EmptyRouteView], last_resort: &[EmptyRoute
 fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool) {
     const NOT_READY: Kind = Kind::new("app-not-ready", Alerting::Never).not_logged();
     const DRAINED: Kind = Kind::new("app-drained", Alerting::Never).not_logged();
-    let not_ready = |LocalAppReport { app, state, reason, .. }: &LocalAppReport| {
-        // Without a reason, its health was not checked yet.
-        let reason = reason.as_ref().filter(|_| matches!(state, AppState::Starting | AppState::Busy))?;
-        Some(
-            Problem::new(&app.name, format!("application {} is not ready: {reason}", app.name))
-                .with_remedy("read the application's log, and check its port and `health`"),
-        )
-    };
-    board.set(NOT_READY, apps.iter().filter_map(not_ready));
+    const BUSY: Kind = Kind::new("app-busy", Alerting::Never).shown_after(DEADLINE).not_logged();
+    let kinds = [(NOT_READY, AppState::Starting, "is not ready"), (BUSY, AppState::Busy, "does not answer in time")];
+    for (kind, state, text) in kinds {
+        let problem = |LocalAppReport { app, reason, .. }: &LocalAppReport| {
+            // Without a reason, its health was not checked yet.
+            let problem = Problem::new(&app.name, format!("application {} {text}: {}", app.name, reason.as_ref()?));
+            Some(problem.with_remedy("read the application's log, and check its port and `health`"))
+        };
+        board.set(kind, apps.iter().filter(|report| report.state == state).filter_map(problem));
+    }
     // A plain `scrimp drain` is no problem. The balancers name a maintenance that lasts too long.
     let is_paused = |report: &&LocalAppReport| report.state.is_draining() && !report.app.settings.stays_drained;
     let drained = apps.iter().filter(is_paused).filter(|_| is_drain_manual);
@@ -364,17 +366,19 @@ fn set_feedback(board: &Board, join: &JoinReport) {
 
 /// Returns a problem for each application that accepts connections but has failed all requests of the last minute. It
 /// may speak another protocol than its backend says. Failures from before a recovery do not count: they had another cause.
-fn failing(pools: &Pools, now: Instant) -> Vec<Problem> {
+fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Problem> {
     let has_failed = |endpoint: &Endpoint| {
         endpoint.condition.health() == BackendHealth::Healthy
             && endpoint.load.recent_failures(now).min(endpoint.failures_in_condition()) >= FAILURES_MIN
             && endpoint.load.since_success(now).is_none_or(|since| since > Duration::from_mins(1))
     };
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
-    let problems = failed.into_iter().map(|((app, address), endpoint)| {
+    let problems = failed.into_iter().map(|(key @ (app, address), endpoint)| {
+        let site = sites.iter().find(|site| site.has(app, &endpoint.node_name));
         let subject = format!("{app} of {} at {}", endpoint.node_name, endpoint.shown_address(*address));
         Problem::new(&subject, format!("{subject} has failed all requests of the last minute"))
-            .alerts_as(app)
+            .alerts_as(site.map_or_else(|| format!("application {app}"), |site| site.route.site_name()))
+            .quoted(is_named_by_judge(pools, key, &endpoint.node_name))
             .with_remedy("check that the application speaks the protocol of its [[app]], and read this balancer's log")
     });
     problems.collect()
@@ -536,9 +540,9 @@ mod tests {
         let away = Pools::default().next(&silent, &inputs, at(0));
         fail(&away, at(0));
         let back = away.next(&roster(), &inputs, at(1));
-        assert_eq!(failing(&back, at(1)).len(), 0);
+        assert_eq!(failing(&back, &[], at(1)).len(), 0);
         fail(&back, at(2));
-        assert_eq!(failing(&back.next(&roster(), &inputs, at(3)), at(3)).len(), 1);
+        assert_eq!(failing(&back.next(&roster(), &inputs, at(3)), &[], at(3)).len(), 1);
     }
 
     #[test]
@@ -555,12 +559,6 @@ mod tests {
 
         let generate = GenerateReport { target: "/etc/x".into(), error, ..GenerateReport::default() };
         assert!(only_problem(|board| set_generate(board, &generate)).contains("not in use in /etc/x"));
-
-        let web = [EmptyRouteView { app: "web".into(), listen: 80 }];
-        let empty = only_problem(|board| set_routes(board, &web, &[]));
-        assert!(empty.contains("application web on port 80 has no ready backend"));
-        let last_resort = only_problem(|board| set_routes(board, &[], &web));
-        assert!(last_resort.contains("application web on port 80 has no backend that answers"));
 
         let app = App::new("a".parse().unwrap(), Protocol::Http, port(), port());
         let reason = Some("connection refused".into());

@@ -21,7 +21,7 @@ pub(super) struct Service {
     pub(super) is_backup: bool,
     /// The policy `nearest` gives the backend only a few requests.
     pub(super) is_far: bool,
-    /// The backend is an outlier, and gets only the requests of its trials.
+    /// The backend is an outlier, and gets no requests.
     pub(super) is_ejected: bool,
 }
 

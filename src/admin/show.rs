@@ -10,7 +10,7 @@ use scrimp_model::app::{App, AppState, Clients, Transport};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
 use scrimp_model::invitation::Rights;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp_model::name::{AppName, DomainPattern};
+use scrimp_model::name::{AppName, DomainPattern, PathPrefix};
 use scrimp_model::pass::Origin;
 use scrimp_model::pool::{AutoHttps, Path, Pool, Pools, Refused, Route, Unreachable};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, LocalAddress};
@@ -77,11 +77,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         routes: pools.as_ref().map(|pools| pools.routes.len()),
         traffic: pools.as_deref().map(path_counts),
         empty_routes: pools.as_deref().map_or_else(Vec::new, empty_routes),
-        maintenance: pools
-            .iter()
-            .flat_map(|pools| maintenance::apps(pools).into_keys())
-            .map(ToString::to_string)
-            .collect(),
+        maintenance: pools.iter().flat_map(|pools| maintenance::apps(pools)).map(ToString::to_string).collect(),
         last_resort_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.is_last_resort)),
         all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),
@@ -199,10 +195,10 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         internal: listen == INTERNAL_LISTEN,
         used_by: sources.uses.as_ref().filter(|_| listen == INTERNAL_LISTEN).map(|uses| users_of(name, &uses.get())),
         https: listen.get() == 80
-            && routes_of(pools.as_deref(), name, domains).any(|route| route.https == AutoHttps::Copy),
+            && routes_of(pools.as_deref(), name, domains, paths).any(|route| route.https == AutoHttps::Copy),
         maintenance: listen != INTERNAL_LISTEN
-            && routes_of(pools.as_deref(), name, domains).any(|route| route.pool.is_in_maintenance()),
-        turned_away: routes_of(pools.as_deref(), name, domains)
+            && routes_of(pools.as_deref(), name, domains, paths).any(|route| route.pool.is_in_maintenance()),
+        turned_away: routes_of(pools.as_deref(), name, domains, paths)
             .find_map(|route| Some(route.pool.limited_app(&[])?.recently_turned_away(Instant::now())))
             .filter(|count| *count > 0),
         domains: domains.iter().map(ToString::to_string).collect(),
@@ -224,14 +220,17 @@ fn users_of(app: &AppName, uses: &[UseReport]) -> Vec<String> {
     allowed.map(|one| one.node.to_string()).collect()
 }
 
-/// Returns the routes of the application with these domains.
+/// Returns the routes of the application with these domains and paths.
 fn routes_of<'a>(
     pools: Option<&'a Pools>,
     app: &'a AppName,
     domains: &'a [DomainPattern],
+    paths: &'a [PathPrefix],
 ) -> impl Iterator<Item = &'a Route> {
     let is_for = |route: &Route| route.domain.as_ref().map_or(domains.is_empty(), |domain| domains.contains(domain));
-    pools.into_iter().flat_map(|pools| &pools.routes).filter(move |route| route.pool.app == *app && is_for(route))
+    let has_path = |route: &&Route| paths.iter().any(|path| path.trimmed() == route.path);
+    let routes = pools.into_iter().flat_map(|pools| &pools.routes).filter(has_path);
+    routes.filter(move |route| route.pool.app == *app && is_for(route))
 }
 
 /// The sources of the entries of `/v1/apps`.

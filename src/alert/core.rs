@@ -7,6 +7,7 @@
 //!   Only its own problems count until it has reached the webhook.
 //! - The sender is the balancer with the lowest name that is not silent. It posts what is due, and notes that in the
 //!   ledger afterwards. So a sender that dies in between causes a repeat, and never a loss.
+//! - If two balancers do not hear each other, a third one that hears both sends, and ends the alerts.
 
 #[cfg(test)]
 mod simulation;
@@ -14,10 +15,10 @@ mod simulation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use scrimp_model::alert::{ALERTS_MAX, Alert, AlertState, Ledger, MESSAGES_PER_HOUR, News, Subject};
+use scrimp_model::alert::{ALERTS_MAX, Alert, AlertState, Ledger, MESSAGES_PER_HOUR, News, SiteName, Subject};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::member::NodeId;
-use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::name::NodeName;
 use scrimp_report::problem::Finding;
 
 use crate::message::Message;
@@ -42,6 +43,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(
 const FAILURES_PER_TURN: u32 = 5;
 /// Number of alerts from which further subjects share one. The rest of the ledger is for those of other balancers.
 const RAISED_MAX: usize = ALERTS_MAX * 3 / 4;
+/// Like [`RAISED_MAX`] for all other problems than outages, so that these find room.
+const LESSER_MAX: usize = ALERTS_MAX / 2;
 /// Maximum number of subjects whose problems are remembered during a break.
 const BREAKS_MAX: usize = 4096;
 
@@ -79,8 +82,8 @@ pub(crate) struct View {
     pub(crate) is_ready: bool,
     /// Its problems that cause alerts.
     pub(crate) findings: Vec<Finding>,
-    /// The applications for which it has a backend.
-    pub(crate) served: BTreeSet<AppName>,
+    /// The sites for which it has a backend.
+    pub(crate) served: BTreeSet<SiteName>,
     pub(crate) peers: Vec<Peer>,
 }
 
@@ -234,9 +237,11 @@ impl Core {
         };
         let subjects = self.state.ledger.alerts().iter().map(|alert| &alert.subject);
         self.state.present = subjects.filter(is_present).cloned().collect();
+        self.state.hears = view.peers.iter().map(|peer| peer.id).collect();
         self.end_alerts(view);
         self.note_waiting(uptime);
-        self.state.rank = view.can_send.then_some(self.failures / FAILURES_PER_TURN);
+        self.state.rank =
+            view.can_send.then_some(self.failures / FAILURES_PER_TURN + u32::from(self.hears_too_few(view)));
         let is_chosen = self.is_chosen(view);
         self.state.is_sender = is_chosen || self.is_posting;
         let message = (is_chosen && self.may_post(view)).then(|| self.next_message(view.now)).flatten();
@@ -267,6 +272,12 @@ impl Core {
         self.settled = uptime + SETTLE;
     }
 
+    /// Whether another balancer hears one that this one does not. That one may have a problem, or be the sender.
+    fn hears_too_few(&self, view: &View) -> bool {
+        let mut heard = view.peers.iter().flat_map(|peer| &peer.state).flat_map(|state| &state.hears);
+        heard.any(|id| *id != self.id && !self.state.hears.contains(id))
+    }
+
     fn note_isolation(&mut self, view: &View) {
         let is_silence = |finding: &Finding| matches!(finding.subject, Subject::Balancer(_));
         let is_alone = view.peers.is_empty() && !view.reaches_remote_backend && view.findings.iter().any(is_silence);
@@ -289,7 +300,7 @@ impl Core {
             standing.sentences.extend((!is_tentative).then(|| sentence.clone()));
         }
         for (subject, standing) in last {
-            let has_lost_its_route = matches!(&subject, Subject::Application(name) if !view.served.contains(name))
+            let has_lost_its_route = matches!(&subject, Subject::Site(name, _) if !view.served.contains(name))
                 && uptime >= standing.since + ROUTE_LOST_AFTER
                 && self.state.ledger.get(&subject).is_none_or(Alert::is_over);
             if has_lost_its_route {
@@ -316,7 +327,8 @@ impl Core {
         let new: Vec<_> = new.map(|(subject, standing)| (subject.clone(), standing.sentences.join("; "))).collect();
         let mut left_out = Vec::new();
         for (subject, text) in new {
-            if self.state.ledger.get(&subject).is_none() && self.state.ledger.alerts().len() >= RAISED_MAX {
+            let most = if subject.is_outage() { RAISED_MAX } else { LESSER_MAX };
+            if self.state.ledger.get(&subject).is_none() && self.state.ledger.alerts().len() >= most {
                 left_out.push(subject.to_string());
             } else {
                 self.raise(subject, &text, view);
@@ -339,7 +351,12 @@ impl Core {
     fn exists(&self, alert: &Alert, view: &View) -> bool {
         let answers = |name: &NodeName| *name == self.name || view.peers.iter().any(|peer| peer.name == *name);
         match &alert.subject {
-            Subject::Application(name) => view.served.contains(name),
+            // A site has not recovered while it has another outage.
+            Subject::Site(name, _) => {
+                let mut outages = self.standing.keys().filter(|other| other.is_outage());
+                view.served.contains(name)
+                    && !outages.any(|other| matches!(other, Subject::Site(site, _) if site == name))
+            }
             Subject::Balancer(name) => {
                 answers(name) || view.ready(&self.name).iter().any(|name| !alert.was_ready(name))
             }
@@ -358,7 +375,9 @@ impl Core {
             let first = LastSeen { present: uptime, existing: uptime, missing: uptime };
             let mut last = last_seen.remove(subject).unwrap_or(first);
             let mut states = view.peers.iter().filter_map(|peer| peer.state.as_ref());
-            if self.state.present.contains(subject) || states.any(|state| state.present.contains(subject)) {
+            let is_present =
+                self.state.present.contains(subject) || states.any(|state| state.present.contains(subject));
+            if is_present || self.hears_too_few(view) {
                 last.present = uptime;
             }
             *(if self.exists(&alert, view) { &mut last.existing } else { &mut last.missing }) = uptime;
@@ -414,12 +433,16 @@ impl Core {
             && (self.is_stuck(view) || !view.peers.iter().any(may_be_posting))
     }
 
-    /// Returns the next message, or `None` if none is due or the limit is reached. Problems and recoveries take turns.
+    /// Returns the next message, or `None` if none is due or the limit is reached. Problems and recoveries take turns. The
+    /// first message about an outage waits for neither.
     fn next_message(&self, now: Now) -> Option<Message> {
-        let left = MESSAGES_PER_HOUR.checked_sub(self.state.ledger.messages_in_last_hour(now.clock) + 1)?;
-        let news = self.due().map(|(_, news)| news).min_by_key(|news| (Some(*news) == self.last_news, *news as u8))?;
+        let left = MESSAGES_PER_HOUR.checked_sub(self.state.ledger.messages_in_last_hour(now.clock) + 1);
+        let is_new_outage =
+            |(alert, news): (&Alert, News)| news == News::Problem && alert.subject.is_outage() && !alert.is_relapse;
+        let in_turn = self.due().map(|(_, news)| news).min_by_key(|news| (Some(*news) == self.last_news, *news as u8));
+        let news = if self.due().any(is_new_outage) { News::Problem } else { left.and(in_turn)? };
         let alerts = self.due().filter(|(_, due)| *due == news).map(|(alert, _)| alert.clone()).collect();
-        Some(Message { news, alerts, reaches_limit: left == 0 })
+        Some(Message { news, alerts, reaches_limit: left.is_none_or(|left| left == 0) })
     }
 }
 
@@ -444,5 +467,5 @@ fn overflow() -> Subject {
 
 /// Returns how long an alert waits for a subject that does not exist. Then it ends without a message.
 fn kept_while_missing(subject: &Subject) -> Duration {
-    Duration::from_hours(if matches!(subject, Subject::Application(_)) { 7 * 24 } else { 1 })
+    Duration::from_hours(if matches!(subject, Subject::Site(..)) { 7 * 24 } else { 1 })
 }

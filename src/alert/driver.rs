@@ -190,7 +190,9 @@ impl Driver {
             state: state_of(other).cloned(),
         };
         let pools = pools.get();
-        let served = pools.all_pools().filter(|pool| !pool.backends.is_empty());
+        let sites = pools.routes.iter().map(|route| (route.site_name(), &route.pool));
+        let internal = pools.internal.iter().map(|(app, pool)| (format!("application {app}"), pool));
+        let served = sites.chain(internal).filter(|(_, pool)| !pool.backends.is_empty());
         View {
             now: self.now(),
             after,
@@ -199,7 +201,7 @@ impl Driver {
             reaches_remote_backend: self.inputs.roster.get().reaches_remote_backend(),
             is_ready: balancers.own().get().readiness.is_ready(),
             findings: problem::board().findings(name, Instant::now()),
-            served: served.map(|pool| pool.app.clone()).collect(),
+            served: served.map(|(name, _)| name.into()).collect(),
             peers: others.iter().filter(|other| other.is_present()).map(peer).collect(),
         }
     }

@@ -116,7 +116,15 @@ mod tests {
         let content = body["content"].as_str().unwrap();
         assert!(content.len() <= MESSAGE_BYTES_MAX && content.lines().count() == ALERTS_MAX + 2, "{content}");
         let present = ledger.alerts().iter().map(|alert| alert.subject.clone()).collect();
-        let bytes = serde_json::to_vec(&AlertState { ledger, present, rank: Some(0), is_sender: true }).unwrap().len();
+        let bytes = serde_json::to_vec(&AlertState {
+            ledger,
+            present,
+            rank: Some(0),
+            is_sender: true,
+            ..AlertState::default()
+        })
+        .unwrap()
+        .len();
         assert!(bytes < 30 * 1024, "{bytes}");
     }
 

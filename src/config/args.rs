@@ -607,7 +607,7 @@ pub struct Restart {
     /// The programs to restart (default: the only one)
     #[arg(value_name = "NAME")]
     pub programs: Vec<ProgramName>,
-    /// Watch the new program's responses for this long, and roll back if too many fail. Needs port auto
+    /// Watch the new program's responses for this long, and roll back if a page is broken. Needs port auto
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub watch: Option<Duration>,
     /// How long the new program may take to answer, and then the balancers to finish open requests

@@ -281,7 +281,7 @@ mod tests {
         let credentials = samples::holder(&name(0), &samples::keys(&[1, 2, 3, 4]));
         record.holder = Holder::of(&Keyring::new("a".parse().unwrap(), credentials));
         let (port, apps) = (Port::new(u16::MAX).unwrap(), vec![name(0).parse().unwrap(); DEPLOY_APPS_MAX]);
-        record.deploys.watched = vec![Takeover { old: port, new: port }; DEPLOY_APPS_MAX];
+        record.deploys.watched = vec![Takeover { old: port, new: port, deadline_seconds: u16::MAX }; DEPLOY_APPS_MAX];
         record.deploys.last = Some(Deploy {
             number: u32::MAX,
             apps,
@@ -292,7 +292,7 @@ mod tests {
         assert!(record.encode().len() <= RECORD_BYTES_MAX, "{} bytes", record.encode().len());
         assert_eq!(Record::decode(&record.encode()).unwrap().deploys, record.deploys);
         assert!(record.encode_outline().len() <= RECORD_BYTES_MAX);
-        record.deploys.watched.push(Takeover { old: port, new: port });
+        record.deploys.watched.push(Takeover { old: port, new: port, deadline_seconds: u16::MAX });
         assert_eq!(Record::decode(&record.encode()), None);
     }
 

@@ -1,46 +1,53 @@
-//! A balancer's passive health check: runs outlier detection ([`scrimp_model::outlier`]) over the responses of backends,
-//! and sends the smoke tests that it asks for.
+//! A balancer's passive health check: runs the [`Judge`], and sends the requests of its page checks.
 
-use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Instant;
 
-use scrimp_model::outlier::{Detector, Findings, INTERVAL};
-use scrimp_model::pool::{EndpointKey, Pools};
-use scrimp_model::smoke::SmokeFailure;
+use scrimp_judge::{INTERVAL, Judge, Question, WatchReports};
+use scrimp_model::outlier::Findings;
+use scrimp_model::pool::{Endpoint, Pools};
+use scrimp_model::smoke::Answer;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use scrimp_tunnel::Tunnels;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::smoke::{self, Destination};
 
-/// Judges the backends of `pools` until `closed`, and publishes each change of the result in `findings`.
+/// Judges the backends of `pools` until `closed`, and publishes each change of the `findings` and the `reports`.
 pub async fn run(
     pools: watch::Receiver<Arc<Pools>>,
     findings: watch::Sender<Arc<Findings>>,
+    reports: watch::Sender<WatchReports>,
     tunnels: Arc<Tunnels>,
     closed: CancellationToken,
 ) {
     // The keys of `RandomState` come from the system. Clients see other random numbers of this process, in request ids.
-    let mut detector = Detector::new(RandomState::new().hash_one(0));
-    let mut tests: BTreeMap<EndpointKey, AbortOnDropHandle<Vec<SmokeFailure>>> = BTreeMap::new();
-    while closed.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
-        let (pools, now) = (pools.get(), Instant::now());
-        for (key, test) in tests.extract_if(.., |_, test| test.is_finished()).collect::<Vec<_>>() {
-            detector.smoke_tests.record(&key, test.await.unwrap_or_default(), now);
+    let mut judge = Judge::new(RandomState::new().hash_one(0));
+    let mut open = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(Ok((question, answer))) = open.join_next() => judge.answer(&question, answer, Instant::now()),
+            () = tokio::time::sleep(INTERVAL) => {}
+            () = closed.cancelled() => return,
         }
-        for key in detector.smoke_tests.start_due(&pools, now) {
-            let Some(endpoint) = pools.endpoints.get(&key).cloned() else { continue };
-            let (Some(test), tunnels, address) = (endpoint.smoke_test.clone(), Arc::clone(&tunnels), key.1) else {
-                continue;
-            };
-            let work = async move { smoke::run(&test, Destination::Backend(address, &endpoint, &tunnels)).await };
-            tests.insert(key, AbortOnDropHandle::new(tokio::spawn(work)));
+        let pools = pools.get();
+        let decisions = judge.update(&pools, Instant::now());
+        for question in decisions.questions {
+            open.spawn(ask(pools.endpoints.get(&question.target).cloned(), question, Arc::clone(&tunnels)));
         }
-        tests.retain(|key, _| detector.smoke_tests.awaits(key));
-        findings.send_if_new(Arc::new(detector.update(&pools, now)));
+        findings.send_if_new(Arc::new(decisions.findings));
+        reports.send_if_new(decisions.reports);
     }
+}
+
+async fn ask(target: Option<Endpoint>, question: Question, tunnels: Arc<Tunnels>) -> (Question, Answer) {
+    let Some(endpoint @ Endpoint { smoke_test: Some(test), .. }) = &target else {
+        return (question, Answer::NotSent("page checks are off".to_owned()));
+    };
+    let destination = Destination::Backend(question.target.1, endpoint, &tunnels);
+    let answer = smoke::ask(test, &question.page, destination, question.timeout).await;
+    (question, answer)
 }

@@ -1,14 +1,14 @@
-//! Sends the requests of a smoke test ([`scrimp_model::smoke`]).
+//! Sends the requests of smoke tests and page checks ([`scrimp_model::smoke`]).
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
-use http::header::{CONNECTION, HOST, USER_AGENT};
-use http::{Request, StatusCode, request};
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, LOCATION, TRANSFER_ENCODING};
+use http::{Request, Response, StatusCode, request};
 use http_body_util::Full;
 use scrimp_model::pool::Endpoint;
-use scrimp_model::smoke::{SmokeFailure, SmokePage, SmokeTest};
+use scrimp_model::smoke::{Answer, Page, SmokeTest};
 use scrimp_model::tunnel::LocalAddress;
 use scrimp_sys::{http_client, paths, tls_client};
 use scrimp_tunnel::Tunnels;
@@ -16,9 +16,25 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
+use url::{Position, Url};
 
 /// Maximum size of a response head in HTTP/2, as in the proxy.
 const HEAD_BYTES_MAX: u32 = 64 * 1024;
+/// Maximum number of redirects that a smoke test follows. The last one then counts as the page: it may need a cookie.
+const REDIRECTS_MAX: usize = 5;
+/// A body is read for this time and up to this length, to find out whether it breaks off.
+const BODY_TIME: Duration = Duration::from_millis(200);
+const BODY_BYTES_MAX: usize = 256 * 1024;
+/// The headers that a browser and a proxy send. The address is one for documentation (RFC 5737), which no application trusts.
+const HEADERS: [(&str, &str); 7] = [
+    ("user-agent", "scrimp-smoke-test"),
+    ("accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8"),
+    ("accept-language", "en"),
+    ("x-forwarded-for", "192.0.2.1"),
+    ("x-real-ip", "192.0.2.1"),
+    ("x-forwarded-proto", "https"),
+    ("x-request-id", "scrimp-smoke-test"),
+];
 
 trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
@@ -55,50 +71,83 @@ impl Destination<'_> {
     }
 }
 
-/// Asks for all pages at once, each over a new connection. Returns those that have failed.
-pub async fn run(test: &SmokeTest, destination: Destination<'_>) -> Vec<SmokeFailure> {
-    let results = join_all(test.pages.iter().map(|page| check(test, page, destination))).await;
-    results.into_iter().flatten().collect()
-}
-
-async fn check(test: &SmokeTest, page: &SmokePage, destination: Destination<'_>) -> Option<SmokeFailure> {
+/// Asks for a page over a new connection, within the time `limit`. A smoke test follows redirects inside its application.
+pub async fn ask(test: &SmokeTest, page: &Page, destination: Destination<'_>, limit: Duration) -> Answer {
+    let named = page.host.as_ref().filter(|host| !host.is_empty()).or(test.host.as_ref());
+    let (host, name) = named.map_or_else(|| destination.host(), |host| (host.clone(), host.clone()));
     let work = async {
-        let stream = destination.connect().await.map_err(|error| (format!("cannot connect: {error}"), false))?;
-        match get(stream, test, page, destination).await {
-            Ok(status) if status.as_u16() < 500 => Ok(()),
-            Ok(status) => Err((format!("answers {}", status.as_u16()), true)),
-            Err(error) => Err((format!("fails: {error}"), true)),
+        let (mut target, mut took, mut redirects) = (page.target.clone(), Duration::ZERO, 0);
+        loop {
+            let began = Instant::now();
+            let mut stream = destination.connect().await.map_err(|error| Answer::NotSent(error.to_string()))?;
+            let round_trip = began.elapsed();
+            if test.protocol.is_tls() {
+                let handshake = tls_client::connect_with_alpn(stream, &name, test.protocol.is_http2().then_some("h2"));
+                stream = Box::new(handshake.await.map_err(Answer::Broken)?);
+            }
+            let sent = Instant::now();
+            let response = get(stream, test, page, &host, &target).await.map_err(Answer::Broken)?;
+            // The time on the network does not count.
+            took += (*response.body() - sent).saturating_sub(round_trip);
+            let next = redirect(&response, &host, &target).and_then(|path| test.target(&path));
+            match next.filter(|_| page.is_smoke_test() && redirects < REDIRECTS_MAX) {
+                Some(next) => target = next,
+                None => return Ok(Answer::Status(response.status().as_u16(), took)),
+            }
+            redirects += 1;
         }
     };
-    let late = |_| Err((format!("gets no answer within {:?}", page.timeout), true));
-    let result = timeout(page.timeout, work).await;
-    let is_timeout = result.is_err();
-    let (reason, was_sent) = result.unwrap_or_else(late).err()?;
-    Some(SmokeFailure { path: page.path.clone(), reason, was_sent, is_timeout })
+    let (Ok(answer) | Err(answer)) = timeout(limit, work).await.unwrap_or(Err(Answer::TimedOut(limit)));
+    answer
 }
 
+/// Returns the path and the query to which a response redirects, if they are on the same host.
+fn redirect<T>(response: &Response<T>, host: &str, target: &str) -> Option<String> {
+    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection())?;
+    let asked = Url::parse(&format!("https://{host}{target}")).ok()?;
+    let next = asked.join(location.to_str().ok()?).ok()?;
+    let is_same_host = (next.host(), next.port()) == (asked.host(), asked.port());
+    is_same_host.then(|| next[Position::BeforePath..Position::AfterQuery].to_owned())
+}
+
+/// Returns the head of the response, with the time at which it came.
 async fn get(
-    mut stream: Box<dyn Connection>,
+    stream: Box<dyn Connection>,
     test: &SmokeTest,
-    page: &SmokePage,
-    destination: Destination<'_>,
-) -> Result<StatusCode, String> {
-    let (host, name) = test.host.clone().map_or_else(|| destination.host(), |host| (host.clone(), host));
-    let (is_tls, is_http2) = (test.protocol.is_tls(), test.protocol.is_http2());
-    if is_tls {
-        stream = Box::new(tls_client::connect_with_alpn(stream, &name, is_http2.then_some("h2")).await?);
+    page: &Page,
+    host: &str,
+    target: &str,
+) -> Result<Response<Instant>, String> {
+    let mut request = Request::builder();
+    for (name, value) in &page.headers {
+        request = request.header(name.as_slice(), value.as_slice());
     }
-    let request = Request::builder().header(USER_AGENT, "scrimp-smoke-test").header("x-forwarded-proto", "https");
-    if is_http2 {
-        let scheme = if is_tls { "https" } else { "http" };
-        return get_in_http2(stream, request.uri(format!("{scheme}://{host}{}", page.target))).await;
+    for (name, value) in HEADERS.into_iter().chain([("x-forwarded-host", host)]).filter(|_| page.headers.is_empty()) {
+        request = request.header(name, value);
     }
-    let request = request.uri(&page.target).header(HOST, host).header(CONNECTION, "close").body(Full::default());
+    if test.protocol.is_http2() {
+        let scheme = if test.protocol.is_tls() { "https" } else { "http" };
+        return get_in_http2(stream, request.uri(format!("{scheme}://{host}{target}"))).await;
+    }
+    let request = request.uri(target).header(HOST, host).header(CONNECTION, "close").body(Full::default());
     let response = http_client::send(stream, request.map_err(|error| error.to_string())?).await;
-    Ok(response.map_err(|error| error.to_string())?.status())
+    let ((head, mut body), came) = (response.map_err(|error| error.to_string())?.into_parts(), Instant::now());
+    let read_body = async {
+        let mut length = 0;
+        while let Some(piece) = body.chunk().await?.filter(|_| length < BODY_BYTES_MAX) {
+            length += piece.len();
+        }
+        Ok::<(), http_client::ExchangeError>(())
+    };
+    if head.status.is_success()
+        && [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| head.headers.contains_key(name))
+    {
+        timeout(BODY_TIME, read_body).await.unwrap_or(Ok(())).map_err(|error| error.to_string())?;
+    }
+    Ok(Response::from_parts(head, came))
 }
 
-async fn get_in_http2(stream: Box<dyn Connection>, request: request::Builder) -> Result<StatusCode, String> {
+async fn get_in_http2(stream: Box<dyn Connection>, request: request::Builder) -> Result<Response<Instant>, String> {
     let request = request.body(()).map_err(|error| error.to_string())?;
     let exchange = async {
         let mut builder = h2::client::Builder::new();
@@ -109,9 +158,12 @@ async fn get_in_http2(stream: Box<dyn Connection>, request: request::Builder) ->
         sender.send_request(request, true)?.0.await
     };
     match exchange.await {
-        Ok(response) => Ok(response.status()),
+        Ok(response) => Ok(response.map(|_| Instant::now())),
         // Some gRPC servers refuse a GET in this way.
-        Err(error) if error.is_reset() && error.is_remote() => Ok(StatusCode::METHOD_NOT_ALLOWED),
+        Err(error) if error.is_reset() && error.is_remote() => Response::builder()
+            .status(StatusCode::METHOD_NOT_ALLOWED)
+            .body(Instant::now())
+            .map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     }
 }

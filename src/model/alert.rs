@@ -10,11 +10,12 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::document::digest_of;
-use crate::name::{AppName, NodeName};
+use crate::member::NodeId;
+use crate::name::NodeName;
 
 /// Maximum number of alerts in a ledger. With the other limits, an [`AlertState`] has less than 30 KiB of JSON.
 pub const ALERTS_MAX: usize = 24;
-/// Maximum number of messages in an hour. ntfy.sh allows 250 a day.
+/// Maximum number of messages in an hour, apart from the first one about each outage. ntfy.sh allows 250 a day.
 pub const MESSAGES_PER_HOUR: usize = 10;
 /// Maximum number of episodes of one alert. Balancers that raise it at the same time add one each.
 const EPISODES_MAX: usize = 5;
@@ -68,8 +69,8 @@ pub type Text = Line<400>;
 /// The thing that an alert is about. All problems of one subject are one alert, whichever balancer finds them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
-    /// An application whose clients get errors.
-    Application(AppName),
+    /// A site whose visitors are harmed. Each harm has its own alert, so that a small one hides no outage.
+    Site(SiteName, Harm),
     /// A balancer that is silent.
     Balancer(NodeName),
     /// A part of one balancer, such as its `ports`.
@@ -78,10 +79,34 @@ pub enum Subject {
     Shared(Line<100>),
 }
 
+/// The result of [`Route::site_name`](crate::pool::Route::site_name), or `application NAME` for an internal application.
+pub type SiteName = Line<100>;
+
+/// The harms to the visitors of a site, the worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Harm {
+    /// No backend answers.
+    Down,
+    /// The smoke test fails, or all requests do.
+    Errors,
+    /// Some pages fail.
+    Pages,
+    /// The site gets more requests than it can answer.
+    Overload,
+}
+
+impl Subject {
+    /// Whether a whole site does not work.
+    #[must_use]
+    pub fn is_outage(&self) -> bool {
+        matches!(self, Self::Site(_, Harm::Down | Harm::Errors))
+    }
+}
+
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Application(name) => write!(f, "application {name}"),
+            Self::Site(name, _) => name.fmt(f),
             Self::Balancer(name) => write!(f, "balancer {name}"),
             Self::Part(part, balancer) => write!(f, "{part} of balancer {balancer}"),
             Self::Shared(name) => name.fmt(f),
@@ -120,6 +145,9 @@ pub struct Alert {
     /// For a silent balancer: the [`short_hash`] of each balancer that was ready at that time.
     ready: BTreeSet<u32>,
     episodes: BTreeMap<EpisodeId, Episode>,
+    /// Whether the problem has returned before its recovery was sent. The last message about it is then still true.
+    #[serde(default)]
+    pub is_relapse: bool,
 }
 
 /// Returns a hash of a name that is the same on each balancer.
@@ -199,9 +227,11 @@ impl Ledger {
     /// names the ready balancers.
     pub fn raise(&mut self, subject: Subject, text: Text, ready: &[&NodeName], id: EpisodeId) {
         let ready = ready.iter().copied().filter(|_| matches!(subject, Subject::Balancer(_))).map(short_hash).collect();
+        let was_announced = |last: &Alert| last.is_relapse || last.episodes.values().any(|one| one.is_announced);
+        let is_relapse = self.get(&subject).is_some_and(was_announced);
         self.forget(&subject);
         let episodes = BTreeMap::from([(id, Episode { is_announced: false, is_over: false })]);
-        self.add(&Alert { subject, text, ready, episodes });
+        self.add(&Alert { subject, text, ready, episodes, is_relapse });
     }
 
     /// Notes that the problem of a subject has ended.
@@ -308,6 +338,9 @@ pub struct AlertState {
     pub rank: Option<u32>,
     /// Whether it acts as the sender. A successor waits until this is `false`.
     pub is_sender: bool,
+    /// The other balancers that it hears.
+    #[serde(default)]
+    pub hears: BTreeSet<NodeId>,
 }
 
 #[cfg(test)]

@@ -2,28 +2,27 @@
 
 mod app_load;
 mod bandwidth;
-mod comparison;
+mod client_set;
 mod condition;
 pub mod drain;
+mod incidents;
 mod last_minute;
-mod outcomes;
 mod refusals;
 mod responses;
 
 use std::cell::Cell;
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 pub use app_load::{AppLoad, Queued, Rank};
 pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
-pub use comparison::{Comparison, Overdue};
+pub use client_set::ClientSet;
 pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
+pub use incidents::{GoodPaths, Incident, IncidentKind, LATE, PathHash, Section};
 use last_minute::LastMinute;
-pub use outcomes::ClientSet;
-pub(crate) use outcomes::{Counts, Outcomes, Tally};
 use parking_lot::Mutex;
 pub use refusals::Refusals;
 pub use responses::{BOUNDS_MICROS, ResponseCounts, ResponseTimes, Responses};
@@ -36,6 +35,7 @@ use crate::balance::Cookie;
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
 use crate::pass::Pass;
+use crate::pool::EndpointKey;
 use crate::tunnel::TunnelTarget;
 
 /// Interval between the connection attempts of queued requests while a backend refuses connections.
@@ -55,15 +55,13 @@ pub struct Load {
     /// Requests and connections that failed because of the backend.
     pub failures: AtomicU64,
     recent_failures: LastMinute,
-    /// HTTP requests that ended with an error: see [`Lease::record_outcome`].
+    /// HTTP requests that ended with an error: see [`Lease::record_error`].
     pub errors: AtomicU64,
     recent_errors: LastMinute,
-    /// HTTP requests that their clients have given up: see [`Lease::record_abandoned`].
-    abandoned: AtomicU64,
-    /// How its failures compare with those of the program that it replaces.
-    pub comparison: Comparison,
-    /// The responses that outlier detection has not read yet.
-    pub(crate) outcomes: Tally,
+    /// The incidents that the judge has not taken yet.
+    incidents: Mutex<Vec<Incident>>,
+    /// See [`Load::other_program`].
+    other_program: Mutex<Option<Arc<Backend>>>,
     /// Cancelled by [`Load::mark_removed`]: no member offers the application at this address any more, or its node went
     /// down.
     pub removed: CancellationToken,
@@ -101,9 +99,7 @@ pub struct Load {
     /// Time of the last response that began within [`QUICK`], counted like `succeeded_ms`.
     quick_ms: AtomicU64,
     /// The responses that took longer.
-    pub(crate) slow_responses: AtomicU64,
-    /// See [`Load::is_flooded`].
-    pub(crate) is_flooded: AtomicBool,
+    pub slow_responses: AtomicU64,
     /// HTTP responses by status class and latency.
     pub responses: Responses,
 }
@@ -181,8 +177,8 @@ impl Load {
     /// Marks the backend as removed and wakes all tasks that wait for [`Load::removed`].
     pub fn mark_removed(&self) {
         self.is_removed.store(true, Ordering::Release);
-        // Two programs that name each other as the old one would never be freed.
-        self.comparison.set_old(None);
+        // Two programs that name each other would never be freed.
+        self.set_other_program(None);
         self.removed.cancel();
         self.changed.notify_waiters();
     }
@@ -253,22 +249,14 @@ impl Load {
         }
     }
 
-    /// Whether a rise of requests has made it slow. A timeout then says nothing about its machine or its release.
+    /// During `scrimp restart --watch`, returns the old program for the new one, and the new program for the old one.
     #[must_use]
-    pub fn is_flooded(&self) -> bool {
-        self.is_flooded.load(Ordering::Relaxed)
+    pub fn other_program(&self) -> Option<Arc<Backend>> {
+        self.other_program.lock().clone()
     }
 
-    /// Whether a flood explains why clients wait for a new program. Its queue was empty at first, so a good release has
-    /// given a quick response.
-    fn is_excused_in_watch(&self) -> bool {
-        self.is_flooded() && self.quick_ms.load(Ordering::Relaxed) != 0
-    }
-
-    /// Returns the number of further regressions if the clients that have waited for 2 s gave up now.
-    #[must_use]
-    pub fn waiting_regressions(&self) -> u8 {
-        if self.is_excused_in_watch() { 0 } else { self.comparison.waiting() }
+    pub(crate) fn set_other_program(&self, other: Option<Arc<Backend>>) {
+        *self.other_program.lock() = other;
     }
 
     /// Returns the time since the last response that began within [`QUICK`], or `None` if there was none.
@@ -293,11 +281,6 @@ impl Load {
     #[must_use]
     pub fn recent_errors(&self, now: Instant) -> u64 {
         self.recent_errors.get(now)
-    }
-
-    /// Returns the number of requests that were a reason for a smoke test.
-    pub(crate) fn failed_or_abandoned(&self) -> u64 {
-        self.errors.load(Ordering::Relaxed) + self.abandoned.load(Ordering::Relaxed)
     }
 
     /// Returns the time since the last [`Load::record_success`], or `None` if there was none.
@@ -383,6 +366,12 @@ fn no_node() -> NodeId {
 }
 
 impl Backend {
+    /// Returns the key of its endpoint.
+    #[must_use]
+    pub fn key(&self) -> EndpointKey {
+        (self.app.clone(), self.address)
+    }
+
     /// Returns the address that people see: that of the node in place of an alias.
     #[must_use]
     pub fn shown_address(&self) -> SocketAddr {
@@ -430,8 +419,6 @@ pub struct Lease {
     backend: Arc<Backend>,
     is_ended: Cell<bool>,
     is_stream: Cell<bool>,
-    /// The tally of the experiment in which the request takes part, until its outcome is counted.
-    experiment: Cell<Option<Arc<Tally>>>,
 }
 
 impl fmt::Debug for Lease {
@@ -459,38 +446,14 @@ impl Lease {
     fn begin(backend: Arc<Backend>) -> Self {
         backend.load.app.begin();
         backend.load.requests.fetch_add(1, Ordering::Relaxed);
-        Self { backend, is_ended: Cell::new(false), is_stream: Cell::new(false), experiment: Cell::new(None) }
+        Self { backend, is_ended: Cell::new(false), is_stream: Cell::new(false) }
     }
 
-    /// Makes the outcome of the request count in the tally of an experiment too.
-    pub(crate) fn counted_in(self, experiment: Arc<Tally>) -> Self {
-        self.experiment.set(Some(experiment));
-        self
-    }
-
-    /// Counts the outcome of an HTTP request of `client`. An error is a status of 500 or more from the backend, its
-    /// equivalent in gRPC, or a 502 or 504 that the backend has caused.
-    #[inline]
-    pub fn record_outcome(&self, client: IpAddr, is_error: bool, now: Instant) {
-        let load = &self.backend.load;
-        // In a flood, only smoke tests eject. Otherwise the weakest machine would go first, and then the next.
-        let is_blamed = is_error && !load.is_flooded();
-        load.outcomes.record(client, is_blamed);
-        if let Some(experiment) = self.experiment.take() {
-            experiment.record(client, is_blamed);
-        }
-        if is_error {
-            load.errors.fetch_add(1, Ordering::Relaxed);
-            load.recent_errors.add(now);
-        }
-    }
-
-    /// Counts an HTTP request that `client` has given up after 2 s without a response.
-    pub fn record_abandoned(&self, client: IpAddr) {
-        self.backend.load.abandoned.fetch_add(1, Ordering::Relaxed);
-        if !self.backend.load.is_excused_in_watch() {
-            self.backend.load.comparison.record_abandoned(client);
-        }
+    /// Counts an HTTP request that has ended with an error: a status of 500 or more from the backend, its equivalent in
+    /// gRPC, or a 502 or 504 that the backend has caused.
+    pub fn record_error(&self, now: Instant) {
+        self.backend.load.errors.fetch_add(1, Ordering::Relaxed);
+        self.backend.load.recent_errors.add(now);
     }
 
     /// Frees its place under the connection limit, because an event stream or a WebSocket has begun. A few open browser

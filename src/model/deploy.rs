@@ -1,15 +1,17 @@
 //! Deploys: what a backend tells the cluster about `scrimp restart`, and what the balancers answer.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::backend::ClientSet;
+use crate::alert::Line;
+use crate::backend::Section;
 use crate::name::{APP_NAME_BYTES_MAX, AppName, Port, ProgramName, Release};
 
 /// Maximum number of applications that a deploy watches or names. With more, a record might not fit into a datagram.
 pub const DEPLOY_APPS_MAX: usize = 8;
+/// Maximum number of sections in a [`TrafficReport`], for the same reason.
+pub const REPORTED_SECTIONS_MAX: usize = 8;
 /// Length of a new program's trial without `--watch`. A balancer needs up to 3 s to find that it cannot connect to it.
 pub const TRIAL: Duration = Duration::from_secs(4);
 /// Maximum number of workers that a node names as failing.
@@ -57,6 +59,8 @@ pub struct Takeover {
     pub old: Port,
     /// The port of the new program.
     pub new: Port,
+    /// `--deadline`: the new program is broken if a page is worse for this many seconds.
+    pub deadline_seconds: u16,
 }
 
 /// A deploy that has ended.
@@ -119,74 +123,51 @@ pub enum TrafficReport {
     Counted(Vec<TakeoverTraffic>),
 }
 
-/// The traffic that one balancer has sent to the two programs of a [`Takeover`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// One balancer's report about the two programs of a [`Takeover`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TakeoverTraffic {
     /// The port of the new program.
     pub port: Port,
-    /// The last requests of the old program.
-    pub old: RequestCounts,
+    /// Grows with each report. Datagrams may arrive out of order.
+    pub sequence: u32,
     /// The number of requests that the new program got.
-    pub begun: u64,
-    /// The requests that the new program has served, and as errors those that only the old one has served.
-    pub new: RequestCounts,
-    /// The failures of the new program that the old one did not get.
-    pub uncompared: Uncompared,
-    /// The number of further regressions if the clients that have waited for 2 s gave up now.
-    pub waiting: u8,
-    /// Whether the new program is an outlier among the backends of its application, and the old one was not.
-    pub is_outlier: bool,
+    pub requests: u32,
+    /// The number of those that have failed.
+    pub failed: u32,
+    /// The new program's score in all sections of its split.
+    pub score: i16,
+    /// The state of the page checks.
+    pub check: CheckState,
+    /// The sections with incidents, the worst first.
+    pub sections: Vec<(Section, SectionCounts)>,
 }
 
-/// The clients with failed requests that have no comparison: such a request was not repeated, or its client gave up.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Uncompared {
-    once: ClientSet,
-    twice: ClientSet,
+/// The state of the page checks of a new program, the best first.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum CheckState {
+    /// No check can undo the deploy.
+    Normal,
+    /// A check runs, or is about to.
+    Checked,
+    /// A check has found it worse. It goes on when the old program gets the visitors.
+    Avoided,
+    /// A check has proved it broken. The text is like `GET /cart answers 500`.
+    Broken(Line<200>),
 }
 
-impl Uncompared {
-    /// The number of clients from which their failures count, so that no stranger undoes a deploy.
-    const CLIENTS_MIN: u32 = 3;
-
-    /// Counts a failure of `client`.
-    pub fn add(&mut self, client: IpAddr) {
-        *self = self.and(Self::of(ClientSet::of(client)));
-    }
-
-    /// Returns one failure for each of `clients`.
-    pub(crate) fn of(clients: ClientSet) -> Self {
-        Self { once: clients, twice: ClientSet::default() }
-    }
-
-    /// Adds the failures at another balancer.
-    #[must_use]
-    pub fn and(self, other: Self) -> Self {
-        let both = ClientSet(self.once.0 & other.once.0);
-        Self { once: self.once | other.once, twice: self.twice | other.twice | both }
-    }
-
-    /// Returns how many failures count as regressions: at most two for each client.
-    #[must_use]
-    pub fn regressions(self) -> u64 {
-        if self.once.count() < Self::CLIENTS_MIN { 0 } else { (self.once.count() + self.twice.count()).into() }
-    }
-}
-
-/// Numbers of requests. For TCP and UDP, connections and flows count as requests.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequestCounts {
-    /// The requests, with those that have failed.
-    pub requests: u64,
-    /// The responses with a status of 500 or more, and the connections that failed.
-    pub errors: u64,
-}
-
-impl std::iter::Sum for RequestCounts {
-    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
-        all.fold(Self::default(), |sum, more| Self {
-            requests: sum.requests.saturating_add(more.requests),
-            errors: sum.errors.saturating_add(more.errors),
-        })
-    }
+/// The incidents of one section during a watch. The counts stop at 65,535.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SectionCounts {
+    /// The new program's score in the split.
+    pub score: i16,
+    /// The requests that the new program has failed.
+    pub failed: u16,
+    /// The requests that it has answered late or never.
+    pub late: u16,
+    /// The requests that it has answered with 404, and that the old program has served.
+    pub missing: u16,
+    /// The requests that the old program has failed.
+    pub old_failed: u16,
+    /// The requests that it has answered late or never.
+    pub old_late: u16,
 }

@@ -6,7 +6,7 @@
 //! - [`backend`]: one backend, with its health, load counters, retry budget and bandwidth limits.
 //! - [`balance`]: the load balancing policies, which pick one backend of a pool.
 //! - [`deploy`]: what a backend tells the cluster about `scrimp restart`.
-//! - [`outlier`]: finds the backends and applications that answer with errors.
+//! - [`outlier`]: the findings about backends that answer with errors.
 //! - [`smoke`]: the requests of a smoke test.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.

@@ -65,7 +65,6 @@ mod ready_port;
 mod routes;
 mod slow_start;
 mod snapshot;
-mod sticky;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -80,7 +79,7 @@ use budget::Prices;
 use claims::Assignment;
 use destination::ClusterMap;
 pub use destination::{Machine, forbidden, plain, receives};
-pub use ejection::Ejection;
+pub use ejection::{Choice, Ejection};
 use endpoint::Endpoints;
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};
@@ -88,6 +87,7 @@ use ipnet::IpNet;
 use limited::LimitedOffers;
 pub use local_ports::{LocalApp, LocalPorts, RESTART};
 use offers::Offers;
+pub use offers::ProgramPair;
 use paths::Paths;
 pub use paths::{Addresses, Path};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
@@ -226,7 +226,7 @@ pub struct Pool {
     pub is_last_resort: bool,
     /// The time since which all its backends are drained until `scrimp undrain`. The last one may still serve for a moment.
     pub drained_since: Option<Instant>,
-    /// The backends that are ejected from `backends`, and the experiments of outlier detection.
+    /// The backends that are ejected from `backends`, and the splits of outlier detection.
     pub ejection: Ejection,
     /// The load balancing policy and its state.
     pub balancer: Balancer,
@@ -258,17 +258,6 @@ impl Pool {
     /// Chooses a backend that is not in `tried`. Returns `None` if no such backend is left, or if all have as many
     /// connections as their limits allow. The policies `hash` and `cookie` hash `client`.
     pub fn pick(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<Lease> {
-        if self.ejection.has_experiments()
-            && tried.is_empty()
-            && let Some(lease) = self.pick_for_experiment(client, None)
-        {
-            return Some(lease);
-        }
-        self.pick_by_policy(client, tried)
-    }
-
-    #[inline]
-    fn pick_by_policy(&self, client: IpAddr, tried: &[SocketAddr]) -> Option<Lease> {
         let backend = self.choose(client, tried)?;
         match backend.limits.connections {
             None => Some(Lease::new(Arc::clone(backend))),
@@ -393,6 +382,8 @@ pub struct Pools {
     pub listed: Arc<Vec<ListedApp>>,
     /// The result of outlier detection that these pools follow.
     pub findings: Arc<Findings>,
+    /// The programs that `scrimp restart --watch` compares.
+    pub watched: Vec<ProgramPair>,
     /// See [`PoolInputs::cookie_key`].
     pub cookie_key: CookieKey,
     /// See [`PoolSettings::lacks_queue`].
@@ -434,14 +425,14 @@ impl Pools {
     /// Whether a backend's health is [`BackendHealth::Busy`].
     #[must_use]
     pub fn is_busy(&self, backend: &Backend) -> bool {
-        let endpoint = self.endpoints.get(&(backend.app.clone(), backend.address));
+        let endpoint = self.endpoints.get(&backend.key());
         endpoint.is_some_and(|endpoint| endpoint.condition.health() == BackendHealth::Busy)
     }
 
     /// Whether a backend is suspected or down.
     #[must_use]
     pub fn seems_gone(&self, backend: &Backend) -> bool {
-        self.endpoints.get(&(backend.app.clone(), backend.address)).is_some_and(Endpoint::seems_gone)
+        self.endpoints.get(&backend.key()).is_some_and(Endpoint::seems_gone)
     }
 
     /// Whether there are backends for visitors, and each of them seems to be gone or fails its health check.
@@ -496,6 +487,7 @@ impl Pools {
             claims: BTreeMap::new(),
             internal: BTreeMap::new(),
             refused: Vec::new(),
+            watched: Vec::new(),
             balancers: roster.active(Role::Balancer),
         };
         offers.add_all(&members, inputs.settings.prices());
@@ -554,6 +546,7 @@ impl Pools {
             former_loads,
             listed,
             findings: Arc::clone(&inputs.findings),
+            watched: offers.watched,
             https_redirect,
             is_provisional: false,
             recheck_at,

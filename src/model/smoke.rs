@@ -1,22 +1,22 @@
 //! Smoke tests: requests for real pages, with which scrimp finds out by itself whether an application works.
 //!
-//! A backend sends them before a deploy moves any visitor. A balancer sends them after a visitor's request has failed: see
-//! [`crate::outlier`]. None is sent on a timer, because a page may count visits or cost money.
+//! A backend sends them before a deploy moves any visitor. A balancer sends them after a visitor's request has failed or was
+//! late. None is sent on a timer, because a page may count visits or cost money.
 
 use std::fmt;
 use std::time::Duration;
 
+use crate::alert::Line;
 use crate::app::{App, Protocol, RuleInput, Transport};
 use crate::name::{DomainPattern, PathPrefix, SmokePath};
 use crate::path::RequestPath;
-use crate::redact;
 
 /// Maximum number of paths in the key `smoke-test`.
 pub const SMOKE_PATHS_MAX: usize = 8;
 /// Timeout for a page, unless the application sets `response-timeout`.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The requests of one application's smoke test. It passes if each gets a status below 500 in time.
+/// The requests of one application's smoke test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SmokeTest {
     /// The protocol that the application speaks.
@@ -24,37 +24,80 @@ pub struct SmokeTest {
     /// See [`App::check_host`].
     pub host: Option<String>,
     /// The pages. At least one.
-    pub pages: Vec<SmokePage>,
+    pub pages: Vec<Page>,
+    /// The application's `paths` and `strip-path`.
+    prefixes: Vec<PathPrefix>,
+    strips_prefix: bool,
 }
 
-/// One request of a [`SmokeTest`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SmokePage {
+/// A GET that scrimp sends by itself: for a page of a [`SmokeTest`], or for one that a visitor has asked for.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Page {
+    /// The host that the visitor has asked for. `None` in a smoke test.
+    pub host: Option<String>,
     /// The path as a visitor writes it, perhaps with a query.
     pub path: String,
-    /// The path as the application gets it, after `strip-path`.
+    /// The path as the application gets it, after `strip-path`. Empty if the visitor's request must not be repeated.
     pub target: String,
-    /// The time for connecting and for the head of the response.
+    /// The names and values of the visitor's headers. If there are none, the request gets those of a browser.
+    pub headers: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The time that the application's settings give it for a response.
     pub timeout: Duration,
 }
 
-/// A page that has failed a smoke test.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SmokeFailure {
-    /// See [`SmokePage::path`].
-    pub path: String,
-    /// The end of a sentence about the request, such as `answers 500`.
-    pub reason: String,
-    /// Whether the application has got the request. If not, the cause may be the network or the machine that asks.
-    pub was_sent: bool,
-    /// Whether no answer has come in time.
-    pub is_timeout: bool,
+impl Page {
+    /// Whether it belongs to a smoke test.
+    #[must_use]
+    pub fn is_smoke_test(&self) -> bool {
+        self.host.is_none()
+    }
 }
 
-/// Leaves out the query, which may contain a token.
-impl fmt::Display for SmokeFailure {
+/// Shows the path without the query, which may contain a token.
+impl fmt::Display for Page {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GET {} {}", redact::url(&self.path), self.reason)
+        Line::<100>::from(self.path.split(['?', ';', '#']).next().unwrap_or_default().to_owned()).fmt(f)
+    }
+}
+
+/// The result of asking for a [`Page`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Answer {
+    /// A response with this status, and the time that the application took for it.
+    Status(u16, Duration),
+    /// A broken response, with the error.
+    Broken(String),
+    /// No response within this time.
+    TimedOut(Duration),
+    /// The application has not got the request. The cause may be the network, or the machine that asks.
+    NotSent(String),
+}
+
+/// Ends a sentence about the request.
+impl fmt::Display for Answer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status(status, _) => write!(f, "answers {status}"),
+            Self::Broken(error) => write!(f, "fails: {error}"),
+            Self::TimedOut(limit) => write!(f, "gets no answer within {limit:.0?}"),
+            Self::NotSent(error) => write!(f, "cannot connect: {error}"),
+        }
+    }
+}
+
+impl SmokeTest {
+    /// Returns a visitor's path as the application gets it, or `None` if the path belongs to another application. With
+    /// `strip-path`, an application may leave its prefix out of a redirect.
+    #[must_use]
+    pub fn target(&self, path: &str) -> Option<String> {
+        let request = RequestPath::read(path);
+        let rest = self.prefixes.iter().filter_map(|prefix| request.rest(prefix)).min_by_key(|rest| rest.len());
+        if !self.strips_prefix {
+            return rest.map(|_| path.to_owned());
+        }
+        let rest = rest.unwrap_or_else(|| request.written());
+        let query = path.strip_prefix(request.written()).unwrap_or_default();
+        Some(format!("/{}{query}", rest.strip_prefix('/').unwrap_or(rest)))
     }
 }
 
@@ -66,23 +109,26 @@ impl App {
             Some(paths) => paths.iter().take(SMOKE_PATHS_MAX).map(SmokePath::as_str).collect(),
             None => self.paths.iter().take(1).map(PathPrefix::as_str).collect(),
         };
-        (self.protocol.transport() == Transport::Http && !paths.is_empty()).then(|| SmokeTest {
+        if self.protocol.transport() != Transport::Http || paths.is_empty() {
+            return None;
+        }
+        let mut test = SmokeTest {
             protocol: self.protocol,
             host: self.check_host(),
-            pages: paths.into_iter().map(|path| self.smoke_page(path)).collect(),
-        })
+            pages: Vec::new(),
+            prefixes: self.paths.clone(),
+            strips_prefix: self.settings.strip_path,
+        };
+        test.pages = paths.into_iter().map(|path| self.smoke_page(&test, path)).collect();
+        Some(test)
     }
 
-    fn smoke_page(&self, path: &str) -> SmokePage {
-        let request = RequestPath::read(path);
-        let rests = self.paths.iter().filter(|_| self.settings.strip_path).filter_map(|prefix| request.rest(prefix));
-        let rest = rests.min_by_key(|rest| rest.len()).unwrap_or_else(|| request.written());
-        let query = path.strip_prefix(request.written()).unwrap_or_default();
-        let target = format!("/{}{query}", rest.strip_prefix('/').unwrap_or(rest));
-        let chain = self.settings.chain(&RuleInput::get(request.written()));
+    fn smoke_page(&self, test: &SmokeTest, path: &str) -> Page {
+        let target = test.target(path).unwrap_or_else(|| path.to_owned());
+        let chain = self.settings.chain(&RuleInput::get(RequestPath::read(path).written()));
         let timeout = chain.rules().find_map(|rule| rule.response_timeout_ms);
         let timeout = timeout.map(|ms| Duration::from_millis(ms.get().into()));
-        SmokePage { path: path.to_owned(), target, timeout: timeout.unwrap_or(TIMEOUT) }
+        Page { path: path.to_owned(), target, timeout: timeout.unwrap_or(TIMEOUT), ..Page::default() }
     }
 
     /// Returns the host that health checks and smoke tests ask for: `canonical`, or else the first exact domain as it was

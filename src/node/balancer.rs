@@ -174,14 +174,22 @@ impl Balancer {
         };
         let (generate, settings) = watch::channel(node.config.lb.generate.clone());
         let old_workers = (node.config.lb.mode == Mode::Generate).then(|| count_old_workers(settings.clone()));
-        let feedback = Feedback::new(old_workers.clone(), elsewhere.clone(), problem::board());
+        let watch_reports = watch::Sender::default();
+        let feedback =
+            Feedback::new(old_workers.clone(), elsewhere.clone(), watch_reports.subscribe(), problem::board());
         let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), open_here);
         let is_generating = node.config.lb.mode == Mode::Generate;
         let tunnels = Arc::clone(&node.tunnels);
         node.spawn(connect_probes::run(pools.clone(), connect_failures, tunnels, is_generating, node.closed.clone()));
         node.spawn(open_ports::run(pools.clone(), open_ports, node.closed.clone()));
         if !is_generating {
-            node.spawn(outliers::run(pools.clone(), findings, Arc::clone(&node.tunnels), node.closed.clone()));
+            node.spawn(outliers::run(
+                pools.clone(),
+                findings,
+                watch_reports,
+                Arc::clone(&node.tunnels),
+                node.closed.clone(),
+            ));
         }
         let events = Arc::clone(&node.events);
         let mut sources = node.sources(Role::Balancer);

@@ -1,8 +1,6 @@
 //! Feedback from balancers to backends: problems with their offers, the number of open requests while they drain, and the
 //! traffic of a deploy that they watch.
 
-mod traffic;
-
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use scrimp_gossip::Gossip;
+use scrimp_judge::WatchReports;
 use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::backend::{Drain, Load};
 use scrimp_model::deploy::TrafficReport;
@@ -17,10 +16,8 @@ use scrimp_model::member::{Member, NodeId, Roster};
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Route};
 use scrimp_report::problem::{Board, Impact};
 use scrimp_report::{CountOldWorkers, IdleApps, OfferFeedback, OfferProblem};
-use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
-use traffic::{RecentTraffic, SAMPLE_INTERVAL};
 
 /// Timeout for the balancers to accept or refuse a changed offer.
 const FEEDBACK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -43,8 +40,7 @@ pub struct Feedback {
     in_effect_since: HashMap<NodeId, (Arc<Offer>, Instant)>,
     elsewhere: watch::Receiver<OpenInOldProcesses>,
     impacts: watch::Receiver<Arc<Vec<Impact>>>,
-    traffic: RecentTraffic,
-    next_sample: Instant,
+    reports: watch::Receiver<WatchReports>,
 }
 
 impl Feedback {
@@ -52,44 +48,37 @@ impl Feedback {
     pub fn new(
         old_workers: Option<CountOldWorkers>,
         elsewhere: watch::Receiver<OpenInOldProcesses>,
+        reports: watch::Receiver<WatchReports>,
         board: &Board,
     ) -> Self {
-        let (traffic, next_sample) = (RecentTraffic::default(), Instant::now());
-        Self { old_workers, in_effect_since: HashMap::new(), elsewhere, impacts: board.impacts(), traffic, next_sample }
+        Self { old_workers, in_effect_since: HashMap::new(), elsewhere, impacts: board.impacts(), reports }
     }
 
-    /// Waits until a problem that affects backends appears or ends. Meanwhile, follows the traffic of `pools`.
-    pub async fn problems_changed(&mut self, pools: &Pools) {
-        let has_traffic = self.old_workers.is_none() && !pools.endpoints.is_empty();
-        loop {
-            tokio::select! {
-                Ok(()) = self.impacts.changed() => return,
-                () = sleep_until(has_traffic.then_some(self.next_sample)) => {
-                    let now = Instant::now();
-                    self.traffic.sample(pools, now);
-                    self.next_sample = now + SAMPLE_INTERVAL;
-                }
-            }
+    /// Waits until a problem that affects backends appears or ends, or until the judge has a new report.
+    pub async fn changed(&mut self) {
+        tokio::select! {
+            Ok(()) = self.impacts.changed() => {}
+            Ok(()) = self.reports.changed() => {}
+            else => std::future::pending().await,
         }
     }
 
     /// Returns the feedback for each backend. Also returns whether it must be computed again soon, because a backend that
-    /// drains still has open requests, or one watches a deploy. The board must already have the problems of `pools`.
+    /// drains still has open requests. The board must already have the problems of `pools`.
     pub fn compute(&mut self, roster: &Roster, pools: &Pools, now: Instant) -> (HashMap<NodeId, OfferFeedback>, bool) {
         let mut all: HashMap<NodeId, OfferFeedback> = HashMap::new();
         for (node, problem) in offer_problems(&self.impacts.get_and_update(), pools) {
             all.entry(node).or_default().problems.push(problem);
         }
         let last = std::mem::take(&mut self.in_effect_since);
+        let mut reports = self.reports.get_and_update();
         let mut is_waiting = false;
         for member in roster.members.iter().filter(|member| member.state.is_active()) {
             if !member.deploys.watched.is_empty() {
-                let is_watched = |app: &App| member.deploys.watched.iter().any(|takeover| takeover.new == app.port);
-                let mut apps = member.offer.iter().flat_map(|offer| &offer.apps);
-                let is_seen = self.old_workers.is_none() || apps.all(|(app, _)| app.is_internal() || !is_watched(app));
-                let traffic = is_seen.then(|| TrafficReport::Counted(self.traffic.report(member, pools)));
-                all.entry(member.id).or_default().traffic = traffic.unwrap_or(TrafficReport::Unseen);
-                is_waiting |= is_seen;
+                all.entry(member.id).or_default().traffic = match self.old_workers {
+                    None => TrafficReport::Counted(reports.remove(&member.id).unwrap_or_default()),
+                    Some(_) => TrafficReport::Unseen,
+                };
             }
             let apps = member.offer.iter().flat_map(|offer| &offer.apps);
             let draining: Vec<&App> = apps.filter(|(_, state)| state.is_draining()).map(|(app, _)| app).collect();

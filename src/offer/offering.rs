@@ -76,6 +76,8 @@ struct Apps {
     next: Vec<AppConfig>,
     /// The applications at the ports of old programs, which drain.
     old: Vec<AppConfig>,
+    /// Whether the old program of a watch gets the visitors, while a balancer checks the new one.
+    old_serves: bool,
     /// The applications in `old` whose drain has reached its deadline.
     closing: Vec<AppConfig>,
     /// The applications in containers, with the ports at which these are published.
@@ -106,12 +108,12 @@ impl Apps {
     /// Whether this node offers `app`. The health checks may still report applications that are gone.
     fn offers(&self, app: &App) -> bool {
         let offered = [&self.running, &self.old, &self.containers];
-        !is_left(&self.left_to_backend, app) && offered.iter().any(|apps| has(apps, app))
+        !is_listed(&self.left_to_backend, app) && offered.iter().any(|apps| has(apps, app))
     }
 }
 
-fn is_left(left: &[(AppName, Port)], app: &App) -> bool {
-    left.iter().any(|(name, port)| (name, *port) == (&app.name, app.port))
+fn is_listed(list: &[(AppName, Port)], app: &App) -> bool {
+    list.iter().any(|(name, port)| (name, *port) == (&app.name, app.port))
 }
 
 /// Fails if the balancers would refuse an offer of these applications.
@@ -181,7 +183,7 @@ impl Offering {
     fn change_apps(&self, change: impl FnOnce(&mut Apps)) {
         self.apps.send_modify(change);
         let apps = self.apps.get();
-        let checked = apps.all().filter(|app| !is_left(&apps.left_to_backend, &app.app));
+        let checked = apps.all().filter(|app| !is_listed(&apps.left_to_backend, &app.app));
         let target = |app: &AppConfig| {
             let run = apps.runs.get(&app.app.port).filter(|_| app.has_auto_port && app.program.is_some());
             let Run { user, has_exited, .. } = run.cloned().unwrap_or_default();
@@ -287,6 +289,7 @@ impl Offering {
         let mut drained = Vec::new();
         self.change_apps(|all| {
             all.next.clear();
+            all.old_serves = false;
             all.old.retain(|app| !has(to, &app.app));
             // A reload may have changed the applications in the meantime, but not their ports.
             for new in to {
@@ -362,7 +365,8 @@ impl Offering {
         if reaction == Some(Reaction::ReduceWeight) {
             reports.iter_mut().for_each(|report| report.app.weight = report.app.weight.reduced());
         }
-        for report in reports.iter_mut().filter(|report| has(&apps.old, &report.app)) {
+        let drained = self.drained_ports(&apps, &reports);
+        for report in reports.iter_mut().filter(|report| is_listed(&drained, &report.app)) {
             let state = if has(&apps.closing, &report.app) { AppState::Closing } else { AppState::Draining };
             (report.state, report.reason) = (state, None);
         }

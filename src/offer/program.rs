@@ -4,7 +4,6 @@
 
 mod restart;
 mod smoke;
-mod verdict;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -132,7 +131,15 @@ impl ProgramSupervisor {
         self.check_obstacle()?;
         let apps = self.apps();
         let program = Program::start(&self.launcher, &config.name, variables(&apps), false)?;
-        self.offer_release(&apps, self.launcher.release(&config, false), &program);
+        let (release, runs) = (self.launcher.release(&config, false), self.shared.offering.runs());
+        let last = apps.iter().find_map(|app| runs.get(&app.app.port)?.release.as_ref());
+        if let Some((last, release)) = last.zip(release.as_ref()).filter(|(last, release)| last != release) {
+            warn!(
+                "{} starts with the release {release} in place of {last}, without the checks of a deploy",
+                config.name
+            );
+        }
+        self.offer_release(&apps, release, &program);
         self.set_program(program);
         Ok(())
     }

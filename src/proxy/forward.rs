@@ -36,6 +36,7 @@ mod fallback;
 pub(crate) mod filter;
 mod http1;
 pub(crate) mod http2;
+pub(crate) mod incidents;
 mod interim;
 mod progress;
 mod queue;

@@ -66,7 +66,10 @@ impl UseReport {
                 format!("if it shall, run `scrimp invite --renew {node} --use {app}` on a balancer, with all its old rights"),
             ),
         };
-        let subject = if *state == Availability::NotAllowed { node.as_str() } else { app.as_str() };
-        Some(Problem::new(subject, text).with_remedy(remedy))
+        let problem = match state {
+            Availability::NotAllowed => Problem::new(node, text),
+            _ => Problem::new(app, text).alerts_as(format_args!("application {app}")),
+        };
+        Some(problem.with_remedy(remedy))
     }
 }

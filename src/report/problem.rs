@@ -51,7 +51,7 @@ pub fn board() -> &'static Arc<Board> {
 }
 
 /// A kind of problem. Kinds are constants, so their number is limited. One part sets all problems of a kind.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kind {
     name: &'static str,
     alerting: Alerting,
@@ -124,6 +124,7 @@ pub struct Problem {
     reporter: Option<NodeName>,
     /// The name in the subject of its alert, if that is not `subject`.
     alert_name: Option<String>,
+    is_quoted: bool,
 }
 
 impl Problem {
@@ -141,6 +142,7 @@ impl Problem {
             impact: None,
             reporter: None,
             alert_name: None,
+            is_quoted: false,
         }
     }
 
@@ -161,6 +163,12 @@ impl Problem {
     #[must_use]
     pub fn alerts_as(self, name: impl fmt::Display) -> Self {
         Self { alert_name: Some(cut(name.to_string())), ..self }
+    }
+
+    /// Keeps the problem out of the status if another one quotes it as its cause. The log and the backends still get it.
+    #[must_use]
+    pub fn quoted(self, is_quoted: bool) -> Self {
+        Self { is_quoted, ..self }
     }
 
     /// Names the other node that has reported the problem.
@@ -370,7 +378,9 @@ impl Board {
     fn summary_at(&self, now: Instant) -> Summary {
         let mut summary = Summary::default();
         for section in self.lock().iter() {
-            let is_shown = |entry: &&Entry| now.saturating_duration_since(entry.began) >= section.kind.show_delay;
+            let is_shown = |entry: &&Entry| {
+                !entry.problem.is_quoted && now.saturating_duration_since(entry.began) >= section.kind.show_delay
+            };
             let count = section.entries.iter().filter(is_shown).count() + section.left_out;
             summary.counts.insert(section.kind.name, count);
             for Entry { problem, since, .. } in section.entries.iter().filter(is_shown).take(SHOWN_MAX) {

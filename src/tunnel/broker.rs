@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use scrimp_model::alert::Harm;
 use scrimp_model::backend::drain::{Draining, Usage};
 use scrimp_model::backend::{Backend, BackendHealth, Lease};
 use scrimp_model::name::AppName;
@@ -65,7 +66,7 @@ const REPORT_DELAY: Duration = Duration::from_millis(50);
 const START_DELAY: Duration = Duration::from_secs(10);
 
 /// Nodes use an application that has no backend.
-const UNAVAILABLE: Kind = Kind::new("internal-app", Alerting::Application).logged_after(START_DELAY);
+const UNAVAILABLE: Kind = Kind::new("internal-app", Alerting::Site(Harm::Down)).logged_after(START_DELAY);
 /// A node wants an application without the right to it. That is not an outage of the application.
 const NOT_ALLOWED: Kind = Kind::new("use-not-allowed", Alerting::Shared("right of"));
 /// A connection was refused at a limit.

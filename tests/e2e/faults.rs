@@ -57,7 +57,13 @@ fn run(history: &History, bucket: &Bucket, tamper: impl FnOnce(&World)) -> Outco
     let began = Instant::now();
     if violations.is_empty() {
         tamper(&world);
-        violations = nemesis::run(&world, began);
+        thread::scope(|scope| {
+            let steps = scope.spawn(|| nemesis::run(&world, began));
+            if history.has_only_load() {
+                violations.extend(checks::watch_records(&world, || steps.is_finished()));
+            }
+            violations.extend(steps.join().unwrap());
+        });
         violations.extend(checks::wait_healed(&world, &clients, checks::HEALING_TIME));
     }
     let exchanges = clients.stop();
@@ -152,10 +158,11 @@ fn campaign() {
 
 #[test]
 #[ignore = "interop: needs root, nginx, pebble, Knot and SeaweedFS"]
-fn three_short_histories_keep_the_invariants() {
-    let histories = [6, 11, 19].map(History::random);
+fn short_histories_keep_the_invariants() {
+    let histories = [6, 11, 19, 17].map(History::random);
     let kinds = histories.each_ref().map(|history| (history.has_nginx, history.is_planned()));
-    assert_eq!(kinds, [(false, false), (true, false), (false, true)]);
+    assert_eq!(kinds, [(false, false), (true, false), (false, true), (true, false)]);
+    assert!(histories[3].has_only_load());
     let outcomes = run_all(&histories, &Bucket::start());
     print_totals(&histories, &outcomes);
     let violations: Vec<_> = outcomes.iter().flat_map(|outcome| &outcome.violations).map(ToString::to_string).collect();

@@ -6,5 +6,7 @@ mod outliers;
 mod page;
 mod quiet;
 mod ready;
+mod shop;
 mod status;
+mod verdicts;
 mod watch;

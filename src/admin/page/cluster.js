@@ -96,11 +96,10 @@ function readApp(routes, sites, context) {
   const site = routes[0].internal ? "internal" : domains[0];
   const isOwn = (node) => isOnly || backends.some((backend) => backend.node === node);
   const serves = (host) => domains.some((domain) => domain === host || (domain[0] === "*" && host.endsWith(domain.slice(1))));
-  // The subject of a problem is a name, as in "shop", "shop on port 80" or "shop of web-1 at 10.0.0.1:8080".
-  const isNamed = ({ subject, text }) => {
-    const [first, word, node] = subject.split(" ");
-    const named = sites.flat().flatMap((route) => route.domains).filter((domain) => text.includes(` ${domain} `));
-    return first === name && (word === "of" ? isOwn(node) : !named.length || named.some(serves));
+  // The subject of a problem is a name, as in "shop", "shop at example.com/api" or "shop of web-1 at 10.0.0.1:8080".
+  const isNamed = ({ subject }) => {
+    const [first, word, place] = subject.split(" ");
+    return first === name && (word === "of" ? isOwn(place) : word !== "at" || serves(place.split(/[:/]/)[0]));
   };
   const ownRequests = (all) => all.filter(({ app, host }) => app === name && (isOnly || serves(host))).toReversed();
   const app = {
@@ -171,7 +170,7 @@ function appState(app) {
   const isServing = ({ state }) => state.tone === "good" || state.label === "Busy";
   if (!backends.some(isServing) && app.isInMaintenance) return { tone: "neutral", label: "Maintenance" };
   if (!backends.some(isServing)) return { tone: "bad", label: "No backend is ready", isDown: true };
-  if (app.problems.some(({ kind }) => kind === "app-errors")) return { tone: "bad", label: "Failing" };
+  if (app.problems.some(({ kind }) => ["app-errors", "page-errors"].includes(kind))) return { tone: "bad", label: "Failing" };
   if (figures?.hasErrors) return { tone: figures.errorShare >= ERROR_SHARE_HIGH ? "bad" : "warn", label: "Errors" };
   if (hangs(app)) return { tone: "warn", label: "No responses" };
   if (backends.some(isTroubled)) return { tone: "warn", label: "Degraded" };

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use scrimp_model::alert::Harm;
 use scrimp_model::testing::{quick_or_usual, seeds, test_seed};
 
 use super::*;
@@ -15,7 +16,7 @@ const SILENCE: Duration = Duration::from_millis(1500);
 const BOTH: [News; 2] = [News::Problem, News::Resolved];
 
 fn app(name: &str) -> Subject {
-    Subject::Application(name.parse().unwrap())
+    Subject::Site(name.to_owned().into(), Harm::Down)
 }
 
 fn name(index: usize) -> NodeName {
@@ -48,6 +49,8 @@ struct Machine {
     is_deaf: bool,
     /// Machines on different sides of a partition do not hear each other.
     side: u8,
+    /// A machine on the same side that it does not hear.
+    misses: Option<usize>,
     /// Problems that only this balancer has.
     problems: BTreeSet<Subject>,
 }
@@ -62,7 +65,7 @@ struct World {
     machines: Vec<Machine>,
     /// Problems that all balancers have.
     problems: BTreeSet<Subject>,
-    served: BTreeSet<AppName>,
+    served: BTreeSet<SiteName>,
     attempts: Vec<Duration>,
     /// The time, the sender and the content of each message that has arrived.
     received: Vec<(Duration, usize, Message)>,
@@ -79,7 +82,7 @@ impl World {
             post_time: SECOND,
             machines: (0..balancers).map(|_| Machine::default()).collect(),
             problems: BTreeSet::new(),
-            served: BTreeSet::from(["web".parse().unwrap()]),
+            served: BTreeSet::from(["web".to_owned().into()]),
             attempts: Vec::new(),
             received: Vec::new(),
         };
@@ -143,7 +146,7 @@ impl World {
         let own = &self.machines[index];
         let is_due = (self.time.as_millis() / self.step.as_millis()).is_multiple_of(2);
         for (other, machine) in self.machines.iter().enumerate().filter(|(_, machine)| machine.side == own.side) {
-            let Some(peer) = &machine.process else { continue };
+            let Some(peer) = machine.process.as_ref().filter(|_| own.misses != Some(other)) else { continue };
             let (at, state) = process.heard.entry(other).or_default();
             if self.time > *at + SILENCE.max(self.step) {
                 *state = None;
@@ -562,4 +565,49 @@ fn suspended_sender_repeats_nothing() {
         world.machines[0].side = 0;
     });
     assert_eq!(told, BOTH);
+}
+
+#[test]
+fn cut_between_two_of_three_balancers_is_one_message() {
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        let mut world = World::new(0, 3);
+        world.run(SECOND * 3);
+        for (own, missed) in [(one, other), (other, one)] {
+            world.machines[own].misses = Some(missed);
+            world.machines[own].problems.insert(Subject::Balancer(name(missed)));
+        }
+        world.run(MINUTE * 2);
+        assert_eq!(world.received.len(), 1);
+        for machine in &mut world.machines {
+            machine.misses = None;
+            machine.problems.clear();
+        }
+        world.run(MINUTE);
+        assert_eq!([one, other].map(|index| world.told(&Subject::Balancer(name(index)))), [BOTH; 2]);
+    }
+}
+
+#[test]
+fn nothing_holds_back_the_first_message_about_an_outage() {
+    let mut world = World::new(0, 2);
+    world.problems.extend([app("staging"), Subject::Site("web".to_owned().into(), Harm::Pages)]);
+    // These use up the messages of the hour, and then the ledger.
+    for number in 0..30 {
+        world.problems.insert(Subject::Shared(number.to_string().into()));
+        world.run(SECOND * 10);
+    }
+    assert_eq!(world.received.len(), MESSAGES_PER_HOUR);
+    for is_down in [true, false].repeat(3) {
+        world.set_outage(is_down);
+        world.run(SECOND * 15);
+        assert_eq!(world.told(&app("web")), [News::Problem], "a relapse waits for the limit");
+    }
+}
+
+#[test]
+fn broken_page_hides_no_second_outage() {
+    let mut world = World::new(0, 1);
+    world.machines[0].problems.insert(Subject::Site("web".to_owned().into(), Harm::Pages));
+    world.outage_with(0, |_| {});
+    assert_eq!(world.outage_with(0, |_| {}), BOTH.repeat(2));
 }

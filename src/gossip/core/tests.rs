@@ -5,7 +5,10 @@ use std::sync::LazyLock;
 use bytes::{BufMut as _, BytesMut};
 use foca::{Codec as _, Header, Member, State};
 use scrimp_model::app::{APPS_MAX, AppState, DOMAINS_MAX};
-use scrimp_model::deploy::{DEPLOY_APPS_MAX, RequestCounts, TakeoverTraffic, TrafficReport, Uncompared};
+use scrimp_model::backend::Section;
+use scrimp_model::deploy::{
+    CheckState, DEPLOY_APPS_MAX, REPORTED_SECTIONS_MAX, SectionCounts, TakeoverTraffic, TrafficReport,
+};
 use scrimp_model::key::KeyId;
 use scrimp_report::OfferProblem;
 
@@ -462,12 +465,17 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let backend = members.members.iter_mut().find(|member| member.id == other.node).unwrap();
     backend.offer.clone_from(&lb.peers[&other.node].offer);
     let problem = OfferProblem::Refused("shop".parse().unwrap(), "é\n".repeat(1000).into());
-    let most = RequestCounts { requests: u64::MAX, errors: u64::MAX };
-    let mut uncompared = Uncompared::default();
-    (0..=255).for_each(|client| uncompared.add([10, 0, 0, client].into()));
-    let port = "65535".parse().unwrap();
-    let traffic =
-        TakeoverTraffic { port, old: most, begun: u64::MAX, new: most, uncompared, waiting: u8::MAX, is_outlier: true };
+    let (most, score) = (u16::MAX, i16::MIN);
+    let counts = SectionCounts { score, failed: most, late: most, missing: most, old_failed: most, old_late: most };
+    let traffic = TakeoverTraffic {
+        port: "65535".parse().unwrap(),
+        sequence: u32::MAX,
+        requests: u32::MAX,
+        failed: u32::MAX,
+        score,
+        check: CheckState::Avoided,
+        sections: vec![(Section::of("GET", &"a".repeat(999)), counts); REPORTED_SECTIONS_MAX / DEPLOY_APPS_MAX],
+    };
     let traffic = TrafficReport::Counted(vec![traffic; DEPLOY_APPS_MAX]);
     let feedback = OfferFeedback {
         problems: vec![problem; 100],

@@ -1,11 +1,13 @@
 //! The load of one application across all its backends, and its retry budget.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::GoodPaths;
 use super::bandwidth::{SharedPace, Way};
 use super::last_minute::LastMinute;
 
@@ -37,6 +39,7 @@ pub struct AppLoad {
     uploads: SharedPace,
     downloads: SharedPace,
     resends: Mutex<RetryBudget>,
+    good_paths: OnceLock<GoodPaths>,
 }
 
 /// The HTTP requests that wait for room.
@@ -91,6 +94,12 @@ struct RetryBudget {
 }
 
 impl AppLoad {
+    /// Returns the paths that have worked. The first call allocates 16 KiB.
+    #[inline]
+    pub fn good_paths(&self) -> &GoodPaths {
+        self.good_paths.get_or_init(GoodPaths::new)
+    }
+
     /// Returns the number of open requests and connections.
     #[must_use]
     pub fn open(&self) -> u32 {
@@ -136,7 +145,9 @@ impl AppLoad {
         self.turned_away.1.add(now);
     }
 
-    pub(crate) fn turned_away(&self) -> u64 {
+    /// Returns the number of requests that were turned away since the start.
+    #[must_use]
+    pub fn turned_away(&self) -> u64 {
         self.turned_away.0.load(Ordering::Relaxed)
     }
 

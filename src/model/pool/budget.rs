@@ -26,7 +26,7 @@ const BUDGET_BYTES: usize = 10 << 20;
 /// The bytes that each part takes on a balancer, also while the next pools or the next file are computed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Prices {
-    /// An application at one port, with its counters.
+    /// An application at one port, with its counters. The proxy adds the table of the paths that have worked.
     endpoint: usize,
     /// One host and path of an application. That includes a route of an earlier offer, which stays for a while.
     route: usize,
@@ -48,7 +48,7 @@ pub(super) struct Prices {
 
 impl Prices {
     pub(super) const PROXY: Self = Self {
-        endpoint: 8000,
+        endpoint: 24_400,
         route: 3200,
         block: 1000,
         rule: 1000,

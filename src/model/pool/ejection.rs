@@ -1,4 +1,4 @@
-//! Applies the findings of outlier detection to a pool: ejects outliers, and assigns requests to experiments.
+//! Applies the findings of outlier detection to a pool: ejects outliers, and assigns requests to splits.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -6,91 +6,93 @@ use std::sync::Arc;
 use super::Pool;
 use super::claims::ReadyBackend;
 use crate::app::PolicyName;
-use crate::backend::{Backend, Lease};
-use crate::balance::{Balancer, Cookie};
-use crate::outlier::{Experiment, Findings, Side};
+use crate::backend::{Backend, Lease, Section};
+use crate::balance::Cookie;
+use crate::outlier::{Findings, Split, SplitRequest};
 
 /// The part that outlier detection has in one pool.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub struct Ejection {
-    /// The outliers that get only the requests of their trials. They are at most half of the healthy backends with the
-    /// smallest priority number, so the last one stays unless a backup can take its place.
+    /// The outliers that get no requests. They are at most half of the healthy backends with the smallest priority
+    /// number, so the last one stays unless a backup can take its place.
     pub ejected: Vec<Arc<Backend>>,
-    experiments: Vec<(Arc<Backend>, Arc<Experiment>)>,
-    /// With sticky sessions, while there are experiments: the choice among all backends, also the ejected ones.
-    sticky: Option<Box<StickyTable>>,
+    /// The splits, each with the address of its suspect.
+    splits: Vec<(SocketAddr, Arc<Split>)>,
+    /// Whether clients have sticky sessions. Set only while there are findings.
+    is_sticky: bool,
 }
 
-/// Finds the backend to which a client with sticky sessions belongs.
+/// The backend for an HTTP request.
 #[derive(Debug)]
-struct StickyTable {
-    backends: Vec<Arc<Backend>>,
-    balancer: Balancer,
-}
-
-impl StickyTable {
-    fn new(policy: PolicyName, backends: Vec<Arc<Backend>>) -> Self {
-        Self { balancer: Balancer::new(policy, &backends), backends }
-    }
-
-    fn of(&self, client: IpAddr, cookie: Option<Cookie>) -> Option<SocketAddr> {
-        let named = cookie.and_then(|cookie| self.balancer.find_cookie(cookie));
-        Some(self.backends.get(named.or_else(|| self.balancer.pick(&self.backends, client, &[]))?)?.address)
-    }
-}
-
-/// `sticky` follows from the backends and the policy of the pool.
-impl PartialEq for Ejection {
-    fn eq(&self, other: &Self) -> bool {
-        (&self.ejected, &self.experiments) == (&other.ejected, &other.experiments)
-    }
+pub struct Choice {
+    /// The use of the backend.
+    pub lease: Lease,
+    /// Whether the response must set the backend's cookie, so that the client stays there.
+    pub sets_cookie: bool,
+    /// The request's part in a split.
+    pub split: Option<SplitRequest>,
 }
 
 impl Ejection {
-    /// Takes the outliers out of `ready`. If there are too many, those that were found first are ejected.
+    /// Takes the outliers out of `ready`. If there are too many, the worst are ejected.
     pub(super) fn apply(findings: &Findings, policy: PolicyName, ready: &mut Vec<ReadyBackend>) -> Self {
-        if ready.len() < 2 || findings.outliers.is_empty() && findings.experiments.is_empty() {
+        let (mut outliers, mut splits) = (Vec::new(), Vec::new());
+        for ReadyBackend { backend, .. } in ready.iter() {
+            outliers.extend(findings.outliers.get(&backend.key()).map(|outlier| (outlier, Arc::clone(backend))));
+            splits.extend(findings.splits.get(&backend.key()).map(|split| (backend.address, Arc::clone(split))));
+        }
+        if outliers.is_empty() && splits.is_empty() {
             return Self::default();
         }
-        let (mut outliers, mut experiments) = (Vec::new(), Vec::new());
-        for ReadyBackend { backend, .. } in ready.iter() {
-            let key = (backend.app.clone(), backend.address);
-            outliers.extend(findings.outliers.get(&key).map(|outlier| (outlier.since, Arc::clone(backend))));
-            experiments.extend(findings.experiments.get(&key).map(|one| (Arc::clone(backend), Arc::clone(one))));
-        }
-        let sticky = (policy.is_sticky() && !experiments.is_empty()).then(|| {
-            Box::new(StickyTable::new(policy, ready.iter().map(|ready| Arc::clone(&ready.backend)).collect()))
-        });
-        outliers.sort_by_key(|(since, backend)| (backend.priority, *since));
+        outliers.sort_by_key(|(outlier, backend)| (backend.priority, *outlier));
         let priority = ready.iter().map(|ready| ready.backend.priority).max();
         let replaced = ready.iter().filter(|ready| Some(ready.backend.priority) < priority).count();
         let most = replaced + (ready.len() - replaced) / 2;
         let ejected: Vec<_> = outliers.into_iter().take(most).map(|(_, backend)| backend).collect();
         ready.retain(|ready| !ejected.iter().any(|backend| Arc::ptr_eq(backend, &ready.backend)));
-        Self { ejected, experiments, sticky }
+        Self { ejected, splits, is_sticky: policy.is_sticky() }
     }
 
+    /// Whether requests must be picked with their section: see [`Pool::pick_for_request`].
     #[inline]
-    pub(super) fn has_experiments(&self) -> bool {
-        !self.experiments.is_empty()
+    #[must_use]
+    pub fn has_splits(&self) -> bool {
+        !self.splits.is_empty()
+    }
+
+    fn split_of(&self, suspect: &Backend) -> Option<&Arc<Split>> {
+        self.splits.iter().find(|(address, _)| *address == suspect.address).map(|(_, split)| split)
     }
 }
 
 impl Pool {
-    /// Chooses the backend for a request that an experiment takes. Returns `None` if none takes it. A client with sticky
-    /// sessions takes part only in the experiment of its own backend.
-    #[cold]
-    pub(super) fn pick_for_experiment(&self, client: IpAddr, cookie: Option<Cookie>) -> Option<Lease> {
-        let Ejection { experiments, sticky, .. } = &self.ejection;
-        let (backend, experiment) = experiments.iter().find(|(backend, experiment)| {
-            experiment.wants(client, sticky.is_some())
-                && sticky.as_ref().is_none_or(|sticky| sticky.of(client, cookie) == Some(backend.address))
-        })?;
-        let (side, tally) = experiment.toss()?;
-        let lease = match side {
-            Side::Tested => Lease::within_limit(backend),
-            Side::Control => self.pick(client, &[backend.address]),
-        };
-        lease.map(|lease| lease.counted_in(tally))
+    /// Like [`Pool::pick`], but prefers the backend that `cookie` names. With a `section`, the request can take part in that
+    /// backend's split. So a split never gives a suspect more than its share, and moves no client for good.
+    pub fn pick_for_request(
+        &self,
+        client: IpAddr,
+        cookie: Option<Cookie>,
+        section: Option<&Section>,
+        tried: &[SocketAddr],
+    ) -> Option<Choice> {
+        let named = cookie.and_then(|cookie| self.backends.get(self.balancer.find_cookie(cookie)?));
+        let usual = named.filter(|backend| !tried.contains(&backend.address)).or_else(|| self.choose(client, tried))?;
+        if let Some(choice) = section.and_then(|section| self.pick_in_split(usual, client, section)) {
+            return Some(choice);
+        }
+        let lease = Lease::within_limit(usual).or_else(|| self.pick_with_room(client, tried, usual.address))?;
+        let sets_cookie = lease.backend().cookie.is_some_and(|own| Some(own) != cookie);
+        Some(Choice { lease, sets_cookie, split: None })
+    }
+
+    /// Returns `None` if the request takes no part. Both sides must have room, so that only the coin decides.
+    fn pick_in_split(&self, suspect: &Arc<Backend>, client: IpAddr, section: &Section) -> Option<Choice> {
+        let split = self.ejection.split_of(suspect).filter(|_| suspect.has_room())?;
+        let peers = self.backends.iter().filter(|peer| peer.address != suspect.address);
+        let peer = || peers.min_by_key(|peer| (self.ejection.split_of(peer).is_some(), peer.is_far, fastrand::u32(..)));
+        let reference = suspect.load.other_program().or_else(|| peer().cloned()).filter(|one| one.has_room())?;
+        let request = split.toss(section, self.ejection.is_sticky.then_some(client))?;
+        let lease = Lease::within_limit(if request.is_at_reference { &reference } else { suspect })?;
+        Some(Choice { lease, sets_cookie: false, split: Some(request) })
     }
 }

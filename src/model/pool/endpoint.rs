@@ -11,7 +11,7 @@ use super::paths::{Path, Way};
 use crate::app::{App, AppSettings, AppState, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
-use crate::name::{AppName, DomainPattern, NodeName};
+use crate::name::{AppName, DomainPattern, NodeName, Port};
 use crate::smoke::SmokeTest;
 use crate::tunnel::TunnelTarget;
 
@@ -40,6 +40,8 @@ pub struct Endpoint {
     pub path: Path,
     /// The protocol that the application speaks.
     pub protocol: Protocol,
+    /// The port at which its clients connect.
+    pub listen: Port,
     /// The settings that its backend offers.
     pub settings: Arc<AppSettings>,
     /// Its smoke test, if it has one.
@@ -57,13 +59,13 @@ pub struct Endpoint {
     sites: Vec<Site>,
 }
 
-/// A domain, or `None` for all backends that are not limited.
+/// A domain, or `None` for the backends that have none and are not limited.
 type Site = Option<DomainPattern>;
 
 /// Returns the sites of an application. A new endpoint shares the [`AppLoad`] of one with the same name and a common site.
-/// The name alone is not enough: a limited backend could use up the limits of another site by choosing its name.
+/// The name alone is not enough: a staging copy, or a backend that was broken into, could use up the limits of another site.
 fn sites(member: &Member, app: &App) -> Vec<Site> {
-    let unlimited = (!member.is_limited()).then_some(None);
+    let unlimited = (!member.is_limited() && app.domains.is_empty()).then_some(None);
     unlimited.into_iter().chain(app.domains.iter().cloned().map(Some)).collect()
 }
 
@@ -259,6 +261,7 @@ impl<'a> Endpoints<'a> {
             tunnel: way.tunnel.clone(),
             path: way.path.clone(),
             protocol: app.protocol,
+            listen: app.listen,
             settings: Arc::clone(&app.settings),
             smoke_test: app.smoke_test().map(Arc::new),
             condition,
@@ -297,6 +300,7 @@ impl Endpoint {
             tunnel: None,
             path: Path::Direct { fallback: None },
             protocol: Protocol::Http,
+            listen: Port::new(80).expect("a valid port"),
             settings: Arc::default(),
             smoke_test: None,
             condition,

@@ -27,6 +27,17 @@ const CORRECT: &str = "run `scrimp check` on that node, and use the same version
 const WORKER_COST_MAX: u32 = 10;
 const HASH_AGAIN: &str = "make the lines of `users` again with `scrimp password`";
 
+/// The two programs of an application during `scrimp restart --watch`.
+#[derive(Debug, Clone)]
+pub struct ProgramPair {
+    /// The announcement of their node.
+    pub takeover: Takeover,
+    /// The old program.
+    pub old: Arc<Backend>,
+    /// The new program.
+    pub new: Arc<Backend>,
+}
+
 /// Collects the offers of all members.
 pub(super) struct Offers<'a> {
     pub(super) allow: &'a Allow,
@@ -42,6 +53,7 @@ pub(super) struct Offers<'a> {
     /// The claims for the names of internal applications.
     pub(super) internal: Claims,
     pub(super) refused: Vec<Refused>,
+    pub(super) watched: Vec<ProgramPair>,
     /// The number of balancers, which share the limits of applications.
     pub(super) balancers: usize,
 }
@@ -68,7 +80,7 @@ impl Offers<'_> {
                     backends.extend(backend.map(|backend| (app.port, *state, backend)));
                 }
             }
-            pair_programs(&member.deploys.watched, &backends);
+            self.watched.extend(pair_programs(&member.deploys.watched, &backends));
         }
     }
 
@@ -219,17 +231,24 @@ impl Offers<'_> {
     }
 }
 
-/// Lets the old program answer what a watched one fails. `backends` are those of one member, with their offered ports.
-/// After a rollback, that holds on for the open requests of the new program.
-fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>)]) {
-    for (port, _, new) in backends.iter().filter(|(_, state, _)| !state.is_draining()) {
-        let old = watched.iter().find(|takeover| takeover.new == *port).and_then(|takeover| {
-            backends
-                .iter()
-                .find(|(port, state, old)| *port == takeover.old && state.is_draining() && old.app == new.app)
-        });
-        new.load.comparison.set_old(old.map(|(.., old)| Arc::clone(old)));
+/// Lets each watched program answer what the other one fails. `backends` are those of one member, with their offered ports.
+/// After the watch, that holds on for the open requests of the program that drains.
+fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>)]) -> Vec<ProgramPair> {
+    let at = |wanted: Port| backends.iter().filter(move |(port, ..)| *port == wanted).map(|(.., backend)| backend);
+    let pair = |takeover: &Takeover| {
+        let new = at(takeover.new).next()?;
+        let old = at(takeover.old).find(|old| old.app == new.app && old.address != new.address)?;
+        Some(ProgramPair { takeover: *takeover, old: Arc::clone(old), new: Arc::clone(new) })
+    };
+    let pairs: Vec<ProgramPair> = watched.iter().filter_map(pair).collect();
+    for (_, state, backend) in backends {
+        let mut both_ways = pairs.iter().flat_map(|ProgramPair { old, new, .. }| [(old, new), (new, old)]);
+        let other = both_ways.find(|(one, _)| Arc::ptr_eq(one, backend)).map(|(_, other)| Arc::clone(other));
+        if other.is_some() || !state.is_draining() {
+            backend.load.set_other_program(other);
+        }
     }
+    pairs
 }
 
 fn has_slow_hash(app: &App) -> bool {

@@ -40,6 +40,17 @@ pub struct Route {
 }
 
 impl Route {
+    /// Returns what visitors type, such as `example.com/blog`. Without a domain, it is like `application db on port 5432`.
+    #[must_use]
+    pub fn site_name(&self) -> String {
+        let path = if self.path.is_root() { "" } else { self.path.as_str() };
+        match (&self.domain, self.listen.get()) {
+            (Some(domain), 80 | 443) => format!("{domain}{path}"),
+            (Some(domain), port) => format!("{domain}:{port}{path}"),
+            (None, port) => format!("application {} on port {port}{path}", self.pool.app),
+        }
+    }
+
     pub(super) fn key(&self) -> RouteKey {
         (self.listen, self.transport, self.domain.clone(), self.path.clone())
     }

@@ -189,7 +189,7 @@ pub(super) async fn update_pools(
                 has_changed = inputs.changed() => if has_changed { break } else { return },
                 () = sleep_until(next.recheck_at) => break,
                 () = sleep_until(recount_at) => {}
-                () = feedback.problems_changed(&next) => {}
+                () = feedback.changed() => {}
                 () = closed.cancelled() => return,
             }
         }
@@ -259,7 +259,12 @@ mod tests {
             inputs,
             Machine::default(),
             pools_tx,
-            Feedback::new(None, watch::channel(Some(HashMap::new())).1, problem::board()),
+            Feedback::new(
+                None,
+                watch::channel(Some(HashMap::new())).1,
+                watch::Sender::default().subscribe(),
+                problem::board(),
+            ),
             watch::Sender::new(None),
             closed.clone(),
         ));

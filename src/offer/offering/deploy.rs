@@ -8,14 +8,14 @@ use scrimp_config::AppConfig;
 use scrimp_health::smoke::{self, Destination};
 use scrimp_model::app::AppState;
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, Deploys, Takeover};
-use scrimp_model::name::{Port, ProgramName};
-use scrimp_model::smoke::{SmokeFailure, SmokeTest};
+use scrimp_model::name::{AppName, Port, ProgramName};
+use scrimp_model::smoke::{Answer, Page, SmokeTest};
 use scrimp_model::tunnel::LocalAddress;
 use scrimp_report::events::EventLog;
-use scrimp_report::{JoinReport, changes};
+use scrimp_report::{JoinReport, LocalAppReport, changes};
 use scrimp_sys::watch::Watched as _;
 
-use super::{Offering, Run, has};
+use super::{Apps, Offering, Run, has};
 
 impl Offering {
     /// Asks the balancers to compare the two programs of these applications. An empty list ends that, and so does
@@ -24,19 +24,39 @@ impl Offering {
         self.change_deploys(|deploys| deploys.watched = watched).await;
     }
 
+    /// Gives the visitors of the watched applications to the old program, or back to the new one.
+    pub async fn let_old_serve(&self, old_serves: bool) {
+        if self.apps.get().old_serves != old_serves {
+            self.apps.send_modify(|all| all.old_serves = old_serves);
+            self.publish().await;
+        }
+    }
+
+    /// Returns the ports of the programs that get no visitors: the old ones, or the new ones while the old ones serve. An old
+    /// program that fails its health check never serves.
+    pub(super) fn drained_ports(&self, apps: &Apps, reports: &[LocalAppReport]) -> Vec<(AppName, Port)> {
+        let watched = self.deploys.get().watched;
+        let port = |LocalAppReport { app, state, .. }: &LocalAppReport| {
+            let is_fit = matches!(state, AppState::Ready | AppState::Busy);
+            let takeover = watched.iter().find(|takeover| takeover.old == app.port && apps.old_serves && is_fit);
+            (app.name.clone(), takeover.map_or(app.port, |takeover| takeover.new))
+        };
+        reports.iter().filter(|report| has(&apps.old, &report.app)).map(port).collect()
+    }
+
     /// Returns the newest feedback of the balancers.
     pub fn join_report(&self) -> Arc<JoinReport> {
         self.gossip.join.get()
     }
 
-    /// Runs a smoke test at an application of this machine. Returns the pages that fail.
-    pub async fn smoke_test(&self, app: &AppConfig, test: &SmokeTest) -> Vec<SmokeFailure> {
+    /// Asks an application of this machine for a page of its smoke test.
+    pub async fn smoke_test(&self, app: &AppConfig, test: &SmokeTest, page: &Page) -> Answer {
         let reports = self.reports.get();
         let report = reports.iter().find(|report| has(std::slice::from_ref(app), &report.app));
         // A program that was never found fails to connect at its port.
         let unknown = LocalAddress::Ip((Ipv4Addr::LOCALHOST, app.app.port.get()).into());
         let address = report.and_then(|report| report.location.as_ref()).map_or(&unknown, |at| &at.address);
-        smoke::run(test, Destination::Local(address)).await
+        smoke::ask(test, page, Destination::Local(address), page.timeout).await
     }
 
     /// Notes the run that serves `apps`. Its release is named from the next offer on.

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::{AppConfig, ProgramConfig};
-use scrimp_model::app::AppState;
+use scrimp_judge::deploy::{Watch, WatchState};
+use scrimp_model::app::{AppState, Transport};
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, TRIAL, Takeover};
 use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_report::ProgramReport;
@@ -20,7 +21,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::verdict::Watch;
 use super::{ProgramSupervisor, choose_ports, describe, exit_status, smoke, variables};
 use crate::feedback::COUNT_INTERVAL;
 use crate::offering::Offering;
@@ -71,7 +71,7 @@ impl Restart {
         let check = if has_passed { OnlyCheck::SmokeTest } else { OnlyCheck::HealthCheck };
         self.only_check = watched.as_ref().is_some_and(|watched| !watched.has_evidence).then_some(check);
         let check = self.only_check.map(|check| format!(", {}", check.as_str())).unwrap_or_default();
-        let notes = watched.map(|watched| watched.text).into_iter().chain(self.remarks.drain(..));
+        let notes = self.remarks.drain(..).chain(watched.map(|watched| watched.text));
         notes.fold(format!("restarted: process {pid} serves now{check}"), |text, note| format!("{text}; {note}"))
     }
 }
@@ -227,7 +227,7 @@ impl ProgramSupervisor {
         let cut_off = self.shared.offering.cut_off();
         // The balancers must know the old program before the new one gets its first request.
         if restart.watch.is_some() {
-            self.shared.offering.watch_traffic(takeovers(&self.apps(), &new_apps)).await;
+            self.shared.offering.watch_traffic(takeovers(&self.apps(), &new_apps, restart.limit)).await;
         }
         let old_apps = self.shared.offering.switch(&new_apps).await;
         self.previous = self.set_program(new);
@@ -245,6 +245,7 @@ impl ProgramSupervisor {
             (Err(reason), None) => return self.roll_back(&old_apps, restart.limit, &reason).await,
             (Err(reason), Some(obstacle)) => Ending::of(Err(format!("{reason}. There is no rollback: {obstacle}"))),
         };
+        self.shared.offering.let_old_serve(false).await;
         self.shared.offering.watch_traffic(Vec::new()).await;
         match self.previous.take() {
             Some(old) => ending.retired = Some(self.retire(old, old_apps, restart.limit)),
@@ -292,7 +293,7 @@ impl ProgramSupervisor {
                 sleep(TRIAL).await;
                 return Ok(None);
             }
-            watch_responses(&self.shared.offering, &self.report, new_apps, length).await.map(Some)
+            watch_responses(&self.shared.offering, &self.report, new_apps, length, restart.limit).await.map(Some)
         };
         tokio::select! {
             biased;
@@ -353,12 +354,12 @@ impl ProgramSupervisor {
         let checked = async {
             self.shared.offering.wait_for_next(limit).await?;
             show(&self.report, SMOKE_TEST);
-            smoke::compare(&self.shared.offering, &apps, &old_apps).await
+            smoke::compare(&self.shared.offering, &apps, &old_apps, limit).await
         };
         let reason = tokio::select! {
             checked = checked => match checked {
                 Ok(remarks) => {
-                    restart.remarks = remarks;
+                    restart.remarks = remarks.into_iter().map(|remark| remark.text).collect();
                     return Ok((next, apps));
                 }
                 Err(reason) => reason,
@@ -389,14 +390,14 @@ impl ProgramSupervisor {
         let ProgramConfig { name, stop_timeout, .. } = restart.config.clone();
         show(&self.report, &format!("waiting up to {stop_timeout:?} for the worker {name} to finish its job and exit"));
         let pid = self.stop_and_start(&[], restart).await?;
-        show(&self.report, &format!("the new worker {name} (process {pid}) is on trial for {TRIAL:?}"));
-        let remark = if restart.watch.is_some() { "; --watch skips a worker, which has no responses" } else { "" };
-        match timeout(TRIAL, exit_status(&mut self.program)).await {
+        let trial = restart.watch.unwrap_or(TRIAL);
+        show(&self.report, &format!("the new worker {name} (process {pid}) is on trial for {trial:?}"));
+        match timeout(trial, exit_status(&mut self.program)).await {
             Ok(status) => Err(format!(
-                "{}. There is no rollback: a worker never runs twice. Its next start has the last good release",
+                "{}. The old worker had ended before, so the last good release starts again",
                 restart.exit_text(status)
             )),
-            Err(_) => Ok(format!("restarted: the worker {name} runs as process {pid}{remark}")),
+            Err(_) => Ok(format!("restarted: the worker {name} runs as process {pid}")),
         }
     }
 
@@ -436,12 +437,11 @@ impl ProgramSupervisor {
                 .wait_until_healthy(|name| apps.iter().any(|app| app.app.name == *name), Instant::now() + limit)
                 .await?;
             show(&self.report, SMOKE_TEST);
-            smoke::check(&self.shared.offering, &apps).await.map_err(|failure| {
-                format!(
-                    "{failure}. The new program serves all the same: with a fixed port, the old one had ended before"
-                )
-            })?;
-            Ok(text)
+            let remarks = smoke::compare(&self.shared.offering, &apps, &[], limit).await?;
+            if let Some(smoke::Remark { text, .. }) = remarks.iter().find(|remark| !remark.is_client_error) {
+                return Err(format!("{text}. The new program serves all the same, because its port is fixed"));
+            }
+            Ok(remarks.iter().fold(text, |text, remark| format!("{text}; {}", remark.text)))
         };
         tokio::select! {
             checked = checked => checked,
@@ -463,33 +463,43 @@ async fn watch_responses(
     report: &watch::Sender<ProgramReport>,
     apps: &[AppConfig],
     length: Duration,
+    deadline: Duration,
 ) -> Result<WatchResult, String> {
-    let mut watch = Watch::new(apps.iter().map(|app| app.app.clone()));
     let (began, step) = (Instant::now(), (length / PROGRESS_STEPS).max(Duration::from_secs(1)));
+    let mut watch = Watch::new(apps.iter().map(|app| app.app.clone()), began.into_std() + length, deadline);
     let mut next_progress = step;
     loop {
-        if let Some(reason) = watch.update(&offering.join_report().traffic, Instant::now().into_std()) {
-            return Err(reason);
-        }
-        let elapsed = began.elapsed();
-        if elapsed >= length {
-            return watch.finish().map(|text| WatchResult { text, has_evidence: watch.has_evidence() });
-        }
+        let state = watch.update(&offering.join_report().traffic, Instant::now().into_std());
+        let ((failed, requests), elapsed) = (watch.counts(), began.elapsed());
+        let note = match state {
+            WatchState::Kept(text) => return Ok(WatchResult { text, has_evidence: requests > 0 }),
+            WatchState::Undone(reason) => return Err(reason),
+            WatchState::OldServes => "; the old program serves while a page is checked",
+            WatchState::Watching if elapsed > length => "; waiting for the verdict on a page",
+            WatchState::Watching => "",
+        };
+        offering.let_old_serve(state == WatchState::OldServes).await;
         if elapsed >= next_progress {
-            show(report, &format!("watched for {} s of {length:?}: {}", elapsed.as_secs(), watch.progress()));
+            let seconds = elapsed.as_secs();
+            show(
+                report,
+                &format!("watched for {seconds} s of {length:?}: {failed} of {requests} requests failed{note}"),
+            );
             next_progress += step;
         }
         sleep(COUNT_INTERVAL).await;
     }
 }
 
-/// Pairs the ports of the applications with the same name.
-fn takeovers(old_apps: &[AppConfig], new_apps: &[AppConfig]) -> Vec<Takeover> {
+/// Pairs the ports of the HTTP applications with the same name.
+fn takeovers(old_apps: &[AppConfig], new_apps: &[AppConfig], deadline: Duration) -> Vec<Takeover> {
+    let deadline_seconds = deadline.as_secs().max(1).try_into().unwrap_or(u16::MAX);
     let takeover = |new: &AppConfig| {
         let old = old_apps.iter().find(|old| old.app.name == new.app.name)?;
-        Some(Takeover { old: old.app.port, new: new.app.port })
+        Some(Takeover { old: old.app.port, new: new.app.port, deadline_seconds })
     };
-    new_apps.iter().filter_map(takeover).collect()
+    let is_seen = |new: &&AppConfig| new.app.protocol.transport() == Transport::Http && !new.app.is_internal();
+    new_apps.iter().filter(is_seen).filter_map(takeover).collect()
 }
 
 /// Shows what the restart waits for, in the status and to its client.

@@ -1,71 +1,70 @@
-//! Runs the smoke tests of a new program, and decides whether its deploy goes on.
+//! Sends the smoke tests of a new program. [`SmokeTrial`] decides.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::future::try_join_all;
 use scrimp_config::AppConfig;
-use scrimp_model::smoke::{SmokeFailure, SmokeTest};
+use scrimp_judge::deploy::{SmokeStep, SmokeTrial};
+use scrimp_model::smoke::{Answer, Page, SmokeTest};
 use tokio::time::sleep;
 
 use crate::offering::Offering;
 
-/// Pause before a page that has failed is asked for again.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// A page that the new program does not serve, and no old program either.
+pub(super) struct Remark {
+    /// A sentence that names the page.
+    pub(super) text: String,
+    /// Whether its status is 4xx, as for the `/` of many APIs.
+    pub(super) is_client_error: bool,
+}
 
-/// Tests `new_apps`. Asks `old_apps`, those of the old program, only for the pages that fail twice. Returns a remark for
-/// each application that fails no worse than before: the deploy may be its repair.
+/// Tests `new_apps`, which may take the time `limit` to start. `old_apps` are those of the old program, if one runs.
 ///
 /// # Errors
-/// If a page fails that the old program serves. The text names it.
+/// If the old program answers a page better. The text names it.
 pub(super) async fn compare(
     offering: &Offering,
     new_apps: &[AppConfig],
     old_apps: &[AppConfig],
-) -> Result<Vec<String>, String> {
-    let mut remarks = Vec::new();
-    for new in new_apps {
-        let Some((test, failures)) = fails_twice(offering, new).await else { continue };
-        let Some(old) = old_apps.iter().find(|old| old.app.name == new.app.name) else {
-            remarks.extend(failures.first().map(|first| format!("{}, but no old program ran", describe(new, first))));
-            continue;
-        };
-        let old_failures = offering.smoke_test(old, &test).await;
-        if let Some(failure) = failures.iter().find(|failure| !old_failures.iter().any(|old| old.path == failure.path))
-        {
-            return Err(format!("{}. The old program passes, and serves on", describe(new, failure)));
-        }
-        remarks
-            .extend(failures.first().map(|first| format!("{}, but the old program fails too", describe(new, first))));
+    limit: Duration,
+) -> Result<Vec<Remark>, String> {
+    let (mut remarks, deadline) = (Vec::new(), Instant::now() + limit);
+    for (new, test) in new_apps.iter().filter_map(|new| Some((new, new.app.smoke_test()?))) {
+        let old = old_apps.iter().find(|old| old.app.name == new.app.name);
+        let trials = test.pages.iter().map(|page| try_page(offering, new, old, &test, page, deadline));
+        remarks.extend(try_join_all(trials).await?.into_iter().flatten());
     }
     Ok(remarks)
 }
 
-/// Tests a program that has no old one beside it.
-///
-/// # Errors
-/// If a page fails twice. The text names it.
-pub(super) async fn check(offering: &Offering, apps: &[AppConfig]) -> Result<(), String> {
-    for app in apps {
-        if let Some(failure) = fails_twice(offering, app).await.and_then(|(_, failures)| failures.into_iter().next()) {
-            return Err(describe(app, &failure));
+async fn try_page(
+    offering: &Offering,
+    new: &AppConfig,
+    old: Option<&AppConfig>,
+    test: &SmokeTest,
+    page: &Page,
+    deadline: Instant,
+) -> Result<Option<Remark>, String> {
+    let describe = |answer| format!("the new program fails the smoke test of {}: GET {page} {answer}", new.app.name);
+    let (mut trial, mut asked) = (SmokeTrial::new(deadline), Some(new));
+    loop {
+        let answer = match asked {
+            Some(app) => offering.smoke_test(app, test, page).await,
+            None => Answer::NotSent("no old program runs".to_owned()),
+        };
+        match trial.answer(answer, Instant::now()) {
+            SmokeStep::Retry(pause) => sleep(pause).await,
+            SmokeStep::AskOld => asked = old,
+            SmokeStep::Passed => return Ok(None),
+            SmokeStep::NoWorse(answer) => {
+                let is_client_error = matches!(answer, Answer::Status(..500, _));
+                let excuse = if old.is_some() { "the old program fails too" } else { "no old program runs" };
+                return Ok(Some(Remark { text: format!("{}, but {excuse}", describe(answer)), is_client_error }));
+            }
+            SmokeStep::Refused(answer) => {
+                let remedy = "If that change is meant, name another page in `smoke-test`";
+                return Err(format!("{}. The old program passes, and serves on. {remedy}", describe(answer)));
+            }
         }
     }
-    Ok(())
-}
-
-/// Returns the pages that fail twice, as a test, and their last failures. Returns `None` if there is none.
-async fn fails_twice(offering: &Offering, app: &AppConfig) -> Option<(SmokeTest, Vec<SmokeFailure>)> {
-    let (mut test, mut failures) = (app.app.smoke_test()?, Vec::new());
-    for pause in [Duration::ZERO, RETRY_PAUSE] {
-        sleep(pause).await;
-        failures = offering.smoke_test(app, &test).await;
-        test.pages.retain(|page| failures.iter().any(|failure| failure.path == page.path));
-        if test.pages.is_empty() {
-            return None;
-        }
-    }
-    Some((test, failures))
-}
-
-fn describe(app: &AppConfig, failure: &SmokeFailure) -> String {
-    format!("the new program fails the smoke test of {}: {failure}", app.app.name)
 }

@@ -82,7 +82,9 @@ pub(crate) enum AttemptError {
     BackendRemoved,
     /// A backend that serves `files` has answered with 404, and another one may have the file.
     FileNotFound,
-    /// A new program has answered with this status of 500 or more, and the old one gets the request: see `fallback`.
+    /// A watched program has answered with 404, and the other one gets the request: see `fallback`.
+    PageNotFound,
+    /// Like [`Self::PageNotFound`], with this status of 500 or more.
     ServerError(u16),
 }
 
@@ -140,7 +142,7 @@ impl fmt::Display for FailedAttempt {
             (AttemptError::BackendTimeout, _) => "sent nothing for too long (response-timeout, lb.timeouts)",
             (AttemptError::FileUnreadable, _) => "was given up: cannot read the buffered body from its temporary file",
             (AttemptError::BackendRemoved, _) => "was removed (lb.on-removal)",
-            (AttemptError::FileNotFound, _) => "does not have the file",
+            (AttemptError::FileNotFound | AttemptError::PageNotFound, _) => "does not have the file",
             // The errors of clients are not logged.
             (
                 AttemptError::ConnectionLost
@@ -220,10 +222,10 @@ pub(crate) struct Attempt<'a> {
     pub(crate) connect_error: Option<io::Error>,
     /// Whether a backend that serves `files` has answered with 404.
     pub(super) lacks_file: bool,
-    /// The old program that gets the request, after this attempt has dropped a 5xx.
+    /// The other program of a watch, which gets the request after this attempt has dropped a response.
     pub(super) fallback: Option<Arc<Backend>>,
-    /// The new program that has failed the request, if this attempt asks the old one.
-    pub(super) replaces: Option<&'a Backend>,
+    /// The attempt at a watched program, if this one asks the other program in its place.
+    pub(super) replaces: Option<&'a FailedAttempt>,
     /// The status of the response. A gRPC stream has 200 until its trailers arrive.
     pub(super) status: Cell<u16>,
     /// Whether the response has a 5xx status, or a gRPC status of that kind.
@@ -460,17 +462,6 @@ impl<'a> Attempt<'a> {
             return true;
         }
         may_seek && backend.load.app().take_retry(Instant::now().into())
-    }
-
-    /// Counts the outcome of the request, whose response has `status`. Call it once.
-    #[inline]
-    pub(crate) fn record_outcome(&self, status: u16, is_error: bool, now: Instant) {
-        self.status.set(status);
-        self.has_error_response.set(is_error);
-        self.lease.record_outcome(self.request.client, is_error, now.into());
-        if is_error || self.replaces.is_some() {
-            self.record_comparison(status, is_error);
-        }
     }
 
     /// Frees the backend before the attempt ends, because it has sent the whole response.

@@ -1,55 +1,56 @@
-//! During `scrimp restart --watch`, the old program answers the requests that the new one fails.
+//! During `scrimp restart --watch`, each of the two programs answers the requests that the other one fails.
 //!
-//! So visitors see no error of a bad release, and each failure has a comparison: see
-//! [`Comparison`](scrimp_model::backend::Comparison). Only GET and HEAD without a body are repeated, and only once.
+//! So visitors see no error of a bad release, and a page finds the assets of its own release. Only GET and HEAD without a
+//! body are repeated, and only once.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use scrimp_model::backend::{Backend, Lease};
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, FailedAttempt};
-use crate::forward::retry::is_upgrade_to_http2_backend;
+use crate::forward::incidents;
 use crate::http::request::Request;
 
 impl Attempt<'_> {
-    /// Whether the backend's 5xx is dropped, because an old program gets the request. Keeps that program for [`begin`]:
-    /// the watch may end in between, and the client would then get neither response.
-    #[cold]
-    pub(super) fn falls_back(&mut self) -> bool {
-        self.fallback = old_program(self.lease, self.request);
-        self.fallback.is_some()
+    /// Decides whether a response with `status` is dropped, because the other program gets the request. Keeps that program
+    /// for [`begin`]: the watch may end in between, and the client would then get neither response.
+    ///
+    /// # Errors
+    /// If the response is dropped.
+    #[inline]
+    pub(super) fn check_fallback(&mut self, status: u16) -> Result<(), AttemptError> {
+        if status == 404 || status >= 500 { self.choose_fallback(status) } else { Ok(()) }
     }
 
-    /// Records a response that is an error, or that an old program has sent in place of a new one.
     #[cold]
-    pub(super) fn record_comparison(&self, status: u16, is_error: bool) {
-        let backend = self.lease.backend();
-        if status >= 500 {
-            self.client.list_failure(self.request, &backend.app, Some(backend), status);
-        } else if is_error {
-            backend.load.comparison.grpc_errors.fetch_add(1, Ordering::Relaxed);
+    fn choose_fallback(&mut self, status: u16) -> Result<(), AttemptError> {
+        self.fallback = other_program(self.lease, self.request).filter(|other| status >= 500 || other.has_room());
+        match (status, &self.fallback) {
+            (404, Some(_)) => Err(AttemptError::PageNotFound),
+            (_, Some(_)) => Err(AttemptError::ServerError(status)),
+            (500.., None) if self.follows_not_found() => Err(AttemptError::PageNotFound),
+            _ => Ok(()),
         }
-        match self.replaces {
-            Some(new) if !is_error => new.load.comparison.record_regression(),
-            // A request counts once, also if the new program gets it again.
-            _ if self.request.has_fallen_back => {}
-            _ => backend.load.comparison.record_uncompared(self.request.client),
-        }
+    }
+
+    /// Whether the other program has answered with 404. That answer stands if this one fails or is late.
+    pub(super) fn follows_not_found(&self) -> bool {
+        self.replaces.is_some_and(|failed| failed.error == AttemptError::PageNotFound)
     }
 }
 
-fn old_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
+#[cold]
+fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
     let may_repeat = !request.has_fallen_back
         && request.is_get_or_head()
         && request.is_safe_to_repeat()
         && !request.length.has_body();
-    lease.backend().load.comparison.old().filter(|_| may_repeat)
+    lease.backend().load.other_program().filter(|_| may_repeat)
 }
 
-/// Returns the old program if it gets a request that the backend of `lease` has failed. Then counts the failure.
-/// `chosen` is the program that [`Attempt::falls_back`] has kept.
+/// Returns the other program if it gets a request that the backend of `lease` has failed. Then counts the failure.
+/// `chosen` is the program that [`Attempt::check_fallback`] has kept.
 #[cold]
 pub(super) fn begin(
     request: &mut Request,
@@ -57,24 +58,21 @@ pub(super) fn begin(
     failed: &FailedAttempt,
     chosen: Option<Arc<Backend>>,
 ) -> Option<Arc<Backend>> {
-    let is_blamed = match failed.error {
-        AttemptError::ServerError(_) => true,
-        _ if is_upgrade_to_http2_backend(lease, request) => false,
-        AttemptError::BackendTimeout => !lease.backend().load.is_flooded(),
-        // The old program is on the same machine.
-        AttemptError::BackendSuspected => false,
-        _ => failed.status().is_some(),
-    };
-    if !is_blamed {
-        return None;
-    }
-    let (old, now) = (chosen.or_else(|| old_program(lease, request))?, Instant::now().into());
-    request.has_fallen_back = true;
-    lease.record_failure(now);
-    if matches!(failed.error, AttemptError::ServerError(_)) {
+    let now = Instant::now().into();
+    if chosen.is_some() {
         // The program speaks its protocol, although no client gets this response.
         lease.backend().load.record_success(now);
     }
-    lease.record_outcome(request.client, true, now);
-    Some(old)
+    // A suspicion concerns the machine, which has both programs.
+    let has_failed = failed.status().is_some() && failed.error != AttemptError::BackendSuspected;
+    let other = chosen.or_else(|| other_program(lease, request).filter(|_| has_failed))?;
+    request.has_fallen_back = true;
+    if has_failed {
+        lease.record_failure(now);
+        lease.record_error(now);
+    }
+    if let Some(kind) = failed.error.incident() {
+        incidents::report(lease.backend(), kind, request);
+    }
+    Some(other)
 }

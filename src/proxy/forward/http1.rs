@@ -559,9 +559,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             self.keeps_alive = head.keeps_alive && head.length == Length::Known(0);
             return Err(AttemptError::FileNotFound);
         }
-        if head.status >= 500 && self.attempt.falls_back() {
-            return Err(AttemptError::ServerError(head.status));
-        }
+        self.attempt.check_fallback(head.status)?;
         let request = &*self.attempt.request;
         match head.status {
             101 if head.upgrade.is_some_and(|to| request.asked_for_protocols(to)) => {

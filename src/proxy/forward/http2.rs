@@ -373,9 +373,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         if status < 200 {
             return Err(AttemptError::InvalidResponse("its status is below 200"));
         }
-        if status >= 500 && self.attempt.falls_back() {
-            return Err(AttemptError::ServerError(status));
-        }
+        self.attempt.check_fallback(status)?;
         self.response_bytes += field_bytes(response.headers());
         let (parts, body) = response.into_parts();
         let response = Response::from_parts(parts, ());

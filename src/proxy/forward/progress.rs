@@ -1,10 +1,9 @@
 //! The progress of an exchange with a backend, and the timeout that applies to it. Both HTTP versions use this.
 
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use scrimp_model::backend::Overdue;
+use scrimp_model::backend::LATE;
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError};
@@ -14,10 +13,6 @@ use crate::http::body_timeout::BodyTimeout;
 /// How long a backend may take to answer `Expect: 100-continue`. Then the proxy asks the client for the body, because many
 /// applications ignore that header. curl waits 1 s before it sends the body anyway.
 const CONTINUE_WAIT: Duration = Duration::from_millis(400);
-
-/// A client that leaves after this time without a response has given up. One with a timeout of 2 s has started its clock a
-/// little earlier.
-pub(super) const GIVE_UP: Duration = Duration::from_millis(1900);
 
 /// How far an exchange has come.
 #[derive(Debug, Clone, Copy)]
@@ -41,8 +36,8 @@ pub(crate) struct Progress {
     /// Whether the response is a stream, which may be silent before its head as long as after it.
     awaits_stream: bool,
     body_timeout: BodyTimeout,
-    /// Set while a watched program lets the request wait for longer than [`GIVE_UP`].
-    overdue: Option<Box<Overdue>>,
+    /// Whether the judge has heard that the response is late.
+    is_late: bool,
 }
 
 impl Progress {
@@ -57,7 +52,7 @@ impl Progress {
             waits_for_client: false,
             awaits_stream,
             body_timeout,
-            overdue: None,
+            is_late: false,
         }
     }
 
@@ -88,7 +83,6 @@ impl Progress {
         attempt.request.log(|entry| entry.begin_response(status, now));
         self.since = now;
         self.has_moved = false;
-        self.overdue = None;
     }
 
     /// Ready when the client or the backend has made no progress for too long. The error tells which of them.
@@ -124,10 +118,13 @@ impl Progress {
                     true => timeouts.response_pause.max(own.unwrap_or_default()),
                     false => own.unwrap_or(timeouts.response),
                 };
-                let load = &attempt.lease.backend().load;
-                if load.comparison.is_watched() && self.overdue.is_none() && !self.awaits_stream && wait > GIVE_UP {
-                    ready!(downstream.poll_deadline(cx, self.since + GIVE_UP));
-                    self.overdue = Some(Box::new(Overdue::new(Arc::clone(load), attempt.request.client)));
+                if !self.is_late && !self.awaits_stream && wait > LATE {
+                    ready!(downstream.poll_deadline(cx, self.since + LATE));
+                    self.is_late = true;
+                    attempt.report_late();
+                    if attempt.follows_not_found() {
+                        return Poll::Ready(AttemptError::PageNotFound);
+                    }
                 }
                 (wait, AttemptError::BackendTimeout)
             }

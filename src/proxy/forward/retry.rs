@@ -5,26 +5,43 @@
 //! retry budget (`AppLoad::take_retry`). If no backend is left, the request is queued until one can take it (see `queue`).
 
 use std::net::SocketAddr;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
+use std::time::Duration;
 
-use scrimp_model::backend::{Backend, Lease};
+use scrimp_model::backend::{Backend, IncidentKind, LATE, Lease};
 use scrimp_report::failed_requests::{ABANDONED, FailedRequest};
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttempt, OtherRequests};
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
-use crate::forward::progress::GIVE_UP;
 use crate::forward::queue::{self, Hold, HoldEnd};
 use crate::forward::route::{self, Route};
-use crate::forward::{Outcome, Upgrade, challenge, fallback, sticky, stream};
+use crate::forward::{Outcome, Upgrade, challenge, fallback, incidents, sticky, stream};
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::log::requests::Entry;
+use crate::rules;
 use crate::rules::max_body::BodyLimit;
-use crate::rules::{self, Verdict};
+use crate::upstream::http1_pool::Upstream;
 use crate::upstream::retries::Attempts;
 use crate::worker::is_full;
+
+/// The state of a request between its attempts.
+#[derive(Default)]
+struct Retries {
+    attempts: Attempts,
+    /// The last attempt.
+    failed: Option<FailedAttempt>,
+    /// The other program of a watch, if the next attempt asks it in place of the backend in `failed`.
+    fallback: Option<Arc<Backend>>,
+    /// The last failure of a backend, for the list of saved requests.
+    unlisted: Option<Box<FailedRequest>>,
+    hold: Option<Hold>,
+    /// A backend's 404 was dropped. If no other backend answers, the client gets a 404 of the proxy.
+    lacks_file: bool,
+}
 
 /// Gets a response to `request` from a backend and sends it to `downstream`. The first attempt uses `first_route` if
 /// there is one. Each other attempt routes the request again, since backends may have changed.
@@ -38,22 +55,15 @@ pub(super) async fn until_answered<F: Downstream>(
     request: &mut Request,
     mut first_route: Option<Route>,
 ) -> Result<Outcome, Page> {
-    let mut failed: Option<FailedAttempt> = None;
-    // The old program, if the next attempt asks it in place of the backend in `failed`.
-    let mut old: Option<Arc<Backend>> = None;
-    // The last failure of a backend, for the list of saved requests.
-    let mut unlisted: Option<Box<FailedRequest>> = None;
-    let mut attempts = Attempts::default();
-    let mut hold = None;
-    // A backend's 404 was dropped. If no other backend answers, the client gets a 404 of the proxy.
-    let mut lacks_file = false;
-    let page = loop {
-        let picked = if attempts.allows_another() || old.is_some() {
+    let mut retries = Retries::default();
+    loop {
+        let mut chosen = None;
+        if retries.attempts.allows_another() || retries.fallback.is_some() {
             let route = first_route.take().map_or_else(|| route::find_again(client, request), Ok);
             if let Ok(Route { pool, changes_seen }) = &route
                 && rules::are_needed(request, pool)
             {
-                if let Verdict::Break(answer) = Box::pin(rules::on_route(client, others, request, pool)).await {
+                if let Break(answer) = Box::pin(rules::on_route(client, others, request, pool)).await {
                     return Ok(Outcome::Answer(answer));
                 }
                 // The pools may have changed while a password was verified, or a login server was asked.
@@ -61,95 +71,39 @@ pub(super) async fn until_answered<F: Downstream>(
                     continue;
                 }
             }
-            route.and_then(|route| match &old {
-                Some(old) if old.app == route.pool.app => Ok(Some((Lease::new(Arc::clone(old)), route))),
-                Some(_) => Err(Page::BadGateway),
-                None => pick(client, request, route, attempts.addresses()),
-            })
-        } else {
-            Ok(None)
-        };
-        let (lease, route) = match picked {
-            Ok(Some(picked)) => picked,
-            Ok(None) if lacks_file => return Err(Page::FileNotFound),
-            Ok(None) if !attempts.may_wait() || !failed.as_ref().is_none_or(FailedAttempt::is_transient) => {
-                break Page::BadGateway;
+            chosen = retries.choose_backend(client, request, route)?;
+        }
+        let Some((lease, route)) = chosen else {
+            // In a box, since this is rare.
+            match Box::pin(retries.wait_for_backend(client, request, downstream)).await? {
+                Continue(()) => continue,
+                Break(outcome) => return Ok(outcome),
             }
-            // No backend is left.
-            Ok(None) => {
-                hold = hold.or_else(|| Hold::begin(client, request, attempts.deadline()));
-                let Some(hold) = &mut hold else {
-                    queue::record_if_full(client, request);
-                    break if attempts.is_empty() { Page::NoBackend } else { Page::BadGateway };
-                };
-                // In a box, since this is rare.
-                let end = Box::pin(hold.wait(client, request, downstream)).await;
-                if !matches!(end, HoldEnd::TryAgain) {
-                    queue::record_if_full(client, request);
-                }
-                match end {
-                    HoldEnd::TryAgain => attempts.begin_again(),
-                    HoldEnd::Challenged => return Ok(Outcome::Answer(challenge::waiting_page(request))),
-                    HoldEnd::TimedOut => break Page::NoBackend,
-                    HoldEnd::ClientGone => {
-                        record_client_gone(client, request, None);
-                        return Ok(Outcome::ClientGone);
-                    }
-                }
-                continue;
-            }
-            Err(page) if attempts.is_empty() || page == Page::Maintenance => break page,
-            // The route was removed in the meantime.
-            Err(_) => break Page::BadGateway,
         };
         let mut has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
         if request.rules.is_some() {
-            if let Verdict::Break(answer) = rules::on_backend(request, lease.backend()) {
+            if let Break(answer) = rules::on_backend(request, lease.backend()) {
                 return Ok(Outcome::Answer(answer));
             }
             has_filters |= request.is_streamed && BodyLimit::of(request).is_some();
         }
-        if !attempts.is_empty() {
-            client.worker.shared.counters.retries.inc();
-        }
-        let timeout = attempts.connect_timeout(&client.worker, &client.config, &route.pool, lease.backend());
-        let mut attempt = Attempt::new(client, others, request, &lease, attempts.addresses(), route, timeout);
-        if old.take().is_some() {
-            attempt.replaces = failed.as_ref().map(|failed| &*failed.backend);
-        }
+        let timeout = retries.attempts.connect_timeout(&client.worker, &client.config, &route.pool, lease.backend());
+        let mut attempt = retries.begin_attempt(client, others, request, &lease, route, timeout);
         let result = match has_filters {
             // In a box, so that other requests need no memory for it.
             true => Box::pin(attempt.run_with_filters(downstream)).await,
             false => attempt.run(downstream).await,
         };
-        // Requests for a file that no backend has must use up the budget.
-        if result.is_ok() && (attempts.received() > 0 || lacks_file) && !attempt.lacks_file {
-            lease.backend().load.app().refund_retries(attempts.received() + usize::from(lacks_file));
-        }
-        if result.as_ref().is_ok_and(|end| !matches!(end, AttemptResult::Interrupted(_)))
-            && let Some(earlier) = unlisted.take()
-        {
-            attempt.list_saved(*earlier);
-        }
+        retries.end_attempt(&mut attempt, &result);
         match result {
             Ok(AttemptResult::Complete) => return Ok(Outcome::Complete),
             Ok(AttemptResult::Interrupted(error)) => {
-                let status = attempt.status.get();
-                drop(attempt);
-                record_interrupted(client, request, &lease, status, error);
+                record_interrupted(client, attempt.request, &lease, attempt.status.get(), error);
                 return Ok(Outcome::Interrupted(error));
             }
             Ok(AttemptResult::Upgraded(upstream)) => {
                 drop(attempt);
-                lease.begin_stream();
-                return Ok(Outcome::Upgraded(Box::new(Upgrade {
-                    backend: *upstream,
-                    lease,
-                    is_websocket: request.asked_for_protocols(b"websocket"),
-                    client: request.client,
-                    path: request.path().and_then(|target| target.split('?').next().map(Box::from)),
-                    log_entry: None,
-                })));
+                return Ok(upgraded(request, lease, *upstream));
             }
             Ok(AttemptResult::Drained(farewell)) => {
                 drop(attempt);
@@ -157,41 +111,163 @@ pub(super) async fn until_answered<F: Downstream>(
                 return Ok(Box::pin(stream::finish(client, downstream, &farewell)).await);
             }
             Err(AttemptError::ClientGone) => {
-                let was_slow = attempt.began.is_some_and(|began| began.elapsed() >= GIVE_UP);
-                drop(attempt);
-                record_client_gone(client, request, was_slow.then_some(&lease));
+                let was_late = attempt.began.is_some_and(|began| began.elapsed() >= LATE);
+                record_client_gone(client, attempt.request, was_late.then_some(&lease));
                 return Ok(Outcome::ClientGone);
             }
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),
             Err(error) => {
-                let (connect_error, chosen) = (attempt.connect_error.take(), attempt.fallback.take());
-                if let Some(new) = attempt.replaces.filter(|_| error == AttemptError::NotSent) {
-                    new.load.comparison.record_uncompared(attempt.request.client);
-                }
+                let (connect_error, fallback) = (attempt.connect_error.take(), attempt.fallback.take());
                 drop(attempt);
-                let this = failed.insert(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
-                unlisted = this.entry(request).or(unlisted);
-                old = fallback::begin(request, &lease, this, chosen);
-                // The old program's attempt takes nothing from the retry budget. A 404 does no harm to a backend.
-                let was_given = old.is_none() && !matches!(error, AttemptError::NotSent | AttemptError::FileNotFound);
-                lacks_file |= error == AttemptError::FileNotFound;
-                request.has_moved |= error == AttemptError::BackendSuspected;
-                if old.is_none()
-                    && let Err(page) = retry_or_fail(client, error, &lease, request)
-                {
-                    break page;
-                }
-                attempts.record_failure(
-                    lease.backend().address,
-                    was_given,
-                    client.config.timeouts.connect,
-                    Instant::now(),
-                );
+                let failed = FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error };
+                retries.fallback = fallback::begin(request, &lease, &failed, fallback);
+                retries.handle_failure(client, request, &lease, failed)?;
             }
         }
-    };
-    client.log_page(request, page, failed.as_ref());
-    Err(page)
+    }
+}
+
+impl Retries {
+    /// Chooses the backend for the next attempt. Returns `None` if none can take the request now.
+    #[inline]
+    fn choose_backend(
+        &self,
+        client: &Client,
+        request: &mut Request,
+        route: Result<Route, Page>,
+    ) -> Result<Option<(Lease, Route)>, Page> {
+        let chosen = route.and_then(|route| match &self.fallback {
+            Some(other) if other.app == route.pool.app => Ok(Some((Lease::new(Arc::clone(other)), route))),
+            Some(_) => Err(Page::BadGateway),
+            None => pick(client, request, route, self.attempts.addresses()),
+        });
+        chosen.map_err(|page| {
+            let has_lost_route = !self.attempts.is_empty() && page != Page::Maintenance;
+            self.give_up(client, request, if has_lost_route { Page::BadGateway } else { page })
+        })
+    }
+
+    /// Queues a request for which no backend is left, until one may be able to take it.
+    async fn wait_for_backend<F: Downstream>(
+        &mut self,
+        client: &Client,
+        request: &mut Request,
+        downstream: &mut F,
+    ) -> Result<ControlFlow<Outcome>, Page> {
+        if self.lacks_file {
+            return Err(Page::FileNotFound);
+        }
+        if !self.attempts.may_wait() || !self.failed.as_ref().is_none_or(FailedAttempt::is_transient) {
+            return Err(self.give_up(client, request, Page::BadGateway));
+        }
+        self.hold = self.hold.take().or_else(|| Hold::begin(client, request, self.attempts.deadline()));
+        let Some(hold) = &mut self.hold else {
+            queue::record_if_full(client, request);
+            let page = if self.attempts.is_empty() { Page::NoBackend } else { Page::BadGateway };
+            return Err(self.give_up(client, request, page));
+        };
+        let end = hold.wait(client, request, downstream).await;
+        if !matches!(end, HoldEnd::TryAgain) {
+            queue::record_if_full(client, request);
+        }
+        match end {
+            HoldEnd::TryAgain => {
+                self.attempts.begin_again();
+                Ok(Continue(()))
+            }
+            HoldEnd::Challenged => Ok(Break(Outcome::Answer(challenge::waiting_page(request)))),
+            HoldEnd::TimedOut => Err(self.give_up(client, request, Page::NoBackend)),
+            HoldEnd::ClientGone => {
+                record_client_gone(client, request, None);
+                Ok(Break(Outcome::ClientGone))
+            }
+        }
+    }
+
+    #[inline]
+    fn begin_attempt<'a>(
+        &'a self,
+        client: &'a Client,
+        others: Option<OtherRequests<'a>>,
+        request: &'a mut Request,
+        lease: &'a Lease,
+        route: Route,
+        timeout: Duration,
+    ) -> Attempt<'a> {
+        if !self.attempts.is_empty() {
+            client.worker.shared.counters.retries.inc();
+        }
+        let mut attempt = Attempt::new(client, others, request, lease, self.attempts.addresses(), route, timeout);
+        attempt.replaces = self.fallback.as_ref().and(self.failed.as_ref());
+        attempt
+    }
+
+    /// Counts the result of an attempt: in its split, in the retry budget, and in the list of saved requests.
+    #[inline]
+    fn end_attempt(&self, attempt: &mut Attempt<'_>, result: &Result<AttemptResult, AttemptError>) {
+        if attempt.request.split.is_some() {
+            attempt.finish_split(result);
+        }
+        let (Some(_), Ok(end)) = (&self.failed, result) else { return };
+        let retries = self.attempts.received() + usize::from(self.lacks_file);
+        // Requests for a file that no backend has must use up the budget.
+        if retries > 0 && !attempt.lacks_file {
+            attempt.lease.backend().load.app().refund_retries(retries);
+        }
+        if let Some(earlier) = self.unlisted.as_deref().filter(|_| !matches!(end, AttemptResult::Interrupted(_))) {
+            attempt.list_saved(earlier.clone());
+        }
+    }
+
+    /// Prepares the next attempt after one that has failed.
+    ///
+    /// # Errors
+    /// The page for the client, if no other backend may be tried.
+    fn handle_failure(
+        &mut self,
+        client: &Client,
+        request: &mut Request,
+        lease: &Lease,
+        failed: FailedAttempt,
+    ) -> Result<(), Page> {
+        let error = failed.error;
+        self.unlisted = failed.entry(request).or_else(|| self.unlisted.take());
+        self.failed = Some(failed);
+        self.lacks_file |= matches!(error, AttemptError::FileNotFound | AttemptError::PageNotFound);
+        request.has_moved |= error == AttemptError::BackendSuspected;
+        if self.fallback.is_none() {
+            retry_or_fail(client, error, lease, request).map_err(|page| self.give_up(client, request, page))?;
+        }
+        // A fallback takes nothing from the retry budget. A 404 does no harm to a backend.
+        let was_given = self.fallback.is_none() && !matches!(error, AttemptError::NotSent | AttemptError::FileNotFound);
+        self.attempts.record_failure(
+            lease.backend().address,
+            was_given,
+            client.config.timeouts.connect,
+            Instant::now(),
+        );
+        Ok(())
+    }
+
+    /// Logs that the client gets `page`, and returns that.
+    #[cold]
+    fn give_up(&self, client: &Client, request: &Request, page: Page) -> Page {
+        client.log_page(request, page, self.failed.as_ref());
+        page
+    }
+}
+
+/// Hands a connection that has switched protocols over to the relay.
+fn upgraded(request: &Request, lease: Lease, backend: Upstream) -> Outcome {
+    lease.begin_stream();
+    Outcome::Upgraded(Box::new(Upgrade {
+        backend,
+        lease,
+        is_websocket: request.asked_for_protocols(b"websocket"),
+        client: request.client,
+        path: request.path().and_then(|target| target.split('?').next().map(Box::from)),
+        log_entry: None,
+    }))
 }
 
 /// Picks a backend that is not in `tried`. Returns `None` if no such backend can take the request.
@@ -213,7 +289,7 @@ fn pick(
     if tried.is_empty() && challenge::must_wait(client, request, &route.pool) {
         return Ok(None);
     }
-    let lease = match route.pool.balancer.has_cookies() {
+    let lease = match route.pool.balancer.has_cookies() || route.pool.ejection.has_splits() {
         true => sticky::pick(&route.pool, request, tried),
         false => route.pool.pick(request.client, tried),
     };
@@ -225,14 +301,13 @@ fn pick(
 }
 
 /// Counts a request whose client has left before the response, if it has waited long. A stream may be silent for long.
-/// `lease` is the backend at which it has waited for [`GIVE_UP`], if there is one.
+/// `lease` is the backend at which it has waited for [`LATE`], if there is one.
 #[cold]
 fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>) {
-    if request.waited() < GIVE_UP || request.is_streamed || request.awaits_stream() {
+    if request.waited() < LATE || request.is_streamed || request.awaits_stream() {
         return;
     }
     if let Some(lease) = lease {
-        lease.record_abandoned(request.client);
         client.list_failure(request, &lease.backend().app, Some(lease.backend()), ABANDONED);
     } else if let Some(pool) = route::current_pool(client, request) {
         client.list_failure(request, &pool.app, None, ABANDONED);
@@ -255,7 +330,7 @@ pub(super) fn take(error: AttemptError, lease: &Lease, request: &Request) -> boo
 
 /// Whether a failure says nothing about the backend. An `h2c` or `h2` backend need not speak HTTP/1.1. Otherwise any client
 /// could get it suspected with upgrades.
-pub(super) fn is_upgrade_to_http2_backend(lease: &Lease, request: &Request) -> bool {
+fn is_upgrade_to_http2_backend(lease: &Lease, request: &Request) -> bool {
     request.is_upgrade() && lease.backend().protocol.is_http2()
 }
 
@@ -271,10 +346,11 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
                 | AttemptError::BackendTimeout
         );
     if is_failure {
+        error.incident().into_iter().for_each(|kind| incidents::report(lease.backend(), kind, request));
         lease.record_failure(Instant::now().into());
     }
     let result = match error {
-        AttemptError::NotSent | AttemptError::FileNotFound => Ok(()),
+        AttemptError::NotSent | AttemptError::FileNotFound | AttemptError::PageNotFound => Ok(()),
         _ if take(error, lease, request) => Ok(()),
         AttemptError::ConnectionLost
         | AttemptError::ConnectionFailed
@@ -295,11 +371,7 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
         }
     };
     if is_failure && result.is_err() {
-        lease.record_outcome(request.client, true, Instant::now().into());
-        let is_excused = error == AttemptError::BackendTimeout && lease.backend().load.is_flooded();
-        if !request.has_fallen_back && !is_excused {
-            lease.backend().load.comparison.record_uncompared(request.client);
-        }
+        lease.record_error(Instant::now().into());
     }
     result
 }
@@ -324,5 +396,6 @@ fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, sta
     client.log_failure(request, &failed.backend.app, format_args!("the response is incomplete: {failed}"));
     if matches!(error, AttemptError::ConnectionLost | AttemptError::InvalidResponse(_)) {
         lease.record_failure(Instant::now().into());
+        incidents::report(lease.backend(), IncidentKind::Failed, request);
     }
 }

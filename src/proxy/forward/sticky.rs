@@ -6,16 +6,20 @@ use scrimp_model::backend::{Backend, Lease};
 use scrimp_model::balance::Cookie;
 use scrimp_model::pool::Pool;
 
+use crate::forward::incidents;
 use crate::http::request::Request;
 
 /// Picks a backend that is not in `tried`, if possible the one that the request's cookie names. Records in `request`
-/// whether the response needs a cookie, because the head may be freed before it arrives.
+/// whether the response needs a cookie, because the head may be freed before it arrives. A first attempt can take part
+/// in a split.
 #[inline(never)]
 pub(super) fn pick(pool: &Pool, request: &mut Request, tried: &[SocketAddr]) -> Option<Lease> {
     let cookie = request.header_values("cookie").find_map(|header| Cookie::find(header, &pool.app));
-    let (lease, is_new) = pool.pick_with_cookie(request.client, cookie, tried)?;
-    request.needs_cookie = is_new;
-    Some(lease)
+    let section = (tried.is_empty() && pool.ejection.has_splits()).then(|| incidents::section(request)).flatten();
+    let choice = pool.pick_for_request(request.client, cookie, section.as_ref(), tried)?;
+    request.needs_cookie = choice.sets_cookie;
+    request.split = choice.split.map(Box::new);
+    Some(choice.lease)
 }
 
 /// Returns the value of a `Set-Cookie` that names `backend`. The cookie ends with the browser's session.

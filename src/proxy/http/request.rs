@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use edit::HeadEdit;
+use scrimp_model::outlier::SplitRequest;
 use tokio::time::Instant;
 
 use crate::http::head::{Length, RequestHead, lower_case, raw_bytes};
@@ -61,8 +62,10 @@ pub(crate) struct Request {
     pub(crate) is_repeatable: bool,
     /// Whether a backend that had received the request was given up because it was suspected.
     pub(crate) has_moved: bool,
-    /// Whether a new program has failed the request, so that the old one got it: see `forward::fallback`.
+    /// Whether a watched program has failed the request, so that the other one got it: see `forward::fallback`.
     pub(crate) has_fallen_back: bool,
+    /// The part of its first attempt in a split.
+    pub(crate) split: Option<Box<SplitRequest>>,
     /// Whether a backend of `files` has answered with 404, so that the others are asked.
     pub(crate) seeks_file: bool,
     /// Whether the response must set the cookie of its backend: see `forward::sticky`.
@@ -118,6 +121,7 @@ impl Request {
             is_repeatable: is_idempotent && !head.length.has_body(),
             has_moved: false,
             has_fallen_back: false,
+            split: None,
             seeks_file: false,
             needs_cookie: false,
             visitor_cookie: None,
@@ -350,6 +354,12 @@ impl Request {
     /// Returns the method. Like the other parts of the head, it is `None` after [`Self::release`].
     pub(crate) fn method(&self) -> Option<&[u8]> {
         self.text_at((self.written.start, self.written.path.0 - " ".len()))
+    }
+
+    /// Returns the host as it is written, and the method with the backend's path, as in `GET /a?b`.
+    #[inline]
+    pub(crate) fn host_and_line(&self) -> Option<(&[u8], &[u8])> {
+        self.text_at(self.written.host).zip(self.text_at((self.written.start, self.written.path.1)))
     }
 
     /// Returns the value of `Host`, including the port.

@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttempt};
 use crate::forward::downstream::Downstream;
+use crate::forward::incidents;
 use crate::forward::route::Route;
 use crate::http::answer::Answer;
 use crate::http::head::{Field, Host, Length, RequestHead};
@@ -103,6 +104,8 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
         let skipped: Vec<SocketAddr> = others.map(|backend| backend.address).chain(tried.iter().copied()).collect();
         let Some(lease) = pool.pick(request.client, &skipped) else { break };
         let Some(mut check) = check_request(route, server, &lease, request) else { break };
+        // This loop does not ask the other program of a watch, so no response may be dropped for that.
+        check.has_fallen_back = true;
         let (mut reply, connect) = (Reply::new(&client.account), client.config.timeouts.connect);
         let mut attempt =
             Attempt::new(client, route.others, &mut check, &lease, &tried, Route { pool, changes_seen }, connect);
@@ -119,7 +122,8 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
         };
         if !matches!(error, AttemptError::ServerError(_) | AttemptError::NotSent | AttemptError::Refused) {
             lease.record_failure(Instant::now().into());
-            lease.record_outcome(request.client, true, Instant::now().into());
+            lease.record_error(Instant::now().into());
+            error.incident().into_iter().for_each(|kind| incidents::report(lease.backend(), kind, &check));
         }
         tried.push(lease.backend().address);
         failure = Some(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use scrimp_model::alert::Subject;
+use scrimp_model::alert::{Harm, Subject};
 use scrimp_model::name::NodeName;
 
 use super::{Board, Problem};
@@ -14,9 +14,8 @@ use super::{Board, Problem};
 pub enum Alerting {
     /// No alert. The problem is part of a planned step, or the cluster makes up for it, or another kind reports its harm.
     Never,
-    /// The clients of the application with this name get errors. A lesser problem must not use this: its alert would
-    /// hide an outage that follows.
-    Application,
+    /// The visitors of the site with this name suffer this harm.
+    Site(Harm),
     /// The balancer with this name is silent.
     Balancer,
     /// Each balancer may find the same problem. With `certificate`, the subject is `certificate NAME`.
@@ -42,7 +41,7 @@ impl Alerting {
         let shared = |what: &str| Subject::Shared(format!("{what} {name}").into());
         Some(match self {
             Self::Never => return None,
-            Self::Application => name.parse().map_or_else(|_| shared("application"), Subject::Application),
+            Self::Site(harm) => Subject::Site(name.clone().into(), harm),
             Self::Balancer => name.parse().map_or_else(|_| shared("balancer"), Subject::Balancer),
             Self::Shared(what) => shared(what),
             Self::Local(part) => Subject::Part(part.to_owned().into(), node.clone()),
@@ -78,11 +77,11 @@ mod tests {
     fn kind_and_name_make_the_subject() {
         let (board, web) = (Board::default(), Problem::new("web on port 80", "down").alerts_as("web"));
         board.set(Kind::new("a", Alerting::Never), [web.clone()]);
-        board.set(Kind::new("b", Alerting::Application), [web.clone()]);
+        board.set(Kind::new("b", Alerting::Site(Harm::Down)), [web.clone()]);
         board.set(Kind::new("c", Alerting::Shared("offer of")), [web.clone()]);
         board.set(Kind::new("d", Alerting::Local("ports")).logged_after(Duration::from_hours(1)), [web]);
         let findings = board.findings(&"lb".parse().unwrap(), Instant::now());
         let found: Vec<_> = findings.iter().map(|one| format!("{} {}", one.subject, one.is_tentative)).collect();
-        assert_eq!(found, ["application web false", "offer of web false", "ports of balancer lb true"]);
+        assert_eq!(found, ["web false", "offer of web false", "ports of balancer lb true"]);
     }
 }

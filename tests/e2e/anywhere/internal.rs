@@ -304,7 +304,7 @@ fn deploy_of_an_http_service_fails_no_request() {
         let (status, body) = http_get((Ipv4Addr::LOCALHOST, port).into(), "api", "/").unwrap();
         assert_eq!((status, &*body), (200, "127.0.0.2"));
     };
-    under_load(ask, || api.expect("restart --watch 2s", 0, &["0 of "]));
+    under_load(ask, || api.expect("restart --watch 2s", 0, &["api was not judged"]));
     assert_eq!(lb.json("/v1/status")["routes"], 0);
 }
 

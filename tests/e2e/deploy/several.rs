@@ -146,7 +146,7 @@ fn worker_finishes_its_job_and_never_runs_twice() {
     eventually("the job runs", || log() == "start\njob\n");
     backend.wait_ready();
     thread::scope(|scope| {
-        scope.spawn(|| backend.expect("restart --watch 1m", 0, &["--watch skips a worker"]));
+        scope.spawn(|| backend.expect("restart", 0, &[]));
         eventually("the restart waits", || program(&backend, "jobs")["progress"].is_string());
         fs::write(site.cluster.path("work/go"), "").unwrap();
     });
@@ -155,7 +155,7 @@ fn worker_finishes_its_job_and_never_runs_twice() {
 
     fs::write(&backend.config, format!("[program]\n{}stop-timeout = '1s'", keys(&site, "jobs", "echo broken")))
         .unwrap();
-    backend.expect("restart", 1, &["exited with status 0", "no rollback", "| broken"]);
+    backend.expect("restart", 1, &["exited with status 0", "the last good release starts again", "| broken"]);
 }
 
 #[test]
@@ -347,4 +347,13 @@ fn eight_idle_programs_add_little_memory() {
     let (none, one, nine) = (kib(0), kib(1), kib(9));
     println!("the launcher and the first program add {} KiB", one - none);
     promise::at_most("memory for eight more programs", nine - one, 2000.0, "KiB");
+}
+
+#[test]
+fn watch_is_the_length_of_a_workers_trial() {
+    let site = Site::new("");
+    let script = "if [ -e ran ]; then sleep 6; exit 3; fi; touch ran; exec sleep 1000";
+    let backend = site.cluster.start("backend", "a", &format!("[program]\n{}", keys(&site, "jobs", script)), &[]);
+    eventually("the worker runs", || site.cluster.path("work/ran").exists());
+    backend.wait_ready().expect("restart --watch 1m", 1, &["exited with status 3"]);
 }

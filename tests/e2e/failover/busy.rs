@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use support::node::{Via, http_get};
-use support::{Origin, Site, eventually, ok};
+use support::{Origin, PATIENCE, Site, eventually, ok, until_within};
 
 /// Starts a site whose application answers nothing while the returned lock is held.
 fn one_worker(via: Via) -> (Site, Origin, Arc<Mutex<()>>) {
@@ -21,6 +21,22 @@ fn one_worker(via: Via) -> (Site, Origin, Arc<Mutex<()>>) {
     (site, origin, worker)
 }
 
+fn wait_busy(site: &Site) {
+    site.lb.wait_json("/v1/apps", "the backend is busy", |apps| apps.to_string().contains("answers nothing"));
+}
+
+#[test]
+#[ignore = "slow: waits for 30 s"]
+fn program_that_stays_busy_is_one_problem() {
+    let (site, _origin, worker) = one_worker(Via::Direct);
+    let taken = worker.lock().unwrap();
+    let _slow = site.send_from([127, 0, 0, 2], "GET /report HTTP/1.1\r\nhost: a.example\r\n\r\n");
+    until_within("a problem", PATIENCE * 4, || site.lb.problems().contains("does not answer in time"));
+    assert_eq!(site.lb.json("/v1/status")["problem_count"], 1, "{}", site.lb.problems());
+    drop(taken);
+    site.lb.wait_no_problem();
+}
+
 #[test]
 fn slow_request_leaves_the_balancer_ready() {
     for via in [Via::Direct, Via::Tunnel] {
@@ -30,9 +46,9 @@ fn slow_request_leaves_the_balancer_ready() {
         let taken = worker.lock().unwrap();
         let mut slow =
             site.send_from([127, 0, 0, 2], "POST / HTTP/1.1\r\nhost: a.example\r\ncontent-length: 0\r\n\r\n");
-        site.lb.wait_problem(&["answers nothing"]);
+        wait_busy(&site);
         assert!(is_ready(), "{}", site.lb.log());
-        assert!(!site.lb.problems().contains("cannot connect"), "{}", site.lb.problems());
+        assert_eq!(site.lb.problems(), "");
         drop(taken);
         assert_eq!(slow.response().status(), 200);
         assert!(is_ready(), "{}", site.lb.log());
@@ -45,7 +61,7 @@ fn backup_takes_new_requests_but_repeats_no_slow_one() {
     let site = site.with_backend("backup", format!("{},priority=1", backup.port()));
     let taken = worker.lock().unwrap();
     let mut slow = site.send_from([127, 0, 0, 2], "GET /report HTTP/1.1\r\nhost: a.example\r\n\r\n");
-    site.lb.wait_problem(&["answers nothing"]);
+    wait_busy(&site);
     assert_eq!(http_get(site.listen, "a.example", "/").unwrap().1, "backup");
     drop(taken);
     assert_eq!(slow.response().text(), "main");

@@ -41,11 +41,13 @@ pub(super) enum Invariant {
     StatusIsTrue,
     /// Each alert gets its recovery.
     AlertsRecover,
+    /// Without a fault, slow requests leave each balancer ready and in the DNS.
+    LoadMovesNoAddress,
     NoPanic,
 }
 
 impl Invariant {
-    pub(super) const ALL: [Self; 10] = [
+    pub(super) const ALL: [Self; 11] = [
         Self::PostRunsOnce,
         Self::RightApplication,
         Self::KnownSiteIsFound,
@@ -55,6 +57,7 @@ impl Invariant {
         Self::DnsIsRight,
         Self::StatusIsTrue,
         Self::AlertsRecover,
+        Self::LoadMovesNoAddress,
         Self::NoPanic,
     ];
 
@@ -162,6 +165,19 @@ fn check_dns(world: &World, statuses: &[(&Machine, Value)]) -> Option<Violation>
     let records: BTreeSet<IpAddr> = found.all.into_iter().map(IpAddr::V4).collect();
     let evidence = || format!("the records are {records:?}, and the ready balancers {right:?}");
     (records != right || records.is_empty()).then(|| Invariant::DnsIsRight.broken(evidence()))
+}
+
+/// Checks until `is_over` that all balancers keep their records. The last record stays also if no balancer is ready.
+pub(super) fn watch_records(world: &World, is_over: impl Fn() -> bool) -> Option<Violation> {
+    loop {
+        let statuses: Vec<_> = world.balancers().map(|one| (one, one.node().json("/v1/status"))).collect();
+        let unready = statuses.iter().map(|(_, status)| &status["balancers"][0]).find(|own| own["ready"] != true);
+        let evidence = unready.map(Value::to_string).or_else(|| Some(check_dns(world, &statuses)?.evidence));
+        if evidence.is_some() || is_over() {
+            return evidence.map(|evidence| Invariant::LoadMovesNoAddress.broken(evidence));
+        }
+        thread::sleep(Duration::from_millis(250));
+    }
 }
 
 /// Waits until each alert has its recovery. Returns those that get none.

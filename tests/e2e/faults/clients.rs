@@ -24,6 +24,7 @@ use super::world::World;
 
 pub(super) const SHOP: &str = "shop.example.com";
 pub(super) const BLOG: &str = "blog.example.com";
+pub(super) const STAGING: &str = "staging.example.com";
 /// The backend whose programs connect to the internal applications.
 pub(super) const USER: Host = Host::Firewall;
 const TCP_PORT: u16 = 5432;
@@ -44,6 +45,8 @@ pub(super) enum App {
     /// Has a path of the shop's domain, so the shop would answer if a balancer forgot it.
     Api,
     Blog,
+    /// Another site whose application has the name `blog`.
+    Staging,
     Stream,
     Datagram,
     /// An internal application.
@@ -55,8 +58,8 @@ pub(super) enum App {
 }
 
 impl App {
-    pub(super) const SERVED: [Self; 7] =
-        [Self::Shop, Self::Api, Self::Blog, Self::Stream, Self::Datagram, Self::Database, Self::Cache];
+    pub(super) const SERVED: [Self; 8] =
+        [Self::Shop, Self::Api, Self::Blog, Self::Staging, Self::Stream, Self::Datagram, Self::Database, Self::Cache];
     /// The internal applications, with their ports on [`USER`].
     pub(super) const INTERNAL: [(Self, u16); 2] = [(Self::Database, 3306), (Self::Cache, 6379)];
 
@@ -66,13 +69,17 @@ impl App {
     }
 
     pub(super) fn name(self) -> &'static str {
-        ["shop", "api", "blog", "stream", "datagram", "database", "cache", "unknown"][self as usize]
+        ["shop", "api", "blog", "staging", "stream", "datagram", "database", "cache", "unknown"][self as usize]
+    }
+
+    pub(super) fn offered_name(self) -> &'static str {
+        if self == Self::Staging { Self::Blog.name() } else { self.name() }
     }
 
     /// Returns the machines that run it.
     pub(super) fn hosts(self, has_nginx: bool) -> &'static [Host] {
         match self {
-            Self::Api => &[Host::Firewall],
+            Self::Api | Self::Staging => &[Host::Firewall],
             Self::Blog => &[Host::Home],
             Self::Stream | Self::Datagram if has_nginx => &[],
             Self::Shop | Self::Stream | Self::Datagram => &Host::BACKENDS,
@@ -87,13 +94,19 @@ impl App {
             Self::Stream => format!("stream:auto/tcp,listen={TCP_PORT},client=any,program=streams"),
             Self::Datagram => format!("datagram:auto/udp,listen={UDP_PORT},client=any,program=streams"),
             Self::Database | Self::Cache => format!("{}:auto/tcp,internal=true,program=sites", self.name()),
-            _ => format!("{}:auto,domain={},path={},health=/up,program=sites", self.name(), self.domain(), self.path()),
+            _ => format!(
+                "{}:auto,domain={},path={},health=/up,program=sites",
+                self.offered_name(),
+                self.domain(),
+                self.path()
+            ),
         }
     }
 
     pub(super) fn domain(self) -> &'static str {
         match self {
             Self::Blog => BLOG,
+            Self::Staging => STAGING,
             Self::Unknown => "unknown.example.com",
             _ => SHOP,
         }
@@ -117,11 +130,12 @@ pub(super) enum Protocol {
 }
 
 /// The clients of one round. Their order is random, so that they do not keep step with round robin.
-const ROUND: [(Protocol, App); 14] = [
+const ROUND: [(Protocol, App); 15] = [
     (Protocol::Get, App::Shop),
     (Protocol::Get, App::Shop),
     (Protocol::Get, App::Api),
     (Protocol::Get, App::Blog),
+    (Protocol::Get, App::Staging),
     (Protocol::Get, App::Unknown),
     (Protocol::Post, App::Shop),
     (Protocol::Post, App::Api),

@@ -82,6 +82,8 @@ pub(super) enum Fault {
     FullDisk,
     /// The S3 server refuses all machines.
     StoreDown,
+    /// Requests through this balancer take the only worker of the program `sites`, on all backends.
+    SlowRequests,
 }
 
 /// A command of the operator, who runs one at a time.
@@ -143,17 +145,26 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Each third seed has nginx, and each fifth only planned work.
+    /// Each third seed has nginx, and each fifth only planned work. Each tenth has only slow requests, and some others
+    /// have them beside their faults.
     pub(super) fn random(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let mut history = Self { seed, balancers: rng.usize(2..=3), has_nginx: seed % 3 == 2, steps: Vec::new() };
-        let (faults, planned) = if seed % 5 == 4 { (0, 5) } else { (rng.usize(3..=5), rng.usize(1..=2)) };
+        let (faults, planned) = match seed % 10 {
+            4 | 9 => (0, 5),
+            7 => (0, 0),
+            _ => (rng.usize(3..=5), rng.usize(1..=2)),
+        };
         for number in 0..faults + planned {
             let (host, action) = if number < faults { history.fault(&mut rng) } else { history.work(&mut rng) };
             // The gossip needs up to 20 s to mark a member as down.
             let longest = if rng.u8(..10) == 0 { 25_000 } else { 10_000 };
             let [at, lasts] = [rng.u64(..SPAN), rng.u64(500..longest)].map(Duration::from_millis);
             history.steps.push(Step { at, lasts, host, action });
+        }
+        if matches!(seed % 10, 2 | 5 | 7) {
+            let [at, lasts] = [rng.u64(..SPAN), rng.u64(6000..12_000)].map(Duration::from_millis);
+            history.steps.push(Step { at, lasts, host: Host::Lb2, action: Action::Fault(Fault::SlowRequests) });
         }
         history.steps.sort_by_key(|step| step.at);
         history
@@ -216,6 +227,10 @@ impl History {
         !self.steps.iter().any(Step::is_fault)
     }
 
+    pub(super) fn has_only_load(&self) -> bool {
+        self.steps.iter().all(|step| step.action == Action::Fault(Fault::SlowRequests))
+    }
+
     /// Leaves out one step after the other, as long as the history still fails. `first_failure` runs candidates, and returns
     /// the position of one that fails.
     pub(super) fn shrink(&self, first_failure: impl Fn(&[Self]) -> Option<usize>) -> Self {
@@ -242,7 +257,7 @@ fn shrinking_keeps_only_the_steps_that_cause_a_failure() {
 }
 
 #[test]
-fn fifty_seeds_have_all_22_kinds_of_steps() {
+fn fifty_seeds_have_all_23_kinds_of_steps() {
     let kinds: BTreeSet<_> = (1..=50).flat_map(|seed| History::random(seed).steps).map(|step| step.kind()).collect();
-    assert_eq!(kinds.len(), 22, "{kinds:?}");
+    assert_eq!(kinds.len(), 23, "{kinds:?}");
 }

@@ -14,6 +14,7 @@ use support::{PATIENCE, Wire, eventually, require};
 use super::checks::{Invariant, Violation, retry};
 use super::clients::{App, SHOP};
 use super::history::{Action, Fault, Host, Step, Work};
+use super::program::HOLD;
 use super::services::{self, S3_PORT};
 use super::world::{ADDRESS_STEP, Machine, World, next_address};
 
@@ -112,6 +113,18 @@ fn cause(world: &World, machine: &Machine, fault: Fault, wait: &dyn Fn()) {
             let mut ballast = tempfile::tempfile_in(machine.state()).unwrap();
             while ballast.write_all(&[0; 4096]).is_ok() {}
             wait();
+        }
+        Fault::SlowRequests => {
+            let (address, hold) = ((*machine.address.lock().unwrap(), 80).into(), world.posts().with_file_name(HOLD));
+            File::create(&hold).unwrap();
+            let send = |number| {
+                let mut stream = TcpStream::connect_timeout(&address, Duration::from_secs(1)).ok()?;
+                write!(stream, "POST /slow?{number} HTTP/1.1\r\nhost: {SHOP}\r\ncontent-length: 0\r\n\r\n").ok()?;
+                Some(stream)
+            };
+            let _open: Vec<_> = lab.inside("client", || (0..9).map_while(send).collect());
+            wait();
+            fs::remove_file(hold).unwrap();
         }
         Fault::StoreDown => {
             let chain = format!("type filter hook input priority 0; tcp dport {S3_PORT} reject with tcp reset;");

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
-use std::sync::Once;
+use std::sync::{Mutex, Once};
 use std::{env, thread};
 
 use support::{Wire, echo, ok, require};
@@ -16,6 +16,10 @@ use super::history::Host;
 pub(super) const PAGE_BYTES: usize = 3000;
 /// The file to which each POST appends its target.
 const POSTS: &str = "TEST_POSTS";
+/// A request for `/slow` lasts while this file exists beside that one.
+pub(super) const HOLD: &str = "hold";
+/// The only worker for HTTP. As in Node.js, a request that computes stops all others, and the health checks too.
+static WORKER: Mutex<()> = Mutex::new(());
 const HOST: &str = "TEST_HOST";
 
 /// A path of this test's binary that each user can follow. The sandbox has its own `/run`.
@@ -50,8 +54,8 @@ pub(super) fn config(host: Host, posts: &Path) -> String {
 fn serve() {
     let host = env::var(HOST).expect("only the fault campaign can start this helper");
     thread::scope(|scope| {
-        for app in App::SERVED {
-            if let Ok(port) = env::var(format!("PORT_{}", app.name().to_uppercase())) {
+        for app in App::SERVED.into_iter().filter(|app| app.hosts(false).iter().any(|one| one.name() == host)) {
+            if let Ok(port) = env::var(format!("PORT_{}", app.offered_name().to_uppercase())) {
                 let ip = if app.use_port().is_some() { "127.0.0.1" } else { "0.0.0.0" };
                 let (address, name) = (format!("{ip}:{port}"), format!("{} {host}", app.name()));
                 scope.spawn(move || listen(app, &address, &name).unwrap());
@@ -93,6 +97,11 @@ fn answer_all(stream: TcpStream, name: &str) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let mut wire = Wire::new(stream);
     while let Some(request) = wire.request() {
+        let worker = WORKER.lock();
+        while request.line.contains(" /slow") && Path::new(&env::var(POSTS).unwrap()).with_file_name(HOLD).exists() {
+            thread::sleep(std::time::Duration::from_millis(100));
+        }
+        drop(worker);
         if request.field("upgrade").is_some() {
             return answer_messages(wire.stream, name);
         }

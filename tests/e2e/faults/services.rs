@@ -13,7 +13,7 @@ use support::s3::S3;
 use support::{Origin, ok, require};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::clients::{BLOG, SHOP};
+use super::clients::{BLOG, SHOP, STAGING};
 use super::history::Host;
 
 pub(super) const HOST: &str = "services";
@@ -48,7 +48,9 @@ pub(super) struct Services {
 impl Services {
     pub(super) fn start(lab: &Lab, Bucket(s3): &Bucket, balancers: &[Host]) -> Self {
         let knot = lab.inside(HOST, || Knot::start_at((ADDRESS, 53).into()));
-        knot.add(BLOG, "CNAME", &format!("{SHOP}."));
+        for name in [BLOG, STAGING] {
+            knot.add(name, "CNAME", &format!("{SHOP}."));
+        }
         let pebble = lab.inside(HOST, || Pebble::start_asking(Ipv4Addr::LOCALHOST, knot.address()));
         let end = CancellationToken::new();
         // The certificate of pebble is for 127.0.0.1.

@@ -145,6 +145,25 @@ fn two_balancers_send_one_message_and_one_recovery() {
 }
 
 #[test]
+fn outage_of_staging_hides_none_of_production() {
+    let (site, other) = (AlertingCluster::new(), Origin::named("web"));
+    let (lb, port) = (site.balancer("lb1"), site.listen.port());
+    let sites = [("web-1", "staging.example", &other), ("web-2", "shop.example", &site.origin)];
+    let backends = sites.map(|(name, domain, origin)| {
+        site.cluster.backend(name, &[&format!("web:{},listen={port},domain={domain}", origin.port())])
+    });
+    lb.wait_json("/v1/apps", "both serve", |apps| apps.to_string().matches("\"ready\"").count() == 2);
+    for (mut backend, (_, domain, _)) in backends.into_iter().zip(sites) {
+        backend.kill();
+        site.hook.expect(domain, &["lb1 problem"]);
+    }
+    for (name, domain, _) in sites {
+        lb.wait_problem(&[&format!("{name} is down, so {domain}:{port} does not answer")]);
+    }
+    assert!(!lb.problems().contains("vanished"), "{}", lb.problems());
+}
+
+#[test]
 fn alert_of_an_internal_application_has_its_recovery() {
     let site = AlertingCluster::new();
     let (lb, key) = (site.balancer("lb1"), site.cluster.key_with("db1", "--offer db"));

@@ -63,7 +63,7 @@ fn ask(client: &mut Wire, path: &str) -> Option<String> {
 /// Calls `request` until `condition` holds for the balancer's problems. Returns them.
 #[track_caller]
 fn load_until(lb: &Node, condition: impl Fn(&str) -> bool, mut request: impl FnMut()) -> String {
-    // A trial can be 20 s away.
+    // An ejection lasts for 30 s.
     let deadline = Instant::now() + PATIENCE * 3;
     loop {
         (0..20).for_each(|_| request());
@@ -95,7 +95,7 @@ fn broken_backend_is_ejected_and_returns_when_mended() {
     let start = Instant::now();
     let problems = load_until(lb, |problems| problems.contains("is ejected"), || drop(ask(&mut client, "/")));
     promise::time("a broken backend is named", start.elapsed(), Duration::from_secs(10));
-    assert!(problems.starts_with("web of b at") && problems.contains("100 % of requests with 5xx"), "{problems}");
+    assert!(problems.starts_with("web of b at") && problems.contains("fails requests for GET /"), "{problems}");
     assert!(!problems.contains("application web"), "{problems}");
     let failed = (0..200).filter(|_| ask(&mut client, "/").is_none()).count();
     println!("{failed} of 200 requests have failed after the ejection");
@@ -110,7 +110,7 @@ fn broken_backend_is_ejected_and_returns_when_mended() {
     assert_eq!(lb.metric(&format!("scrimp_backend_errors_total{labels}")), Some(errors));
     assert_eq!(lb.metric(&format!("scrimp_backend_ejected{labels}")), Some(1.0));
     let text = lb.command("apps").1;
-    assert!(text.contains("5XX/MIN") && text.contains(" ejected ") && text.contains("- b: it answered"), "{text}");
+    assert!(text.contains("5XX/MIN") && text.contains(" ejected ") && text.contains("- b: it fails"), "{text}");
     let text = lb.command(&format!("explain http://{}/", site.listen)).1;
     assert!(text.contains(" ejected ") && text.contains("goes to one of a, c"), "{text}");
 
@@ -123,7 +123,7 @@ fn broken_backend_is_ejected_and_returns_when_mended() {
 }
 
 #[test]
-fn page_that_fails_everywhere_leaves_the_shares_equal() {
+fn page_that_fails_everywhere_leaves_all_backends_in_use() {
     let programs = ["a", "b", "c"].map(Program::start);
     let site = serve(&programs, "");
     let mut client = site.connect([127, 0, 0, 1]);
@@ -132,8 +132,8 @@ fn page_that_fails_everywhere_leaves_the_shares_equal() {
     }
     for program in &programs {
         let view = backend(&site.lb, program.origin.port());
-        assert!((180..=220).contains(&view["requests"].as_u64().unwrap()) && view["state"] == "ready", "{view}");
-        assert!(view["errors"].as_u64() > Some(100), "{view}");
+        assert!((90..=330).contains(&view["requests"].as_u64().unwrap()) && view["state"] == "ready", "{view}");
+        assert!(view["errors"].as_u64() > Some(50), "{view}");
     }
 }
 
@@ -160,7 +160,7 @@ fn stranger_with_a_sticky_session_changes_nothing() {
     for _ in 0..20 {
         (0..40).for_each(|_| assert_eq!(ask(&mut stranger, "/broken"), None));
         assert_eq!(visitors.each_mut().map(|visitor| ask(visitor, "/")), homes);
-        assert!(!site.lb.problems().contains("5xx"), "{}", site.lb.problems());
+        assert!(!site.lb.problems().contains("fail"), "{}", site.lb.problems());
     }
 }
 
@@ -172,9 +172,9 @@ fn application_is_named_if_all_backends_fail() {
         let site = serve(programs, "health = \"/up\"");
         let (start, mut clients) = (Instant::now(), [1, 2, 3].map(|number| site.connect([127, 0, 0, number])));
         let visit = || clients.iter_mut().for_each(|client| drop(ask(client, "/")));
-        let problems = load_until(&site.lb, |problems| problems.contains("5xx"), visit);
+        let problems = load_until(&site.lb, |problems| problems.contains("is failing"), visit);
         promise::time("a broken application is named", start.elapsed(), Duration::from_secs(10));
-        assert!(problems.contains("application web is failing: 100 %"), "{problems}");
+        assert!(problems.contains("is failing: GET / answers 500"), "{problems}");
         assert!(programs.iter().all(|program| backend(&site.lb, program.origin.port())["state"] == "ready"));
     }
 }

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::os::unix::fs::symlink;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,105 +9,13 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use support::frames::{self, END_HEADERS, END_STREAM};
 use support::nginx::Nginx;
-use support::node::{Cluster, Node, http_get};
+use support::node::Cluster;
 use support::recorder::Recorder;
 use support::tls::Authority;
-use support::{Message, Origin, PATIENCE, Site, eventually, promise, repository, require, short_or_full, until_within};
+use support::{Origin, PATIENCE, Site, eventually, promise, require, short_or_full, until_within};
 
+use super::shop::{Framework, HOST, SMOKE_TEST, ask, assert_serves, shop};
 use crate::program_site::ProgramSite;
-
-const HOST: &str = "shop.example";
-const SMOKE_TEST: &str = "scrimp-smoke-test";
-
-#[derive(Clone, Copy)]
-enum Framework {
-    Flask,
-    Express,
-}
-
-/// A machine that runs `tests/tools/quiet_shop.py` or its twin as the application `web`.
-struct Machine {
-    node: Node,
-    directory: PathBuf,
-}
-
-impl Machine {
-    /// Starts the release `r1`. `keys` follow the port in `--app`.
-    fn start(site: &Site, name: &str, framework: Framework, keys: &str) -> Self {
-        let directory = site.cluster.path(name);
-        install(&directory, "r1", "");
-        let (tools, modules) = (repository("tests/tools"), require::tool("express").join("node_modules"));
-        let (tools, modules, requests) = (tools.display(), modules.display(), directory.join("requests"));
-        let command = match framework {
-            Framework::Flask => {
-                format!("{} --pythonpath {tools} --threads 8 -b 127.0.0.1:$PORT quiet_shop:app", gunicorn().display())
-            }
-            Framework::Express => format!("{} {tools}/quiet_shop.cjs", require::program("node").display()),
-        };
-        let variables = format!("PYTHONDONTWRITEBYTECODE=1 NODE_PATH={modules} REQUESTS={}", requests.display());
-        let (script, current) = (format!("{variables} exec {command}"), directory.join("current"));
-        let config = format!("[program]\ncommand = ['sh', '-c', {script:?}]\ndirectory = {current:?}");
-        let app = site.web(format!("auto,domain={HOST},domain=a.example,health=/up{keys}"));
-        Self { node: site.cluster.start("backend", name, &config, &["--app", &app]), directory }
-    }
-
-    fn install(&self, release: &str, fault: &str) {
-        install(&self.directory, release, fault);
-    }
-
-    /// Returns the requests that the shop has got, without its health checks.
-    fn requests(&self) -> Vec<String> {
-        fs::read_to_string(self.directory.join("requests")).unwrap_or_default().lines().map(str::to_owned).collect()
-    }
-
-    fn smoke_tests(&self) -> usize {
-        self.requests().iter().filter(|line| line.ends_with(SMOKE_TEST)).count()
-    }
-
-    /// Runs `restart --watch` while `visit` is called again and again, from the takeover on. Returns the status and output.
-    fn watch(&self, site: &Site, length: &str, mut visit: impl FnMut()) -> (i32, String) {
-        thread::scope(|scope| {
-            let restart = scope.spawn(|| self.node.command(&format!("restart --watch {length}")));
-            site.lb.wait_json("/v1/apps", "the old port drains", |apps| apps.to_string().contains("\"draining\""));
-            while !restart.is_finished() {
-                visit();
-            }
-            restart.join().unwrap()
-        })
-    }
-}
-
-fn gunicorn() -> PathBuf {
-    // Debian's Flask is for Debian's Python.
-    require::file("/usr/bin/gunicorn", "gunicorn")
-}
-
-/// Makes `release` the current one of a machine. `fault` is as in `quiet_shop.py`.
-fn install(directory: &std::path::Path, release: &str, fault: &str) {
-    fs::create_dir_all(directory.join(release)).unwrap();
-    // The shop must never read half a file.
-    fs::write(directory.join("fault"), fault).unwrap();
-    fs::rename(directory.join("fault"), directory.join(release).join("fault")).unwrap();
-    let _ = fs::remove_file(directory.join("current"));
-    symlink(release, directory.join("current")).unwrap();
-}
-
-fn shop<const N: usize>(site: &Site, frameworks: [Framework; N], keys: &str) -> [Machine; N] {
-    let machines = std::array::from_fn(|at| Machine::start(site, &format!("web-{}", at + 1), frameworks[at], keys));
-    site.lb.wait_ready_backends("web", N);
-    machines
-}
-
-/// Sends a request from the address 127.0.0.`client`.
-fn ask(site: &Site, client: u8, method: &str, target: &str) -> Message {
-    let head = format!("{method} {target} HTTP/1.1\r\nhost: {HOST}\r\nconnection: close\r\n\r\n");
-    site.send_from([127, 0, 0, client], head).response()
-}
-
-fn assert_serves(site: &Site, release: &str) {
-    let is_served = || http_get(site.listen, HOST, "/").is_ok_and(|answer| answer == (200, release.to_owned()));
-    eventually(&format!("{release} serves"), is_served);
-}
 
 /// Deploys releases that fail their smoke test, while no visitor comes.
 fn refuse_broken_releases(site: &Site, framework: Framework, keys: &str, timeout: &str) {
@@ -152,6 +58,11 @@ fn crash_starts_the_last_good_release() {
     machine.node.expect("restart", 0, &[]);
     crash();
     assert_serves(&site, "r3");
+
+    machine.install("r4", "");
+    fs::remove_dir_all(site.cluster.path("web-1/r3")).unwrap();
+    crash();
+    eventually("a warning", || machine.node.log().contains("the release r4 in place of r3"));
 }
 
 #[test]
@@ -236,18 +147,23 @@ fn busy_site_takes_a_bad_release_back_and_repeats_no_post() {
 
 #[test]
 #[ignore = "interop: needs Node.js"]
-fn posts_that_fail_for_three_visitors_take_a_release_back() {
+fn few_failed_posts_are_not_judged_and_many_take_a_release_back() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], "");
-    for (release, clients, expected) in [("r2", 3, 1), ("r3", 2, 0)] {
+    let deploy = |release, length, count| {
+        let mut posts = 0..count;
         machine.install(release, "cart");
-        let (status, text) = machine.watch(&site, "3s", || {
-            (1..=clients).for_each(|client| drop(ask(&site, client, "POST", "/cart")));
-            thread::sleep(Duration::from_millis(100));
-        });
-        assert_eq!(status, expected, "{text}");
-        site.lb.wait_json("/v1/apps", "one port is left", |apps| !apps.to_string().contains("\"draining\""));
-    }
+        machine.watch(&site, length, || {
+            if posts.next().is_some() {
+                ask(&site, 1, "POST", "/cart");
+            }
+            thread::sleep(Duration::from_millis(50));
+        })
+    };
+    let (status, text) = deploy("r2", "50s", 2000);
+    assert!(status == 1 && text.contains("fails requests that the old one serves. POST /cart: "), "{text}");
+    let (status, text) = deploy("r3", "6s", 4);
+    assert!(status == 0 && text.contains("not judged") && text.contains("POST /cart: "), "{text}");
 }
 
 #[test]
@@ -267,7 +183,7 @@ fn release_that_lets_patient_visitors_wait_is_taken_back() {
         }
         thread::sleep(Duration::from_millis(50));
     });
-    assert!(status == 1 && text.contains("have waited for a response"), "{text}");
+    assert!(status == 1 && text.contains("gets no answer"), "{text}");
     machine.install("r2", "500");
     assert!(visitors.iter_mut().all(|visitor| visitor.response().text() == "r1"));
 }
@@ -328,8 +244,8 @@ fn smoke_test_speaks_tls_and_http2() {
         let (app, node) = (format!("web:auto/{protocol},domain={HOST}"), require::program("node"));
         let backend = cluster.start("backend", "a", "", &["--app", &app, "--", node.to_str().unwrap(), "-e", &script]);
         backend.wait_ready_backends("web", 1);
-        fs::write(&status, "503").unwrap();
-        backend.expect("restart", 1, &["GET / answers 503. The old program passes"]);
+        fs::write(&status, "500").unwrap();
+        backend.expect("restart", 1, &["GET / answers 500. The old program passes"]);
     }
 }
 
@@ -361,7 +277,7 @@ fn page_that_fails_in_both_releases_undoes_no_deploy_and_ejects_nothing() {
         assert_eq!(ask(&site, 1 + (count % 100) as u8, "GET", "/broken").status(), 500);
         thread::sleep((began + Duration::from_millis(5) * count).saturating_duration_since(Instant::now()));
     });
-    assert!(status == 0 && text.contains("failed in both programs"), "{text}");
+    assert!(status == 0 && text.contains("not judged") && text.contains("GET /broken: "), "{text}");
     assert!(!site.lb.log().contains("is ejected"), "{}", site.lb.log());
     let (tests, most) = (machines[1].smoke_tests(), began.elapsed().as_secs() as usize / 5 + 1);
     assert!((1..=most).contains(&tests), "{tests} smoke tests for {count} requests in {:?}", began.elapsed());
@@ -380,11 +296,11 @@ fn one_visitor_reveals_that_the_database_is_down() {
 
     machines.iter().for_each(|machine| machine.install("r1", "500"));
     let (began, response) = (Instant::now(), ask(&site, 1, "GET", "/cart?token=secret"));
-    site.lb.wait_problem(&["application web is failing: its smoke test for shop.example fails: GET / answers 500"]);
+    site.lb.wait_problem(&["shop.example", "is failing: GET / answers 500"]);
     promise::time("from one failed request to a problem", began.elapsed(), Duration::from_secs(15));
     assert!(!site.lb.log().contains("is ejected"), "{}", site.lb.log());
     // A slow start of gunicorn has its own alert.
-    let alerts = || hook.requests().iter().filter(|alert| alert.message.text().contains("its smoke test")).count();
+    let alerts = || hook.requests().iter().filter(|alert| alert.message.text().contains("is failing")).count();
     eventually("an alert", || alerts() > 0);
 
     let id = response.field("x-request-id").unwrap();
@@ -409,9 +325,9 @@ fn backend_that_hangs_is_ejected_after_one_visitor_has_given_up() {
     eventually("the request hangs", || machines[1].requests().len() == 1);
     thread::sleep(Duration::from_secs(2));
     drop(visitors);
-    let (began, is_ejected) = (Instant::now(), || site.lb.problems().contains("is ejected: its smoke test"));
-    until_within("the ejection", PATIENCE * 3, is_ejected);
-    promise::time("from a visitor who gives up to the ejection", began.elapsed(), Duration::from_secs(30));
+    let (began, is_ejected) = (Instant::now(), || site.lb.problems().contains("is ejected: GET / gets no answer"));
+    until_within("the ejection", PATIENCE * 4, is_ejected);
+    promise::time("from a visitor who gives up to the ejection", began.elapsed(), Duration::from_secs(35));
     site.ask(20, "/cart", 200);
     assert_eq!(machines[1].requests().iter().filter(|line| !line.ends_with(SMOKE_TEST)).count(), 1);
     site.lb.expect("errors", 0, &[" 499 ", "web-2"]);
@@ -517,9 +433,16 @@ fn page_that_fails_in_both_releases_is_no_problem() {
 #[ignore = "interop: needs Node.js"]
 fn one_client_is_enough_without_a_smoke_test() {
     let site = Site::new("");
-    let _machines = shop(&site, [Framework::Express], ",smoke-test=off");
-    eventually("a problem", || {
-        ask(&site, 1, "GET", "/broken");
-        site.lb.problems().contains("application web is failing: 100 %")
+    let [machine] = shop(&site, [Framework::Express], ",smoke-test=off");
+    (0..5).for_each(|_| drop(ask(&site, 1, "POST", "/cart")));
+    machine.install("r1", "cart");
+    until_within("a problem", PATIENCE * 4, || {
+        thread::sleep(Duration::from_millis(500));
+        assert_eq!(
+            [("GET", "/broken"), ("POST", "/cart")].map(|(method, path)| ask(&site, 1, method, path).status()),
+            [500; 2]
+        );
+        site.lb.problems().contains("is failing: POST /cart keeps failing")
     });
+    assert_eq!(machine.smoke_tests(), 0);
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use support::application::{Application, CLOSE_EVERY, FAIL_EVERY};
 use support::node::{self, Cluster, Node, Successor, http_get};
 use support::traffic::{Load, Traffic};
-use support::{PATIENCE, Running, Wire, eventually, eventually_within, promise};
+use support::{PATIENCE, Running, eventually, eventually_within, promise};
 
 use crate::program_site::ProgramSite;
 
@@ -68,14 +68,6 @@ impl ProgramSite {
         (0..count).for_each(|_| eventually(&format!("a response with status {status}"), has_status));
     }
 
-    /// Asks the balancer `at` for [`BROKEN_PAGE`] until the new program has failed `count` times. The old one answers.
-    fn cause_regressions(&self, at: usize, count: usize) {
-        eventually("the new program fails", || {
-            assert_eq!(http_get(self.listen[at], "x", BROKEN_PAGE).unwrap().0, 200);
-            self.balancers[at].json("/v1/errors")["saved"].as_array().unwrap().len() == count
-        });
-    }
-
     /// Waits until the backend and each balancer have exactly these deploys among their events.
     fn wait_deploys(&self, outcomes: &[&str]) {
         self.balancers.iter().chain([&self.backend]).for_each(|node| wait_deploys(node, outcomes));
@@ -102,8 +94,7 @@ fn version_that_answers_500_is_taken_back_within_4_s() {
     let site = ProgramSite::new(2);
     let (traffic, old) = (site.traffic(), site.pid());
     site.install(&format!("echo the database is gone; {}", failing(1)));
-    let fragments =
-        ["serves again: ", "requests to web failed", "files are still the new ones", "| the database is gone"];
+    let fragments = ["serves again: ", "the new web", "files are still the new ones", "| the database is gone"];
     site.restart(LONG, 1, &fragments);
     assert_eq!(site.pid(), old);
     traffic.wait_for(200);
@@ -122,7 +113,6 @@ fn version_that_answers_500_is_taken_back_within_4_s() {
     assert!(!events.contains("drains web") && !events.contains("offers web again"), "{events}");
 }
 
-/// Outlier detection takes the requests away from the new port, so the watch must not wait for more of them.
 #[test]
 fn bad_version_beside_good_backends_is_taken_back() {
     let site = ProgramSite::new(1);
@@ -137,7 +127,7 @@ fn bad_version_beside_good_backends_is_taken_back() {
     site.balancers[0].wait_ready_backends("web", 3);
     let _traffic = site.traffic();
     site.install(&failing(1));
-    site.restart(LONG, 1, &["serves again: ", "requests to web failed"]);
+    site.restart(LONG, 1, &["serves again: ", "the new web"]);
     site.balancers[0].wait_ready_backends("web", 3);
 }
 
@@ -145,7 +135,7 @@ fn bad_version_beside_good_backends_is_taken_back() {
 fn good_version_stays_although_a_page_fails_in_both() {
     let site = ProgramSite::start(Cluster::new(), &["", ""], "auto", &failing(5), &[]);
     let (traffic, old, began) = (site.traffic(), site.pid(), Instant::now());
-    site.restart(&["--watch", "5s"], 0, &["serves now", "with the old program it was ", "is on trial for 5s"]);
+    site.restart(&["--watch", "5s"], 0, &["serves now", "not judged", "is on trial for 5s"]);
     assert!(began.elapsed() >= Duration::from_secs(5) && site.pid() != old);
     let account = traffic.stop([&site.application]);
     assert!(account.failed().iter().all(|one| one.id % 5 == 0 && one.outcome == Ok(500)), "{account}");
@@ -153,26 +143,11 @@ fn good_version_stays_although_a_page_fails_in_both() {
 }
 
 #[test]
-#[ignore = "slow: waits until errors are 10 s old"]
-fn old_program_is_measured_by_its_recent_requests() {
-    let site = ProgramSite::start(Cluster::new(), &[""], "auto", &failing(u64::MAX), &[]);
-    site.ask(0, 200, 500);
-    let _traffic = site.traffic();
-    site.install(&failing(1));
-    // Only a restart shows the figure. Between two of them, the balancer needs time to take its notes.
-    let is_forgotten = |_| {
-        std::thread::sleep(Duration::from_secs(11));
-        site.run(&["restart", "--watch", "3s"]).1.contains("with the old program it was 0 of ")
-    };
-    assert!((0..4).any(is_forgotten));
-}
-
-#[test]
 fn closed_connections_and_a_crash_cause_a_rollback() {
     let site = ProgramSite::new(1);
     let (traffic, old) = (site.traffic(), site.pid());
     site.install(&format!("export {CLOSE_EVERY}=2"));
-    site.restart(LONG, 1, &["serves again: ", "requests to web failed"]);
+    site.restart(LONG, 1, &["serves again: ", "the new web"]);
     drop(traffic);
     site.install("");
     site.balancers[0].wait_json("/v1/apps", "the bad port is gone", |apps| !apps.to_string().contains("\"draining\""));
@@ -190,20 +165,20 @@ fn watch_outlasts_its_client_a_reload_and_the_balancers() {
     let old = site.pid();
     site.install(&failing(1));
     let client = site.begin_watch();
-    site.cause_regressions(0, 2);
-    site.cause_regressions(1, 2);
     site.restart(&[], 1, &["another restart is watching"]);
     assert_eq!(site.run(&["reload"]).0, 0);
-    site.wait_printed("4 of 4 requests failed");
     drop(client);
     site.balancers[1].kill();
     let _successor = Successor::of(&mut site.balancers[0]);
     site.balancers[0].wait_ready_backends("web", 1);
-    assert_ne!(site.pid(), old, "four errors are too few");
-    site.cause_regressions(0, 1);
+    assert_ne!(site.pid(), old);
+    eventually("the old program answers for the new one", || {
+        site.ask(0, 1, 200);
+        site.balancers[0].json("/v1/errors")["saved"][0].is_object()
+    });
     wait_deploys(&site.backend, &["rolled-back"]);
     wait_deploys(&site.balancers[0], &["rolled-back"]);
-    assert!(site.pid() == old && site.backend.log().contains("5 of 5 requests to web failed"));
+    assert!(site.pid() == old && site.backend.log().contains("the new web"));
 }
 
 #[test]
@@ -227,14 +202,10 @@ fn bad_version_stays_if_the_old_program_has_died() {
     site.install(&failing(1));
     let _client = site.begin_watch();
     kill_process(old, Signal::KILL).unwrap();
-    // Without the old program, failures have no comparison.
-    for client in [1, 1, 2, 2, 3, 3] {
-        let mut wire = Wire::new(support::connect_from([127, 0, 0, client], site.listen[0]).unwrap());
-        wire.send(format!("GET {BROKEN_PAGE} HTTP/1.1\r\nhost: x\r\n\r\n"));
-        assert!(wire.response().status() >= 500);
-    }
-    site.wait_printed("There is no rollback: the old program does not run");
     site.ask(0, 1, 500);
+    site.balancers[0].wait_problem(&["is failing: GET /0/0 answers 500"]);
+    kill_process(site.pid(), Signal::KILL).unwrap();
+    site.wait_printed("There is no rollback: the old program does not run");
     site.wait_deploys(&["failed"]);
 }
 

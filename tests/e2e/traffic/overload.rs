@@ -206,7 +206,7 @@ fn deploy_outlasts_a_flood(progress: &str) {
         let shown = || backend.json("/v1/status").to_string();
         eventually_within(Duration::from_mins(1), progress, shown, || shown().contains(progress).then_some(()));
         let (status, text) = flood(Http::One, &[site.listen], 3, || restart.join().unwrap());
-        assert!(status == 0 && text.contains("more had no response"), "{text}");
+        assert!(status == 0 && text.contains("not judged"), "{text}");
     });
 }
 
@@ -239,7 +239,7 @@ fn flood_behind_a_limit_keeps_a_good_release_and_hides_none_that_hangs() {
     flood(Http::One, &[site.listen], 4, || {
         backend.expect("restart --watch 5s", 0, &[]);
         fs::write(&broken, "").unwrap();
-        backend.expect("restart --watch 30s", 1, &["the old program"]);
+        backend.expect("restart --watch 30s", 1, &["gets no answer"]);
     });
 }
 
@@ -372,6 +372,27 @@ fn challenge_without_a_limit_or_a_queue_is_named() {
     let other = Origin::named("home");
     let site = site.with_backend("home", format!("{},priority=1", other.port()));
     site.lb.wait_problem(&["because its backend home has no limit"]);
+}
+
+#[test]
+#[ignore = "slow: an overload is named after 30 s"]
+fn sites_with_one_name_are_overloaded_separately() {
+    let (site, hosts) = (Site::new("hold = '0s'"), ["a.example", "b.example", "calm.example"]);
+    let origins = hosts.map(|_| {
+        Origin::http(|request| {
+            thread::sleep(Duration::from_millis(if request.line.starts_with("GET") { 500 } else { 0 }));
+            Some(ok("page"))
+        })
+    });
+    let offer = |at: usize| format!("{},domain={},connections=1", origins[at].port(), hosts[at]);
+    let _backends = [0, 1, 2].map(|at| site.backend(&format!("web-{at}"), offer(at)));
+    site.lb.wait_json("/v1/apps", "all serve", |apps| apps.to_string().matches("\"ready\"").count() == 3);
+    support::until_within("two problems", Duration::from_secs(90), || {
+        let send = |at: usize| site.send_from(VISITOR, format!("GET / HTTP/1.1\r\nhost: {}\r\n\r\n", hosts[at]));
+        [0, 0, 1, 1].map(send).iter_mut().for_each(|wire| drop(wire.response()));
+        site.lb.problems().matches("is overloaded").count() >= 2
+    });
+    assert!(!site.lb.problems().contains("calm.example"), "{}", site.lb.problems());
 }
 
 #[test]

@@ -1,0 +1,175 @@
+//! Gives each site at most one problem, which names what its visitors type, and the cause. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Instant;
+
+use scrimp_judge::DEADLINE;
+use scrimp_model::alert::Harm;
+use scrimp_model::backend::{BackendHealth, ConnectFailure};
+use scrimp_model::member::{Role, Roster};
+use scrimp_model::name::{AppName, DomainPattern, NodeName};
+use scrimp_model::outlier::Symptom;
+use scrimp_model::pool::{AutoHttps, Pools, Route, Unreachable};
+use scrimp_report::problem::{Alerting, Board, Kind, Problem};
+
+/// [`scrimp_report::changes::routes`] logs the first two, with the backends.
+const NO_BACKEND: Kind = Kind::new("no-backend", Alerting::Site(Harm::Down)).not_logged();
+const LAST_RESORT: Kind = Kind::new("last-resort", Alerting::Site(Harm::Down)).not_logged();
+const APP_ERRORS: Kind = Kind::new("app-errors", Alerting::Site(Harm::Errors));
+const PAGE_ERRORS: Kind = Kind::new("page-errors", Alerting::Site(Harm::Pages));
+const OVERLOAD: Kind = Kind::new("overload", Alerting::Site(Harm::Overload));
+/// Maximum number of domains, and of machines, that a problem names.
+const NAMES_MAX: usize = 3;
+
+/// The routes of an application that the same machines offer. A staging copy has the same name, but other machines.
+pub(crate) struct Site<'a> {
+    /// The route with the shortest name.
+    pub(crate) route: &'a Route,
+    /// The names of the other routes.
+    aliases: Vec<String>,
+}
+
+/// Returns the sites of all routes.
+pub(crate) fn all(pools: &Pools) -> Vec<Site<'_>> {
+    let mut routes: Vec<&Route> = pools.routes.iter().filter(|route| route.https != AutoHttps::Copy).collect();
+    routes.sort_by_cached_key(|route| {
+        (matches!(route.domain, Some(DomainPattern::Wildcard(_))), route.site_name().len())
+    });
+    let mut sites = BTreeMap::<_, Site<'_>>::new();
+    for route in routes {
+        // Two containers of one machine can have the same name, and only one of them may be down.
+        let state = (route.pool.backends.is_empty(), route.pool.is_last_resort, route.pool.is_in_maintenance());
+        let site = sites.entry((&route.pool.app, route.listen, &route.nodes, state));
+        site.and_modify(|site| site.aliases.push(route.site_name()))
+            .or_insert_with(|| Site { route, aliases: Vec::new() });
+    }
+    sites.into_values().collect()
+}
+
+/// Sets the problems of `sites`. Returns the vanished machines that they name.
+pub(super) fn set<'a>(
+    board: &Board,
+    sites: &[Site<'_>],
+    roster: &'a Roster,
+    pools: &Pools,
+    now: Instant,
+) -> Vec<&'a NodeName> {
+    let vanished = roster.vanished().into_iter().filter(|member| member.role == Some(Role::Backend));
+    let vanished: Vec<&NodeName> = vanished.filter_map(|member| member.name.as_ref()).collect();
+    let (unreachable, mut problems, mut named) = (pools.unreachable(), Vec::new(), Vec::new());
+    for site in sites.iter().filter(|site| !site.route.pool.is_in_maintenance()) {
+        let down: Vec<&NodeName> = vanished.iter().copied().filter(|node| site.route.nodes.contains(node)).collect();
+        if site.is_down(pools) && !down.is_empty() {
+            problems.push((NO_BACKEND, site.machines_are_down(&down)));
+            named.extend(down.into_iter().take(NAMES_MAX));
+        } else {
+            problems.extend(site.diagnose(pools, &unreachable, now));
+        }
+    }
+    for kind in [NO_BACKEND, LAST_RESORT, APP_ERRORS, PAGE_ERRORS, OVERLOAD] {
+        board.set(kind, problems.extract_if(.., |(other, _)| *other == kind).map(|(_, problem)| problem));
+    }
+    named
+}
+
+impl Site<'_> {
+    /// Whether this application of this machine is one of its backends.
+    pub(crate) fn has(&self, app: &AppName, node: &NodeName) -> bool {
+        self.route.pool.app == *app && self.route.nodes.contains(node)
+    }
+
+    /// Creates a problem of this site.
+    pub(crate) fn problem(&self, text: String) -> Problem {
+        let (app, name) = (&self.route.pool.app, self.route.site_name());
+        let subject = match name.strip_prefix("application ") {
+            Some(without_domain) => without_domain.to_owned(),
+            None => format!("{app} at {name}"),
+        };
+        Problem::new(subject, text).alerts_as(name)
+    }
+
+    /// Whether it has no backend that is healthy or busy.
+    fn is_down(&self, pools: &Pools) -> bool {
+        self.route.pool.backends.iter().all(|backend| pools.seems_gone(backend))
+    }
+
+    /// Returns the backend that the site's problem quotes as its cause.
+    pub(super) fn cause<'a>(&self, pools: &Pools, unreachable: &'a [Unreachable]) -> Option<&'a Unreachable> {
+        let is_cause = |one: &&Unreachable| one.failure != ConnectFailure::Silent && self.has(&one.app, &one.node_name);
+        unreachable.iter().find(is_cause).filter(|_| self.route.pool.is_last_resort && self.is_down(pools))
+    }
+
+    fn machines_are_down(&self, nodes: &[&NodeName]) -> Problem {
+        let verb = if nodes.len() == 1 { "is" } else { "are" };
+        self.problem(format!("{} {verb} down, so {self} does not answer", list(nodes)))
+            .with_remedy("check the machine, and start scrimp there")
+    }
+
+    fn diagnose(&self, pools: &Pools, unreachable: &[Unreachable], now: Instant) -> Option<(Kind, Problem)> {
+        let Route { pool, listen, domain, .. } = self.route;
+        let subject = match domain {
+            Some(_) => format!("{self} does not answer: application {} on port {listen}", pool.app),
+            None => self.to_string(),
+        };
+        if pool.backends.is_empty() {
+            let remedy = "run `scrimp status` on its machines, which `scrimp apps` lists";
+            return Some((NO_BACKEND, self.problem(format!("{subject} has no ready backend")).with_remedy(remedy)));
+        }
+        if self.is_down(pools) {
+            let cause = self.cause(pools, unreachable).map(|cause| format!(": {cause}")).unwrap_or_default();
+            let problem = self.problem(format!("{subject} has no backend that answers this balancer{cause}"));
+            let remedy = "check that the application runs, and that this balancer can reach it";
+            return Some((LAST_RESORT, problem.with_remedy(remedy)));
+        }
+        let symptoms = pools.findings.symptoms.iter().filter(|((app, node), _)| self.has(app, node));
+        let worst = symptoms.min_by_key(|(_, symptom)| *symptom).map(|((_, node), one)| self.describe(one, node));
+        let mut conditions =
+            pool.backends.iter().filter_map(|backend| Some(pools.endpoints.get(&backend.key())?.condition));
+        let is_stuck = conditions.all(|one| one.health() == BackendHealth::Busy && now >= one.since + DEADLINE);
+        if is_stuck && worst.as_ref().is_none_or(|(kind, _)| *kind == PAGE_ERRORS) {
+            let nodes = list(&Vec::from_iter(pool.backends.iter().map(|backend| &backend.node_name)));
+            let problem = self.problem(format!("{self} does not answer in time"));
+            return Some((APP_ERRORS, problem.with_remedy(format!("check whether it is busy or stuck on {nodes}"))));
+        }
+        worst
+    }
+
+    fn describe(&self, symptom: &Symptom, node: &NodeName) -> (Kind, Problem) {
+        let read_log = "read `scrimp errors` and its log, and check its last deploy and the services that it needs";
+        let (kind, text, remedy) = match symptom {
+            Symptom::SmokeTestFails(page) => (APP_ERRORS, format!("is failing: {page}"), read_log),
+            Symptom::SmokeTestHangs(page) => (APP_ERRORS, format!("does not answer in time: {page}"), read_log),
+            Symptom::PageFails(page) => (PAGE_ERRORS, format!("is failing: {page}"), read_log),
+            Symptom::Full { percent, has_challenge } => {
+                let remedy = match has_challenge {
+                    true => "if these clients are not crawlers, add a backend or raise `connections`",
+                    false => "set `challenge = true`, so that visitors go before crawlers, or add a backend",
+                };
+                (OVERLOAD, format!("is overloaded: {percent} % of requests found no room"), remedy)
+            }
+            Symptom::PilingUp { percent } => (
+                OVERLOAD,
+                format!("is overloaded: {node} answers {percent} % of its requests in time, and the others pile up"),
+                "set `connections` to about twice its threads and `challenge = true`, or add a backend",
+            ),
+        };
+        (kind, self.problem(format!("{self} {text}")).with_remedy(remedy))
+    }
+}
+
+/// Shows a site like `example.com (and www.example.com)`.
+impl fmt::Display for Site<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.route.site_name())?;
+        if self.aliases.is_empty() { Ok(()) } else { write!(f, " (and {})", list(&self.aliases)) }
+    }
+}
+
+fn list(names: &[impl fmt::Display]) -> String {
+    let shown: Vec<String> = names.iter().take(NAMES_MAX).map(ToString::to_string).collect();
+    match names.len() - shown.len() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}

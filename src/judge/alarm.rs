@@ -1,0 +1,92 @@
+//! Names a path that has worked and now keeps failing, also if no page check can ask for it. This module does no I/O.
+//!
+//! A stranger can cause these counts. So they lead to a message, and never to an action.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use scrimp_model::backend::{AppLoad, ClientSet, Incident, IncidentKind, PathHash};
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::outlier::{SECTIONS_MAX, Symptom};
+use scrimp_model::pool::Endpoint;
+
+use crate::rules::{ALARM_CLIENTS, ALARM_FAILURES, ALARM_TIME_MAX, CALM, DEADLINE};
+
+/// The failing paths of each site. The key is the address of the site's [`AppLoad`], which the value keeps allocated.
+#[derive(Debug, Default)]
+pub(crate) struct Alarms(BTreeMap<usize, (Arc<AppLoad>, BTreeMap<PathHash, Alarm>)>);
+
+#[derive(Debug, Clone)]
+struct Alarm {
+    /// The place, the description and the time of the last failure.
+    backend: (AppName, NodeName),
+    symptom: Symptom,
+    failed_at: Instant,
+    /// When the counts began.
+    since: Instant,
+    failures: u32,
+    successes: u32,
+    /// The clients that have failed since the last success.
+    clients: ClientSet,
+    is_raised: bool,
+}
+
+impl Alarms {
+    /// Counts an incident if it is the failure of a path that has worked.
+    pub(crate) fn record(&mut self, incident: &Incident, app: &AppName, endpoint: &Endpoint, now: Instant) {
+        let (Incident { method, page, path, .. }, site) = (incident, endpoint.load.app());
+        let (_, alarms) = self.0.entry(Arc::as_ptr(site).addr()).or_insert_with(|| (Arc::clone(site), BTreeMap::new()));
+        let has_worked = alarms.contains_key(path) || site.good_paths().contains(*path);
+        if !has_worked || !matches!(incident.kind, IncidentKind::Failed | IncidentKind::TimedOut) {
+            return;
+        }
+        let symptom = Symptom::PageFails(format!("{method} {page} keeps failing"));
+        let backend = (app.clone(), endpoint.node_name.clone());
+        let mut alarm = match alarms.remove(path) {
+            Some(alarm) => Alarm { backend, symptom, failed_at: now, ..alarm },
+            None => {
+                site.good_paths().take_successes(*path);
+                let (failures, successes, clients, is_raised) = Default::default();
+                Alarm { backend, symptom, failed_at: now, since: now, failures, successes, clients, is_raised }
+            }
+        };
+        alarm.failures = alarm.failures.saturating_add(incident.count);
+        alarm.clients = alarm.clients | incident.clients;
+        if alarms.len() >= SECTIONS_MAX {
+            let least = alarms.iter().min_by_key(|(_, one)| (one.is_raised, one.failed_at)).map(|(path, _)| *path);
+            alarms.retain(|path, _| Some(*path) != least);
+        }
+        alarms.insert(*path, alarm);
+    }
+
+    /// Counts the new successes. Returns the symptom of each path that is a problem.
+    pub(crate) fn update(&mut self, now: Instant) -> impl Iterator<Item = ((AppName, NodeName), Symptom)> {
+        self.0.retain(|_, (site, alarms)| {
+            alarms.retain(|path, alarm| alarm.update(site.good_paths().take_successes(*path), now));
+            // No backend is left if only this table has the site.
+            !alarms.is_empty() && Arc::strong_count(site) > 1
+        });
+        let raised = self.0.values().flat_map(|(_, alarms)| alarms.values()).filter(|alarm| alarm.is_raised);
+        raised.map(|alarm| (alarm.backend.clone(), alarm.symptom.clone()))
+    }
+}
+
+impl Alarm {
+    /// Returns whether the path still counts as failing.
+    fn update(&mut self, successes: u32, now: Instant) -> bool {
+        self.successes = self.successes.saturating_add(successes);
+        if successes > 0 {
+            self.clients = ClientSet::default();
+        }
+        let is_third = self.failures >= ALARM_FAILURES && self.failures >= self.successes / 2;
+        let hits_all = self.clients.count() >= ALARM_CLIENTS && self.successes == 0;
+        // The counts then begin again, so that a long outage does not delay the end of its problem.
+        if self.failed_at >= self.since + DEADLINE && (is_third || hits_all) {
+            *self = Self { since: now, failures: 0, successes: 0, is_raised: true, ..self.clone() };
+        }
+        let is_rare = self.successes / 2 > self.failures.max(ALARM_FAILURES);
+        let has_recovered = self.clients.count() == 0 && now >= self.failed_at + CALM;
+        !is_rare && !has_recovered && now < self.failed_at + ALARM_TIME_MAX
+    }
+}

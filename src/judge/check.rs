@@ -1,0 +1,167 @@
+//! A page check asks a reference and then the suspect for one page, round after round. This module does no I/O.
+//!
+//! A suspect that is worse once loses its visitors to the reference. So a mere backlog drains, and the reference must prove
+//! that it can carry the same load.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use scrimp_model::pool::EndpointKey;
+use scrimp_model::smoke::{Answer, Page};
+
+use crate::rules::{REFERENCE_TIMEOUT, ROUND_PAUSE, SLOW_FACTOR, SLOW_MIN};
+
+/// The settings of one check.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    pub(crate) page: Arc<Page>,
+    pub(crate) suspect: EndpointKey,
+    pub(crate) reference: Option<EndpointKey>,
+    /// Whether the page must work, so that the suspect is asked alone if no reference serves it.
+    pub(crate) must_work: bool,
+    /// Whether the suspect is the new program of a watch. Other suspects lose their visitors only if they are slow.
+    pub(crate) is_watched: bool,
+    /// The suspect is broken after this many rounds, or after the `deadline`.
+    pub(crate) rounds: u32,
+    pub(crate) deadline: Duration,
+}
+
+/// The result of a check.
+#[derive(Debug)]
+pub(crate) enum Conclusion {
+    Works,
+    /// The suspect is worse than the reference. The text says how, as in `GET /cart answers 500`.
+    Broken(String),
+    /// The suspect fails the page, and no reference has proved to be better.
+    Fails(Answer),
+    Unknown,
+}
+
+#[derive(Debug)]
+pub(crate) struct Check {
+    plan: Plan,
+    pub(crate) began: Instant,
+    step: Step,
+    /// When the request of this step is due.
+    due: Instant,
+    /// When it was sent.
+    sent: Option<Instant>,
+    /// The rounds in which the suspect was worse.
+    worse: Option<Streak>,
+    /// Whether the suspect must get no visitors.
+    pub(crate) avoids: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Reference,
+    /// The suspect is slow if it takes longer than this.
+    Suspect(Duration),
+    Alone,
+}
+
+#[derive(Debug)]
+struct Streak {
+    since: Instant,
+    rounds: u32,
+    last: Answer,
+}
+
+impl Check {
+    pub(crate) fn begin(plan: Plan, now: Instant) -> Self {
+        let step = if plan.reference.is_some() { Step::Reference } else { Step::Alone };
+        Self { plan, began: now, step, due: now, sent: None, worse: None, avoids: false }
+    }
+
+    pub(crate) fn page(&self) -> &Arc<Page> {
+        &self.plan.page
+    }
+
+    /// Whether it can still prove the suspect broken.
+    pub(crate) fn has_reference(&self) -> bool {
+        self.step != Step::Alone
+    }
+
+    /// Returns the backend that this step asks.
+    pub(crate) fn target(&self) -> &EndpointKey {
+        self.plan.reference.as_ref().filter(|_| self.step == Step::Reference).unwrap_or(&self.plan.suspect)
+    }
+
+    /// Returns since when the next request is due. `has_visitors` says whether the suspect still gets some.
+    pub(crate) fn due_since(&self, has_visitors: bool, now: Instant) -> Option<Instant> {
+        let must_wait = self.sent.is_some() || self.avoids && has_visitors;
+        (!must_wait && now >= self.due).then_some(self.due)
+    }
+
+    /// Notes that the request is sent. Returns its timeout.
+    pub(crate) fn send(&mut self, now: Instant) -> Duration {
+        self.sent = Some(now);
+        match self.step {
+            Step::Reference => REFERENCE_TIMEOUT,
+            Step::Suspect(slow) => self.time_left(now).max(slow).max(REFERENCE_TIMEOUT),
+            Step::Alone => self.plan.deadline.max(self.plan.page.timeout),
+        }
+    }
+
+    /// Lets time pass.
+    pub(crate) fn tick(&mut self, now: Instant) -> Option<Conclusion> {
+        match (self.step, self.sent) {
+            // The time for connecting is not known yet, so a far backend gets as long as a reference.
+            (Step::Suspect(slow), Some(sent)) => self.avoids |= now >= sent + slow.max(REFERENCE_TIMEOUT),
+            // The reference has a long check of its own, or the suspect cannot be ejected.
+            (Step::Reference | Step::Suspect(_), None) if now >= self.due + 2 * REFERENCE_TIMEOUT => {
+                return self.go_on_alone();
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Takes the answer to its request.
+    pub(crate) fn answer(&mut self, answer: Answer, now: Instant) -> Option<Conclusion> {
+        let sent = self.sent.take()?;
+        self.due = now;
+        // The `/` of an API may be 404, and still shows whether the program works.
+        let served_below = if self.plan.page.is_smoke_test() { 500 } else { 400 };
+        match (self.step, answer) {
+            (Step::Reference, Answer::Status(status, took)) if status < served_below => {
+                self.step = Step::Suspect(SLOW_MIN.max(took * SLOW_FACTOR));
+                self.proof().filter(|_| self.time_left(now).is_zero())
+            }
+            (Step::Reference, _) => self.go_on_alone(),
+            (_, Answer::NotSent(_)) => Some(Conclusion::Unknown),
+            (Step::Alone, Answer::Status(..500, _)) => Some(Conclusion::Works),
+            (Step::Alone, failure) => Some(Conclusion::Fails(failure)),
+            (Step::Suspect(slow), Answer::Status(..500, took)) if took <= slow => Some(Conclusion::Works),
+            (Step::Suspect(_), worse) => self.record_worse(worse, sent),
+        }
+    }
+
+    fn record_worse(&mut self, last: Answer, sent: Instant) -> Option<Conclusion> {
+        self.avoids |= self.plan.is_watched || matches!(last, Answer::Status(..500, _) | Answer::TimedOut(_));
+        let (since, rounds) = self.worse.as_ref().map_or((sent, 1), |streak| (streak.since, streak.rounds + 1));
+        self.worse = Some(Streak { since, rounds, last });
+        self.step = Step::Reference;
+        self.due = self.due.max(sent + ROUND_PAUSE);
+        self.proof().filter(|_| rounds >= self.plan.rounds)
+    }
+
+    fn go_on_alone(&mut self) -> Option<Conclusion> {
+        self.step = Step::Alone;
+        self.avoids = false;
+        (!self.plan.must_work).then_some(Conclusion::Unknown)
+    }
+
+    fn time_left(&self, now: Instant) -> Duration {
+        let since = self.worse.as_ref().map_or(now, |streak| streak.since);
+        (since + self.plan.deadline).saturating_duration_since(now)
+    }
+
+    fn proof(&self) -> Option<Conclusion> {
+        let page = &self.plan.page;
+        Some(Conclusion::Broken(match &self.worse.as_ref()?.last {
+            Answer::Status(..500, _) => format!("GET {page} is over {SLOW_FACTOR} times slower"),
+            failure => format!("GET {page} {failure}"),
+        }))
+    }
+}

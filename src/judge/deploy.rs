@@ -1,0 +1,254 @@
+//! Decides whether a new program may serve, and whether it may stay. This module does no I/O.
+//!
+//! ```text
+//!   starting ──► SmokeTrial ──► Watch: watching ⇄ the old program serves ──► kept
+//!                    └──► refused              └──► undone
+//! ```
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use scrimp_model::app::{App, Transport};
+use scrimp_model::backend::Section;
+use scrimp_model::deploy::{CheckState, SectionCounts, TakeoverTraffic, TrafficReport};
+use scrimp_model::member::NodeId;
+use scrimp_model::name::NodeName;
+use scrimp_model::smoke::Answer;
+
+use crate::rules::{BROKEN_SCORE, OVERTIME, OVERTIME_SCORE, REPORT_TIMEOUT, ROUND_PAUSE};
+
+/// The smoke test of one page before a deploy. It begins with a request to the new program.
+#[derive(Debug)]
+pub struct SmokeTrial {
+    deadline: Instant,
+    has_retried: bool,
+    /// The last answer of the new program, while the old one is asked.
+    failure: Option<Answer>,
+}
+
+/// The step after an answer in a [`SmokeTrial`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum SmokeStep {
+    /// Ask the new program again, after this pause.
+    Retry(Duration),
+    /// Ask the old program. If there is none, answer with [`Answer::NotSent`].
+    AskOld,
+    /// The page works, or both programs answer it with 4xx.
+    Passed,
+    /// The new program gives this answer, and the old one is no better. The deploy may be its repair.
+    NoWorse(Answer),
+    /// The new program gives this answer, and the old one a better one.
+    Refused(Answer),
+}
+
+/// The classes of answers in a smoke test, the best first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    Served,
+    ClientError,
+    Failure,
+}
+
+impl Class {
+    fn of(answer: &Answer) -> Self {
+        match answer {
+            Answer::Status(..400, _) => Self::Served,
+            Answer::Status(400..500, _) => Self::ClientError,
+            _ => Self::Failure,
+        }
+    }
+}
+
+impl SmokeTrial {
+    /// Begins a trial. A program that is still starting has time until `deadline`.
+    #[must_use]
+    pub fn new(deadline: Instant) -> Self {
+        Self { deadline, has_retried: false, failure: None }
+    }
+
+    /// Takes the answer to the last request.
+    pub fn answer(&mut self, answer: Answer, now: Instant) -> SmokeStep {
+        let class = Class::of(&answer);
+        let is_starting = matches!(answer, Answer::Status(503, _) | Answer::TimedOut(_));
+        match self.failure.take() {
+            Some(new) if Class::of(&new) > class => SmokeStep::Refused(new),
+            Some(new) if class == Class::Failure => SmokeStep::NoWorse(new),
+            Some(_) => SmokeStep::Passed,
+            None if class == Class::Served => SmokeStep::Passed,
+            None if is_starting && now < self.deadline => SmokeStep::Retry(ROUND_PAUSE),
+            None if !is_starting && !self.has_retried => {
+                self.has_retried = true;
+                SmokeStep::Retry(ROUND_PAUSE)
+            }
+            None => {
+                self.failure = Some(answer);
+                SmokeStep::AskOld
+            }
+        }
+    }
+}
+
+/// The state of `scrimp restart --watch`.
+#[derive(Debug, PartialEq, Eq)]
+pub enum WatchState {
+    /// The new program gets the visitors.
+    Watching,
+    /// The old program gets them, until a page check has ended.
+    OldServes,
+    /// The new program stays. The text has the counts, and says what was not judged.
+    Kept(String),
+    /// The new program is broken. The text names the page.
+    Undone(String),
+}
+
+/// Adds up the reports of all balancers about a new program.
+#[derive(Debug)]
+pub struct Watch {
+    apps: Vec<WatchedApp>,
+    ends: Instant,
+    overtime: Duration,
+    /// When a score was last high enough for overtime. It falls for a moment with each open request of the old program.
+    scored_at: Option<Instant>,
+    /// The balancers that have reported at any time.
+    counting: BTreeSet<NodeName>,
+}
+
+#[derive(Debug)]
+struct WatchedApp {
+    /// The application at the port of the new program.
+    app: App,
+    /// The newest report of each run of a balancer, and when it came. It stays when the balancer dies or is upgraded.
+    reports: BTreeMap<NodeId, (TakeoverTraffic, Instant)>,
+}
+
+impl Watch {
+    /// Watches these applications of a new program until `ends`. A page check can take the time `deadline`.
+    pub fn new(apps: impl IntoIterator<Item = App>, ends: Instant, deadline: Duration) -> Self {
+        let apps = apps.into_iter().map(|app| WatchedApp { app, reports: BTreeMap::new() }).collect();
+        Self {
+            apps,
+            ends,
+            overtime: OVERTIME.max(deadline.saturating_mul(2)),
+            scored_at: None,
+            counting: BTreeSet::new(),
+        }
+    }
+
+    /// Takes the newest report of each active balancer.
+    pub fn update(&mut self, balancers: &BTreeMap<NodeId, (NodeName, TrafficReport)>, now: Instant) -> WatchState {
+        for (run, (name, report)) in balancers {
+            let TrafficReport::Counted(all) = report else { continue };
+            for traffic in all {
+                // Another port belongs to an earlier watch.
+                let Some(app) = self.apps.iter_mut().find(|one| one.app.port == traffic.port) else { continue };
+                if app.reports.get(run).is_none_or(|(last, _)| last.sequence < traffic.sequence) {
+                    app.reports.insert(*run, (traffic.clone(), now));
+                    self.counting.insert(name.clone());
+                }
+            }
+        }
+        if let Some(proof) = self.apps.iter().find_map(WatchedApp::proof) {
+            return WatchState::Undone(proof);
+        }
+        let reports = self.apps.iter().flat_map(|app| app.reports.values());
+        let check = reports.filter(|(_, came)| now < *came + REPORT_TIMEOUT).map(|(traffic, _)| &traffic.check).max();
+        if self.apps.iter().any(|app| app.score() >= OVERTIME_SCORE) {
+            self.scored_at = Some(now);
+        }
+        let is_open = check >= Some(&CheckState::Checked) || self.scored_at.is_some_and(|at| now < at + REPORT_TIMEOUT);
+        match now.checked_duration_since(self.ends) {
+            Some(overtime) if !is_open || overtime >= self.overtime => WatchState::Kept(self.summary(balancers)),
+            _ if check == Some(&CheckState::Avoided) => WatchState::OldServes,
+            _ => WatchState::Watching,
+        }
+    }
+
+    /// Returns how many requests the new program has failed, and how many it got.
+    #[must_use]
+    pub fn counts(&self) -> (u64, u64) {
+        self.apps.iter().map(WatchedApp::counts).fold((0, 0), |sum, app| (sum.0 + app.0, sum.1 + app.1))
+    }
+
+    fn summary(&self, balancers: &BTreeMap<NodeId, (NodeName, TrafficReport)>) -> String {
+        let is_blind = self.counting.is_empty() && !balancers.is_empty();
+        let known = self.apps.iter().filter(|app| !is_blind || !app.is_http());
+        let mut notes: Vec<String> = known.map(WatchedApp::summary).collect();
+        let has_http = self.apps.iter().any(WatchedApp::is_http);
+        for (name, report) in balancers.values().filter(|(name, _)| has_http && !self.counting.contains(name)) {
+            let why = if *report == TrafficReport::Unseen { "is in generate mode" } else { "did not report" };
+            notes.push(format!("balancer {name} {why}, so its requests were not judged"));
+        }
+        let gone = self.counting.iter().filter(|name| balancers.values().all(|(present, _)| present != *name));
+        notes.extend(gone.map(|name| format!("balancer {name} is gone, and its requests until then are counted")));
+        notes.join("; ")
+    }
+}
+
+impl WatchedApp {
+    fn is_http(&self) -> bool {
+        self.app.protocol.transport() == Transport::Http && !self.app.is_internal()
+    }
+
+    fn traffic(&self) -> impl Iterator<Item = &TakeoverTraffic> {
+        self.reports.values().map(|(traffic, _)| traffic)
+    }
+
+    fn counts(&self) -> (u64, u64) {
+        self.traffic().fold((0, 0), |sum, one| (sum.0 + u64::from(one.failed), sum.1 + u64::from(one.requests)))
+    }
+
+    /// Returns the sum of each section, the worst first.
+    fn sections(&self) -> Vec<(&Section, SectionCounts)> {
+        let mut sums: BTreeMap<&Section, SectionCounts> = BTreeMap::new();
+        for (section, counts) in self.traffic().flat_map(|traffic| &traffic.sections) {
+            let sum = sums.entry(section).or_default();
+            sum.score = sum.score.saturating_add(counts.score);
+            sum.failed = sum.failed.saturating_add(counts.failed);
+            sum.late = sum.late.saturating_add(counts.late);
+            sum.missing = sum.missing.saturating_add(counts.missing);
+            sum.old_failed = sum.old_failed.saturating_add(counts.old_failed);
+            sum.old_late = sum.old_late.saturating_add(counts.old_late);
+        }
+        let mut sections = Vec::from_iter(sums);
+        sections.sort_by_key(|(_, counts)| Reverse(*counts));
+        sections
+    }
+
+    /// Returns the score of the worst section, or that of all together if that is higher.
+    fn score(&self) -> i32 {
+        let total: i32 = self.traffic().map(|traffic| i32::from(traffic.score)).sum();
+        self.sections().first().map_or(total, |(_, worst)| total.max(worst.score.into()))
+    }
+
+    fn proof(&self) -> Option<String> {
+        let name = &self.app.name;
+        if let Some(CheckState::Broken(page)) = self.traffic().map(|traffic| &traffic.check).max() {
+            return Some(format!("in the new {name}, {page}. The old program serves that page"));
+        }
+        let worst = self.sections().first().filter(|_| self.score() >= BROKEN_SCORE).map(describe)?;
+        Some(format!("the new {name} fails requests that the old one serves. {worst}"))
+    }
+
+    fn summary(&self) -> String {
+        let (App { name, protocol, .. }, (failed, requests)) = (&self.app, self.counts());
+        if !self.is_http() {
+            let kind = if self.app.is_internal() { "an internal".to_owned() } else { format!("a {protocol}") };
+            return format!("{name} was not judged: balancers see no responses of {kind} application");
+        }
+        let lines: String = self.sections().iter().map(|section| format!("\n  {}", describe(section))).collect();
+        match requests {
+            0 => format!("{name} got no requests, so it was not judged"),
+            _ if failed == 0 && lines.is_empty() => format!("0 of {requests} requests to {name} failed or were late"),
+            _ => format!(
+                "{name} was not judged: of its {requests} requests, these prove no fault of the release:{lines}"
+            ),
+        }
+    }
+}
+
+fn describe((section, counts): &(&Section, SectionCounts)) -> String {
+    let SectionCounts { failed, late, missing, old_failed, old_late, .. } = counts;
+    let missing = if *missing > 0 { format!(", {missing} not found (404)") } else { String::new() };
+    format!("{section}: {failed} failed, {late} late{missing} (old program: {old_failed} failed, {old_late} late)")
+}

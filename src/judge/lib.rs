@@ -1,0 +1,237 @@
+//! Decides who is to blame when requests fail: a new release, one backend, or the whole site.
+//!
+//! Any client can send requests that fail, so counts prove nothing. An action needs a comparison with a *reference* at the
+//! same time, as in canary analysis. The reference is the old program in a watch, and otherwise another backend.
+//!
+//! | part | asks | leads to |
+//! |---|---|---|
+//! | `check` | the same GET of the reference and the suspect | an ejection or a rollback |
+//! | [`Split`](scrimp_model::outlier::Split) | nothing: a coin divides the visitors' requests | the same |
+//! | `check`, without a reference | a page that must work | a problem |
+//! | `alarm`, `overload` | nothing: they count | a problem |
+//!
+//! Each balancer has a [`Judge`], and ejects on its own. In a watch it only reports, and the backend decides: see [`deploy`].
+//!
+//! This module does no I/O.
+
+mod alarm;
+mod check;
+pub mod deploy;
+mod overload;
+mod pages;
+mod rules;
+#[cfg(test)]
+mod simulation;
+mod suspect;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use alarm::Alarms;
+use fastrand::Rng;
+use overload::Overloads;
+pub use rules::DEADLINE;
+use scrimp_model::app::{AppState, Transport};
+use scrimp_model::backend::{Backend, BackendHealth};
+use scrimp_model::deploy::{CheckState, REPORTED_SECTIONS_MAX, TakeoverTraffic};
+use scrimp_model::member::NodeId;
+use scrimp_model::outlier::Findings;
+use scrimp_model::pool::{Endpoint, EndpointKey, Pools, PortRoutes};
+use scrimp_model::smoke::{Answer, Page};
+use suspect::Suspect;
+
+/// Interval at which [`Judge::update`] must be called.
+pub const INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum number of open questions, and of those at one node. So a node whose applications hang delays no other.
+const QUESTIONS_MAX: usize = 32;
+const QUESTIONS_AT_NODE_MAX: usize = 8;
+
+/// The report for each node that watches a deploy.
+pub type WatchReports = BTreeMap<NodeId, Vec<TakeoverTraffic>>;
+
+/// A request of a page check. Send it, and pass the result to [`Judge::answer`].
+#[derive(Debug)]
+pub struct Question {
+    /// The backend that is checked.
+    suspect: EndpointKey,
+    /// The backend to ask. It has no other question open.
+    pub target: EndpointKey,
+    /// The page to ask for.
+    pub page: Arc<Page>,
+    /// The timeout.
+    pub timeout: Duration,
+}
+
+/// The result of [`Judge::update`].
+#[derive(Debug)]
+pub struct Decisions {
+    /// The input of the next pools.
+    pub findings: Findings,
+    /// The requests to send now.
+    pub questions: Vec<Question>,
+    /// The feedback for the backends.
+    pub reports: WatchReports,
+}
+
+/// Judges the HTTP backends of one balancer.
+#[derive(Debug)]
+pub struct Judge {
+    suspects: BTreeMap<EndpointKey, Suspect>,
+    /// The targets of the open questions, each with its node and its suspect.
+    asked: BTreeMap<EndpointKey, (NodeId, EndpointKey)>,
+    alarms: Alarms,
+    overloads: Overloads,
+    random: Rng,
+    updates: u32,
+}
+
+impl Judge {
+    /// Creates a judge. `seed` decides the coins of splits, so clients must not be able to guess it.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        let (suspects, asked, alarms, overloads) = Default::default();
+        Self { suspects, asked, alarms, overloads, random: Rng::with_seed(seed), updates: 0 }
+    }
+
+    /// Takes the result of a question. Call [`Judge::update`] afterwards.
+    pub fn answer(&mut self, question: &Question, answer: Answer, now: Instant) {
+        self.asked.remove(&question.target);
+        if let Some(suspect) = self.suspects.get_mut(&question.suspect) {
+            suspect.advance_check(|check| check.answer(answer, now), now);
+        }
+    }
+
+    /// Takes the incidents that the backends of `pools` have had since the last call, and decides.
+    pub fn update(&mut self, pools: &Pools, now: Instant) -> Decisions {
+        self.updates = self.updates.saturating_add(1);
+        self.follow(pools);
+        self.take_incidents(pools, now);
+        let (mut findings, mut symptoms) = (Findings::default(), Vec::new());
+        for (key, suspect) in &mut self.suspects {
+            let Some(endpoint) = pools.endpoints.get(key).filter(|one| is_judged(pools, one, suspect)) else {
+                suspect.suspend();
+                continue;
+            };
+            suspect.pages.expire(endpoint.smoke_test.as_deref(), now);
+            suspect.advance_check(|check| check.tick(now), now);
+            suspect.begin_check(key, |page| find_peer(pools, endpoint, page, &mut self.random, now), now);
+            suspect.judge_split(&mut self.random, now);
+            findings.outliers.extend(suspect.outlier().map(|outlier| (key.clone(), outlier)));
+            findings.splits.extend(suspect.split(now).map(|split| (key.clone(), Arc::clone(split))));
+            symptoms.extend(suspect.pages.symptoms().map(|symptom| ((key.0.clone(), suspect.node.clone()), symptom)));
+        }
+        symptoms.extend(self.alarms.update(now).chain(self.overloads.update(pools, now)));
+        symptoms.sort();
+        for (machine, symptom) in symptoms {
+            findings.symptoms.entry(machine).or_insert(symptom);
+        }
+        Decisions { findings, questions: self.ask(pools, now), reports: self.reports() }
+    }
+
+    /// Keeps a suspect for each HTTP endpoint.
+    fn follow(&mut self, pools: &Pools) {
+        for (key, endpoint) in http_endpoints(pools) {
+            let watch = pools.watched.iter().find(|pair| is_same(&pair.new, endpoint));
+            let known = self.suspects.get(key);
+            if !known.is_some_and(|suspect| suspect.is_about(endpoint, watch)) {
+                let earlier = known.or_else(|| self.suspects.values().find(|other| other.is_beside(endpoint)));
+                let pages = earlier.map(|earlier| earlier.pages.for_next_program()).unwrap_or_default();
+                self.suspects.insert(key.clone(), Suspect::new(endpoint, watch, pages));
+            }
+        }
+        self.suspects.retain(|key, _| pools.endpoints.contains_key(key));
+    }
+
+    fn take_incidents(&mut self, pools: &Pools, now: Instant) {
+        let mut incidents = Vec::new();
+        for (key, endpoint) in http_endpoints(pools) {
+            incidents.extend(endpoint.load.take_incidents().into_iter().map(|incident| (key, endpoint, incident)));
+        }
+        // The order of a hash map would make a simulation unrepeatable.
+        incidents.sort_by_key(|(key, ..)| *key);
+        for (key, endpoint, incident) in incidents {
+            self.alarms.record(&incident, &key.0, endpoint, now);
+            let successor = pools.watched.iter().find(|pair| is_same(&pair.old, endpoint)).map(|pair| pair.new.key());
+            let Some(suspect) = self.suspects.get_mut(successor.as_ref().unwrap_or(key)) else { continue };
+            if suspect.watch.is_some() {
+                suspect.count(&incident, successor.is_some());
+            }
+            if is_judged(pools, endpoint, suspect) {
+                suspect.investigate(&incident, endpoint, &mut self.random, now);
+            }
+        }
+    }
+
+    /// Returns the questions that are due and find room, the oldest first.
+    fn ask(&mut self, pools: &Pools, now: Instant) -> Vec<Question> {
+        let mut due = Vec::new();
+        for (key, check) in self.suspects.iter_mut().filter_map(|(key, one)| Some((key, one.check.as_mut()?))) {
+            let mut serving = pools.routes.iter().flat_map(|route| &route.pool.backends);
+            let has_visitors = serving.any(|backend| (&backend.app, backend.address) == (&key.0, key.1));
+            due.extend(check.due_since(has_visitors, now).map(|since| (since, key, check)));
+        }
+        due.sort_by_key(|(since, ..)| *since);
+        let mut questions = Vec::new();
+        for (_, suspect, check) in due {
+            let target = check.target().clone();
+            let Some(node) = pools.endpoints.get(&target).map(|endpoint| endpoint.node) else { continue };
+            let at_node = self.asked.values().filter(|(other, _)| *other == node).count();
+            // The question of a check that was cut short is still open. Its answer must not count for this one.
+            let is_free = !self.asked.contains_key(&target) && self.asked.values().all(|(_, other)| other != suspect);
+            if is_free && self.asked.len() < QUESTIONS_MAX && at_node < QUESTIONS_AT_NODE_MAX {
+                self.asked.insert(target.clone(), (node, suspect.clone()));
+                let timeout = check.send(now);
+                questions.push(Question { suspect: suspect.clone(), target, page: Arc::clone(check.page()), timeout });
+            }
+        }
+        questions
+    }
+
+    /// Returns the reports, each short enough for a datagram.
+    fn reports(&self) -> WatchReports {
+        let mut reports = WatchReports::new();
+        for (pair, suspect) in self.suspects.values().filter_map(|one| Some((one.watch.as_ref()?, one))) {
+            reports.entry(pair.new.node).or_default().extend(suspect.report(self.updates));
+        }
+        for apps in reports.values_mut() {
+            if let Some(broken) = apps.iter().find(|app| matches!(app.check, CheckState::Broken(_))) {
+                *apps = vec![broken.clone()];
+            }
+            let share = REPORTED_SECTIONS_MAX / apps.len().max(1);
+            apps.iter_mut().for_each(|app| app.sections.truncate(share));
+        }
+        reports
+    }
+}
+
+fn http_endpoints(pools: &Pools) -> impl Iterator<Item = (&EndpointKey, &Endpoint)> {
+    pools.endpoints.iter().filter(|(_, endpoint)| endpoint.protocol.transport() == Transport::Http)
+}
+
+fn is_same(backend: &Backend, endpoint: &Endpoint) -> bool {
+    Arc::ptr_eq(&backend.load, &endpoint.load)
+}
+
+/// Whether the health checks leave an endpoint to the judge. A busy one may be busy because its pages hang. In a watch, the
+/// new program is judged also while the old one serves, and the old one is only the reference.
+fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
+    (endpoint.condition.app_state == AppState::Ready || suspect.watch.is_some())
+        && endpoint.condition.health() <= BackendHealth::Busy
+        && !pools.watched.iter().any(|pair| is_same(&pair.old, endpoint))
+}
+
+/// Returns the best other backend of the pool that has `page`. So no other site learns of a visitor's path.
+fn find_peer(pools: &Pools, suspect: &Endpoint, page: &Page, random: &mut Rng, now: Instant) -> Option<EndpointKey> {
+    let Some(PortRoutes::Http(routes)) = pools.stream(suspect.listen) else { return None };
+    let host = page.host.as_deref().or(suspect.smoke_test.as_ref()?.host.as_deref());
+    let pool = routes.route(host.unwrap_or_default(), &page.path).ok()??;
+    let is_peer = |other: &&Arc<Backend>| {
+        let may_be_asked = other.settings.smoke_test.as_ref().is_none_or(|pages| !pages.is_empty());
+        may_be_asked && !is_same(other, suspect) && Arc::ptr_eq(other.load.app(), suspect.load.app())
+    };
+    let rank = |peer: &&Arc<Backend>| {
+        (pools.findings.outliers.contains_key(&peer.key()), peer.load.recent_errors(now), random.u32(..))
+    };
+    pool.all_backends().chain(&pool.ejection.ejected).filter(is_peer).min_by_key(rank).map(|peer| peer.key())
+}

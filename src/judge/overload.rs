@@ -1,0 +1,123 @@
+//! Names the HTTP applications that get more requests than they can answer. No verdict reads that.
+//! This module does no I/O.
+//!
+//! With `connections`, the balancer turns requests away. Without it, they pile up at a machine, and most responses are slow.
+//! If the responses are quick or none comes, the other requests hang, and page checks judge that.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use scrimp_model::backend::Load;
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::outlier::Symptom;
+use scrimp_model::pool::{Endpoint, EndpointKey, Pools};
+
+/// The time for which requests are counted together.
+const STEP: Duration = Duration::from_secs(5);
+/// An application is full in a step in which it turns away more than this share of its requests.
+const TURNED_AWAY_PERCENT: u64 = 10;
+/// The steps in a row after which a full application is named, and one whose requests pile up.
+const FULL_STEPS: u32 = 6;
+const PILING_STEPS: u32 = 4;
+/// A machine with fewer requests in a step is not judged.
+const REQUESTS_MIN: u64 = 5;
+/// Requests pile up at a machine that answers less than this share of them.
+const ANSWERED_PERCENT: u64 = 50;
+
+#[derive(Debug, Default)]
+pub(crate) struct Overloads {
+    stepped: Option<Instant>,
+    /// The counters of each backend at the last step.
+    totals: HashMap<EndpointKey, Flow>,
+    /// By machine, so that a deploy does not interrupt it.
+    trends: BTreeMap<(AppName, NodeName), Trend>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Flow {
+    came: u64,
+    answered: u64,
+    slow: u64,
+    /// This one counts for the whole site.
+    turned_away: u64,
+}
+
+#[derive(Debug, Default)]
+struct Trend {
+    full_steps: u32,
+    piling_steps: u32,
+    /// Whether most responses were slow since just before these steps. Later, clients may give up before each response.
+    was_slow: bool,
+    symptom: Option<Symptom>,
+}
+
+impl Overloads {
+    /// Takes a step if one is due. Returns the symptom of each machine that is overloaded.
+    pub(crate) fn update(
+        &mut self,
+        pools: &Pools,
+        now: Instant,
+    ) -> impl Iterator<Item = ((AppName, NodeName), Symptom)> {
+        if self.stepped.is_none_or(|stepped| now >= stepped + STEP) {
+            self.stepped = Some(now);
+            self.step(pools);
+        }
+        self.trends.iter().filter_map(|(machine, trend)| Some((machine.clone(), trend.symptom.clone()?)))
+    }
+
+    fn step(&mut self, pools: &Pools) {
+        let last = std::mem::take(&mut self.totals);
+        let (mut machines, mut admitted) = (BTreeMap::new(), HashMap::<_, u64>::new());
+        for (key, endpoint) in crate::http_endpoints(pools) {
+            let total = Flow::of(&endpoint.load);
+            let before = last.get(key).copied().unwrap_or(total);
+            let (flow, _) = machines
+                .entry((key.0.clone(), endpoint.node_name.clone()))
+                .or_insert_with(|| (Flow::default(), endpoint));
+            flow.came += total.came.saturating_sub(before.came);
+            flow.answered += total.answered.saturating_sub(before.answered);
+            flow.slow += total.slow.saturating_sub(before.slow);
+            flow.turned_away = flow.turned_away.max(total.turned_away.saturating_sub(before.turned_away));
+            *admitted.entry(Arc::as_ptr(endpoint.load.app())).or_default() += total.came.saturating_sub(before.came);
+            self.totals.insert(key.clone(), total);
+        }
+        self.trends.retain(|machine, _| machines.contains_key(machine));
+        for (machine, (flow, endpoint)) in machines {
+            let admitted = admitted.get(&Arc::as_ptr(endpoint.load.app())).copied().unwrap_or_default();
+            self.trends.entry(machine).or_default().step(flow, admitted, endpoint);
+        }
+    }
+}
+
+impl Flow {
+    fn of(load: &Load) -> Self {
+        Self {
+            came: load.requests.load(Ordering::Relaxed),
+            answered: load.responses.by_class().iter().sum(),
+            slow: load.slow_responses.load(Ordering::Relaxed),
+            turned_away: load.app().turned_away(),
+        }
+    }
+}
+
+impl Trend {
+    /// Takes the machine's `flow` of one step. `admitted` are the requests that all machines of the site got.
+    fn step(&mut self, flow: Flow, admitted: u64, Endpoint { settings, .. }: &Endpoint) {
+        let turned_away = flow.turned_away * 100 / (flow.turned_away + admitted).max(1);
+        let is_full = turned_away > TURNED_AWAY_PERCENT && settings.limits.connections.is_some();
+        self.full_steps = if is_full { self.full_steps.saturating_add(1) } else { 0 };
+
+        let answered = flow.answered * 100 / flow.came.max(1);
+        let is_piling = flow.came >= REQUESTS_MIN && answered < ANSWERED_PERCENT;
+        self.piling_steps = if is_piling { self.piling_steps.saturating_add(1) } else { 0 };
+        self.was_slow = flow.slow * 2 > flow.answered || self.was_slow && is_piling;
+
+        self.symptom = if self.full_steps >= FULL_STEPS {
+            Some(Symptom::Full { percent: turned_away, has_challenge: settings.has_challenge() })
+        } else {
+            (self.was_slow && self.piling_steps >= PILING_STEPS).then_some(Symptom::PilingUp { percent: answered })
+        };
+    }
+}

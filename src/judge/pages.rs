@@ -1,0 +1,157 @@
+//! The pages of one backend that wait for a check, and what the last checks have found. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use scrimp_model::backend::Section;
+use scrimp_model::outlier::{Outlier, SECTIONS_MAX, Severity, Symptom};
+use scrimp_model::smoke::{Answer, Page, SmokeTest};
+
+use crate::check::Conclusion;
+use crate::rules::{ALARM_TIME_MAX, FAILURES_ALONE, REST};
+
+/// A page of the smoke test has an entry of its own. The pages of visitors share one for each section.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum PageKey {
+    SmokeTest(String),
+    Visited(Section),
+}
+
+impl PageKey {
+    fn of(page: &Page) -> Self {
+        match page.is_smoke_test() {
+            true => Self::SmokeTest(page.path.clone()),
+            false => Self::Visited(Section::of("GET", &page.path)),
+        }
+    }
+}
+
+/// The reason for a check, the most urgent first. A stranger can cause only the last one with paths of his own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reason {
+    /// The new program has failed the page, and the old one has served it.
+    Regressed,
+    /// The page has worked, or belongs to the smoke test.
+    MustWork,
+    /// The new program has answered it late.
+    Late,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct Entry {
+    pub(crate) page: Arc<Page>,
+    /// `None` if no check is due.
+    pub(crate) reason: Option<Reason>,
+    /// When a visitor last caused a check.
+    reported: Instant,
+    rests_until: Instant,
+    pub(crate) broken: Option<Outlier>,
+    /// The number of failures without a reference, and the last one.
+    failures: Option<(u32, Answer)>,
+}
+
+impl Entry {
+    fn new(page: Arc<Page>, reason: Reason, now: Instant) -> Self {
+        Self { page, reason: Some(reason), reported: now, rests_until: now, broken: None, failures: None }
+    }
+
+    fn symptom(&self) -> Option<Symptom> {
+        let (count, answer) = self.failures.as_ref()?;
+        let symptom = match (matches!(answer, Answer::TimedOut(_)), self.page.is_smoke_test()) {
+            (false, _) if *count < FAILURES_ALONE => return None,
+            (_, false) => Symptom::PageFails,
+            (false, true) => Symptom::SmokeTestFails,
+            (true, true) => Symptom::SmokeTestHangs,
+        };
+        Some(symptom(format!("GET {} {answer}", self.page)))
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Pages(BTreeMap<PageKey, Entry>);
+
+impl Pages {
+    /// Asks for a check of `page`. It replaces a page that is less urgent.
+    pub(crate) fn add(&mut self, page: &Page, reason: Reason, now: Instant) {
+        let key = PageKey::of(page);
+        if !self.0.contains_key(&key) && !page.is_smoke_test() && self.0.len() >= SECTIONS_MAX {
+            let is_less_urgent =
+                |entry: &Entry| entry.broken.is_none() && reason < entry.reason.unwrap_or(Reason::Late);
+            let Some(_) = self.0.extract_if(.., |_, entry| is_less_urgent(entry)).next() else { return };
+        }
+        let new = || Entry::new(Arc::new(page.clone()), reason, now);
+        let known = self.0.entry(key).or_insert_with(new);
+        known.reported = now;
+        if known.broken.is_none() && known.reason.is_none_or(|other| reason < other) {
+            *known = Entry { rests_until: known.rests_until, ..new() };
+        }
+    }
+
+    /// Forgets the pages that need no check any more. `test` is the backend's present smoke test.
+    pub(crate) fn expire(&mut self, test: Option<&SmokeTest>, now: Instant) {
+        let Some(test) = test else { return self.0.clear() };
+        self.0.retain(|key, entry| match key {
+            _ if entry.reason.is_none() => now < entry.rests_until,
+            PageKey::SmokeTest(_) => test.pages.contains(&entry.page),
+            PageKey::Visited(_) => entry.broken.is_some() || now < entry.reported + ALARM_TIME_MAX,
+        });
+    }
+
+    /// Returns the pages for the next program on the same machine. Only a check ends their problems, and not a deploy.
+    pub(crate) fn for_next_program(&self) -> Self {
+        let mut pages = self.0.clone();
+        pages.retain(|_, entry| entry.reason == Some(Reason::MustWork));
+        pages.values_mut().for_each(|entry| entry.broken = None);
+        Self(pages)
+    }
+
+    /// Returns the most urgent page that does not rest. Equal ones take turns, and known problems come last.
+    pub(crate) fn next(&self, now: Instant) -> Option<&Entry> {
+        let due = self.0.values().filter(|entry| entry.reason.is_some() && now >= entry.rests_until);
+        due.min_by_key(|entry| (entry.reason, entry.symptom().is_some(), entry.rests_until))
+    }
+
+    /// Whether a regression waits for its check.
+    pub(crate) fn has_regression(&self) -> bool {
+        self.0.values().any(|entry| entry.reason == Some(Reason::Regressed))
+    }
+
+    /// Takes the result of a check of `page`. A page is checked again until it works.
+    pub(crate) fn conclude(&mut self, page: &Arc<Page>, conclusion: Conclusion, now: Instant) {
+        let is_its = |entry: &Entry| Arc::ptr_eq(&entry.page, page);
+        // A more urgent page may have replaced it during the check. A proof counts all the same.
+        if matches!(conclusion, Conclusion::Broken(_)) && !self.0.values().any(is_its) {
+            self.0.insert(PageKey::of(page), Entry::new(Arc::clone(page), Reason::Regressed, now));
+        }
+        let Some(entry) = self.0.values_mut().find(|entry| is_its(entry)) else { return };
+        match conclusion {
+            Conclusion::Works => {
+                entry.broken = None;
+                entry.failures = None;
+            }
+            Conclusion::Broken(reason) => {
+                let severity = if page.is_smoke_test() { Severity::SmokeTest } else { Severity::Requests };
+                entry.broken.get_or_insert(Outlier { severity, since: now, reason });
+                entry.failures = None;
+            }
+            Conclusion::Fails(answer) => {
+                let earlier = entry.failures.as_ref().map_or(0, |(count, _)| *count);
+                entry.failures = Some((earlier.saturating_add(1), answer));
+            }
+            Conclusion::Unknown => {}
+        }
+        entry.rests_until = now + REST;
+        entry.reason = entry.reason.filter(|_| entry.broken.is_some() || entry.failures.is_some());
+    }
+
+    /// Returns the worst proof that the backend is broken.
+    pub(crate) fn outlier(&self) -> Option<&Outlier> {
+        self.0.values().filter_map(|entry| entry.broken.as_ref()).min()
+    }
+
+    /// Returns the symptoms of the pages that no reference serves either.
+    pub(crate) fn symptoms(&self) -> impl Iterator<Item = Symptom> {
+        self.0.values().filter_map(Entry::symptom)
+    }
+}

@@ -1,0 +1,467 @@
+//! A discrete-event model of visitors, balancers, gossip and programs. Pools, judges and deploys are the real ones.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::backend::{Backend, IncidentKind, LATE, Lease, PathHash, QUICK, Section};
+use scrimp_model::balance::Cookie;
+use scrimp_model::deploy::{Takeover, TrafficReport};
+use scrimp_model::member::{Member, NodeId, Role, Roster};
+use scrimp_model::name::{NodeName, Port};
+use scrimp_model::outlier::{Severity, SplitRequest, Symptom};
+use scrimp_model::pool::{PoolInputs, Pools};
+use scrimp_model::smoke::{Answer, Page};
+
+use super::{Reply, Scenario, Visit, WARM_UP};
+use crate::deploy::{SmokeStep, SmokeTrial, Watch, WatchState};
+use crate::{INTERVAL, Judge, Question};
+
+const HOST: &str = "shop.example";
+/// The port of the first program. That one is the suspect.
+const FIRST_PORT: u16 = 8000;
+/// The seconds after which a visitor gives up, and after which a balancer turns a queued one away.
+const PATIENCE: f64 = 10.0;
+const HOLD: f64 = 5.0;
+/// The share of lost datagrams. A lost offer is repeated after a second.
+const LOSS: f64 = 0.05;
+
+/// The results of a run. Times are seconds since the deploy or the fault.
+#[derive(Debug, Default)]
+pub(super) struct Record {
+    pub(super) is_refused: bool,
+    pub(super) watch: Option<WatchState>,
+    pub(super) ended: f64,
+    /// When each balancer first found each program broken, by (program, balancer).
+    pub(super) broken: BTreeMap<(usize, usize), f64>,
+    pub(super) ejected_max: usize,
+    pub(super) first_symptom: Option<(f64, Symptom)>,
+    pub(super) last_symptom: Option<Symptom>,
+    /// Whether there is any finding at the end.
+    pub(super) has_problem: bool,
+    /// The requests that visitors saw fail.
+    pub(super) failed: u32,
+    pub(super) questions: u32,
+    /// The programs that have served each client.
+    pub(super) used: BTreeMap<IpAddr, BTreeSet<usize>>,
+}
+
+enum Event {
+    /// A visitor of this stream comes.
+    Arrival(usize),
+    Late(u64),
+    GiveUp(u64),
+    /// A program has finished a job.
+    Done(usize, u64, Reply),
+    Tick(usize),
+    Deploy,
+    Takeover,
+    WatchTick,
+    /// A balancer hears that the old or the new program serves.
+    Offer(usize, u64, bool),
+    Report(usize, TrafficReport),
+}
+
+struct Request {
+    balancer: usize,
+    client: IpAddr,
+    visit: Visit,
+    came: f64,
+    /// The program that has failed it, and how.
+    failed: Option<(Arc<Backend>, IncidentKind)>,
+}
+
+enum Job {
+    Visitor(Request, Lease, Option<SplitRequest>),
+    Check(usize, Question),
+}
+
+#[derive(Default)]
+struct Program {
+    running: usize,
+    /// Like gunicorn, a program also runs the requests whose clients have left.
+    queue: VecDeque<(u64, Visit)>,
+}
+
+struct Balancer {
+    judge: Judge,
+    inputs: PoolInputs,
+    pools: Pools,
+    queue: VecDeque<Request>,
+    /// The version of the watched offer, and whether the old program serves in it.
+    offer: Option<(u64, bool)>,
+    /// The programs with an open question.
+    asked: BTreeSet<usize>,
+}
+
+pub(super) struct World<'a> {
+    scenario: &'a Scenario,
+    start: Instant,
+    time: f64,
+    numbers: u64,
+    events: BTreeMap<(Instant, u64), (f64, Event)>,
+    balancers: Vec<Balancer>,
+    programs: Vec<Program>,
+    /// The jobs whose clients wait, each with the time when it was sent.
+    jobs: HashMap<u64, (f64, Job)>,
+    cookies: HashMap<IpAddr, Cookie>,
+    watch: Option<Watch>,
+    reports: BTreeMap<NodeId, (NodeName, TrafficReport)>,
+    record: Record,
+}
+
+fn program_at(port: u16) -> usize {
+    (port - FIRST_PORT).into()
+}
+
+impl<'a> World<'a> {
+    pub(super) fn run(scenario: &'a Scenario, balancers: usize, seed: u64) -> Record {
+        fastrand::seed(seed);
+        let balancer = |_| {
+            let (inputs, pools, queue, offer, asked) = Default::default();
+            Balancer { judge: Judge::new(fastrand::u64(..)), inputs, pools, queue, offer, asked }
+        };
+        let (numbers, events, jobs, cookies, watch, reports, record) = Default::default();
+        let (balancers, start) = ((0..balancers).map(balancer).collect(), Instant::now());
+        let programs = (0..scenario.programs).map(|_| Program::default()).collect();
+        let mut world = Self {
+            scenario,
+            start,
+            time: -WARM_UP,
+            numbers,
+            events,
+            balancers,
+            programs,
+            jobs,
+            cookies,
+            watch,
+            reports,
+            record,
+        };
+        for index in 0..world.balancers.len() {
+            world.compute_pools(index);
+            world.after(fastrand::f64(), Event::Tick(index));
+        }
+        for (index, stream) in scenario.streams.iter().enumerate() {
+            world.after(WARM_UP + stream.time.start, Event::Arrival(index));
+        }
+        if scenario.is_deploy {
+            world.after(WARM_UP, Event::Deploy);
+        }
+        while !world.is_over() {
+            let (_, (time, event)) = world.events.pop_first().unwrap();
+            world.time = time;
+            world.handle(event);
+        }
+        let mut findings = world.balancers.iter().map(|balancer| &balancer.pools.findings);
+        let has_problem = findings.any(|one| !one.symptoms.is_empty() || !one.outliers.is_empty());
+        Record { ended: world.time, has_problem, ..world.record }
+    }
+
+    fn is_over(&self) -> bool {
+        self.record.is_refused
+            || matches!(self.record.watch, Some(WatchState::Kept(_) | WatchState::Undone(_)))
+            || !self.scenario.is_deploy && self.time >= self.scenario.seconds
+    }
+
+    fn at(&self, time: f64) -> Instant {
+        self.start + Duration::from_secs_f64(WARM_UP + time)
+    }
+
+    fn now(&self) -> Instant {
+        self.at(self.time)
+    }
+
+    fn after(&mut self, seconds: f64, event: Event) {
+        self.numbers += 1;
+        self.events.insert((self.at(self.time + seconds), self.numbers), (self.time + seconds, event));
+    }
+
+    fn handle(&mut self, event: Event) {
+        match event {
+            Event::Arrival(stream) => self.arrive(stream),
+            Event::Late(job) => {
+                if let Some((_, Job::Visitor(request, lease, split))) = self.jobs.get(&job) {
+                    request.report(lease.backend(), IncidentKind::Late);
+                    split.iter().for_each(SplitRequest::record_late);
+                }
+            }
+            Event::GiveUp(job) => self.end_job(job, None),
+            Event::Done(program, job, reply) => {
+                self.programs[program].running -= usize::from(reply.takes_thread);
+                self.start_jobs(program);
+                self.end_job(job, Some(reply.status));
+            }
+            Event::Tick(balancer) => {
+                self.judge(balancer);
+                self.after(INTERVAL.as_secs_f64(), Event::Tick(balancer));
+            }
+            Event::Deploy => self.smoke_test(),
+            Event::Takeover => {
+                let ends = self.at(self.time + self.scenario.seconds);
+                self.watch = Some(Watch::new([self.app(0)], ends, Duration::from_secs(self.scenario.deadline.into())));
+                self.advance_watch();
+            }
+            Event::WatchTick => self.advance_watch(),
+            Event::Offer(index, version, old_serves) => {
+                self.balancers[index].offer = self.balancers[index].offer.max(Some((version, old_serves)));
+                self.compute_pools(index);
+            }
+            Event::Report(index, report) => {
+                self.reports.insert(NodeId(index as u64), (format!("lb{index}").parse().unwrap(), report));
+            }
+        }
+    }
+
+    fn app(&self, program: usize) -> App {
+        let [port, listen] = [FIRST_PORT + program as u16, 80].map(|port| Port::new(port).unwrap());
+        let mut app = App::new("web".parse().unwrap(), Protocol::Http, port, listen);
+        app.domains = vec![HOST.parse().unwrap()];
+        (self.scenario.settings)(app.settings_mut(), program);
+        app
+    }
+
+    fn compute_pools(&mut self, index: usize) {
+        let member = |id: usize, role, apps: &[(usize, AppState)]| Member {
+            name: Some(format!("n{id}").parse().unwrap()),
+            role: Some(role),
+            offer: Some(Arc::new(Offer { apps: apps.iter().map(|(at, state)| (self.app(*at), *state)).collect() })),
+            ..Member::new(NodeId(id as u64), ([10, 0, 0, id as u8 + 1], 7377).into())
+        };
+        let mut members: Vec<Member> = (0..self.balancers.len()).map(|id| member(id, Role::Balancer, &[])).collect();
+        if let Some((_, old_serves)) = self.balancers[index].offer {
+            let apps = [(old_serves.into(), AppState::Ready), ((!old_serves).into(), AppState::Draining)];
+            let (mut backend, deadline_seconds) = (member(11, Role::Backend, &apps), self.scenario.deadline);
+            backend.deploys.watched.push(Takeover { old: self.app(1).port, new: self.app(0).port, deadline_seconds });
+            members.push(backend);
+        } else {
+            let running = usize::from(self.scenario.is_deploy)..self.programs.len();
+            members.extend(running.map(|at| member(10 + at, Role::Backend, &[(at, AppState::Ready)])));
+        }
+        let (roster, now) = (Roster { cluster: "c".parse().unwrap(), me: NodeId(index as u64), members }, self.now());
+        let Balancer { pools, inputs, .. } = &mut self.balancers[index];
+        *pools = pools.next(&roster, inputs, now);
+    }
+
+    fn arrive(&mut self, index: usize) {
+        let stream = &self.scenario.streams[index];
+        if self.time > stream.time.end {
+            return;
+        }
+        self.after(-(1.0 - fastrand::f64()).ln() / stream.rate, Event::Arrival(index));
+        let number = fastrand::u16(..stream.clients);
+        let (client, balancer) = (
+            IpAddr::from([9, index as u8, (number >> 8) as u8, number as u8]),
+            fastrand::usize(..self.balancers.len()),
+        );
+        let line = stream.line.replace('N', &fastrand::u32(..).to_string());
+        for line in [&*line, "GET /static/a", "GET /static/b", "GET /static/c"].iter().take(1 + stream.assets) {
+            let visit = Visit { line: (*line).to_owned(), has_cookies: true, is_first_try: true, ..Visit::default() };
+            self.balancers[balancer].queue.push_back(Request {
+                balancer,
+                client,
+                visit,
+                came: self.time,
+                failed: None,
+            });
+        }
+        self.forward(balancer);
+    }
+
+    /// Sends the queued requests of a balancer, as far as there is room.
+    fn forward(&mut self, index: usize) {
+        let pool = Arc::clone(&self.balancers[index].pools.routes[0].pool);
+        while let Some(request) = self.balancers[index].queue.pop_front() {
+            if self.time > request.came + HOLD {
+                pool.backends[0].load.app().record_turned_away(self.now());
+                continue;
+            }
+            let (method, path) = request.visit.line.split_once(' ').unwrap();
+            let section = pool.ejection.has_splits().then(|| Section::of(method, path));
+            let cookie = self.cookies.get(&request.client).copied();
+            let Some(choice) = pool.pick_for_request(request.client, cookie, section.as_ref(), &[]) else {
+                return self.balancers[index].queue.push_front(request);
+            };
+            let cookie = choice.lease.backend().cookie.filter(|_| choice.sets_cookie);
+            self.cookies.extend(cookie.map(|cookie| (request.client, cookie)));
+            self.attempt(request, choice.lease, choice.split);
+        }
+    }
+
+    fn attempt(&mut self, request: Request, lease: Lease, split: Option<SplitRequest>) {
+        let program = program_at(lease.backend().address.port());
+        self.record.used.entry(request.client).or_default().insert(program);
+        let job = self.send(program, request.visit.clone(), Job::Visitor(request, lease, split), PATIENCE);
+        self.after(LATE.as_secs_f64(), Event::Late(job));
+    }
+
+    fn send(&mut self, program: usize, visit: Visit, job: Job, timeout: f64) -> u64 {
+        let number = self.numbers;
+        self.jobs.insert(number, (self.time, job));
+        self.after(timeout, Event::GiveUp(number));
+        if self.programs[program].queue.len() >= self.scenario.backlog {
+            self.after(0.001, Event::Done(program, number, Reply { status: 500, seconds: 0.0, takes_thread: false }));
+        } else {
+            self.programs[program].queue.push_back((number, visit));
+            self.start_jobs(program);
+        }
+        number
+    }
+
+    fn start_jobs(&mut self, program: usize) {
+        while self.programs[program].running < self.scenario.threads
+            && let Some((job, visit)) = self.programs[program].queue.pop_front()
+        {
+            let reply = self.scenario.reply(&Visit { program, time: self.time, ..visit });
+            self.programs[program].running += usize::from(reply.takes_thread);
+            let running: usize = self.programs.iter().map(|program| program.running).sum();
+            let slowdown =
+                if self.scenario.shares_processor { running as f64 / self.scenario.threads as f64 } else { 1.0 };
+            let seconds = reply.seconds * (0.8 + 0.4 * fastrand::f64()) * slowdown.max(1.0);
+            self.after(seconds, Event::Done(program, job, reply));
+        }
+    }
+
+    /// Ends a job with a response, or with a timeout.
+    fn end_job(&mut self, number: u64, status: Option<u16>) {
+        let Some((sent, job)) = self.jobs.remove(&number) else { return };
+        let (took, now) = (Duration::from_secs_f64(self.time - sent), self.now());
+        match job {
+            Job::Check(index, question) => {
+                let answer = status.map_or(Answer::TimedOut(took), |status| answer_of(status, took));
+                self.balancers[index].asked.remove(&program_at(question.target.1.port()));
+                self.balancers[index].judge.answer(&question, answer, now);
+                self.judge(index);
+            }
+            Job::Visitor(request, lease, split) => {
+                let balancer = request.balancer;
+                match status {
+                    Some(status) => self.respond(request, &lease, split, status, took),
+                    None => self.record.failed += 1,
+                }
+                drop(lease);
+                self.forward(balancer);
+            }
+        }
+    }
+
+    /// Does what the proxy does with a response.
+    fn respond(&mut self, request: Request, lease: &Lease, split: Option<SplitRequest>, status: u16, took: Duration) {
+        let (backend, has_failed) = (lease.backend(), status >= 500);
+        backend.load.record_response(status, self.now(), took);
+        split.into_iter().for_each(|split| split.finish(has_failed));
+        if has_failed {
+            lease.record_error(self.now());
+            request.report(backend, IncidentKind::Failed);
+        } else if status < 400 {
+            backend.load.app().good_paths().record(request.hash(backend), || took < QUICK);
+            request.failed.iter().for_each(|(first, kind)| request.report(first, *kind));
+        }
+        let may_repeat = (has_failed || status == 404) && request.failed.is_none() && request.visit.is("GET");
+        match backend.load.other_program().filter(|_| may_repeat) {
+            Some(other) => {
+                let kind = if has_failed { IncidentKind::Regressed } else { IncidentKind::Missing };
+                let visit = Visit { is_first_try: false, ..request.visit };
+                self.attempt(
+                    Request { visit, failed: Some((Arc::clone(backend), kind)), ..request },
+                    Lease::new(other),
+                    None,
+                );
+            }
+            None => self.record.failed += u32::from(has_failed),
+        }
+    }
+
+    fn judge(&mut self, index: usize) {
+        let now = self.now();
+        let Balancer { judge, pools, inputs, .. } = &mut self.balancers[index];
+        let mut decisions = judge.update(pools, now);
+        if *inputs.findings != decisions.findings {
+            inputs.findings = Arc::new(decisions.findings);
+            self.compute_pools(index);
+            self.note_findings(index);
+        }
+        for question in decisions.questions {
+            let program = program_at(question.target.1.port());
+            assert!(self.balancers[index].asked.insert(program), "a backend has two page checks at a time");
+            self.record.questions += 1;
+            let (line, has_cookies) = (format!("GET {}", question.page.target), !question.page.headers.is_empty());
+            let (visit, timeout) = (Visit { line, has_cookies, ..Visit::default() }, question.timeout.as_secs_f64());
+            self.send(program, visit, Job::Check(index, question), timeout);
+        }
+        if let Some((_, traffic)) = decisions.reports.pop_first().filter(|_| fastrand::f64() > LOSS) {
+            self.after(0.3 * fastrand::f64(), Event::Report(index, TrafficReport::Counted(traffic)));
+        }
+        self.forward(index);
+    }
+
+    fn note_findings(&mut self, index: usize) {
+        let (pools, record) = (&self.balancers[index].pools, &mut self.record);
+        for ((_, address), _) in pools.findings.outliers.iter().filter(|(_, one)| one.severity != Severity::Unproven) {
+            record.broken.entry((program_at(address.port()), index)).or_insert(self.time);
+        }
+        record.ejected_max = record.ejected_max.max(pools.routes[0].pool.ejection.ejected.len());
+        if let Some(symptom) = pools.findings.symptoms.values().min() {
+            record.first_symptom.get_or_insert_with(|| (self.time, symptom.clone()));
+            record.last_symptom = Some(symptom.clone());
+        }
+    }
+
+    /// Runs the smoke test of the new program, which has no other requests yet.
+    fn smoke_test(&mut self) {
+        let (mut trial, mut program, mut time) = (SmokeTrial::new(self.at(self.scenario.deadline.into())), 0, 0.0);
+        loop {
+            let reply = self.scenario.reply(&Visit { line: "GET /".to_owned(), program, time, ..Visit::default() });
+            let took = Duration::from_secs_f64(reply.seconds.min(PATIENCE));
+            time += took.as_secs_f64();
+            let answer = if reply.seconds > PATIENCE { Answer::TimedOut(took) } else { answer_of(reply.status, took) };
+            match trial.answer(answer, self.at(time)) {
+                SmokeStep::Retry(pause) => time += pause.as_secs_f64(),
+                SmokeStep::AskOld => program = 1,
+                SmokeStep::Passed | SmokeStep::NoWorse(_) => return self.after(time, Event::Takeover),
+                SmokeStep::Refused(_) => break,
+            }
+        }
+        self.record.is_refused = true;
+    }
+
+    fn advance_watch(&mut self) {
+        let now = self.now();
+        let state = self.watch.as_mut().map(|watch| watch.update(&self.reports, now));
+        if state != self.record.watch {
+            for index in 0..self.balancers.len() {
+                let delay = 0.3 * fastrand::f64() + if fastrand::f64() < LOSS { 1.0 } else { 0.0 };
+                self.after(delay, Event::Offer(index, self.numbers, state == Some(WatchState::OldServes)));
+            }
+        }
+        self.record.watch = state;
+        self.after(0.1, Event::WatchTick);
+    }
+}
+
+/// In this model, 502 stands for a broken response.
+fn answer_of(status: u16, took: Duration) -> Answer {
+    if status == 502 { Answer::Broken("connection closed".to_owned()) } else { Answer::Status(status, took) }
+}
+
+impl Request {
+    fn hash(&self, backend: &Backend) -> PathHash {
+        backend.load.app().good_paths().hash(HOST.as_bytes(), self.visit.line.as_bytes())
+    }
+
+    fn report(&self, backend: &Backend, kind: IncidentKind) {
+        backend.load.report(kind, self.hash(backend), self.client, || {
+            let (method, path) = self.visit.line.split('?').next().unwrap().split_once(' ').unwrap();
+            let page = Page {
+                host: Some(HOST.to_owned()),
+                path: path.to_owned(),
+                target: if method == "GET" { path.to_owned() } else { String::new() },
+                headers: Vec::from_iter((kind == IncidentKind::Regressed).then(|| ("cookie".into(), "a=b".into()))),
+                timeout: Duration::ZERO,
+            };
+            (method.to_owned(), page)
+        });
+    }
+}

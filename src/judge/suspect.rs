@@ -1,0 +1,214 @@
+//! The page checks and the split of one backend. This module does no I/O.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use scrimp_model::backend::{Incident, IncidentKind, Load, Section};
+use scrimp_model::deploy::{CheckState, SectionCounts, TakeoverTraffic};
+use scrimp_model::name::NodeName;
+use scrimp_model::outlier::{Outlier, Severity, Split};
+use scrimp_model::pool::{Endpoint, EndpointKey, ProgramPair};
+use scrimp_model::smoke::Page;
+
+use crate::check::{Check, Conclusion, Plan};
+use crate::pages::{Pages, Reason};
+use crate::rules::{BROKEN_SCORE, CALM, DEADLINE, EJECTION, ROUNDS, SPLIT_TIME};
+
+#[derive(Debug)]
+pub(crate) struct Suspect {
+    load: Arc<Load>,
+    pub(crate) node: NodeName,
+    /// Set for the new program of a watch.
+    pub(crate) watch: Option<ProgramPair>,
+    /// The incidents of both programs of that watch.
+    counts: BTreeMap<Section, SectionCounts>,
+    pub(crate) pages: Pages,
+    pub(crate) check: Option<Check>,
+    split: Option<SplitState>,
+}
+
+#[derive(Debug)]
+struct SplitState {
+    split: Arc<Split>,
+    /// When it begins. Until then, the backend is ejected because of the last split.
+    begins: Instant,
+    ejection: Option<Outlier>,
+    /// The number of splits in a row that have ejected the backend.
+    ejections: u32,
+    pauses_at: Instant,
+}
+
+impl SplitState {
+    fn new(random: &mut Rng, begins: Instant) -> Self {
+        let split = Arc::new(Split::new(random.u64(..)));
+        Self { split, begins, ejection: None, ejections: 0, pauses_at: begins + CALM }
+    }
+}
+
+impl Suspect {
+    pub(crate) fn new(endpoint: &Endpoint, watch: Option<&ProgramPair>, pages: Pages) -> Self {
+        let (load, node) = (Arc::clone(&endpoint.load), endpoint.node_name.clone());
+        Self { load, node, watch: watch.cloned(), counts: BTreeMap::new(), pages, check: None, split: None }
+    }
+
+    /// Whether its evidence is about this program, and against the same kind of reference.
+    pub(crate) fn is_about(&self, endpoint: &Endpoint, watch: Option<&ProgramPair>) -> bool {
+        Arc::ptr_eq(&self.load, &endpoint.load) && self.watch.is_some() == watch.is_some()
+    }
+
+    /// Whether it serves the same site on the same machine.
+    pub(crate) fn is_beside(&self, endpoint: &Endpoint) -> bool {
+        self.node == endpoint.node_name && Arc::ptr_eq(self.load.app(), endpoint.load.app())
+    }
+
+    /// Ends the check and the split, because the backend is out of use.
+    pub(crate) fn suspend(&mut self) {
+        self.check = None;
+        self.split = None;
+    }
+
+    /// Counts an incident for the report of a watch.
+    pub(crate) fn count(&mut self, incident: &Incident, is_old: bool) {
+        let section = Section::of(&incident.method, &incident.page.path).or_rest(&self.counts);
+        let mut counts = self.counts.get(&section).copied().unwrap_or_default();
+        let count = match (incident.kind, is_old) {
+            (IncidentKind::Failed | IncidentKind::TimedOut, false) => &mut counts.failed,
+            (IncidentKind::Failed | IncidentKind::TimedOut, true) => &mut counts.old_failed,
+            (IncidentKind::Late, false) => &mut counts.late,
+            (IncidentKind::Late, true) => &mut counts.old_late,
+            (IncidentKind::Missing, false) => &mut counts.missing,
+            (IncidentKind::Missing | IncidentKind::Regressed, _) => return,
+        };
+        *count = count.saturating_add(incident.count.try_into().unwrap_or(u16::MAX));
+        self.counts.insert(section, counts);
+    }
+
+    /// Opens the split and the page checks that an incident calls for.
+    pub(crate) fn investigate(&mut self, incident: &Incident, endpoint: &Endpoint, random: &mut Rng, now: Instant) {
+        let Incident { kind, method, page, client, .. } = incident;
+        if *kind == IncidentKind::Failed {
+            let state = self.split.get_or_insert_with(|| SplitState::new(random, now));
+            state.split.open(&Section::of(method, &page.path), 0, Some(*client));
+            state.pauses_at = state.pauses_at.max(now + CALM);
+        }
+        let Some(test) = &endpoint.smoke_test else { return };
+        let is_watched = self.watch.is_some();
+        let reason = match kind {
+            IncidentKind::Regressed if is_watched => Some(Reason::Regressed),
+            IncidentKind::Regressed | IncidentKind::Missing => return,
+            _ if self.has_worked(page) => Some(Reason::MustWork),
+            IncidentKind::Late if is_watched => Some(Reason::Late),
+            _ => None,
+        };
+        if let Some(reason) = reason.filter(|_| !page.target.is_empty()) {
+            self.pages.add(page, reason, now);
+        }
+        // A new program has just passed its smoke test, but requests that hang may have taken all its threads.
+        if !is_watched || *kind == IncidentKind::Late {
+            test.pages.iter().for_each(|page| self.pages.add(page, Reason::MustWork, now));
+        }
+    }
+
+    fn has_worked(&self, Page { host, target, .. }: &Page) -> bool {
+        let (paths, host) = (self.load.app().good_paths(), host.as_deref().unwrap_or_default());
+        paths.contains(paths.hash(host.as_bytes(), format!("GET {target}").as_bytes()))
+    }
+
+    /// Begins the next page check if none runs. `find_peer` returns another backend that should serve a page.
+    pub(crate) fn begin_check(
+        &mut self,
+        key: &EndpointKey,
+        find_peer: impl FnOnce(&Page) -> Option<EndpointKey>,
+        now: Instant,
+    ) {
+        let is_decided = self.watch.is_some() && self.pages.outlier().is_some();
+        let Some(entry) = self.pages.next(now).filter(|_| self.check.is_none() && !is_decided) else { return };
+        let watch = self.watch.as_ref();
+        let plan = Plan {
+            page: Arc::clone(&entry.page),
+            suspect: key.clone(),
+            reference: watch.map(|pair| pair.old.key()).or_else(|| find_peer(&entry.page)),
+            must_work: entry.reason == Some(Reason::MustWork),
+            is_watched: watch.is_some(),
+            rounds: if entry.broken.is_some() { 1 } else { ROUNDS },
+            deadline: watch.map_or(DEADLINE, |pair| Duration::from_secs(pair.takeover.deadline_seconds.into())),
+        };
+        self.check = Some(Check::begin(plan, now));
+    }
+
+    /// Lets the check take a step, which may end it.
+    pub(crate) fn advance_check(&mut self, step: impl FnOnce(&mut Check) -> Option<Conclusion>, now: Instant) {
+        if let Some(conclusion) = self.check.as_mut().and_then(step)
+            && let Some(check) = self.check.take()
+        {
+            self.pages.conclude(check.page(), conclusion, now);
+        }
+    }
+
+    /// Ends a split that has proved the backend broken, or whose time is over. In a watch, the deploy reads the scores.
+    pub(crate) fn judge_split(&mut self, random: &mut Rng, now: Instant) {
+        let Some(state) = self.split.as_mut().filter(|_| self.watch.is_none()) else { return };
+        state.ejection.take_if(|_| now >= state.begins);
+        let scores = state.split.scores();
+        let Some((section, score)) = scores.iter().max_by_key(|(_, score)| **score) else { return };
+        if sum(&scores).max(*score) >= BROKEN_SCORE {
+            let reason = format!("it fails requests for {section} that another backend serves");
+            *state = SplitState {
+                ejection: Some(Outlier { severity: Severity::Requests, since: now, reason }),
+                ejections: state.ejections.saturating_add(1),
+                ..SplitState::new(random, now + EJECTION.delay(state.ejections))
+            };
+            state.split.open(section, BROKEN_SCORE - 1, None);
+        } else if now >= state.begins + SPLIT_TIME {
+            self.split = None;
+        }
+    }
+
+    /// Returns the split in which requests take part now.
+    pub(crate) fn split(&self, now: Instant) -> Option<&Arc<Split>> {
+        let is_running = |state: &&SplitState| self.watch.is_some() || (state.begins..state.pauses_at).contains(&now);
+        self.split.as_ref().filter(is_running).map(|state| &state.split)
+    }
+
+    /// Returns why the pools should give it no visitors. In a watch, its node moves them.
+    pub(crate) fn outlier(&self) -> Option<Outlier> {
+        let proofs = self.pages.outlier().into_iter().chain(self.split.iter().flat_map(|state| &state.ejection));
+        let avoided = self.check.iter().filter(|check| check.avoids).map(|check| Outlier {
+            severity: Severity::Unproven,
+            since: check.began,
+            reason: format!("GET {} is slow", check.page()),
+        });
+        proofs.cloned().chain(avoided).min().filter(|_| self.watch.is_none())
+    }
+
+    /// Returns the report for its node, if it is the new program of a watch.
+    pub(crate) fn report(&self, sequence: u32) -> Option<TakeoverTraffic> {
+        let port = self.watch.as_ref()?.takeover.new;
+        let check = match (self.pages.outlier(), &self.check) {
+            (Some(outlier), _) => CheckState::Broken(outlier.reason.clone().into()),
+            (_, Some(check)) if check.avoids => CheckState::Avoided,
+            (_, Some(check)) if check.has_reference() => CheckState::Checked,
+            _ if self.pages.has_regression() => CheckState::Checked,
+            _ => CheckState::Normal,
+        };
+        let scores = self.split.as_ref().map(|state| state.split.scores()).unwrap_or_default();
+        let short = |score: i32| score.clamp(i16::MIN.into(), i16::MAX.into()) as i16;
+        let mut counts = self.counts.clone();
+        for (section, score) in &scores {
+            counts.entry(section.clone()).or_default().score = short(*score);
+        }
+        let mut sections = Vec::from_iter(counts);
+        sections.sort_by_key(|(_, counts)| Reverse(SectionCounts { score: counts.score.max(0), ..*counts }));
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX);
+        let (requests, failed) = (read(&self.load.requests), read(&self.load.errors));
+        Some(TakeoverTraffic { port, sequence, requests, failed, score: short(sum(&scores)), check, sections })
+    }
+}
+
+fn sum(scores: &BTreeMap<Section, i32>) -> i32 {
+    scores.values().copied().fold(0, i32::saturating_add)
+}

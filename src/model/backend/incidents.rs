@@ -1,0 +1,173 @@
+//! The proxy's reports to the judge: the requests that went wrong, and the paths that have worked.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::{BuildHasher as _, Hasher as _};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use foldhash::fast::FixedState;
+use serde::{Deserialize, Serialize};
+
+use super::{ClientSet, Load};
+use crate::alert::Line;
+use crate::outlier::SECTIONS_MAX;
+use crate::smoke::Page;
+
+/// A request is late after this time without a response. A client with a timeout of 2 s starts its clock a little earlier.
+pub const LATE: Duration = Duration::from_millis(1900);
+/// Maximum number of paths for each [`IncidentKind`] that wait for the judge.
+const INCIDENTS_MAX: usize = 32;
+/// The size of [`GoodPaths`].
+const SLOTS: usize = 4096;
+/// The bits of a slot that count successes. The others are a part of the path's hash.
+const COUNT_BITS: u32 = 0xffff;
+
+/// A method and the first segment of a path, such as `GET /product`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Section(Line<32>);
+
+impl Section {
+    /// Returns the section of a request for `path`, which may have a query.
+    #[must_use]
+    pub fn of(method: &str, path: &str) -> Self {
+        let segment = path.trim_start_matches('/').split(['/', '?', ';', '#']).next().unwrap_or_default();
+        Self(format!("{method:.32} /{segment:.32}").into())
+    }
+
+    /// Returns its key in `table`. All sections that find no room share the last key.
+    #[must_use]
+    pub fn or_rest<T>(&self, table: &BTreeMap<Self, T>) -> Self {
+        let has_room = table.len() < SECTIONS_MAX - 1 || table.contains_key(self);
+        if has_room { self.clone() } else { Self("other pages".to_owned().into()) }
+    }
+}
+
+impl fmt::Display for Section {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The ways in which a request can go wrong.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IncidentKind {
+    /// The request got a 5xx, a server error of gRPC or a broken response.
+    Failed,
+    /// The request has had no response for the time [`LATE`].
+    Late,
+    /// The request has had no response until its timeout.
+    TimedOut,
+    /// The request has failed, and then the other program of a watch has served it.
+    Regressed,
+    /// The request got 404, and then the other program of a watch has served it.
+    Missing,
+}
+
+/// Requests for one path that went wrong in the same way at one backend.
+#[derive(Debug)]
+pub struct Incident {
+    /// The way in which they went wrong.
+    pub kind: IncidentKind,
+    /// The key in [`GoodPaths`].
+    pub path: PathHash,
+    /// The method.
+    pub method: String,
+    /// The first of the requests.
+    pub page: Page,
+    /// Their number.
+    pub count: u32,
+    /// The client of the first one.
+    pub client: IpAddr,
+    /// All their clients.
+    pub clients: ClientSet,
+}
+
+impl Load {
+    /// Reports a request to the judge. `describe` returns its method and its page.
+    pub fn report(
+        &self,
+        kind: IncidentKind,
+        path: PathHash,
+        client: IpAddr,
+        describe: impl FnOnce() -> (String, Page),
+    ) {
+        let (mut incidents, clients) = (self.incidents.lock(), ClientSet::of(client));
+        if let Some(known) = incidents.iter_mut().find(|known| (known.kind, known.path) == (kind, path)) {
+            known.count = known.count.saturating_add(1);
+            known.clients = known.clients | clients;
+        } else if incidents.iter().filter(|known| known.kind == kind).count() < INCIDENTS_MAX {
+            let (method, page) = describe();
+            incidents.push(Incident { kind, path, method, page, count: 1, client, clients });
+        }
+    }
+
+    /// Returns the incidents since the last call.
+    #[must_use]
+    pub fn take_incidents(&self) -> Vec<Incident> {
+        std::mem::take(&mut self.incidents.lock())
+    }
+}
+
+/// The hash of a method, a host and a path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PathHash(u64);
+
+/// The paths of a site that have worked: a direct-mapped cache of their hashes, each with a count of successes.
+///
+/// Threads take no lock, so they can lose a count.
+#[derive(Debug)]
+pub struct GoodPaths {
+    hasher: FixedState,
+    slots: Box<[AtomicU32; SLOTS]>,
+}
+
+impl GoodPaths {
+    pub(super) fn new() -> Self {
+        Self { hasher: FixedState::with_seed(fastrand::u64(..)), slots: Box::new([const { AtomicU32::new(0) }; SLOTS]) }
+    }
+
+    /// Hashes a request whose `line` is like `GET /search?q=1`. The content of the query does not count, but its presence
+    /// does: `/search` may never have worked without one.
+    #[must_use]
+    #[inline]
+    pub fn hash(&self, host: &[u8], line: &[u8]) -> PathHash {
+        let mut hasher = self.hasher.build_hasher();
+        hasher.write(host);
+        hasher.write(memchr::memchr(b'?', line).and_then(|at| line.get(..=at)).unwrap_or(line));
+        PathHash(hasher.finish())
+    }
+
+    /// Counts a response with a status below 400. Only a quick one adds its path.
+    #[inline]
+    pub fn record(&self, path: PathHash, is_quick: impl FnOnce() -> bool) {
+        let (slot, tag) = self.slot(path);
+        match slot.load(Ordering::Relaxed) ^ tag {
+            count @ ..COUNT_BITS => slot.store(tag | (count + 1), Ordering::Relaxed),
+            // From here on, the threads only read the slot of a busy path.
+            COUNT_BITS => {}
+            _ if is_quick() => slot.store(tag | 1, Ordering::Relaxed),
+            _ => {}
+        }
+    }
+
+    /// Whether the path has worked.
+    #[must_use]
+    pub fn contains(&self, path: PathHash) -> bool {
+        let (slot, tag) = self.slot(path);
+        slot.load(Ordering::Relaxed) & !COUNT_BITS == tag
+    }
+
+    /// Returns the number of the path's successes since the last call, at most 65,535.
+    pub fn take_successes(&self, path: PathHash) -> u32 {
+        let (slot, tag) = self.slot(path);
+        if self.contains(path) { slot.swap(tag, Ordering::Relaxed) & COUNT_BITS } else { 0 }
+    }
+
+    /// Returns the slot of a path, and its tag. No tag is that of an empty slot.
+    #[inline]
+    fn slot(&self, PathHash(hash): PathHash) -> (&AtomicU32, u32) {
+        (&self.slots[(hash >> 32) as usize % SLOTS], (hash as u32 | 1 << 31) & !COUNT_BITS)
+    }
+}

@@ -1,0 +1,128 @@
+//! A split is an A/B test with real requests: a secret coin sends each one to the suspect or to a reference.
+//!
+//! No request runs twice. No client can predict the coin, so its errors hit both sides equally often. The score is a
+//! sequential probability ratio test (Wald, 1945): equal programs reach a score of `n` with a chance of 1.84<sup>−n</sup>.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::backend::Section;
+
+/// Maximum number of sections in a table.
+pub const SECTIONS_MAX: usize = 32;
+/// A failure adds 1 to the score of its side, and takes this from the score of the other side.
+const EXCUSE: i32 = 3;
+/// A split stops when the reference has this score, so that a broken reference harms few visitors.
+const REFERENCE_SCORE_MAX: i32 = 4;
+/// Maximum number of clients with sticky sessions that take part.
+const STICKY_CLIENTS_MAX: usize = 64;
+
+/// The split of one suspect. The judge opens its sections, and the pools toss its coins.
+#[derive(Debug)]
+pub struct Split(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    secret: u64,
+    tosses: u64,
+    /// The suspect's score in each section.
+    scores: BTreeMap<Section, i32>,
+    reference_score: i32,
+    failed_clients: BTreeSet<IpAddr>,
+}
+
+/// A split is equal only to itself.
+impl PartialEq for Split {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
+impl Eq for Split {}
+
+impl Split {
+    /// Creates a split without sections. Clients must not be able to guess `secret`.
+    #[must_use]
+    pub fn new(secret: u64) -> Self {
+        Self(Mutex::new(State { secret, ..State::default() }))
+    }
+
+    /// Splits a section that has failed for `client`. If the section is new, it begins with `score`.
+    pub fn open(&self, section: &Section, score: i32, client: Option<IpAddr>) {
+        let mut state = self.0.lock();
+        let section = section.or_rest(&state.scores);
+        state.scores.entry(section).or_insert(score);
+        if state.failed_clients.len() < STICKY_CLIENTS_MAX {
+            state.failed_clients.extend(client);
+        }
+    }
+
+    /// Returns the suspect's score in each section.
+    #[must_use]
+    pub fn scores(&self) -> BTreeMap<Section, i32> {
+        self.0.lock().scores.clone()
+    }
+
+    /// Tosses the coin for a request, or returns `None` if it takes no part. A client with a sticky session takes part only
+    /// after it has got an error.
+    pub(crate) fn toss(self: &Arc<Self>, section: &Section, sticky_client: Option<IpAddr>) -> Option<SplitRequest> {
+        let mut state = self.0.lock();
+        let must_stay = sticky_client.is_some_and(|client| !state.failed_clients.contains(&client));
+        if must_stay || state.reference_score >= REFERENCE_SCORE_MAX {
+            return None;
+        }
+        state.tosses += 1;
+        let mut coin = DefaultHasher::new();
+        (state.secret, state.tosses).hash(&mut coin);
+        let is_at_reference = coin.finish() & 1 == 1;
+        let section = section.or_rest(&state.scores);
+        let score = state.scores.get_mut(&section)?;
+        // An open request counts as failed. Otherwise a reference that fails more slowly would look better.
+        if is_at_reference {
+            *score = score.saturating_sub(EXCUSE);
+        }
+        Some(SplitRequest { split: Arc::clone(self), section, is_at_reference, is_late: Cell::new(false) })
+    }
+}
+
+/// A request that takes part in a [`Split`]. Drop it after a timeout, or if its client has left.
+#[derive(Debug)]
+pub struct SplitRequest {
+    split: Arc<Split>,
+    section: Section,
+    pub(crate) is_at_reference: bool,
+    is_late: Cell<bool>,
+}
+
+impl SplitRequest {
+    /// Records that the response is late. Until it comes, that counts against the reference, but never against the suspect.
+    pub fn record_late(&self) {
+        if self.is_at_reference && !self.is_late.replace(true) {
+            self.add(0, 1);
+        }
+    }
+
+    /// Records a complete response, or a failure that the backend has caused.
+    pub fn finish(self, has_failed: bool) {
+        let counted = i32::from(self.is_late.get());
+        match (self.is_at_reference, has_failed) {
+            (true, true) => self.add(0, 1 - counted),
+            (true, false) => self.add(EXCUSE, -counted),
+            (false, true) => self.add(1, -EXCUSE),
+            (false, false) => {}
+        }
+    }
+
+    fn add(&self, to_suspect: i32, to_reference: i32) {
+        let mut state = self.split.0.lock();
+        if let Some(score) = state.scores.get_mut(&self.section) {
+            *score = score.saturating_add(to_suspect);
+        }
+        state.reference_score = state.reference_score.saturating_add(to_reference);
+    }
+}

@@ -1,0 +1,120 @@
+//! Reports the outcomes of requests to the judge, which is in the crate `scrimp-judge`.
+
+use scrimp_model::backend::{Backend, IncidentKind, QUICK, Section};
+use scrimp_model::smoke::Page;
+use tokio::time::Instant;
+
+use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
+use crate::http::request::Request;
+
+/// A request with a longer path is not checked. With the limit of incidents, this bounds their memory.
+const PATH_BYTES_MAX: usize = 512;
+/// A request with a longer head is checked without its headers.
+const HEAD_BYTES_MAX: usize = 8 * 1024;
+
+impl Attempt<'_> {
+    /// Counts the outcome of the request, whose response has `status`. Call it once.
+    #[inline]
+    pub(crate) fn record_outcome(&self, status: u16, is_error: bool, now: Instant) {
+        self.status.set(status);
+        self.has_error_response.set(is_error);
+        if is_error {
+            return self.record_error(status, now);
+        }
+        if status < 400
+            && let Some((host, line)) = self.request.host_and_line()
+        {
+            let paths = self.lease.backend().load.app().good_paths();
+            paths.record(paths.hash(host, line), || self.began.is_some_and(|began| now - began < QUICK));
+            if let Some(failed) = self.replaces {
+                let is_missing = self.follows_not_found();
+                let kind = if is_missing { IncidentKind::Missing } else { IncidentKind::Regressed };
+                report_page(&failed.backend, kind, self.request, !is_missing && status == 200);
+            }
+        }
+    }
+
+    #[cold]
+    fn record_error(&self, status: u16, now: Instant) {
+        let backend = self.lease.backend();
+        self.lease.record_error(now.into());
+        report(backend, IncidentKind::Failed, self.request);
+        if status >= 500 {
+            self.client.list_failure(self.request, &backend.app, Some(backend), status);
+        }
+    }
+
+    /// Reports that the backend has let the request wait for 2 s.
+    #[cold]
+    pub(super) fn report_late(&self) {
+        report(self.lease.backend(), IncidentKind::Late, self.request);
+        self.request.split.iter().for_each(|split| split.record_late());
+    }
+
+    /// Gives the result of the attempt to the split in which it takes part.
+    #[cold]
+    pub(super) fn finish_split(&mut self, result: &Result<AttemptResult, AttemptError>) {
+        let Some(split) = self.request.split.take() else { return };
+        match result {
+            _ if self.has_error_response.get() => split.finish(true),
+            Ok(AttemptResult::Complete) | Err(AttemptError::PageNotFound | AttemptError::FileNotFound) => {
+                split.finish(false);
+            }
+            Ok(AttemptResult::Interrupted(error)) | Err(error) if error.incident() == Some(IncidentKind::Failed) => {
+                split.finish(true);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl AttemptError {
+    /// Returns what the judge hears of this error. The health checks judge connections and machines.
+    pub(crate) fn incident(self) -> Option<IncidentKind> {
+        match self {
+            Self::ServerError(_) | Self::ConnectionLost | Self::ConnectionFailed | Self::InvalidResponse(_) => {
+                Some(IncidentKind::Failed)
+            }
+            Self::BackendTimeout => Some(IncidentKind::TimedOut),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the section of a request that may take part in a split. A stream would outlast the old program.
+pub(super) fn section(request: &Request) -> Option<Section> {
+    let section = Section::of(str::from_utf8(request.method()?).ok()?, &request.path()?);
+    (!opens_stream(request)).then_some(section)
+}
+
+/// Whether the request is for a WebSocket or an event stream.
+fn opens_stream(request: &Request) -> bool {
+    request.is_upgrade() || request.awaits_stream() && request.is_get_or_head()
+}
+
+/// Reports a request that has gone wrong at `backend`.
+#[cold]
+pub(crate) fn report(backend: &Backend, kind: IncidentKind, request: &Request) {
+    report_page(backend, kind, request, false);
+}
+
+/// Like [`report`]. If `is_exact`, a page check may use the request's query and cookies.
+#[cold]
+fn report_page(backend: &Backend, kind: IncidentKind, request: &Request, is_exact: bool) {
+    let (host, line) = request.host_and_line().unwrap_or_default();
+    backend.load.report(kind, backend.load.app().good_paths().hash(host, line), request.client, || {
+        let [mut method, host, path] = request.summary();
+        method.truncate(method.floor_char_boundary(PATH_BYTES_MAX));
+        let timeout = request.rules.as_ref().and_then(|rules| rules.response().timeout).unwrap_or_default();
+        let mut page = Page { host: Some(host), path, timeout, ..Page::default() };
+        let may_repeat = method == "GET" && !request.length.has_body() && !opens_stream(request);
+        let target = request.backend_path().filter(|_| may_repeat).unwrap_or_default();
+        if is_exact && request.bytes().len() <= HEAD_BYTES_MAX {
+            page.target = target.into_owned();
+            page.headers = request.headers().map(|(name, value)| (name.to_vec(), value.to_vec())).collect();
+        } else if let Some(path) = target.split('?').next().filter(|path| path.len() <= PATH_BYTES_MAX) {
+            path.clone_into(&mut page.target);
+        }
+        (method, page)
+    });
+}
