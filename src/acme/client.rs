@@ -70,7 +70,7 @@ fn ca_date(headers: &HeaderMap) -> CaDate {
 pub(super) struct RequestFailed(Box<dyn std::error::Error + Send + Sync>);
 
 /// A response with an error status.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub(super) struct Refused {
     pub(super) status: StatusCode,
     /// The type of the error (RFC 8555, 6.7), without the common prefix.
@@ -85,8 +85,6 @@ impl fmt::Display for Refused {
         if self.detail.is_empty() { write!(f, "status {}", self.status.as_u16()) } else { f.write_str(&self.detail) }
     }
 }
-
-impl std::error::Error for Refused {}
 
 /// Returns the CA's error response behind `error`, or `None` if the error has another cause.
 pub(super) fn refused(error: &Error) -> Option<&Refused> {

@@ -111,7 +111,6 @@ impl Inbox {
             .filter(|(name, (not_before, digest))| is_newer(name, *not_before, *digest))
             .map(|(_, (_, digest))| digest);
         let wanted = wanted.collect();
-        drop(chains);
         Ok((index, wanted))
     }
 
@@ -148,12 +147,6 @@ impl Inbox {
     #[must_use]
     pub fn object(&self) -> Vec<u8> {
         self.chains.get().object()
-    }
-
-    /// Returns a digest that changes with the certificates.
-    #[must_use]
-    pub fn digest(&self) -> DocumentDigest {
-        self.chains.get().digest()
     }
 
     /// Whether there are no certificates.

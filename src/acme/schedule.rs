@@ -238,8 +238,7 @@ impl Core {
             let is_mine = owner(&name, &self.owners, 0).is_none_or(|it| it == self.me);
             self.names.insert(name, Name::new(Some(backend), is_mine, now.instant));
         }
-        let entries = entries(&self.others);
-        for entry in entries.filter(|entry| entry.is_public) {
+        for entry in entries(&self.others).filter(|entry| entry.is_public) {
             if let Some(state) = self.names.get_mut(&entry.name) {
                 state.was_public = true;
             }
@@ -439,8 +438,7 @@ impl Core {
 
     /// Returns the open challenges of the other balancers.
     pub(super) fn challenges_of_others(&self) -> impl Iterator<Item = (&CertificateName, [u8; 32])> {
-        let entries = entries(&self.others);
-        entries.filter_map(|entry| Some((&entry.name, entry.challenge?)))
+        entries(&self.others).filter_map(|entry| Some((&entry.name, entry.challenge?)))
     }
 
     /// Records the result of a domain check, and schedules the next one.

@@ -9,6 +9,7 @@ use scrimp_model::document::DocumentDigest;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_seed::Collection;
 use scrimp_shared::store::{Document, FirstRead, Locations, StoreStates, Update, keep};
+use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -55,7 +56,7 @@ impl Document for Certificates {
     type Version = Option<DocumentDigest>;
 
     fn version(&self) -> Self::Version {
-        (!self.inbox.is_empty()).then(|| self.inbox.digest())
+        (!self.inbox.is_empty()).then(|| self.chains.get().digest())
     }
 
     fn merge(&mut self, object: &[u8]) {

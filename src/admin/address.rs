@@ -5,11 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
-
 /// An address of the admin API: `unix:/run/scrimp-lb/scrimp.sock` or `127.0.0.1:9377`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum AdminAddr {
     /// A unix socket. Only root and the node's own user can connect to it.
     Unix(PathBuf),
@@ -55,19 +52,6 @@ impl FromStr for AdminAddr {
             return Ok(Self::Tcp((Ipv4Addr::LOCALHOST, port).into()));
         }
         text.parse().map(Self::Tcp).map_err(|_| error())
-    }
-}
-
-impl TryFrom<String> for AdminAddr {
-    type Error = AdminAddrError;
-    fn try_from(text: String) -> Result<Self, AdminAddrError> {
-        text.parse()
-    }
-}
-
-impl From<AdminAddr> for String {
-    fn from(address: AdminAddr) -> Self {
-        address.to_string()
     }
 }
 

@@ -53,7 +53,7 @@ pub enum AdminError {
 #[derive(Debug)]
 pub(super) enum Listener {
     Unix { listener: UnixListener, address: AdminAddr, file: SocketFile },
-    Tcp { listener: TcpListener, address: AdminAddr, bound: SocketAddr },
+    Tcp { listener: TcpListener, address: AdminAddr },
 }
 
 impl Listener {
@@ -105,7 +105,7 @@ fn bind_tcp(address: SocketAddr) -> Result<Listener, AdminError> {
         let listener = given.map_or_else(|| TcpListener::bind(address), |given| Ok(given.socket.into()))?;
         listener.set_nonblocking(true)?;
         let bound = listener.local_addr()?;
-        Ok(Listener::Tcp { listener, address: AdminAddr::Tcp(bound), bound })
+        Ok(Listener::Tcp { listener, address: AdminAddr::Tcp(bound) })
     };
     bind().map_err(|source: io::Error| match source.kind() {
         io::ErrorKind::AddrInUse => AdminError::PortInUse(address),

@@ -209,8 +209,8 @@ fn families(sources: &Sources, totals: &mut RequestTotals) -> Vec<Family> {
     all.push(reach(sources));
     all.extend(gossip(&sources.gossip_counters));
     all.extend(seeds(sources, &sources.seed_counters));
-    if sources.pools.is_some() {
-        all.extend(pools(sources));
+    if let Some(current) = &sources.pools {
+        all.extend(pools(sources, &current.get()));
         all.extend(traffic(totals, sources.proxy_counters.as_deref()));
     }
     all.extend(listeners(sources));
@@ -361,10 +361,7 @@ fn lists(sources: &Sources) -> Vec<Family> {
     ]
 }
 
-fn pools(sources: &Sources) -> Vec<Family> {
-    let Some(pools) = sources.pools.as_ref().map(Watched::get) else {
-        return Vec::new();
-    };
+fn pools(sources: &Sources, pools: &Pools) -> Vec<Family> {
     let empty = pools.routes.iter().filter(|route| route.pool.backends.is_empty()).count();
     let last_resort = pools.routes.iter().filter(|route| route.pool.is_last_resort).count();
     let apps = show::apps(sources);
@@ -376,7 +373,7 @@ fn pools(sources: &Sources) -> Vec<Family> {
         gauge("scrimp_refused_offers", "Offers that are not served in full", count(pools.refused.len())),
     ];
     all.extend(backend_errors(&apps));
-    all.extend(internal(sources, &pools));
+    all.extend(internal(sources, pools));
     all
 }
 

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::bind::{Listener, SocketFile};
 use super::request_totals::RequestTotals;
 use super::routes::{Names, Shared, Via, router};
-use super::{Admin, Sources};
+use super::{Admin, AdminAddr, Sources};
 
 /// Maximum number of connections at one address. Further ones wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 64;
@@ -43,7 +43,7 @@ pub(super) async fn run(admin: Admin, sources: Sources, shutdown: CancellationTo
     let names = Names::new(&sources.node.name, admin.hosts);
     let mut listeners = JoinSet::new();
     for listener in admin.listeners {
-        let via = via(&listener);
+        let via = via(listener.address());
         let totals = Arc::clone(&totals);
         let (sources, token, names) = (sources.clone(), admin.token.clone(), names.clone());
         let shared = Shared { sources, totals, token, names, via };
@@ -60,11 +60,11 @@ pub(super) async fn run(admin: Admin, sources: Sources, shutdown: CancellationTo
     while listeners.join_next().await.is_some() {}
 }
 
-fn via(listener: &Listener) -> Via {
-    match listener {
-        Listener::Unix { address, .. } if address.is_read_only() => Via::ReadOnlyUnix,
-        Listener::Unix { .. } => Via::Unix,
-        Listener::Tcp { bound, .. } => Via::of(bound.ip()),
+fn via(address: &AdminAddr) -> Via {
+    match address {
+        AdminAddr::Unix(_) if address.is_read_only() => Via::ReadOnlyUnix,
+        AdminAddr::Unix(_) => Via::Unix,
+        AdminAddr::Tcp(bound) => Via::of(bound.ip()),
     }
 }
 
@@ -82,43 +82,31 @@ async fn follow_pools(sources: &Sources, totals: &Mutex<RequestTotals>) {
     std::future::pending::<()>().await;
 }
 
-/// A listener for TCP or for a unix socket.
-trait Accept {
-    type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
-    async fn accept_one(&self) -> io::Result<Self::Stream>;
-}
-
-impl Accept for TcpListener {
-    type Stream = tokio::net::TcpStream;
-    async fn accept_one(&self) -> io::Result<Self::Stream> {
-        self.accept().await.map(|(stream, _)| stream)
-    }
-}
-
-impl Accept for UnixListener {
-    type Stream = tokio::net::UnixStream;
-    async fn accept_one(&self) -> io::Result<Self::Stream> {
-        self.accept().await.map(|(stream, _)| stream)
-    }
-}
-
 async fn listen(listener: Listener, router: Router, shutdown: CancellationToken) {
     let address = listener.address().clone();
     // This fails only if the runtime cannot register another socket.
     let log_error = |error: io::Error| tracing::error!("cannot serve the admin API at {address}: {error}");
     match listener {
         Listener::Unix { listener, file, .. } => match UnixListener::from_std(listener) {
-            Ok(listener) => accept_all(&listener, router, shutdown, Some(file)).await,
+            Ok(listener) => accept_all(|| listener.accept(), router, shutdown, Some(file)).await,
             Err(error) => log_error(error),
         },
         Listener::Tcp { listener, .. } => match TcpListener::from_std(listener) {
-            Ok(listener) => accept_all(&listener, router, shutdown, None).await,
+            Ok(listener) => accept_all(|| listener.accept(), router, shutdown, None).await,
             Err(error) => log_error(error),
         },
     }
 }
 
-async fn accept_all(listener: &impl Accept, router: Router, shutdown: CancellationToken, file: Option<SocketFile>) {
+async fn accept_all<F, S, A>(
+    accept: impl Fn() -> F,
+    router: Router,
+    shutdown: CancellationToken,
+    file: Option<SocketFile>,
+) where
+    F: Future<Output = io::Result<(S, A)>>,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
     let mut connections = JoinSet::new();
     tracing::trace!("started: admin listener");
     loop {
@@ -127,8 +115,8 @@ async fn accept_all(listener: &impl Accept, router: Router, shutdown: Cancellati
         tokio::select! {
             () = shutdown.cancelled() => break,
             _ = connections.join_next(), if is_full => {}
-            accepted = listener.accept_one(), if !is_full => match accepted {
-                Ok(stream) => {
+            accepted = accept(), if !is_full => match accepted {
+                Ok((stream, _)) => {
                     connections.spawn(serve_connection(stream, router.clone(), shutdown.clone()));
                 }
                 Err(_) => sleep(ACCEPT_PAUSE).await,

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use scrimp_model::app::{AppSettings, Clients, shared};
+use scrimp_model::app::{AppSettings, Clients};
 use scrimp_model::certificate::ManagedSummary;
 use scrimp_model::pool::Snapshot;
 use scrimp_report::events::EventsView;
@@ -375,7 +375,7 @@ pub struct BackendView {
     #[serde(default)]
     pub policy: Option<String>,
     /// All settings that it offers. Left out of the JSON if nothing is set.
-    #[serde(default, with = "shared", skip_serializing_if = "AppSettings::is_default")]
+    #[serde(default, skip_serializing_if = "AppSettings::is_default")]
     pub settings: Arc<AppSettings>,
     /// Open requests and connections from this node to the backend. Always 0 if this node is a backend.
     pub active: u32,

@@ -63,11 +63,6 @@ pub(crate) struct Post {
 }
 
 impl Content {
-    /// Returns the content of `scrimp alert --test`.
-    pub(crate) fn test(node: &NodeName) -> Self {
-        Self { state: "test", text: format!("This is a test from {node}. Lasting problems will arrive here.") }
-    }
-
     /// Returns the post with which `node` sends this content.
     pub(crate) fn post(&self, format: Format, cluster: &ClusterName, node: &NodeName) -> Post {
         let Self { state, text } = self;

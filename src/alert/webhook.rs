@@ -15,7 +15,8 @@ use crate::settings::{SecretUrl, Webhook};
 /// # Errors
 /// If the webhook does not accept it. The error is a sentence without the secret parts of the URL.
 pub async fn send_test(webhook: &Webhook, cluster: &ClusterName, node: &NodeName) -> Result<(), String> {
-    send(&webhook.url, Content::test(node).post(webhook.format, cluster, node)).await
+    let text = format!("This is a test from {node}. Lasting problems will arrive here.");
+    send(&webhook.url, Content { state: "test", text }.post(webhook.format, cluster, node)).await
 }
 
 /// Posts once, on a new connection. Fails like [`send_test`].

@@ -103,7 +103,7 @@ pub(super) fn columns() -> usize {
     }
 }
 
-fn show<T: Serialize>(args: &args::Show, view: &T, table: impl FnOnce(&T) -> String) -> Result<(), End> {
+pub(super) fn show<T: Serialize>(args: &args::Show, view: &T, table: impl FnOnce(&T) -> String) -> Result<(), End> {
     if args.json {
         print(&serde_json::to_string_pretty(view).map_err(anyhow::Error::new)?)
     } else {

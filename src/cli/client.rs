@@ -11,9 +11,9 @@ use scrimp_admin::AdminAddr;
 use scrimp_admin::view::{AppsView, DoneView, ErrorView, MembersView, RoutingView, StatusView};
 use scrimp_sys::http_client;
 use serde::de::DeserializeOwned;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
+use tokio_util::either::Either;
 
 /// Timeout for connecting, and for a `GET` request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -72,11 +72,7 @@ impl Client {
 
     /// Returns whether a node listens at the address. This is also true if this user has no permission to connect.
     pub async fn is_running(&self) -> bool {
-        let connected = match &self.address {
-            AdminAddr::Unix(socket) => within(REQUEST_TIMEOUT, UnixStream::connect(socket)).await.map(drop),
-            AdminAddr::Tcp(address) => within(REQUEST_TIMEOUT, TcpStream::connect(address)).await.map(drop),
-        };
-        !connected.is_err_and(|error| matches!(self.connect_error(&error), ClientError::NotRunning(_)))
+        !matches!(self.connect().await, Err(ClientError::NotRunning(_)))
     }
 
     /// Requests `/v1/status`.
@@ -171,31 +167,12 @@ impl Client {
     }
 
     async fn send(&self, method: Method, path: &str, limit: Duration) -> Result<Response<Bytes>, ClientError> {
-        let exchange = async {
-            match &self.address {
-                AdminAddr::Unix(socket) => {
-                    let stream = within(REQUEST_TIMEOUT, UnixStream::connect(socket))
-                        .await
-                        .map_err(|e| self.connect_error(&e))?;
-                    self.exchange(stream, method, path).await
-                }
-                AdminAddr::Tcp(address) => {
-                    let stream = within(REQUEST_TIMEOUT, TcpStream::connect(address))
-                        .await
-                        .map_err(|e| self.connect_error(&e))?;
-                    self.exchange(stream, method, path).await
-                }
-            }
-        };
+        let exchange = self.exchange(method, path);
         timeout(limit, exchange).await.unwrap_or_else(|_| Err(ClientError::Timeout(self.address.clone(), limit)))
     }
 
-    async fn exchange(
-        &self,
-        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-        method: Method,
-        path: &str,
-    ) -> Result<Response<Bytes>, ClientError> {
+    async fn exchange(&self, method: Method, path: &str) -> Result<Response<Bytes>, ClientError> {
+        let stream = self.connect().await?;
         let failed = |error: &dyn fmt::Display| ClientError::Connection(self.address.clone(), error.to_string());
         let request = self.request(method, path).map_err(|error| failed(&error))?;
         let response = http_client::send(stream, request).await.map_err(|error| failed(&error))?;
@@ -215,6 +192,17 @@ impl Client {
         request.method(method).body(Full::default())
     }
 
+    async fn connect(&self) -> Result<Either<UnixStream, TcpStream>, ClientError> {
+        let connect = async {
+            match &self.address {
+                AdminAddr::Unix(socket) => UnixStream::connect(socket).await.map(Either::Left),
+                AdminAddr::Tcp(address) => TcpStream::connect(address).await.map(Either::Right),
+            }
+        };
+        let connected = timeout(REQUEST_TIMEOUT, connect).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        connected.map_err(|error| self.connect_error(&error))
+    }
+
     fn connect_error(&self, error: &io::Error) -> ClientError {
         let address = self.address.clone();
         match error.kind() {
@@ -224,8 +212,4 @@ impl Client {
             _ => ClientError::Connection(address, error.to_string()),
         }
     }
-}
-
-async fn within<T>(limit: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }

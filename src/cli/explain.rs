@@ -13,8 +13,8 @@ use scrimp_sys::address;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
-use super::ask::{client, columns};
-use super::{End, colour, print, print_table, write_out};
+use super::ask::{client, columns, show};
+use super::{End, colour, print, write_out};
 use crate::client::{Client, ClientError};
 use crate::table;
 
@@ -27,10 +27,7 @@ pub(super) async fn explain(args: &args::Explain) -> Result<(), End> {
     let node = client(&args.show.client).await?;
     let method = args.method.as_ref().map_or_else(|| "GET".to_owned(), ToString::to_string);
     let view = explain_url(&node, &method, &args.url).await.map_err(anyhow::Error::new)?;
-    if args.show.json {
-        return print(&serde_json::to_string_pretty(&view).map_err(anyhow::Error::new)?);
-    }
-    print_table(&table::explain(&view, SystemTime::now(), columns()))
+    show(&args.show, &view, |view| table::explain(view, SystemTime::now(), columns()))
 }
 
 /// Explains how a request for a URL is routed, and whether its DNS records point to this cluster.

@@ -43,10 +43,9 @@ fn has_cluster_key(config: &Config) -> Result<bool, End> {
 
 /// Checks this machine, and then writes the configuration, and a key if there is none.
 async fn create(args: &args::Init, given: &Config, has_key: bool) -> Result<Setup, End> {
-    let seeds: Vec<String> = given.cluster.seed_urls().map(str::to_owned).collect();
     let program = program::choose(&args.program, Role::Balancer)?;
     let text = scrimp_config::compose(&Machine {
-        seeds: &seeds,
+        seeds: &given.cluster.seeds,
         name: args.name.is_some().then_some(&given.node.name),
         advertise: args.advertise.as_deref(),
         apps: &args.apps,

@@ -90,7 +90,7 @@ async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) ->
     else {
         return Err(anyhow!("{} has the key of a backend: run `scrimp invite` on a balancer", path.display()).into());
     };
-    let seeds: Vec<String> = config.cluster.seed_urls().map(str::to_owned).collect();
+    let seeds = config.cluster.seeds.clone();
     if seeds.is_empty() {
         return Err(
             anyhow!("the invitation must say where the balancers are: add --seed URL, or set cluster.seeds").into()

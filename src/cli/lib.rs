@@ -48,8 +48,6 @@ pub enum End {
     ConfigErrors(ConfigErrors),
     /// A file that the configuration names is invalid, such as a certificate.
     Invalid(String),
-    /// The command has already printed the reason.
-    Silent,
     /// The command has printed its result and ends with this status, such as that of a program that it has run.
     Status(u8),
 }

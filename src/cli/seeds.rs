@@ -41,7 +41,7 @@ pub(super) async fn run(args: &args::Seeds) -> Result<(), End> {
         text += &describe(&content, now);
     }
     print(&text)?;
-    if failed { Err(End::Silent) } else { Ok(()) }
+    if failed { Err(End::Status(1)) } else { Ok(()) }
 }
 
 /// Tests that each store allows what a balancer does, and prints a line for each.
@@ -66,7 +66,7 @@ async fn test(urls: &[SeedUrl], cluster: &scrimp_model::name::ClusterName) -> Re
             }
         }
     }
-    if failed { Err(End::Silent) } else { Ok(()) }
+    if failed { Err(End::Status(1)) } else { Ok(()) }
 }
 
 /// Removes the dead balancers from one store, and returns the text to print. Sets `failed` on an error.

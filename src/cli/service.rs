@@ -70,7 +70,7 @@ impl Unit {
     pub(super) fn readable_keys(&self, config: &Config) -> Vec<String> {
         let Some(account) = self.account() else { return Vec::new() };
         let of_https = config.lb.https.iter().flat_map(|https| &https.binding_file);
-        let keys = of_https.chain(config.lb.certificates.iter().map(|certificate| &certificate.key));
+        let keys = of_https.chain(config.lb.proxy.certificates.iter().map(|certificate| &certificate.key));
         let keys = keys.map(PathBuf::as_path).chain(config.lb.failover.token_files());
         let note = |key: &Path| {
             let (unit, key) = (self.name, key.display());
@@ -157,7 +157,7 @@ fn files(config: &Config, role: Role) -> Vec<Named> {
     }
     if role == Role::Balancer {
         let lb = &config.lb;
-        paths.extend(lb.certificates.iter().flat_map(|one| [one.chain.clone(), one.key.clone()]));
+        paths.extend(lb.proxy.certificates.iter().flat_map(|one| [one.chain.clone(), one.key.clone()]));
         paths.extend(lb.proxy.backend_tls.ca.clone());
         paths.extend(lb.https.iter().flat_map(|https| https.binding_file.clone()));
         paths.extend(lb.failover.token_files().map(Path::to_owned));

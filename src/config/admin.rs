@@ -73,17 +73,11 @@ pub(super) fn read(
     let mut hasher = DefaultHasher::new();
     token.as_ref().filter(|_| is_checked).map(|file| scrimp_sys::paths::read(file, u64::MAX).ok()).hash(&mut hasher);
     let listen = match (listen, role) {
-        (Some(listen), _) => listen.into_iter().map(|(_, address)| address).collect(),
+        (Some(listen), _) => listen,
         (None, Some(role)) => vec![admin_socket(role)],
         (None, None) => [Role::Balancer, Role::Backend].map(admin_socket).into(),
     };
-    AdminConfig {
-        listen,
-        is_default,
-        token,
-        token_hash: hasher.finish(),
-        hosts: hosts.into_iter().map(|(_, name)| name).collect(),
-    }
+    AdminConfig { listen, is_default, token, token_hash: hasher.finish(), hosts }
 }
 
 fn admin_address(node: &Node) -> Result<AdminAddr, String> {

@@ -142,7 +142,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
         protocol: protocol?,
         port: port.unwrap_or(if has_socket { SOCKET_PORT } else { listen }),
         listen,
-        domains: domains.into_iter().map(|(_, domain)| domain).collect(),
+        domains,
         paths,
         weight: weight?,
         settings: Arc::new(AppSettings { serves_files: files.is_some(), ..settings? }),
@@ -159,7 +159,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
         health,
         health_options,
         health_interval,
-        backends: backends.into_iter().map(|(_, source)| source).collect(),
+        backends,
         files,
         users_files,
     };
@@ -184,7 +184,7 @@ fn normalize(app: &mut App) {
 /// Reads `smoke-test`: a list of paths, or `"off"`.
 fn smoke_test(section: &mut Section<'_>) -> Option<Vec<SmokePath>> {
     let path = |node: &Node| if rules::is_off(node) { Ok(None) } else { value::word(node).map(Some) };
-    let given = section.take_list("smoke-test", path)?;
+    let given = section.take_list("smoke-test", |node| path(node).map(|path| (node.position.clone(), path)))?;
     if let Some((position, _)) = given.iter().find(|(_, path)| path.is_none() && given.len() > 1) {
         section.note(position.clone(), "\"off\" cannot be combined with paths: remove it, or the paths");
     }

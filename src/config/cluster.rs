@@ -10,7 +10,6 @@ use scrimp_model::name::ClusterName;
 use scrimp_model::pass::Credentials;
 use scrimp_sys::address::Advertise;
 
-use super::error::SourcePosition;
 use super::key::KeyFile;
 use super::node::NodeConfig;
 use super::section::Section;
@@ -23,8 +22,9 @@ use super::{LIST_MAX, Sources, key, value};
 pub struct ClusterConfig {
     /// The cluster's name.
     pub name: ClusterName,
-    /// The seeds at which nodes find each other, without duplicates.
-    pub seeds: Vec<Seed>,
+    /// The seeds at which nodes find each other, without duplicates: `s3://…`, `file:///…` or `HOST:PORT`, in the
+    /// canonical form that [`Sources::read_seed`] returns.
+    pub seeds: Vec<String>,
     /// The cluster keys. The first one is in use, the others are accepted too. An invited backend has none. Keys are not
     /// read for [`crate::Purpose::Inspect`].
     pub keys: Vec<ClusterKey>,
@@ -32,15 +32,6 @@ pub struct ClusterConfig {
     pub invited: Option<Credentials>,
     /// The file that holds the keys.
     pub key_path: Option<PathBuf>,
-}
-
-/// A seed and its source position in the configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seed {
-    /// `s3://…`, `file:///…` or `HOST:PORT`, in the canonical form that [`Sources::read_seed`] returns.
-    pub url: String,
-    /// The source position, for error messages.
-    pub position: SourcePosition,
 }
 
 impl ClusterConfig {
@@ -52,7 +43,7 @@ impl ClusterConfig {
 
     /// Returns the addresses of the seeds.
     pub fn seed_urls(&self) -> impl Iterator<Item = &str> {
-        self.seeds.iter().map(|seed| seed.url.as_str())
+        self.seeds.iter().map(String::as_str)
     }
 }
 
@@ -81,7 +72,7 @@ pub(super) fn read(
     let seed = |node: &Node| read_seed(node, sources.read_seed);
     let mut seeds = section.take_list_or_override("seeds", seeds, seed).unwrap_or_default();
     let mut known = HashSet::new();
-    seeds.retain(|(_, url)| known.insert(url.clone()));
+    seeds.retain(|url| known.insert(url.clone()));
     if seeds.len() > LIST_MAX {
         section.note(section.position("seeds"), format!("{} seeds, but at most {LIST_MAX} are used", seeds.len()));
     }
@@ -114,7 +105,7 @@ pub(super) fn read(
     section.finish();
     ClusterConfig {
         name: name.unwrap_or_else(|| "default".parse().expect("\"default\" is a cluster name")),
-        seeds: seeds.into_iter().map(|(position, url)| Seed { url, position }).collect(),
+        seeds,
         keys,
         invited,
         key_path,
@@ -135,8 +126,7 @@ fn read_seed(node: &Node, read: fn(&str) -> Result<String, String>) -> Result<St
 fn default_key(etc: &Path) -> Option<PathBuf> {
     let file = etc.join("cluster.key");
     // If the file exists but cannot be read, return it, so that reading it reports the error.
-    let is_missing = matches!(file.metadata(), Err(error) if error.kind() == std::io::ErrorKind::NotFound);
-    (!is_missing).then_some(file)
+    (!key::is_missing(&file)).then_some(file)
 }
 
 /// Records an error if other machines can reach a node that has no key: without one, any machine could join.

@@ -46,8 +46,7 @@ fn table<'n>(lb: &mut Section<'n>, key: &'static str) -> Option<Section<'n>> {
 }
 
 fn public_addresses(lb: &mut Section<'_>) -> Option<Vec<IpAddr>> {
-    let given = lb.take_list("public-addresses", public_address)?;
-    let addresses = distinct(given.into_iter().map(|(_, address)| address));
+    let addresses = distinct(lb.take_list("public-addresses", public_address)?);
     if addresses.is_empty() && !lb.is_wrong("public-addresses") {
         let message = "the list is empty: add the address at which clients reach this machine, or remove the setting";
         lb.note(lb.position("public-addresses"), message);
@@ -77,7 +76,7 @@ fn records(mut section: Section<'_>, needs_files: bool) -> Option<Records> {
                        use the provider only for wildcard certificates";
         section.note(section.own_position().clone(), message);
     }
-    let names = distinct(given.into_iter().flatten().map(|(_, name)| name));
+    let names = distinct(given.unwrap_or_default());
     if names.len() > NAMES_MAX {
         let message = format!("the list has more than {NAMES_MAX} names: make the others CNAME records of one of them");
         section.note(section.position("names"), message);
@@ -87,8 +86,7 @@ fn records(mut section: Section<'_>, needs_files: bool) -> Option<Records> {
 }
 
 /// Sorts the values and drops repeated ones, so that equal settings compare as equal.
-fn distinct<T: Ord>(values: impl Iterator<Item = T>) -> Vec<T> {
-    let mut values = Vec::from_iter(values);
+fn distinct<T: Ord>(mut values: Vec<T>) -> Vec<T> {
     values.sort();
     values.dedup();
     values

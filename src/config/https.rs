@@ -15,15 +15,10 @@ pub(super) fn read(mut section: Section<'_>, needs_files: bool) -> Option<Settin
     let mode = section.take("mode", |node| value::choice(node, &modes)).unwrap_or(Some(Mode::Auto));
     let authority = section.take("authority", |node| value::text(node, "the name or the URL of a CA")?.parse());
     let binding_file = section.take("eab", |node: &Node| key::path_of_secret("key", node)).filter(|_| needs_files);
-    let binding = binding_file.as_ref().and_then(|file| match read_binding(file) {
-        Ok(binding) => Some(binding),
-        Err(error) => {
-            section.note(section.position("eab"), error);
-            None
-        }
-    });
-    let passed = section.take_list("pass-challenges", value::word::<DomainPattern>).unwrap_or_default();
-    let pass_challenges = passed.into_iter().map(|(_, domain)| domain).collect();
+    let binding = binding_file
+        .as_ref()
+        .and_then(|file| read_binding(file).map_err(|error| section.note(section.position("eab"), error)).ok());
+    let pass_challenges = section.take_list("pass-challenges", value::word::<DomainPattern>).unwrap_or_default();
     let authority: Authority = authority.unwrap_or_default();
     if needs_files && authority.needs_binding() && !section.was_given("eab") {
         let text = format!(

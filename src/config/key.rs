@@ -87,7 +87,7 @@ pub(super) fn path_of_secret(what: &str, node: &Node) -> Result<PathBuf, String>
     Ok(path)
 }
 
-fn is_missing(file: &Path) -> bool {
+pub(super) fn is_missing(file: &Path) -> bool {
     matches!(file.metadata(), Err(error) if error.kind() == ErrorKind::NotFound)
 }
 

@@ -1,6 +1,6 @@
 //! Reads `[lb]`: the settings of a balancer.
 
-use std::io::{ErrorKind, Read};
+use std::io::Read;
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -20,6 +20,7 @@ use scrimp_sys::paths::{self, Purpose, Resolved};
 
 use super::app::policy;
 use super::error::SourcePosition;
+use super::key::is_missing;
 use super::section::{Section, unknown};
 use super::source::remedy;
 use super::tree::{Node, Value, quote};
@@ -36,8 +37,6 @@ pub struct LbConfig {
     pub pools: PoolSettings,
     /// The settings of generate mode, `None` in proxy mode.
     pub generate: Option<scrimp_generate::Config>,
-    /// Certificates, in order of preference.
-    pub certificates: Vec<Certificate>,
     /// The ACME settings. `None` if automatic HTTPS is off.
     pub https: Option<scrimp_acme::Settings>,
     /// The webhook for alerts, and the heartbeat.
@@ -68,13 +67,11 @@ impl LbConfig {
         // An empty list allows nothing. Without the key, the default rules apply.
         let allow = if section.was_given("allow") { Allow { rules } } else { Allow::default() };
         let direct = match section.take_list("direct", networks) {
-            Some(given) => given.into_iter().flat_map(|(_, networks)| networks).collect(),
+            Some(given) => given.concat(),
             None => PRIVATE_NETWORKS.to_vec(),
         };
         let policy = section.take("policy", policy).unwrap_or_default();
-        let certificates = certificates(&mut section, needs_files);
-        let proxy =
-            proxy_settings::Config { certificates: certificates.clone(), ..read_proxy(&mut section, needs_files) };
+        let proxy = read_proxy(&mut section, needs_files);
         let generate = section.section("generate");
         let mut generate = read_generate(generate, mode, needs_files, &proxy);
         let https = super::https::read(section.section("https"), needs_files);
@@ -106,7 +103,6 @@ impl LbConfig {
             proxy,
             pools,
             generate: generate.filter(|_| mode == Mode::Generate),
-            certificates,
             https,
             alerts,
             failover,
@@ -151,7 +147,7 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy_settings::C
     let has_no_address = section.has_empty_list("bind");
     let mut bind: Vec<IpAddr> = Vec::new();
     let given = section.take_list("bind", value::ip);
-    for (_, address) in given.iter().flatten() {
+    for address in given.iter().flatten() {
         if !bind.contains(address) {
             bind.push(*address);
         }
@@ -167,15 +163,15 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy_settings::C
         section.note(section.position("proxy-protocol"), message);
     }
     proxy_settings::Config {
-        trusted_proxies: trusted.into_iter().flat_map(|(_, nets)| nets).collect(),
-        proxy_protocol: proxy_protocol.into_iter().map(|(_, port)| port).collect(),
+        trusted_proxies: trusted.concat(),
+        proxy_protocol,
         bind: if given.is_some() { bind } else { default.bind },
         workers: section.take("workers", |node| count(node, 0..=256)).unwrap_or(default.workers),
         on_removal: section.take("on-removal", |node| value::choice(node, &removals)).unwrap_or_default(),
         hold: section
             .take("hold", |node| value::duration(node, Duration::ZERO..=Duration::from_secs(60)))
             .unwrap_or(default.hold),
-        certificates: default.certificates,
+        certificates: certificates(section, needs_files),
         https: Https {
             redirect: section.take("https-redirect", value::boolean).unwrap_or(default.https.redirect),
             hsts: section.take("hsts", hsts),
@@ -184,7 +180,7 @@ fn read_proxy(section: &mut Section<'_>, needs_files: bool) -> proxy_settings::C
         backend_tls: read_backend_tls(section.section("backend-tls"), needs_files),
         error_pages: section
             .take_list("error-page", |node| if needs_files { error_page(node).map(Some) } else { Ok(None) })
-            .map(|pages| pages.into_iter().filter_map(|(_, page)| page).collect())
+            .map(|pages| pages.into_iter().flatten().collect())
             .unwrap_or_default(),
         request_log: read_request_log(section),
         temporary_files: read_temporary_files(section.section("temporary-files"), needs_files),
@@ -232,7 +228,7 @@ fn hsts(node: &Node) -> Result<String, String> {
 }
 
 fn read_backend_tls(mut section: Section<'_>, needs_files: bool) -> BackendTls {
-    let file = |node: &Node| value::path(node).and_then(|path| if needs_files { existing(path) } else { Ok(path) });
+    let file = |node: &Node| existing(node, needs_files);
     let verify = [("on", true), ("off", false)];
     let tls = BackendTls {
         verify: section.take("verify", |node| value::choice(node, &verify)).unwrap_or(true),
@@ -279,8 +275,7 @@ fn read_request_log(lb: &mut Section<'_>) -> Option<Arc<RequestLog>> {
 
 fn read_temporary_files(mut section: Section<'_>, needs_files: bool) -> Arc<TemporaryFiles> {
     let default = TemporaryFiles::default();
-    let directory =
-        |node: &Node| value::path(node).and_then(|path| if needs_files { existing(path) } else { Ok(path) });
+    let directory = |node: &Node| existing(node, needs_files);
     let files = TemporaryFiles {
         directory: section.take("folder", directory).unwrap_or(default.directory),
         size_max: section.take("max-size", |node| value::size(node, 0..=1 << 40)).unwrap_or(default.size_max),
@@ -362,11 +357,7 @@ fn allow(section: &mut Section<'_>) -> Vec<AllowRule> {
             table.note(table.position("networks"), message);
         }
         table.finish();
-        AllowRule {
-            networks: networks.unwrap_or_default().into_iter().map(|(_, network)| network).collect(),
-            domains: domains.into_iter().map(|(_, domain)| domain).collect(),
-            ports: ports.into_iter().map(|(_, port)| port).collect(),
-        }
+        AllowRule { networks: networks.unwrap_or_default(), domains, ports }
     };
     section.sections("allow").into_iter().map(rule).collect()
 }
@@ -423,10 +414,7 @@ fn networks(node: &Node) -> Result<Vec<IpNet>, String> {
 }
 
 fn certificates(section: &mut Section<'_>, needs_files: bool) -> Vec<Certificate> {
-    let file = |node: &Node| {
-        let path = value::path(node)?;
-        if needs_files { existing(path) } else { Ok(path) }
-    };
+    let file = |node: &Node| existing(node, needs_files);
     let mut certificates = Vec::new();
     for mut table in section.sections("certificate") {
         let chain = table.require("chain", "the PEM file of the certificate and those above it", file);
@@ -439,11 +427,10 @@ fn certificates(section: &mut Section<'_>, needs_files: bool) -> Vec<Certificate
 
 /// Returns `path`, or an error if the file does not exist. A file that this user cannot access is not an error, because
 /// nginx may be the program that reads it.
-fn existing(path: PathBuf) -> Result<PathBuf, String> {
-    match std::fs::metadata(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(format!("{} does not exist", path.display())),
-        _ => Ok(path),
-    }
+/// Without `needs_files`, any path is accepted.
+fn existing(node: &Node, needs_files: bool) -> Result<PathBuf, String> {
+    let path = value::path(node)?;
+    if needs_files && is_missing(&path) { Err(format!("{} does not exist", path.display())) } else { Ok(path) }
 }
 
 fn read_generate(

@@ -37,14 +37,13 @@ mod uses;
 mod value;
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 pub use admin::{AdminConfig, admin_socket};
 use app::Given;
 pub use app::{AppConfig, FilesConfig, container_app};
+pub use cluster::ClusterConfig;
 use cluster::KeysFor;
-pub use cluster::{ClusterConfig, Seed};
 pub use compose::{Addition, Machine, NewFile, compose, compose_addition};
 use error::ErrorCollector;
 pub use error::{ConfigError, ConfigErrors, SourcePosition};
@@ -56,7 +55,6 @@ pub use program::{Form, PROGRAMS_MAX, ProcessConfig, ProgramConfig, WrittenProce
 pub use reload::{check_invited, check_moves, check_reload, check_uses, restart_needed};
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
-use scrimp_model::pass::Credentials;
 use scrimp_model::tunnel::Use;
 use scrimp_sys::state_file::StateDirectory;
 use section::Section;
@@ -210,7 +208,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let mut cluster = cluster::read(root.section("cluster"), sources, keys_for, role);
     // A backend that shares its file with a balancer needs no seed to find it.
     if purpose == Purpose::Run(Role::Backend) && has_lb && node.is_default_bind && cluster.seeds.is_empty() {
-        cluster.seeds.push(Seed { url: format!("127.0.0.1:{GOSSIP_PORT}"), position: SourcePosition::nowhere() });
+        cluster.seeds.push(format!("127.0.0.1:{GOSSIP_PORT}"));
     }
     cluster.invited.iter().for_each(|invited| node.take_name(&invited.pass.node.name));
     if purpose != Purpose::Run(Role::Balancer) && has_lb && !cluster.keys.is_empty() {
@@ -314,14 +312,6 @@ impl Config {
     #[must_use]
     pub fn single_program(&self) -> Option<&ProgramConfig> {
         self.programs.iter().find(|program| program.form != Form::List)
-    }
-
-    /// Returns the credentials of the node: those in its key file, or else those that it issues to itself with the
-    /// cluster key. `advertise` is the address that it has advertised at its start.
-    #[must_use]
-    pub fn credentials(&self, advertise: SocketAddr) -> Credentials {
-        let self_issued = || Credentials::self_issued(&self.cluster.keys, &self.node.name, advertise);
-        self.cluster.invited.clone().unwrap_or_else(self_issued)
     }
 
     /// Returns the settings of the gossip for a role.

@@ -128,7 +128,7 @@ pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
         ("app.backends", old.engine != new.engine && is_backend),
         ("node.restart", old.node.restart != new.node.restart && has_single && is_backend),
         ("cluster.name", old.cluster.name != new.cluster.name),
-        ("cluster.seeds", old.cluster.seed_urls().ne(new.cluster.seed_urls())),
+        ("cluster.seeds", old.cluster.seeds != new.cluster.seeds),
         ("admin.listen", old.admin.listen != new.admin.listen),
         ("admin.hosts", old.admin.hosts != new.admin.hosts),
         ("admin.token", old.admin.token_hash != new.admin.token_hash),
@@ -147,13 +147,13 @@ pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
 impl LbConfig {
     /// Takes all settings of `new` except those that [`restart_needed`] names.
     pub fn reload(&mut self, new: Self) {
-        let Self { mode: _, https: _, proxy, pools, generate, certificates, alerts, failover, given } = new;
+        let Self { mode: _, https: _, proxy, pools, generate, alerts, failover, given } = new;
         (self.alerts, self.failover) = (alerts, failover);
         self.proxy = scrimp_model::proxy_settings::Config {
             bind: self.proxy.bind.clone(),
             workers: self.proxy.workers,
             ..proxy
         };
-        (self.pools, self.generate, self.certificates, self.given) = (pools, generate, certificates, given);
+        (self.pools, self.generate, self.given) = (pools, generate, given);
     }
 }

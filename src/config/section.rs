@@ -137,23 +137,22 @@ impl<'n> Section<'n> {
         convert: impl FnOnce(&Node) -> Result<T, String>,
     ) -> Option<T> {
         if !self.has(key) {
-            self.asked.insert(key, None);
             self.config_errors.add(self.position.clone(), format!("{key} is missing: {remedy}"));
         }
         self.take(key, convert)
     }
 
-    /// Takes a list and converts each element. Returns the elements with their source positions; wrong ones are
-    /// recorded and left out. A single value counts as a list with one element.
+    /// Takes a list and converts each element. Wrong ones are recorded and left out. A single value counts as a list
+    /// with one element.
     pub(super) fn take_list<T>(
         &mut self,
         key: &'static str,
         convert: impl FnMut(&Node) -> Result<T, String>,
-    ) -> Option<Vec<(SourcePosition, T)>> {
+    ) -> Option<Vec<T>> {
         self.take_list_or_override(key, Vec::new(), convert)
     }
 
-    /// Like [`Section::take_list`], without source positions. An empty list is recorded as an error.
+    /// Like [`Section::take_list`], but an empty list is recorded as an error.
     pub(super) fn take_filled_list<T>(
         &mut self,
         key: &'static str,
@@ -165,7 +164,7 @@ impl<'n> Section<'n> {
             self.note(self.position(key), format!("the list is empty: add a value, or remove {key}"));
             self.wrong.push(key);
         }
-        Some(list.into_iter().map(|(_, value)| value).collect())
+        Some(list)
     }
 
     /// Like [`Section::take_list`], but values from flags or the environment (`over`) replace the whole list. Both are
@@ -175,14 +174,13 @@ impl<'n> Section<'n> {
         key: &'static str,
         over: Vec<Node>,
         mut convert: impl FnMut(&Node) -> Result<T, String>,
-    ) -> Option<Vec<(SourcePosition, T)>> {
+    ) -> Option<Vec<T>> {
         let from_file = self.take_node(key).map(|node| match node.value {
             Value::List(list) => list,
             _ => vec![node],
         });
-        let mut read = |nodes: Vec<Node>| -> Vec<(SourcePosition, T)> {
-            let one = |node: Node| Some((node.position.clone(), self.noted(key, &node, &mut convert)?));
-            nodes.into_iter().filter_map(one).collect()
+        let mut read = |nodes: Vec<Node>| -> Vec<T> {
+            nodes.iter().filter_map(|node| self.noted(key, node, &mut convert)).collect()
         };
         let from_file = from_file.map(&mut read);
         if over.is_empty() { from_file } else { Some(read(over)) }

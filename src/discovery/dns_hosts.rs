@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
-use scrimp_model::name::Hostname;
+use scrimp_model::name::{Host, Hostname};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::timeout;
 
 use super::admission::Admission;
-use super::line::{Host, Line, List};
+use super::line::{Line, List};
 
 /// Time between two reads of a list with host names.
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
@@ -112,9 +112,5 @@ async fn look_up(name: Hostname) -> (Hostname, Result<Vec<IpAddr>, String>) {
             .to_socket_addrs()
             .map(|all| all.map(|address| address.ip().to_canonical()).collect::<Vec<IpAddr>>())
     });
-    let outcome = match lookup.await {
-        Ok(outcome) => outcome.map_err(|error| error.to_string()),
-        Err(error) => Err(error.to_string()),
-    };
-    (name, outcome)
+    (name, lookup.await.map_err(std::io::Error::other).flatten().map_err(|error| error.to_string()))
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
-use scrimp_model::name::{Hostname, Port, Weight};
+use scrimp_model::name::{Host, Hostname, Port, Weight};
 use scrimp_model::redact;
 
 /// Maximum number of backends in a list.
@@ -27,27 +27,13 @@ pub struct Line<H = IpAddr> {
     pub weight: Option<Weight>,
 }
 
-/// A host as lists name it.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Host {
-    /// An address.
-    Ip(IpAddr),
-    /// A name, for the system's resolver.
-    Name(Hostname),
-}
-
-/// Why a line is wrong.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct LineError(String);
-
 impl FromStr for Line<Host> {
-    type Err = LineError;
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, LineError> {
+    fn from_str(text: &str) -> Result<Self, String> {
         let mut parts = text.split(',').map(str::trim);
         let address = parts.next().unwrap_or_default();
-        let wrong = |what: &str| LineError(format!("{what} in \"{}\"", shown(text)));
+        let wrong = |what: &str| format!("{what} in \"{}\"", shown(text));
         let (host, port) = host_and_port(address).map_err(wrong)?;
         let (mut weight, mut priority) = (None, None);
         for part in parts {
@@ -69,13 +55,13 @@ impl FromStr for Line<Host> {
 
 /// Reads a line whose host is resolved.
 impl FromStr for Line {
-    type Err = LineError;
+    type Err = String;
 
-    fn from_str(text: &str) -> Result<Self, LineError> {
+    fn from_str(text: &str) -> Result<Self, String> {
         let Line { host, port, priority, weight } = text.parse::<Line<Host>>()?;
         match host {
             Host::Ip(host) => Ok(Self { host, port, priority, weight }),
-            Host::Name(name) => Err(LineError(format!("{name} is not an address"))),
+            Host::Name(name) => Err(format!("{name} is not an address")),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use scrimp_model::name::Host;
 use scrimp_model::redact;
 use scrimp_sys::dns::DNS_PORT;
 use scrimp_sys::local_address::OwnAddresses;
@@ -17,7 +18,7 @@ use super::etcd::Etcd;
 use super::file::File;
 use super::fixed::Fixed;
 use super::kubernetes::Kubernetes;
-use super::line::{Host, Line};
+use super::line::Line;
 use super::provider::Provider;
 use super::redis::Redis;
 use super::stream::{Input, Program};

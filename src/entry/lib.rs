@@ -131,10 +131,7 @@ fn wrong_config(config_errors: ConfigErrors) -> ExitCode {
 
 /// Starts the log with the settings of the configuration.
 fn start_log(config: Config) -> Result<Config, ExitCode> {
-    log::init(config.log.format, &config.log.filter).map_err(|error| {
-        complain(format_args!("scrimp: {error}"));
-        ExitCode::from(EXIT_CONFIG)
-    })?;
+    log::init(config.log.format, &config.log.filter).map_err(|error| invalid(&error))?;
     Ok(config)
 }
 
@@ -163,7 +160,6 @@ fn end(end: scrimp_cli::End) -> ExitCode {
         scrimp_cli::End::Failed(error) => failed(format!("{error:#}")),
         scrimp_cli::End::ConfigErrors(config_errors) => wrong_config(config_errors),
         scrimp_cli::End::Invalid(error) => invalid(&error),
-        scrimp_cli::End::Silent => ExitCode::FAILURE,
         scrimp_cli::End::Status(status) => ExitCode::from(status),
     }
 }

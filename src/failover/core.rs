@@ -34,8 +34,7 @@ use self::floating::Floating;
 use self::records::Name;
 use self::schedule::Schedule;
 pub use self::types::{
-    Call, CallId, DnsSetup, Entry, Event, Facts, FloatingSetup, Observation, Reason, Reply, Request, Setup, Target,
-    Warning,
+    Call, CallId, DnsSetup, Event, Facts, FloatingSetup, Observation, Reason, Reply, Request, Setup, Target, Warning,
 };
 use crate::{Assignment, HeldBy, Holders};
 

@@ -100,7 +100,8 @@ impl Driver {
         let (mut own, mut others) = (self.balancers.own(), self.balancers.others());
         let mut probes = self.handle.probes.subscribe();
         let mut settings = reloads.get_and_update();
-        let mut calls = Calls::new(&settings, &self.node);
+        let mut calls = Calls::default();
+        calls.configure(&settings, &self.node);
         let mut core = Core::new(self.setup(&settings, &calls), Instant::now());
         let mut reads = Reads::default();
         while settings.is_on() {

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use http::HeaderValue;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use crate::site::Found;
 
@@ -68,7 +68,7 @@ impl Tags {
     /// that changes or cannot be read.
     pub(crate) async fn get(self: &Arc<Self>, found: &Arc<Found>) -> Option<HeaderValue> {
         let version = Version::of(&found.metadata);
-        let known = self.state().hashes.get(&version).copied();
+        let known = self.state.lock().hashes.get(&version).copied();
         let hash = match known {
             None if version.bytes > INLINE_BYTES_MAX => return self.hash_later(found, version).and(None),
             None => self.hash(found, version).await.ok()?,
@@ -79,7 +79,7 @@ impl Tags {
 
     /// Starts a task that hashes a file. Returns `None` if the file waits already, or too many others do.
     fn hash_later(self: &Arc<Self>, found: &Arc<Found>, version: Version) -> Option<()> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.waiting.len() < WAITING_MAX && state.waiting.insert(version)).then_some(())?;
         let (tags, found) = (Arc::clone(self), Arc::clone(found));
         tokio::spawn(async move {
@@ -87,7 +87,7 @@ impl Tags {
             let _turn = tags.turn.lock().await;
             // After an error, the next request for the file tries again.
             let _ = tags.hash(&found, version).await;
-            tags.state().waiting.remove(&version);
+            tags.state.lock().waiting.remove(&version);
         });
         Some(())
     }
@@ -117,7 +117,7 @@ impl Tags {
     }
 
     fn keep(&self, version: Version, hash: Hash) {
-        let hashes = &mut self.state().hashes;
+        let hashes = &mut self.state.lock().hashes;
         if hashes.len() >= TAGS_MAX {
             // Evicts the smaller half, which is the cheapest to hash again.
             let mut all: Vec<(Version, Hash)> = hashes.drain().collect();
@@ -125,9 +125,5 @@ impl Tags {
             hashes.extend(all.drain(TAGS_MAX / 2..));
         }
         hashes.insert(version, hash);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
     }
 }

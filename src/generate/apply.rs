@@ -368,7 +368,7 @@ impl Apply {
             (Some(block), Some(program)) if is_nginx(program) => {
                 nginx::check_alone(program, block, text, &self.target.path)
                     .await
-                    .map_err(|error| self.check_error(&error))
+                    .map_err(|error| Error::Check(self.explain(&error)))
             }
             _ => Ok(()),
         }
@@ -430,7 +430,7 @@ impl Apply {
     async fn run_check(&self, candidate: &Path) -> Result<String, Error> {
         let candidate = candidate.to_string_lossy();
         let words: Vec<String> = self.check.iter().map(|word| word.replace(CANDIDATE, &candidate)).collect();
-        program::run(&words).await.map_err(|error| self.check_error(&error))
+        program::run(&words).await.map_err(|error| Error::Check(self.explain(&error)))
     }
 
     async fn reload(&mut self) -> Result<(), Error> {
@@ -468,10 +468,6 @@ impl Apply {
             TemplateSource::Haproxy => true,
             TemplateSource::File(_) => false,
         }
-    }
-
-    fn check_error(&self, error: &ProgramError) -> Error {
-        Error::Check(self.explain(error))
     }
 
     fn reload_error(&self, error: &ProgramError) -> Error {

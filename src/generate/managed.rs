@@ -37,10 +37,7 @@ pub(super) struct CertificateDirectory(PathBuf);
 
 impl CertificateDirectory {
     pub(super) fn beside(target: &Path) -> Self {
-        let mut name = std::ffi::OsString::from(".");
-        name.push(target.file_name().unwrap_or_default());
-        name.push(".certificates");
-        Self(target.with_file_name(name))
+        Self(crate::target::hidden_beside(target, "certificates"))
     }
 
     /// Returns the certificates with the paths of their files. Reads and writes nothing.

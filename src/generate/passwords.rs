@@ -16,10 +16,7 @@ use crate::rules::UserList;
 
 /// Returns the hidden directory beside the generated file.
 pub(crate) fn directory(target: &Path) -> PathBuf {
-    let mut name = std::ffi::OsString::from(".");
-    name.push(target.file_name().unwrap_or_default());
-    name.push(".users");
-    std::path::absolute(target).unwrap_or_else(|_| target.to_owned()).with_file_name(name)
+    crate::target::hidden_beside(&std::path::absolute(target).unwrap_or_else(|_| target.to_owned()), "users")
 }
 
 /// Writes the files that `text` names and that do not exist yet.

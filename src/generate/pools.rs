@@ -6,11 +6,12 @@ use std::num::{NonZeroU32, NonZeroU64};
 use std::path::Path;
 use std::sync::Arc;
 
-use scrimp_model::app::{AppLimits, AppSettings, PolicyName, Protocol, ProxyProtocol, RuleTable, Transport, shared};
+use scrimp_model::app::{AppLimits, AppSettings, PolicyName, Protocol, ProxyProtocol, RuleTable, Transport};
 use scrimp_model::backend::Backend;
 use scrimp_model::balance;
-use scrimp_model::balance::Cookie;
+use scrimp_model::balance::{Cookie, gcd};
 use scrimp_model::name::{DomainPattern, Hostname, NodeName, PathPrefix};
+use scrimp_model::network::plain;
 use scrimp_model::pool::{Pool, Route};
 use serde::Serialize;
 
@@ -54,7 +55,6 @@ pub struct PoolModel {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct SettingsModel {
     /// All settings. Nothing is set if no backend is ready.
-    #[serde(with = "shared")]
     pub settings: Arc<AppSettings>,
     /// Short for `settings.compress`.
     pub compress: bool,
@@ -63,7 +63,6 @@ pub struct SettingsModel {
     /// The pool for templates that check the setting `clients`.
     pub access: Access,
     /// The values of the keys that can differ by path. The first rule that matches decides.
-    #[serde(with = "shared")]
     pub rules: Arc<Vec<RuleModel>>,
 }
 
@@ -282,7 +281,8 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
     let mut all: Vec<BackendModel> = Vec::new();
     let serving = route.pool.backends.len();
     for (at, backend) in next_backends(&route.pool).enumerate() {
-        let address = address_text(backend.address);
+        // nginx does not support an IPv6 scope id.
+        let address = plain(backend.address).to_string();
         if seen.insert(address.clone()) {
             let is_sibling =
                 |other: &Arc<Backend>| other.node_name == backend.node_name && !Arc::ptr_eq(other, backend);
@@ -376,18 +376,6 @@ fn reduce_weights(backends: &mut [BackendModel], policy: PolicyName) {
             let scaled = u32::from(backend.weight) * u32::from(allowed) / u32::from(most);
             backend.weight = u16::try_from(scaled).unwrap_or(allowed).max(1);
         }
-    }
-}
-
-fn gcd(a: u16, b: u16) -> u16 {
-    if b == 0 { a } else { gcd(b, a % b) }
-}
-
-/// Returns `IP:PORT` without an IPv6 scope id, which nginx does not support.
-fn address_text(address: SocketAddr) -> String {
-    match address.ip().to_canonical() {
-        IpAddr::V4(ip) => format!("{ip}:{}", address.port()),
-        IpAddr::V6(ip) => format!("[{ip}]:{}", address.port()),
     }
 }
 

@@ -49,7 +49,7 @@ impl LbSettings {
 }
 
 /// [`LbSettings`] as top-level variables.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct LbModel {
     /// The networks of the trusted proxies, sorted.
     pub trusted_proxies: Vec<String>,

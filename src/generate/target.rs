@@ -44,20 +44,14 @@ impl Target {
     /// If the directory does not exist or all users may write to it, or if the target exists but is not a regular file.
     pub fn new(path: &Path) -> Result<Self, Error> {
         let path = std::path::absolute(path).map_err(|error| Error::Target(error.to_string()))?;
-        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
+        let (Some(directory), Some(_)) = (path.parent(), path.file_name()) else {
             return Err(Error::Target(format!("lb.generate.target {} is not the path of a file", path.display())));
-        };
-        let beside = |suffix: &str| {
-            let mut hidden = std::ffi::OsString::from(".");
-            hidden.push(name);
-            hidden.push(format!(".{suffix}"));
-            directory.join(hidden)
         };
         let target = Self {
             directory: directory.to_owned(),
-            candidate: beside("candidate"),
-            previous: beside("previous"),
-            rejected: beside("rejected"),
+            candidate: hidden_beside(&path, "candidate"),
+            previous: hidden_beside(&path, "previous"),
+            rejected: hidden_beside(&path, "rejected"),
             is_private: false,
             path,
         };
@@ -254,6 +248,14 @@ impl Target {
             _ => format!("check the permissions of {directory} and its disk"),
         }
     }
+}
+
+/// Returns the path `.NAME.SUFFIX` beside the generated file.
+pub(crate) fn hidden_beside(target: &Path, suffix: &str) -> PathBuf {
+    let mut name = std::ffi::OsString::from(".");
+    name.push(target.file_name().unwrap_or_default());
+    name.push(format!(".{suffix}"));
+    target.with_file_name(name)
 }
 
 /// Writes a new file and syncs it. An existing file is removed first and not opened: it could be a symbolic link.

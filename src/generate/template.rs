@@ -16,7 +16,6 @@ use super::declaration::{BACKEND_TLS, Declaration, READY_PATH};
 use super::paths::{PathMap, PathRule};
 use super::pools::{Access, BackendModel, PoolModel, SettingsModel};
 use super::ready_path::{Address, ReadyModel};
-use super::rules::Shared;
 use super::settings::{LbModel, LbSettings};
 use crate::variables::{BackendTlsModel, HostRule, HttpPort, HttpServer, Location, Model, StreamName, StreamPort};
 
@@ -32,21 +31,15 @@ const HAPROXY: &str = include_str!("../../templates/haproxy.cfg.tera");
 /// A compiled template.
 ///
 /// Values are not escaped. Only those of rules have characters that need it (see [`Model`]).
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct Template {
     tera: Tera,
     file: String,
     pub(crate) declaration: Declaration,
 }
 
-impl fmt::Debug for Template {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Template").field("file", &self.file).finish_non_exhaustive()
-    }
-}
-
 /// An error in a template.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct TemplateError {
     /// The template's path, or the name of a built-in one.
     pub file: String,
@@ -57,8 +50,6 @@ pub struct TemplateError {
     /// The remedy.
     pub remedy: &'static str,
 }
-
-impl std::error::Error for TemplateError {}
 
 impl fmt::Display for TemplateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -237,22 +228,10 @@ impl Write for Bounded {
 impl Model {
     fn empty_sample() -> Self {
         Self {
-            ipv6: false,
             lb: LbModel::new(&LbSettings::default()),
-            pools: Vec::new(),
-            restricted_pools: Vec::new(),
-            guarded_pools: Vec::new(),
-            shared: Shared::default(),
-            protocols: BTreeSet::new(),
             backend_tls: BackendTlsModel { verify: true, ca: String::new() },
-            thumbprint: String::new(),
             ready: ReadyModel::new(Address::default(), None),
-            path_maps: Vec::new(),
-            http: Vec::new(),
-            tcp: Vec::new(),
-            udp: Vec::new(),
-            names_bucket_bytes: 0,
-            stream_names_bucket_bytes: 0,
+            ..Self::default()
         }
     }
 

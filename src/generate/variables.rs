@@ -51,7 +51,7 @@ pub struct Environment {
 }
 
 /// All top-level variables of a template.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Model {
     /// Whether sockets can be opened on `[::]`.
     pub ipv6: bool,
@@ -92,7 +92,7 @@ pub struct Model {
 }
 
 /// Verification of the certificates of backends.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct BackendTlsModel {
     /// Whether certificates are verified.
     pub verify: bool,
@@ -177,7 +177,7 @@ pub struct Location {
 }
 
 /// One TCP or UDP listen port.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct StreamPort {
     /// The port.
     pub listen: u16,
@@ -284,11 +284,7 @@ fn stream_ports(routes: &[&Route], targets: &[Target], transport: Transport) -> 
         let port = ports.entry(listen).or_insert_with(|| StreamPort {
             listen,
             app: target.app.clone(),
-            pool: String::new(),
-            protocol: "",
-            proxy_protocol: "",
-            settings: SettingsModel::default(),
-            names: Vec::new(),
+            ..StreamPort::default()
         });
         let Target { app, pool, protocol, proxy_protocol, settings, rule_depth: _ } = target.clone();
         match &route.domain {

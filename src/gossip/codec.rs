@@ -6,9 +6,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use bytes::{Buf, BufMut};
 use foca::{Codec as _, Header, Member, Message, State};
 use scrimp_model::member::NodeId;
+use scrimp_model::network::plain;
 use scrimp_model::pass::PassDigest;
 
-use super::identity::{Identity, plain};
+use super::identity::Identity;
 
 /// Why a header or member cannot be decoded, or does not fit into a packet.
 #[derive(Debug, thiserror::Error)]

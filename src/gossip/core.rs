@@ -60,8 +60,7 @@ mod thief_tests;
 mod trust;
 mod updates;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -74,6 +73,7 @@ use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
 use scrimp_model::name::ClusterName;
+use scrimp_model::network::plain;
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_report::{JoinReport, KeyReport, OfferFeedback};
 use scrimp_tunnel::SpareRequest;
@@ -95,7 +95,7 @@ use self::route::{Arrival, Path, Route};
 use self::swim::{foca_config, read_header};
 use self::trust::PeerTrust;
 use super::codec::Codec;
-use super::identity::{Identity, RunSecret, plain};
+use super::identity::{Identity, RunSecret};
 use super::keyring::{Keyring, Seal, Sender};
 use super::message::{self, Hop, Message, Stamp, Tag};
 use super::record::{Apps, AppsDigest, Holder, Presence, Record};
@@ -285,7 +285,8 @@ pub(crate) struct Core {
     foca: Foca<Identity, Codec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
     rng: StdRng,
-    timers: BinaryHeap<Reverse<(Instant, u64, TimerSlot)>>,
+    /// By deadline, then in the order in which they were scheduled.
+    timers: BTreeMap<(Instant, u64), Timer>,
     timer_count: u64,
     effects: VecDeque<Effect>,
     record: Record,
@@ -337,27 +338,6 @@ pub(crate) struct Core {
     without: Option<Extension>,
 }
 
-/// A timer in the heap. All are equal, so that only the deadline and the number decide the order.
-#[derive(Debug)]
-struct TimerSlot(Timer);
-
-impl PartialEq for TimerSlot {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-impl Eq for TimerSlot {}
-impl PartialOrd for TimerSlot {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for TimerSlot {
-    fn cmp(&self, _: &Self) -> std::cmp::Ordering {
-        std::cmp::Ordering::Equal
-    }
-}
-
 impl Core {
     /// Creates the core of a node that knows no other nodes. `wall` is the time of the wall clock at `now`; only dates
     /// shown to users depend on it.
@@ -375,7 +355,7 @@ impl Core {
             foca: Foca::new(settings.identity, foca_config(|_| true), StdRng::from_rng(&mut rng), Codec),
             runtime: AccumulatingRuntime::new(),
             rng,
-            timers: BinaryHeap::new(),
+            timers: BTreeMap::new(),
             timer_count: 0,
             effects: VecDeque::new(),
             record_bytes: record.encode(),
@@ -448,7 +428,7 @@ impl Core {
 
     /// Returns when [`Input::Wake`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.timers.peek().map(|Reverse((deadline, ..))| *deadline)
+        self.timers.keys().next().map(|(deadline, _)| *deadline)
     }
 
     /// Returns the identity under which other nodes know this one now.
@@ -487,12 +467,12 @@ impl Core {
 
     fn schedule(&mut self, now: Instant, after: Duration, timer: Timer) {
         self.timer_count += 1;
-        self.timers.push(Reverse((now + after, self.timer_count, TimerSlot(timer))));
+        self.timers.insert((now + after, self.timer_count), timer);
     }
 
     fn fire_due(&mut self, now: Instant) {
         while self.next_deadline().is_some_and(|deadline| deadline <= now) {
-            let Some(Reverse((_, _, TimerSlot(timer)))) = self.timers.pop() else {
+            let Some((_, timer)) = self.timers.pop_first() else {
                 return;
             };
             self.fire(now, timer);

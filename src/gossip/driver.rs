@@ -50,32 +50,25 @@ const SPARE_REQUESTS_MAX: usize = 64;
 
 /// The channels through which the gossip publishes its state.
 pub(super) struct Outputs {
-    roster: watch::Sender<Arc<Roster>>,
-    join: watch::Sender<Arc<JoinReport>>,
-    keys: watch::Sender<Arc<KeyReport>>,
-    indexes: watch::Sender<Arc<BTreeMap<Topic, Indexes>>>,
+    pub(super) roster: watch::Sender<Arc<Roster>>,
+    pub(super) join: watch::Sender<Arc<JoinReport>>,
+    pub(super) keys: watch::Sender<Arc<KeyReport>>,
+    pub(super) indexes: watch::Sender<Arc<BTreeMap<Topic, Indexes>>>,
     pub(super) spare_requests: broadcast::Sender<SpareRequest>,
     counters: Arc<GossipCounters>,
 }
 
-/// The receivers of [`Outputs`].
-pub(super) struct Published {
-    pub(super) roster: watch::Receiver<Arc<Roster>>,
-    pub(super) join: watch::Receiver<Arc<JoinReport>>,
-    pub(super) keys: watch::Receiver<Arc<KeyReport>>,
-    pub(super) indexes: watch::Receiver<Arc<BTreeMap<Topic, Indexes>>>,
-}
-
 impl Outputs {
-    pub(super) fn new(cluster: &ClusterName, me: NodeId, counters: Arc<GossipCounters>) -> (Self, Published) {
+    pub(super) fn new(cluster: &ClusterName, me: NodeId, counters: Arc<GossipCounters>) -> Self {
         let empty = Roster { cluster: cluster.clone(), me, members: Vec::new() };
-        let (roster, roster_rx) = watch::channel(Arc::new(empty));
-        let (join, join_rx) = watch::channel(Arc::new(JoinReport { alone: true, ..JoinReport::default() }));
-        let (keys, keys_rx) = watch::channel(Arc::default());
-        let (indexes, indexes_rx) = watch::channel(Arc::default());
-        let published = Published { roster: roster_rx, join: join_rx, keys: keys_rx, indexes: indexes_rx };
-        let spare_requests = broadcast::Sender::new(SPARE_REQUESTS_MAX);
-        (Self { roster, join, keys, indexes, spare_requests, counters }, published)
+        Self {
+            roster: watch::Sender::new(Arc::new(empty)),
+            join: watch::Sender::new(Arc::new(JoinReport { alone: true, ..JoinReport::default() })),
+            keys: watch::Sender::default(),
+            indexes: watch::Sender::default(),
+            spare_requests: broadcast::Sender::new(SPARE_REQUESTS_MAX),
+            counters,
+        }
     }
 }
 
@@ -226,24 +219,13 @@ impl Loop {
             self.core.set_wall_clock(began, SystemTime::now());
             match event {
                 Event::Readable => {}
-                Event::Command(Command::Seeds(found)) => self.decide(Input::Seeds(found)),
-                Event::Command(Command::RequestJoin(addresses)) => self.decide(Input::RequestJoin(addresses)),
-                Event::Command(Command::Remember(vanished)) => self.decide(Input::Remember(vanished)),
-                Event::Command(Command::Stopping(is_stopping)) => self.decide(Input::Stopping(is_stopping)),
-                Event::Command(Command::Deploys(deploys)) => self.decide(Input::Deploys(deploys)),
-                Event::Command(Command::RequestSpares(requests)) => self.decide(Input::RequestSpares(requests)),
-                Event::Command(Command::Offer(offer)) => self.decide(Input::Offer(offer)),
-                Event::Command(Command::OfferFeedback(roster, feedback)) => {
-                    self.decide(Input::OfferFeedback { roster, feedback });
-                }
+                Event::Command(Command::Input(input)) => self.decide(input),
                 Event::Command(Command::Documents(topic, documents)) => {
                     let index = documents.index;
                     self.documents.send_modify(|all| drop(all.insert(topic, documents)));
                     self.decide(Input::Index(topic, index));
                 }
                 Event::Command(Command::WaitForFeedback(done)) => self.feedback_waiters.push(done),
-                Event::Command(Command::LocalAddresses(all)) => self.decide(Input::LocalAddresses(all)),
-                Event::Command(Command::Advertise(address)) => self.decide(Input::Advertise(address)),
                 Event::Command(Command::Rekey(done)) => {
                     self.decide(Input::Credentials(self.credentials.get()));
                     let _ = done.send(());

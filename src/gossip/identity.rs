@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 use scrimp_model::key::derive;
 use scrimp_model::member::NodeId;
+use scrimp_model::network::plain;
 use scrimp_model::pass::PassDigest;
 
 /// A node's identity in the protocol. It must not contain data that changes while the node runs, because foca
@@ -66,11 +67,6 @@ impl Identity {
     pub(crate) fn unknown_at(addr: SocketAddr) -> Self {
         Self::new(addr, 0, NodeId(0))
     }
-}
-
-/// Normalises an address: IPv6-mapped addresses become IPv4, and flow and scope are dropped.
-pub(crate) fn plain(addr: SocketAddr) -> SocketAddr {
-    SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
 impl foca::Identity for Identity {

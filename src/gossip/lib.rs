@@ -69,6 +69,8 @@ pub use seal::sealing;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
+use self::core::Input;
+
 /// The settings of the gossip, from `[cluster]` and `[node]`.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -137,18 +139,9 @@ pub struct Gossip {
 /// A call of a method of [`Gossip`], sent to the gossip thread. If the channel is full, the caller waits.
 #[derive(Debug)]
 enum Command {
-    Seeds(Vec<SocketAddr>),
-    RequestJoin(Vec<SocketAddr>),
-    Remember(Vec<Member>),
-    Offer(Offer),
-    RequestSpares(Vec<SpareRequest>),
-    Stopping(bool),
-    Deploys(Deploys),
-    OfferFeedback(Arc<Roster>, HashMap<NodeId, OfferFeedback>),
+    Input(Input<'static>),
     WaitForFeedback(oneshot::Sender<JoinReport>),
     Documents(Topic, Arc<Documents>),
-    LocalAddresses(Vec<IpAddr>),
-    Advertise(SocketAddr),
     Rekey(oneshot::Sender<()>),
     WaitForDelivery(oneshot::Sender<()>),
     Sockets(oneshot::Sender<std::io::Result<Vec<PassedSocket>>>),
@@ -235,45 +228,42 @@ impl Bound {
         let secret = identity::RunSecret(rand::random());
         let id = secret.node();
         let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
-        let (outputs, published) = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
-        let spare_requests = outputs.spare_requests.clone();
-        let has_keys = self.config.has_key();
+        let outputs = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
         let self_issued = || Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
         let credentials = self.config.invited.clone().unwrap_or_else(self_issued);
         let (credentials, removals) = (watch::Sender::new(Arc::new(credentials)), watch::Sender::default());
-        let tunnels = Arc::<Tunnels>::default();
-        let inviter = Arc::new(Inviter::new(credentials.subscribe(), removals.subscribe(), published.roster.clone()));
+        let inviter = Arc::new(Inviter::new(credentials.subscribe(), removals.subscribe(), outputs.roster.subscribe()));
+        let gossip = Gossip {
+            id,
+            roster: outputs.roster.subscribe(),
+            join: outputs.join.subscribe(),
+            keys: outputs.keys.subscribe(),
+            spare_requests: outputs.spare_requests.clone(),
+            counters,
+            tunnels: Arc::default(),
+            inviter,
+            credentials,
+            removals,
+            indexes: outputs.indexes.subscribe(),
+            has_keys: self.config.has_key(),
+            commands,
+        };
         let driver = driver::Driver {
             bound: self,
             secret,
             advertise,
             commands: commands_rx,
             outputs,
-            credentials: credentials.subscribe(),
-            removals: removals.subscribe(),
-            tunnels: Arc::clone(&tunnels),
-            inviter: Arc::clone(&inviter),
+            credentials: gossip.credentials.subscribe(),
+            removals: gossip.removals.subscribe(),
+            tunnels: Arc::clone(&gossip.tunnels),
+            inviter: Arc::clone(&gossip.inviter),
         };
         std::thread::Builder::new()
             .name("gossip".to_owned())
             .spawn(move || driver.run())
             .context("cannot start the gossip thread")?;
-        let driver::Published { roster, join, keys, indexes } = published;
-        Ok(Gossip {
-            id,
-            roster,
-            join,
-            keys,
-            spare_requests,
-            counters,
-            tunnels,
-            inviter,
-            credentials,
-            removals,
-            indexes,
-            has_keys,
-            commands,
-        })
+        Ok(gossip)
     }
 
     fn check_advertise(&self, advertise: SocketAddr) -> anyhow::Result<()> {
@@ -294,38 +284,38 @@ impl Bound {
 impl Gossip {
     /// Replaces the seeds: the addresses of possible members, as read from the seed stores.
     pub async fn seeds(&self, found: Vec<SocketAddr>) {
-        self.command(Command::Seeds(found)).await;
+        self.command(Command::Input(Input::Seeds(found))).await;
     }
 
     /// Sends one join request to each of at most 16 addresses, unless a member has it. The seeds do not change.
     pub async fn request_join(&self, addresses: Vec<SocketAddr>) {
-        self.command(Command::RequestJoin(addresses)).await;
+        self.command(Command::Input(Input::RequestJoin(addresses))).await;
     }
 
     /// Adds members that an earlier process of this node has seen going down. The roster lists them without their
     /// applications, until they return or have been down for an hour.
     pub async fn remember(&self, vanished: Vec<Member>) {
-        self.command(Command::Remember(vanished)).await;
+        self.command(Command::Input(Input::Remember(vanished))).await;
     }
 
     /// Replaces the offer of this node. The caller must have checked it with [`Offer::check`].
     pub async fn offer(&self, offer: Offer) {
-        self.command(Command::Offer(offer)).await;
+        self.command(Command::Input(Input::Offer(offer))).await;
     }
 
     /// Asks backends for more tunnel connections. A request may get lost, here or in the network.
     pub fn request_spares(&self, requests: Vec<SpareRequest>) {
-        let _ = self.commands.try_send(Command::RequestSpares(requests));
+        let _ = self.commands.try_send(Command::Input(Input::RequestSpares(requests)));
     }
 
     /// Tells the members whether this balancer is about to stop, so that they do not count on it.
     pub async fn set_stopping(&self, is_stopping: bool) {
-        self.command(Command::Stopping(is_stopping)).await;
+        self.command(Command::Input(Input::Stopping(is_stopping))).await;
     }
 
     /// Tells the members about the deploys of this node. They refuse a value that is not [`Deploys::is_within_limits`].
     pub async fn set_deploys(&self, deploys: Deploys) {
-        self.command(Command::Deploys(deploys)).await;
+        self.command(Command::Input(Input::Deploys(deploys))).await;
     }
 
     /// Replaces the pass and the keys, and returns when the new ones are in use. Members that still share a key with this
@@ -361,7 +351,7 @@ impl Gossip {
     /// Tells each backend in `roster` the feedback of this balancer about its applications. A backend without an entry is
     /// told that there are no problems.
     pub async fn offer_feedback(&self, roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback>) {
-        self.command(Command::OfferFeedback(roster, feedback)).await;
+        self.command(Command::Input(Input::OfferFeedback { roster, feedback })).await;
     }
 
     /// Replaces the documents about a topic that other balancers can fetch from this one, and tells them the new index.
@@ -389,12 +379,12 @@ impl Gossip {
 
     /// Sets the addresses of this machine that other nodes may reach, the preferred one first.
     pub async fn local_addresses(&self, addresses: Vec<IpAddr>) {
-        self.command(Command::LocalAddresses(addresses)).await;
+        self.command(Command::Input(Input::LocalAddresses(addresses))).await;
     }
 
     /// Advertises another address of this node from now on.
     pub async fn advertise(&self, address: SocketAddr) {
-        self.command(Command::Advertise(address)).await;
+        self.command(Command::Input(Input::Advertise(address))).await;
     }
 
     /// Returns duplicates of the UDP and the TCP socket, for the process that replaces this one in an upgrade.

@@ -20,7 +20,6 @@ pub mod smoke;
 mod udp;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -97,19 +96,13 @@ pub enum Check {
 }
 
 /// Why a probe has failed, with a text for the user.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub enum ProbeError {
     /// No answer came in time.
     TimedOut(String),
     /// The connection failed, or the answer was an error.
     Failed(String),
-}
-
-impl fmt::Display for ProbeError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Self::TimedOut(text) | Self::Failed(text)) = self;
-        f.write_str(text)
-    }
 }
 
 const EXITED: &str = "its program has exited";
@@ -137,7 +130,9 @@ pub struct Health {
     failures: u32,
     /// Whether a probe has failed by more than a timeout since the last success.
     has_failed: bool,
+    /// Why the application is down, `None` while it is up.
     reason: Option<String>,
+    /// When the next probe is due.
     next: Instant,
 }
 
@@ -196,18 +191,6 @@ impl Health {
             Some(_) if !self.has_failed => AppState::Busy,
             _ => AppState::Starting,
         }
-    }
-
-    /// Returns why the application is down, `None` while it is up.
-    #[must_use]
-    pub fn reason(&self) -> Option<&str> {
-        self.reason.as_deref()
-    }
-
-    /// Returns when the next probe is due.
-    #[must_use]
-    pub fn next_probe(&self) -> Instant {
-        self.next
     }
 
     /// Returns the timeout of a probe.
@@ -328,9 +311,9 @@ impl Prober {
     fn start_due(&mut self, advertised: Option<IpAddr>, now: Instant) -> Option<Instant> {
         while self.probes.len() < PROBES_MAX {
             let waiting = self.watched.values_mut().filter(|watched| !watched.is_probed);
-            let watched = waiting.min_by_key(|watched| watched.health.next_probe())?;
-            if watched.health.next_probe() > now {
-                return Some(watched.health.next_probe());
+            let watched = waiting.min_by_key(|watched| watched.health.next)?;
+            if watched.health.next > now {
+                return Some(watched.health.next);
             }
             watched.is_probed = true;
             let (target, last, limit) = (watched.target.clone(), watched.search.clone(), watched.health.limit());
@@ -372,7 +355,7 @@ impl Prober {
 fn report(watched: &Watched) -> LocalAppReport {
     let (state, reason) = match watched.target.check {
         Check::None => (AppState::Ready, None),
-        _ => (watched.health.state(), watched.health.reason().map(str::to_owned)),
+        _ => (watched.health.state(), watched.health.reason.clone()),
     };
     let (Target { app, address, .. }, location) = (&watched.target, watched.search.location.clone());
     LocalAppReport { app: app.clone(), address: *address, location, state, reason, since: None }
@@ -566,7 +549,8 @@ async fn get(
     // Reasons go to the log and to the balancers, and the query may contain a token.
     let shown = redact::url(path);
     let request = Request::get(path)
-        .header(HOST, host(&target.app, address))
+        // Many applications answer only requests for their own domains.
+        .header(HOST, target.app.check_host().unwrap_or_else(|| address.host()))
         .header("x-forwarded-proto", "https")
         .header(USER_AGENT, "scrimp-health")
         .header(CONNECTION, "close")
@@ -575,11 +559,6 @@ async fn get(
     let response = http_client::send(stream, request).await;
     let response = response.map_err(|error| format!("GET {shown} at {address} failed: {error}"))?;
     target.options.check_status(response.status()).map_err(|answer| format!("GET {shown} at {address} {answer}"))
-}
-
-/// Returns the value for the `Host` header. Many applications answer only requests for their own domains.
-fn host(app: &App, address: &LocalAddress) -> String {
-    app.check_host().unwrap_or_else(|| address.host())
 }
 
 #[cfg(test)]
@@ -610,9 +589,9 @@ mod tests {
     fn one_success_brings_up_two_failures_take_down() {
         let now = Instant::now();
         let mut health = Health::new(INTERVAL, now);
-        assert!(!health.is_up() && health.next_probe() == now);
+        assert!(!health.is_up() && health.next == now);
         health.record(Ok(()), now, 1.0);
-        assert!(health.is_up() && health.reason().is_none());
+        assert!(health.is_up() && health.reason.is_none());
         health.record(fail(), now, 1.0);
         assert!(health.is_up(), "one failure does not take it down");
         health.record(Ok(()), now, 1.0);
@@ -620,9 +599,9 @@ mod tests {
         assert!(health.is_up(), "the success between them resets the count");
         health.record(fail(), now, 1.0);
         assert!(!health.is_up());
-        assert_eq!(health.reason(), Some("refused"));
+        assert_eq!(health.reason.as_deref(), Some("refused"));
         health.record(Ok(()), now, 1.0);
-        assert!(health.is_up() && health.reason().is_none());
+        assert!(health.is_up() && health.reason.is_none());
     }
 
     #[test]
@@ -632,10 +611,10 @@ mod tests {
         let (mut now, mut probes) = (start, 0);
         while now < start + Duration::from_secs(60) {
             health.record(fail(), now, 1.0);
-            let wait = health.next_probe() - now;
+            let wait = health.next - now;
             assert!((RETRY_MIN..=RETRY_MAX).contains(&wait), "{wait:?}");
             assert!(wait <= RETRY_MIN.max((now - start) / 5), "{wait:?} after {:?}", now - start);
-            (now, probes) = (health.next_probe(), probes + 1);
+            (now, probes) = (health.next, probes + 1);
         }
         assert!((30..60).contains(&probes), "{probes}");
     }
@@ -661,9 +640,9 @@ mod tests {
         let now = Instant::now();
         let mut health = up(now);
         health.record(fail(), now, 1.0);
-        assert_eq!(health.next_probe(), now + RECHECK_AFTER);
+        assert_eq!(health.next, now + RECHECK_AFTER);
         health.record(fail(), now, 1.0);
-        assert_eq!(health.next_probe(), now + RETRY_MIN);
+        assert_eq!(health.next, now + RETRY_MIN);
     }
 
     #[test]
@@ -672,9 +651,9 @@ mod tests {
         let at = |spread| {
             let mut health = Health::new(INTERVAL, now);
             health.record(Ok(()), now, spread);
-            let first = health.next_probe() - now;
+            let first = health.next - now;
             health.record(Ok(()), now + first, spread);
-            (first, health.next_probe() - now - first)
+            (first, health.next - now - first)
         };
         assert_eq!(at(0.25), (INTERVAL / 4, INTERVAL));
         assert_eq!(at(0.5), (INTERVAL / 2, INTERVAL));

@@ -14,7 +14,6 @@
 mod failover;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
@@ -179,75 +178,53 @@ impl ServedNames {
 }
 
 /// The reason why a balancer is not ready.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Obstacle {
     /// The balancer is about to stop.
+    #[error("it is leaving")]
     Leaving,
     /// The balancer reaches no ready backend.
+    #[error("it reaches no ready backend")]
     NoBackend,
     /// The balancer accepts no clients.
+    #[error("it has no open port")]
     NoPort,
     /// Another balancer serves HTTPS, and this one cannot listen at port 443.
+    #[error("it cannot listen at port 443")]
     NoHttps,
     /// Another balancer serves a certificate for this name, and this one does not.
+    #[error("it has no certificate for {0}, but {1} has one")]
     NoCertificate(DomainPattern, NodeName),
     /// The provider needs the floating address on an interface, and none has it.
+    #[error(
+        "the floating address {0} is on no interface of this machine. What to do: run `ip addr add \
+         {0}/{bits} dev lo`, and make that permanent",
+        bits = if .0.is_ipv4() { 32 } else { 128 }
+    )]
     NotOnInterface(IpAddr),
     /// An interface has the floating address, but `lb.bind` leaves it out.
+    #[error(
+        "the balancer does not listen at the floating address {0}. What to do: add it to lb.bind, and restart scrimp"
+    )]
     NotBound(IpAddr),
     /// The provider delivers packets for the floating address to an anchor address, and `lb.bind` leaves that out.
+    #[error(
+        "the balancer does not listen at the anchor address of {0}. What to do: add the Droplet's anchor \
+         address to lb.bind, and restart scrimp"
+    )]
     NotAtAnchor(IpAddr),
     /// The balancer is a newcomer, and has no address that another balancer could probe.
+    #[error("it has no public address. What to do: set lb.public-addresses")]
     NoPublicAddress,
     /// The balancer is a newcomer, and no probe has reached this address.
+    #[error("no other balancer has reached it yet. What to do: open TCP port {} of {}", .0.port(), .0.ip())]
     NotProbed(SocketAddr),
     /// The probes of the other balancers have failed at this address for 10 s.
+    #[error("the other balancers cannot reach it. What to do: open TCP port {} of {}", .0.port(), .0.ip())]
     Unreached(SocketAddr),
     /// All conditions hold, but not yet for this long.
+    #[error("it has been able to serve for less than {} s", .0.as_secs())]
     Waiting(Duration),
-}
-
-impl fmt::Display for Obstacle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Leaving => f.write_str("it is leaving"),
-            Self::NoBackend => f.write_str("it reaches no ready backend"),
-            Self::NoPort => f.write_str("it has no open port"),
-            Self::NoHttps => f.write_str("it cannot listen at port 443"),
-            Self::NoCertificate(name, other) => write!(f, "it has no certificate for {name}, but {other} has one"),
-            Self::NotOnInterface(address) => {
-                let bits = if address.is_ipv4() { 32 } else { 128 };
-                write!(
-                    f,
-                    "the floating address {address} is on no interface of this machine. What to do: run `ip addr add \
-                     {address}/{bits} dev lo`, and make that permanent"
-                )
-            }
-            Self::NotBound(address) => write!(
-                f,
-                "the balancer does not listen at the floating address {address}. What to do: add it to lb.bind, and restart \
-                 scrimp"
-            ),
-            Self::NotAtAnchor(address) => write!(
-                f,
-                "the balancer does not listen at the anchor address of {address}. What to do: add the Droplet's anchor \
-                 address to lb.bind, and restart scrimp"
-            ),
-            Self::NoPublicAddress => f.write_str("it has no public address. What to do: set lb.public-addresses"),
-            Self::NotProbed(at) => {
-                write!(
-                    f,
-                    "no other balancer has reached it yet. What to do: open TCP port {} of {}",
-                    at.port(),
-                    at.ip()
-                )
-            }
-            Self::Unreached(at) => {
-                write!(f, "the other balancers cannot reach it. What to do: open TCP port {} of {}", at.port(), at.ip())
-            }
-            Self::Waiting(wait) => write!(f, "it has been able to serve for less than {} s", wait.as_secs()),
-        }
-    }
 }
 
 impl Facts<'_> {

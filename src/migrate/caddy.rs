@@ -128,8 +128,7 @@ fn server(
                 advise(plan, value, "this is not copied: set lb.limits.header-bytes, 32KiB by default");
             }
             "trusted_proxies" if value.text_of("source") == Some("static") => {
-                let ranges = value.get("ranges").map(|ranges| ranges.texts().map(str::to_owned).collect());
-                let ranges = Setting::Texts(ranges.unwrap_or_default());
+                let ranges = Setting::Texts(texts_of(value, "ranges").into_iter().map(str::to_owned).collect());
                 plan.set(&value.position, &value.path, "lb", "trusted-proxies", ranges);
             }
             "logs" => advise(plan, value, NO_LOG),

@@ -23,7 +23,7 @@ pub use rules::{
 };
 pub(crate) use rules::{RuleInput, count_cases};
 use serde::{Deserialize, Serialize};
-pub use settings::{AppSettings, shared};
+pub use settings::AppSettings;
 
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 use crate::tunnel::INTERNAL_LISTEN;

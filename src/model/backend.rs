@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::app::{AppLimits, AppSettings, AppState, Protocol, shared};
+use crate::app::{AppLimits, AppSettings, AppState, Protocol};
 use crate::balance::Cookie;
 use crate::member::NodeId;
 use crate::name::{AppName, Hostname, NodeName, Weight};
@@ -315,7 +315,7 @@ pub struct Backend {
     /// The application.
     pub app: AppName,
     /// The node that runs it.
-    #[serde(skip, default = "no_node")]
+    #[serde(skip)]
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
@@ -331,7 +331,7 @@ pub struct Backend {
     /// Whether the application has domains, so that clients reach it only with one of them.
     pub has_domains: bool,
     /// The settings that this backend offers, unchanged. They apply to each request or connection that goes to it.
-    #[serde(default, with = "shared", skip_serializing_if = "AppSettings::is_default")]
+    #[serde(default, skip_serializing_if = "AppSettings::is_default")]
     pub settings: Arc<AppSettings>,
     /// This balancer's part of the limits in `settings`: see [`AppLimits::share`].
     #[serde(default, skip_serializing_if = "AppLimits::is_empty")]
@@ -359,10 +359,6 @@ pub const FULL_SHARE: u8 = 10;
 
 fn full_share() -> u8 {
     FULL_SHARE
-}
-
-fn no_node() -> NodeId {
-    NodeId(0)
 }
 
 impl Backend {
@@ -415,16 +411,11 @@ impl PartialEq for Backend {
 }
 
 /// One use of a backend by a request or connection. Counts as open until dropped.
+#[derive(Debug)]
 pub struct Lease {
     backend: Arc<Backend>,
     is_ended: Cell<bool>,
     is_stream: Cell<bool>,
-}
-
-impl fmt::Debug for Lease {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lease").field("backend", &self.backend).finish_non_exhaustive()
-    }
 }
 
 impl Lease {

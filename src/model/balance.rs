@@ -18,6 +18,7 @@ pub use cookie::{Cookie, CookieKey};
 use hash::Ring;
 use random::Random;
 use round_robin::RoundRobin;
+pub use round_robin::gcd;
 pub(crate) use round_robin::schedule_bytes;
 use tried::TriedAddresses;
 

@@ -5,6 +5,7 @@
 //! quotes, braces, semicolons, dollar signs or control bytes.
 
 use std::fmt;
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
@@ -203,9 +204,7 @@ impl PathPrefix {
 }
 
 fn is_plain_word(text: &str, bytes_max: usize) -> bool {
-    (1..=bytes_max).contains(&text.len())
-        && !text.starts_with('.')
-        && text.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
+    is_word(text, bytes_max, b"._-") && !text.starts_with('.')
 }
 
 fn is_path_prefix(text: &str) -> bool {
@@ -215,12 +214,7 @@ fn is_path_prefix(text: &str) -> bool {
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     text.len() <= 256
         && (text == "/"
-            || rest.split('/').all(|segment| {
-                !segment.is_empty()
-                    && segment != "."
-                    && segment != ".."
-                    && segment.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'-' | b'.' | b'~'))
-            }))
+            || rest.split('/').all(|segment| is_word(segment, 256, b"_-.~") && !matches!(segment, "." | "..")))
 }
 
 /// A host name of letters, digits, hyphens and underscores, in lower case, at most 253 bytes. RFC 1123 has no underscores,
@@ -277,6 +271,15 @@ impl fmt::Display for Hostname {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
     }
+}
+
+/// The host of a fixed seed or of a listed backend.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Host {
+    /// An address.
+    Ip(IpAddr),
+    /// A name, for the system's resolver.
+    Name(Hostname),
 }
 
 /// The hosts of a route: one name, or all names below one (`*.example.com`, at any depth, as in nginx).

@@ -1,6 +1,6 @@
-//! Groups client addresses for limits. This module does no I/O.
+//! Normalises addresses, and groups client addresses for limits. This module does no I/O.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// Mask of an IPv6 /64 network. Its addresses count as one, since a host can use any number of them.
 const NETWORK_MASK_V6: u128 = !0 << 64;
@@ -12,4 +12,10 @@ pub fn network(client: IpAddr) -> IpAddr {
         IpAddr::V6(ip) => IpAddr::from((u128::from(ip) & NETWORK_MASK_V6).to_be_bytes()),
         v4 @ IpAddr::V4(_) => v4,
     }
+}
+
+/// Normalises an address: IPv6-mapped addresses become IPv4, and flow and scope are dropped.
+#[must_use]
+pub fn plain(addr: SocketAddr) -> SocketAddr {
+    SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }

@@ -172,7 +172,7 @@ impl Backend {
                 programs.take_over(handover, &node.config);
             }
         }
-        let user = User::new(node.credentials.subscribe(), node.relays.clone());
+        let user = User::new(node.gossip.credentials.subscribe(), node.relays.clone());
         node.spawn_until_closed(user.run(uses.clone(), node.gossip.roster.clone()));
         node.spawn(offering.clone().follow(node.stopping.clone()));
         let (has_programs, events) = (!node.config.programs.is_empty(), Arc::clone(&node.events));

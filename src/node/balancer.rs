@@ -18,7 +18,6 @@ use output::{Output, Running};
 use pools::{InputChannels, Publisher, update_pools};
 use scrimp_acme::certificate_files::{Snapshot, Watcher};
 use scrimp_acme::{Https, Inbox, secure_hosts};
-use scrimp_admin::ReloadAnswer;
 use scrimp_config::{AppConfig, Config, LbConfig, Mode};
 use scrimp_discovery::saved_lists::SavedLists;
 use scrimp_generate::TemplateSource;
@@ -65,20 +64,12 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
                 continue;
             }
         };
-        match event {
+        let answer = match event {
             NodeEvent::Stop => break,
             // Do not drain: a quick restart serves the clients sooner.
             NodeEvent::PartFailed(error) => return Err(error),
-            NodeEvent::Upgrade => {
-                if let Some(new) = balancer.upgrade(&program, None).await {
-                    return balancer.finish_replaced(new).await;
-                }
-            }
-            NodeEvent::Reload(answer) if program.is_replaced() && has_service_manager() => {
-                if let Some(new) = balancer.upgrade(&program, answer).await {
-                    return balancer.finish_replaced(new).await;
-                }
-            }
+            NodeEvent::Upgrade => None,
+            NodeEvent::Reload(answer) if program.is_replaced() && has_service_manager() => answer,
             NodeEvent::Reload(answer) => {
                 let outcome = balancer.reload(&read_config).await;
                 if outcome.is_ok() {
@@ -86,7 +77,11 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
                 }
                 let outcome = outcome.map(|(done, report)| (done + &program.note(), report));
                 balancer.node.finish_reload(answer, outcome);
+                continue;
             }
+        };
+        if let Some(new) = program.upgrade(balancer.start_successor(&program), answer).await {
+            return balancer.finish_replaced(new).await;
         }
     }
     balancer.hand_over(&read_config).await?;
@@ -141,7 +136,7 @@ struct Balancer {
 
 impl Balancer {
     async fn start(config: Config) -> anyhow::Result<Self> {
-        let loaded = Snapshot::take(&config.lb.certificates, &config.lb.proxy.backend_tls).await;
+        let loaded = Snapshot::take(&config.lb.proxy.certificates, &config.lb.proxy.backend_tls).await;
         // Check templates and certificates before binding any socket.
         let output = Output::prepare(&config)?;
         let mut node = Node::start(config, Role::Balancer).await?;
@@ -162,10 +157,10 @@ impl Balancer {
         let inputs = InputChannels {
             trust,
             settings: pool_settings.subscribe(),
-            credentials: node.credentials.subscribe(),
+            credentials: node.gossip.credentials.subscribe(),
             connect_failures: connect_failures.subscribe(),
             open_ports: open_ports.subscribe(),
-            tunnels: node.tunnels.connected(),
+            tunnels: node.gossip.tunnels.connected(),
             taken_aliases: taken_aliases.subscribe(),
             local_apps: offering.local_apps(),
             findings: findings.subscribe(),
@@ -179,7 +174,7 @@ impl Balancer {
             Feedback::new(old_workers.clone(), elsewhere.clone(), watch_reports.subscribe(), problem::board());
         let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), open_here);
         let is_generating = node.config.lb.mode == Mode::Generate;
-        let tunnels = Arc::clone(&node.tunnels);
+        let tunnels = Arc::clone(&node.gossip.tunnels);
         node.spawn(connect_probes::run(pools.clone(), connect_failures, tunnels, is_generating, node.closed.clone()));
         node.spawn(open_ports::run(pools.clone(), open_ports, node.closed.clone()));
         if !is_generating {
@@ -187,7 +182,7 @@ impl Balancer {
                 pools.clone(),
                 findings,
                 watch_reports,
-                Arc::clone(&node.tunnels),
+                Arc::clone(&node.gossip.tunnels),
                 node.closed.clone(),
             ));
         }
@@ -201,14 +196,14 @@ impl Balancer {
         let https = acme::prepare(&node.config);
         let managed = https.as_ref().map_or_else(Managed::none, Https::managed);
         sources.managed = managed.clone();
-        let output = output.start(&node.config, pools.clone(), managed.clone(), &node.tunnels, &mut sources)?;
+        let output = output.start(&node.config, pools.clone(), managed.clone(), &node.gossip.tunnels, &mut sources)?;
         let (leave, requests) = leave::start(&mut node, &failover, &offering, output.leaving());
         sources.backend = Some(requests);
         let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
-        let aliases = AliasListeners::new(Arc::clone(&node.tunnels), node.relays.clone(), udp_idle);
+        let aliases = AliasListeners::new(Arc::clone(&node.gossip.tunnels), node.relays.clone(), udp_idle);
         aliases.set_external_proxy(external_proxy(&node.config.lb));
         node.spawn_until_closed(aliases.clone().run(pools.clone(), taken_aliases));
-        let broker = Broker::new(Arc::clone(&node.tunnels), pools.clone(), node.stopping.clone());
+        let broker = Broker::new(Arc::clone(&node.gossip.tunnels), pools.clone(), node.stopping.clone());
         sources.uses = Some(broker.reports());
         node.spawn_until_closed(broker.clone().run());
         let listeners = sources.listeners.clone();
@@ -274,8 +269,8 @@ impl Balancer {
     async fn reload(&mut self, read_config: &ReadConfig) -> Result<(String, ConfigReport), Refusal> {
         let (new, note, report) = read_again(&self.node.config, Role::Balancer, read_config)?;
         listed::check_input(&with_lists(&new), self.is_successor).map_err(|error| error.to_string())?;
-        let files = Snapshot::take(&new.lb.certificates, &new.lb.proxy.backend_tls).await;
-        self.output.reload(&self.node.config, &new).await?;
+        let files = Snapshot::take(&new.lb.proxy.certificates, &new.lb.proxy.backend_tls).await;
+        self.output.reload(&new).await?;
         self.certificate_files.set_loaded(files);
         let keys = self.node.apply_keys(&new).await?;
         self.pool_settings.send_replace(new.lb.pools.clone());
@@ -306,12 +301,6 @@ impl Balancer {
         }
     }
 
-    /// Upgrades the binary: replaces this process with a new one, started from the same path. Returns `None` if that
-    /// fails. Then nothing has changed.
-    async fn upgrade(&self, program: &Executable, answer: Option<ReloadAnswer>) -> Option<Successor> {
-        program.upgrade(self.start_successor(program), answer).await
-    }
-
     async fn start_successor(&self, program: &Executable) -> anyhow::Result<(u32, Successor)> {
         /// Time for nginx or HAProxy to reload. That may have to wait for 2 s after the last reload.
         const RELOAD_TIME: Duration = Duration::from_secs(4);
@@ -338,7 +327,12 @@ impl Balancer {
         let Self { mut node, output, broker, pools, mut elsewhere, .. } = self;
         let (parts, relays) = (node.step_down(), node.relays.clone());
         let state = node.config.state.clone();
-        tokio::spawn(removals::follow_successor(state, node.removals.clone(), pools.clone(), output.drain_notifier()));
+        tokio::spawn(removals::follow_successor(
+            state,
+            node.gossip.removals.clone(),
+            pools.clone(),
+            output.drain_notifier(),
+        ));
         tokio::spawn(new.report_open(pools, elsewhere.clone(), output.drain_notifier()));
         // The new process learns about the connections of older ones through this one.
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
@@ -355,7 +349,7 @@ impl Balancer {
 fn share_settings(node: &Node) {
     let settings = node.config.lb.shared();
     node.balancers.publish(|state| state.settings = settings.iter().map(SharedSetting::brief).collect());
-    let seeds = node.config.cluster.seed_urls().map(str::to_owned).collect();
+    let seeds = node.config.cluster.seeds.clone();
     node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
 }
 
@@ -442,7 +436,7 @@ fn start_pools(
     let routes = node.old.as_ref().map(|(_, old)| old.sites.routes.clone()).filter(|routes| !routes.is_empty());
     let (pools_tx, pools) = Publisher::new(&node.config.state, identity, routes);
     let (gossip, closed, machine) = (Arc::clone(&node.gossip), node.closed.clone(), pools::machine(node));
-    let connected = node.tunnels.connected();
+    let connected = node.gossip.tunnels.connected();
     node.spawn(async move {
         if known.is_some() || !inherited::unused_ports().is_empty() {
             let offers = sockets::wait_for_offers(&gossip, connected, known.as_deref());

@@ -38,7 +38,6 @@ use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::Role;
-use scrimp_model::pass::{Credentials, Removals};
 use scrimp_offer::offering::{Offering, OpenHere};
 pub use scrimp_offer::program::ReadConfig;
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
@@ -48,7 +47,6 @@ use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, Se
 use scrimp_shared::store::Locations;
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_tunnel::Tunnels;
 use supervisor::Supervisor;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -74,14 +72,8 @@ const ABORT_DELAY: Duration = Duration::from_millis(100);
 struct Node {
     config: Config,
     gossip: Arc<Gossip>,
-    /// The pass and the keys of this node. A reload can replace them.
-    credentials: watch::Sender<Arc<Credentials>>,
     /// The address that this node has advertised at its start. A self-issued pass depends on it.
     first_address: SocketAddr,
-    /// The names that were removed from the cluster. Only balancers know them.
-    removals: watch::Sender<Arc<Removals>>,
-    /// The tunnel connections that backends have dialed to this balancer.
-    tunnels: Arc<Tunnels>,
     /// One task for each tunnel connection to an application of this node, and for each connection to an alias.
     relays: TaskTracker,
     /// The address at which the gossip listens.
@@ -188,10 +180,7 @@ impl Node {
             notices: watch::Sender::default(),
             events: Arc::clone(problem::board().events()),
             recorder: None,
-            credentials: gossip.credentials.clone(),
             first_address: advertise,
-            removals: gossip.removals.clone(),
-            tunnels: Arc::clone(&gossip.tunnels),
             gossip,
             relays: TaskTracker::new(),
             bind,
@@ -262,7 +251,7 @@ impl Node {
     fn locations(&self) -> Locations {
         Locations {
             state: self.config.state.clone(),
-            seeds: self.config.cluster.seed_urls().map(str::to_owned).collect(),
+            seeds: self.config.cluster.seeds.clone(),
             cluster: self.config.cluster.name.clone(),
             node: self.config.node.name.clone(),
         }

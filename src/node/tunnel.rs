@@ -13,18 +13,18 @@ use crate::Node;
 impl Node {
     /// Starts the balancer's side: asks backends for spares, and cuts those that lose their right to a tunnel.
     pub(super) fn start_tunnels(&mut self) {
-        let (tunnels, gossip) = (Arc::clone(&self.tunnels), Arc::clone(&self.gossip));
+        let (tunnels, gossip) = (Arc::clone(&self.gossip.tunnels), Arc::clone(&self.gossip));
         self.spawn_until_closed(tunnels.run(gossip.roster.clone(), move |requests| gossip.request_spares(requests)));
-        let (credentials, removals) = (self.credentials.subscribe(), self.removals.subscribe());
+        let (credentials, removals) = (self.gossip.credentials.subscribe(), self.gossip.removals.subscribe());
         // A replaced process still has connections to cut.
-        tokio::spawn(restrict(Arc::clone(&self.tunnels), credentials, removals));
+        tokio::spawn(restrict(Arc::clone(&self.gossip.tunnels), credentials, removals));
     }
 
     /// Starts the backend's side: dials the balancers, and connects them to the applications of `offering`.
     pub(super) fn start_agent(&mut self, offering: &Offering) {
         let agent = Agent {
             roster: self.gossip.roster.clone(),
-            credentials: self.credentials.subscribe(),
+            credentials: self.gossip.credentials.subscribe(),
             apps: offering.local_apps(),
             requests: self.gossip.spare_requests.subscribe(),
             bind: self.bind,

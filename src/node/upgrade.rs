@@ -137,7 +137,7 @@ impl Node {
         self.replaced.cancel();
         // These copies would keep scrimp from starting again after a crash of the new process.
         self.admin_sockets.clear();
-        self.tunnels.close_spares();
+        self.gossip.tunnels.close_spares();
         self.closed.cancel();
         // Other balancers may still use the applications of this machine through this process, and nginx its tunnels.
         self.relays.close();

@@ -5,9 +5,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{CONNECTION, ETAG};
+use http::header::CONNECTION;
 use http::uri::Authority;
-use http::{Method, Request, StatusCode};
+use http::{Method, Request, Response};
 use scrimp_model::redact;
 use scrimp_sys::http_client::{Client, ExchangeError, Route};
 use scrimp_sys::tls_client::Trust;
@@ -20,15 +20,6 @@ const BODY_BYTES_MAX: usize = 256 * 1024;
 /// The address of a metadata service. It speaks HTTP without TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint(Authority);
-
-/// The response of a metadata service.
-#[derive(Debug)]
-pub(super) struct Answer {
-    pub(super) status: StatusCode,
-    pub(super) body: String,
-    /// The `ETag` header. Google uses it for long polling.
-    pub(super) etag: Option<String>,
-}
 
 impl Default for Endpoint {
     fn default() -> Self {
@@ -68,7 +59,7 @@ impl Endpoint {
         path: &str,
         headers: &[(&str, &str)],
         limit: Duration,
-    ) -> Result<Answer, String> {
+    ) -> Result<Response<String>, String> {
         let mut request = Request::builder().method(method).uri(format!("{self}{path}"));
         for (name, value) in headers {
             request = request.header(*name, *value);
@@ -81,11 +72,9 @@ impl Endpoint {
             error => format!("the connection to {self} failed: {error}"),
         };
         let client = Client::new(&Route::Direct, &Trust::default(), Some(limit));
-        let response = client.send(&request).await.map_err(failed)?;
-        let status = response.status();
-        let etag = response.headers().get(ETAG).and_then(|etag| Some(etag.to_str().ok()?.to_owned()));
-        let body = response.into_body().read(BODY_BYTES_MAX).await.map_err(failed)?;
-        Ok(Answer { status, body: String::from_utf8_lossy(&body).into_owned(), etag })
+        let (head, body) = client.send(&request).await.map_err(failed)?.into_parts();
+        let body = body.read(BODY_BYTES_MAX).await.map_err(failed)?;
+        Ok(Response::from_parts(head, String::from_utf8_lossy(&body).into_owned()))
     }
 }
 

@@ -24,12 +24,6 @@ pub struct PublicAddress {
     session: AwsSession,
 }
 
-impl std::fmt::Debug for PublicAddress {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PublicAddress").field("endpoint", &self.endpoint).finish_non_exhaustive()
-    }
-}
-
 impl PublicAddress {
     /// Creates a client. Returns `None` if the source of notices is not a metadata service.
     #[must_use]

@@ -6,12 +6,13 @@ use std::io::{self, Read as _};
 use std::path::Path;
 use std::time::Duration;
 
-use http::{Method, StatusCode};
+use http::header::ETAG;
+use http::{Method, Response, StatusCode};
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep};
 
 use super::answers::{self, Read};
-use super::endpoint::{Answer, Endpoint};
+use super::endpoint::Endpoint;
 use super::{Cloud, Event, Notice, Source};
 
 /// Poll interval.
@@ -101,7 +102,7 @@ async fn watch_cloud(cloud: Cloud, endpoint: &Endpoint, heard: &Sender<Heard>) -
 pub(super) async fn cloud_at(endpoint: &Endpoint) -> Result<Cloud, String> {
     let google = endpoint.ask(Method::GET, GOOGLE_PREEMPTED, &[GOOGLE_HEADER], REQUEST_TIMEOUT).await;
     let azure = endpoint.ask(Method::GET, AZURE_NAME, &[AZURE_HEADER], REQUEST_TIMEOUT).await;
-    match (google?.status, azure?.status) {
+    match (google?.status(), azure?.status()) {
         (StatusCode::OK, _) => Ok(Cloud::Gcp),
         (_, StatusCode::OK) => Ok(Cloud::Azure),
         _ => Ok(Cloud::Aws),
@@ -126,9 +127,9 @@ fn record(heard: &Sender<Heard>, question: &'static str, answer: Result<Vec<Noti
 }
 
 /// Returns the body of a response, or `None` if the service has no such value.
-pub(super) fn body(answer: Answer, path: &str) -> Result<Option<String>, String> {
-    match answer.status {
-        StatusCode::OK => Ok(Some(answer.body)),
+pub(super) fn body(answer: Response<String>, path: &str) -> Result<Option<String>, String> {
+    match answer.status() {
+        StatusCode::OK => Ok(Some(answer.into_body())),
         StatusCode::NOT_FOUND => Ok(None),
         status => Err(format!("the metadata service answers {} to {path}", status.as_u16())),
     }
@@ -166,7 +167,7 @@ impl AwsSession {
         }
         let headers = self.token.as_deref().map(|token| ("x-aws-ec2-metadata-token", token));
         let answer = endpoint.ask(Method::GET, path, headers.as_slice(), REQUEST_TIMEOUT).await?;
-        if answer.status != StatusCode::UNAUTHORIZED {
+        if answer.status() != StatusCode::UNAUTHORIZED {
             return body(answer, path);
         }
         self.renew_at = None;
@@ -183,7 +184,7 @@ impl AwsSession {
     async fn renew(&mut self, endpoint: &Endpoint) {
         const LIFETIME: (&str, &str) = ("x-aws-ec2-metadata-token-ttl-seconds", "21600");
         let answer = endpoint.ask(Method::PUT, "/latest/api/token", &[LIFETIME], REQUEST_TIMEOUT / 2).await;
-        self.token = answer.ok().filter(|answer| answer.status == StatusCode::OK).map(|answer| answer.body);
+        self.token = answer.ok().filter(|answer| answer.status() == StatusCode::OK).map(Response::into_body);
         let lasts = if self.token.is_some() { Duration::from_hours(3) } else { Duration::from_mins(1) };
         self.renew_at = Some(Instant::now() + lasts);
     }
@@ -200,8 +201,8 @@ async fn watch_google(endpoint: &Endpoint, key: &'static str, read: Read, heard:
             format!("/computeMetadata/v1/instance/{key}?wait_for_change=true&timeout_sec={wait}&last_etag={last}");
         let answer = endpoint.ask(Method::GET, &path, &[GOOGLE_HEADER], WAIT + REQUEST_TIMEOUT).await;
         let notice = answer.and_then(|answer| {
-            let etag = answer.etag.clone().filter(|etag| etag.bytes().all(|b| b.is_ascii_alphanumeric()));
-            last = etag.unwrap_or_else(|| "NONE".to_owned());
+            let etag = answer.headers().get(ETAG).and_then(|etag| etag.to_str().ok());
+            last = etag.filter(|etag| etag.bytes().all(|b| b.is_ascii_alphanumeric())).unwrap_or("NONE").to_owned();
             body(answer, key)?.map_or(Ok(None), |text| read(&text))
         });
         record(heard, key, notice.map(Vec::from_iter));

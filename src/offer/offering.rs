@@ -440,15 +440,6 @@ impl Offering {
         let _ = timeout(PROBE_TIMEOUT, self.gossip.roster.clone().wait_for(is_offered)).await;
     }
 
-    /// Returns a channel for requests to drain the applications of a balancer, and the task that answers them.
-    pub fn answer_requests(
-        &self,
-        closed: CancellationToken,
-    ) -> (mpsc::Sender<BackendRequest>, impl Future<Output = ()> + use<>) {
-        let (sender, requests) = mpsc::channel(REQUESTS_MAX);
-        (sender, self.clone().serve(requests, None, closed))
-    }
-
     /// Answers requests to drain, until `stopping`. Passes on requests to restart a program, except on a balancer.
     pub async fn serve(
         self,

@@ -96,7 +96,7 @@ async fn run(
     let mut leaving = shared.leaving.subscribe();
     leaving.mark_changed();
     let first = pools.get();
-    splice::set_pipe_limit(shared.admission.pipes());
+    splice::set_pipe_limit(shared.admission.pipes);
     let request_lines = Lines::new(request_log, Arc::clone(&shared.counters));
     tokio::task::spawn_local(Rc::clone(&request_lines).run());
     let ledger = Ledger::new(&shared.memory);

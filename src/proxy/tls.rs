@@ -9,7 +9,6 @@ mod refusal;
 mod server;
 mod table;
 
-use std::fmt;
 use std::io::ErrorKind;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -38,16 +37,9 @@ use crate::settings::{Config, Timeouts};
 use crate::shared::Shared;
 
 /// All errors in certificates. Each names the file and a remedy.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .0.join("\n"))]
 pub struct TlsError(Vec<String>);
-
-impl fmt::Display for TlsError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0.join("\n"))
-    }
-}
-
-impl std::error::Error for TlsError {}
 
 /// Loads all certificates in `config`, and checks them.
 ///

@@ -519,6 +519,18 @@ impl fmt::Display for OfferProblem {
     }
 }
 
+/// Maximum number of names that [`list_names`] shows.
+pub const NAMES_MAX: usize = 3;
+
+/// Lists the first names and counts the others: `a, b, c and 2 more`.
+pub fn list_names(mut names: impl Iterator<Item = impl fmt::Display>) -> String {
+    let shown: Vec<String> = names.by_ref().take(NAMES_MAX).map(|name| name.to_string()).collect();
+    match names.count() {
+        0 => shown.join(", "),
+        more => format!("{} and {more} more", shown.join(", ")),
+    }
+}
+
 /// Lists errors without their remedies. Also returns the first remedy with its prefix, or "" if none has one.
 #[must_use]
 pub fn list_errors(errors: &[impl AsRef<str>]) -> (String, &str) {

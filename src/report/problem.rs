@@ -309,7 +309,7 @@ impl Board {
         now: Instant,
     ) {
         let (problems, left_out) = distinct(problems);
-        let mut sections = self.lock();
+        let mut sections = self.sections.lock();
         let index = sections.iter().position(|section| section.kind.name == kind.name).unwrap_or_else(|| {
             sections.push(Section::new(kind));
             sections.len() - 1
@@ -347,7 +347,7 @@ impl Board {
         let ended: Vec<_> = notes.extract_if(.., |(.., end)| *end <= now).collect();
         ended.into_iter().for_each(|(kind, ..)| self.show_notes(&notes, kind, now));
         drop(notes);
-        self.announce(self.lock(), now)
+        self.announce(self.sections.lock(), now)
     }
 
     fn announce(&self, mut sections: MutexGuard<'_, Vec<Section>>, now: Instant) -> Option<Instant> {
@@ -377,7 +377,7 @@ impl Board {
 
     fn summary_at(&self, now: Instant) -> Summary {
         let mut summary = Summary::default();
-        for section in self.lock().iter() {
+        for section in self.sections.lock().iter() {
             let is_shown = |entry: &&Entry| {
                 !entry.problem.is_quoted && now.saturating_duration_since(entry.began) >= section.kind.show_delay
             };
@@ -410,10 +410,6 @@ impl Board {
     #[must_use]
     pub fn events(&self) -> &Arc<EventLog> {
         &self.events
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Section>> {
-        self.sections.lock()
     }
 }
 
@@ -569,7 +565,7 @@ mod tests {
         let board = Board::default();
         board.set(DISK, [full(98)]);
         let earlier = Time::from(SystemTime::UNIX_EPOCH);
-        board.lock()[0].entries[0].since = earlier;
+        board.sections.lock()[0].entries[0].since = earlier;
         board.set(DISK, [full(99), full(99)]);
         let Summary { sentences, details, counts } = board.summary();
         assert_eq!(sentences, ["/var is 99 % full. What to do: free some space"]);
@@ -675,7 +671,7 @@ mod tests {
         assert!(all.last().unwrap().contains("490 more"), "{all:?}");
         assert!(all[0].len() <= TEXT_BYTES_MAX);
         board.set(DISK, problems(KEPT_MAX + 7));
-        assert_eq!(board.lock()[0].entries.len(), KEPT_MAX);
+        assert_eq!(board.sections.lock()[0].entries.len(), KEPT_MAX);
         assert_eq!(board.summary().counts["disk"], KEPT_MAX + 7);
     }
 }

@@ -48,10 +48,6 @@ impl FileStore {
         self.work_in("read", self.directory.clone(), Some(name), read).await
     }
 
-    pub(super) async fn write(&self, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
-        self.write_in(self.directory.clone(), node, bytes).await
-    }
-
     pub(super) async fn remove(&self, node: &NodeName) -> Result<(), SeedError> {
         let name = file_name_of(node);
         let file = Some(name.clone());
@@ -63,21 +59,17 @@ impl FileStore {
         self.work_in("read", self.directory_of(collection), None, read_newest).await
     }
 
+    /// Replaces a file atomically: readers see either the old content or the new one, even after a power failure.
     pub(super) async fn write_to(
         &self,
         collection: Collection,
         node: &NodeName,
         bytes: Vec<u8>,
     ) -> Result<(), SeedError> {
-        self.write_in(self.directory_of(collection), node, bytes).await
-    }
-
-    /// Replaces a file atomically: readers see either the old content or the new one, even after a power failure.
-    async fn write_in(&self, directory: PathBuf, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
         let name = file_name_of(node);
         let file = Some(name.clone());
         let write = move |directory: &Resolved| write_atomic(&directory.stable_path().join(name), &bytes, 0o644);
-        self.work_in("write", directory, file, write).await
+        self.work_in("write", self.directory_of(collection), file, write).await
     }
 
     /// Runs `work` in a directory of the store. The `operation` "write" creates missing directories. For the others, a

@@ -3,10 +3,9 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use scrimp_model::name::Port;
+use scrimp_model::name::{Host, Port};
 use tokio::time::timeout;
 
-use super::url::FixedHost;
 use super::{ADDRESSES_MAX, Blocking, Listing, SeedError, SeedErrorKind};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -14,21 +13,21 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A fixed host and port. Unlike the other stores it is read-only.
 #[derive(Debug)]
 pub(super) struct FixedStore {
-    host: FixedHost,
+    host: Host,
     port: Port,
     resolver: Blocking,
 }
 
 impl FixedStore {
-    pub(super) fn new(host: FixedHost, port: Port) -> Self {
+    pub(super) fn new(host: Host, port: Port) -> Self {
         Self { host, port, resolver: Blocking::default() }
     }
 
     pub(super) async fn list(&self) -> Result<Listing, SeedError> {
         let port = self.port.get();
         let fixed = match &self.host {
-            FixedHost::Ip(ip) => vec![SocketAddr::new(*ip, port)],
-            FixedHost::Name(name) => self.resolve(name.as_str().to_owned(), port).await?,
+            Host::Ip(ip) => vec![SocketAddr::new(*ip, port)],
+            Host::Name(name) => self.resolve(name.as_str().to_owned(), port).await?,
         };
         Ok(Listing { fixed, ..Listing::default() })
     }

@@ -43,7 +43,7 @@ pub use self::object::{ADDRESSES_MAX, OBJECT_BYTES_MAX, SeedObject};
 pub use self::removals::StoredRemovals;
 use self::s3::S3Store;
 pub use self::seeker::{Pace, Seeker};
-pub use self::url::{FixedHost, S3Url, SeedUrl, SeedUrlError};
+pub use self::url::{S3Url, SeedUrl, SeedUrlError};
 
 /// Maximum number of objects that are read from a store. The most recently written ones are read first.
 pub const OBJECTS_MAX: usize = 256;
@@ -61,9 +61,11 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for writing or removing one object.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Data that balancers keep beside the seeds. Each balancer writes one object, `clusters/CLUSTER/COLLECTION/NODE.json`.
+/// Data that balancers keep in a store. Each balancer writes one object, `clusters/CLUSTER/COLLECTION/NODE.json`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Collection {
+    /// The addresses of the balancers: see [`SeedObject`].
+    Seeds,
     /// The certificates from ACME, without private keys.
     Certificates,
     /// The names that were removed from the cluster: see [`StoredRemovals`].
@@ -73,6 +75,7 @@ pub enum Collection {
 impl Collection {
     fn directory(self) -> &'static str {
         match self {
+            Self::Seeds => "seeds",
             Self::Certificates => "certificates",
             Self::Removals => "removals",
         }
@@ -139,14 +142,7 @@ impl SeedStore {
     /// # Errors
     /// If the store did not confirm the write.
     pub async fn publish(&self, object: &SeedObject) -> Result<(), SeedError> {
-        let write = async {
-            match &self.0 {
-                Kind::S3(store) => Box::pin(store.write(&object.node, object.to_json())).await,
-                Kind::File(store) => store.write(&object.node, object.to_json()).await,
-                Kind::Fixed(_) => Ok(()),
-            }
-        };
-        timeout(WRITE_TIMEOUT, write).await.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))
+        self.write_to(Collection::Seeds, &object.node, object.to_json()).await
     }
 
     /// Removes this balancer's object, unless another run of the node (another epoch than `own.epoch`) has replaced it.

@@ -114,11 +114,6 @@ impl S3Store {
         self.check_credentials(fetched)
     }
 
-    pub(super) async fn write(&self, node: &NodeName, bytes: Vec<u8>) -> Result<(), SeedError> {
-        let bucket = self.bucket().await?;
-        self.check_credentials(bucket.put(bucket.key(node), bytes).await)
-    }
-
     pub(super) async fn read_collection(&self, collection: Collection) -> Result<Vec<Vec<u8>>, SeedError> {
         let bucket = self.bucket().await?;
         let keys = self.check_credentials(bucket.keys(&self.location.directory_of(collection)).await)?;
@@ -393,7 +388,7 @@ async fn read_body(mut body: ByteStream, bytes_max: usize) -> Result<Vec<u8>, St
 }
 
 impl Location {
-    /// Returns the key prefix of a collection, which is beside the one for seeds.
+    /// Returns the key prefix of a collection.
     fn directory_of(&self, collection: Collection) -> String {
         self.directory.strip_suffix("seeds/").unwrap_or(&self.directory).to_owned() + collection.directory() + "/"
     }

@@ -154,7 +154,6 @@ impl Seeker {
     ) {
         let unread = |url: &SeedUrl| StoreReport { url: url.to_string(), ..StoreReport::default() };
         self.report.send_replace(Arc::new(SeedReport { stores: self.urls.iter().map(unread).collect() }));
-        let report = Arc::new(self.report);
         let mut tasks = JoinSet::new();
         for (index, url) in self.urls.iter().enumerate() {
             let random_seed = self.id.0 ^ (index as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -167,7 +166,7 @@ impl Seeker {
                 role: self.role,
                 pace: self.pace,
                 counters: Arc::clone(&self.counters),
-                report: Arc::clone(&report),
+                report: self.report.clone(),
                 status: Mutex::default(),
                 shutdown: shutdown.clone(),
             });
@@ -204,7 +203,7 @@ struct StoreTask {
     role: Role,
     pace: Pace,
     counters: Arc<SeedCounters>,
-    report: Arc<watch::Sender<Arc<SeedReport>>>,
+    report: watch::Sender<Arc<SeedReport>>,
     status: Mutex<StoreStatus>,
     shutdown: CancellationToken,
 }
@@ -319,7 +318,7 @@ impl StoreTask {
             tokio::select! {
                 () = sleep(pause) => return,
                 () = self.shutdown.cancelled() => return,
-                () = changed(alone) => if alone.get() { return },
+                Ok(()) = alone.changed() => if alone.get() { return },
             }
         }
     }
@@ -375,7 +374,7 @@ impl StoreTask {
             let pause = self.pace.with_retry(about(self.pace.refresh, &mut rng), outage.length(), &mut rng);
             tokio::select! {
                 () = sleep(pause), if last.is_some() => {}
-                () = changed(&mut publish) => outage = Outage::default(),
+                Ok(()) = publish.changed() => outage = Outage::default(),
                 () = self.shutdown.cancelled() => break,
             }
             let next = publish.get_and_update();
@@ -480,13 +479,6 @@ impl StoreTask {
                 change(store);
             }
         });
-    }
-}
-
-/// Waits until the value changes. If its sender is gone, this never returns.
-async fn changed<T>(receiver: &mut watch::Receiver<T>) {
-    if receiver.changed().await.is_err() {
-        std::future::pending::<()>().await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use scrimp_model::name::{Hostname, Port};
+use scrimp_model::name::{Host, Port};
 use scrimp_model::redact;
 
 /// The URL of a seed store. It never contains a secret: a URL with access keys is rejected.
@@ -17,7 +17,7 @@ pub enum SeedUrl {
     /// `file:///DIR`
     File(PathBuf),
     /// `HOST:PORT`
-    Fixed(FixedHost, Port),
+    Fixed(Host, Port),
 }
 
 /// The parts of an `s3://` URL.
@@ -35,15 +35,6 @@ pub struct S3Url {
     pub profile: Option<String>,
     /// A file with credentials, in the format of `~/.aws/credentials`. It replaces the default AWS credential chain.
     pub credentials: Option<PathBuf>,
-}
-
-/// The host of a fixed seed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FixedHost {
-    /// An IP address.
-    Ip(IpAddr),
-    /// A host name, resolved at each read.
-    Name(Hostname),
 }
 
 /// A seed URL is invalid. The message says why, and what to write instead.
@@ -71,8 +62,8 @@ impl fmt::Display for SeedUrl {
         match self {
             Self::S3(url) => url.fmt(f),
             Self::File(directory) => write!(f, "file://{}", directory.display()),
-            Self::Fixed(FixedHost::Ip(ip), port) => SocketAddr::new(*ip, port.get()).fmt(f),
-            Self::Fixed(FixedHost::Name(name), port) => write!(f, "{name}:{port}"),
+            Self::Fixed(Host::Ip(ip), port) => SocketAddr::new(*ip, port.get()).fmt(f),
+            Self::Fixed(Host::Name(name), port) => write!(f, "{name}:{port}"),
         }
     }
 }
@@ -154,7 +145,7 @@ fn fixed(text: &str) -> Result<SeedUrl, String> {
         if ip.is_unspecified() || ip.is_multicast() {
             return Err(format!("{ip} is not the address of a machine; write the address of a balancer"));
         }
-        return Ok(SeedUrl::Fixed(FixedHost::Ip(ip), port));
+        return Ok(SeedUrl::Fixed(Host::Ip(ip), port));
     }
     if let Ok(ip) = text.parse::<IpAddr>() {
         return Err(format!("the gossip port is missing; write {}", SocketAddr::new(ip, 7377)));
@@ -179,7 +170,7 @@ fn fixed(text: &str) -> Result<SeedUrl, String> {
         return Err(format!("{host:?} is not an IPv4 address, and no host name ends in a number"));
     }
     let name = host.parse().map_err(|_| format!("{host:?} is not a host name; {FORMS}"))?;
-    Ok(SeedUrl::Fixed(FixedHost::Name(name), port))
+    Ok(SeedUrl::Fixed(Host::Name(name), port))
 }
 
 fn s3(rest: &str) -> Result<S3Url, String> {

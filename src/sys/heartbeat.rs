@@ -3,7 +3,7 @@
 use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::time::sleep;
 
@@ -25,23 +25,19 @@ struct Guard(ThreadId);
 
 impl Drop for Guard {
     fn drop(&mut self) {
-        threads().retain(|thread| thread.id != self.0);
+        THREADS.lock().retain(|thread| thread.id != self.0);
     }
-}
-
-fn threads() -> MutexGuard<'static, Vec<Thread>> {
-    THREADS.lock()
 }
 
 /// Gives the calling thread a heartbeat. Run this as a task of a runtime that has only this thread: it beats for as long as
 /// the runtime runs tasks.
 pub async fn beat() {
     let (me, name) = (thread::current().id(), thread::current().name().unwrap_or_default().to_owned());
-    threads().push(Thread { id: me, name, last_beat: Instant::now(), runtime: Handle::current().metrics() });
+    THREADS.lock().push(Thread { id: me, name, last_beat: Instant::now(), runtime: Handle::current().metrics() });
     let _guard = Guard(me);
     loop {
         sleep(PAUSE).await;
-        if let Some(thread) = threads().iter_mut().find(|thread| thread.id == me) {
+        if let Some(thread) = THREADS.lock().iter_mut().find(|thread| thread.id == me) {
             thread.last_beat = Instant::now();
         }
     }
@@ -50,7 +46,7 @@ pub async fn beat() {
 /// Returns the name of a thread whose last heartbeat is older than `limit`, or `None` if all are alive.
 #[must_use]
 pub fn hanging_thread(limit: Duration) -> Option<String> {
-    threads().iter().find(|thread| thread.last_beat.elapsed() > limit).map(|thread| thread.name.clone())
+    THREADS.lock().iter().find(|thread| thread.last_beat.elapsed() > limit).map(|thread| thread.name.clone())
 }
 
 /// Returns the number of async tasks on the calling thread and on all threads that have a heartbeat.
@@ -58,7 +54,8 @@ pub fn hanging_thread(limit: Duration) -> Option<String> {
 pub fn task_count() -> usize {
     let own = Handle::try_current().map_or(0, |runtime| runtime.metrics().num_alive_tasks());
     let me = thread::current().id();
-    own + threads()
+    own + THREADS
+        .lock()
         .iter()
         .filter(|thread| thread.id != me)
         .map(|thread| thread.runtime.num_alive_tasks())

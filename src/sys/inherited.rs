@@ -12,7 +12,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, recvmsg};
 use socket2::{SockAddr, Socket, Type};
 
@@ -64,10 +64,6 @@ pub fn are_shared() -> bool {
     has_successor() || HAS_PREDECESSOR.load(Ordering::Acquire)
 }
 
-fn sockets() -> MutexGuard<'static, Vec<PassedSocket>> {
-    SOCKETS.lock()
-}
-
 /// Adds sockets that were passed to this process.
 ///
 /// # Errors
@@ -75,7 +71,7 @@ fn sockets() -> MutexGuard<'static, Vec<PassedSocket>> {
 pub fn add(given: Vec<OwnedFd>, is_kept: bool) -> io::Result<()> {
     for socket in given.into_iter().map(Socket::from) {
         socket.r#type()?;
-        sockets().push(PassedSocket { socket, is_kept });
+        SOCKETS.lock().push(PassedSocket { socket, is_kept });
     }
     Ok(())
 }
@@ -83,7 +79,7 @@ pub fn add(given: Vec<OwnedFd>, is_kept: bool) -> io::Result<()> {
 /// Takes the socket of this type that is bound to this address, if there is one.
 #[must_use]
 pub fn take(kind: Type, address: &SockAddr) -> Option<PassedSocket> {
-    let mut sockets = sockets();
+    let mut sockets = SOCKETS.lock();
     let at = sockets.iter().position(|one| one.is_at(kind, address))?;
     Some(sockets.remove(at))
 }
@@ -91,13 +87,13 @@ pub fn take(kind: Type, address: &SockAddr) -> Option<PassedSocket> {
 /// Takes the socket of the type `SOCK_SEQPACKET`, if there is one. Only the connection to a backend's launcher has it.
 #[must_use]
 pub fn take_packet_socket() -> Option<OwnedFd> {
-    sockets().extract_if(.., |one| one.has_type(Type::SEQPACKET)).next().map(|one| one.socket.into())
+    SOCKETS.lock().extract_if(.., |one| one.has_type(Type::SEQPACKET)).next().map(|one| one.socket.into())
 }
 
 /// Returns whether [`take`] would return a socket.
 #[must_use]
 pub fn has(kind: Type, address: &SockAddr) -> bool {
-    sockets().iter().any(|one| one.is_at(kind, address))
+    SOCKETS.lock().iter().any(|one| one.is_at(kind, address))
 }
 
 /// Returns copies of the sockets that no part of this process has taken.
@@ -105,24 +101,24 @@ pub fn has(kind: Type, address: &SockAddr) -> bool {
 /// # Errors
 /// If all file descriptors are in use.
 pub fn copy_unused() -> io::Result<Vec<PassedSocket>> {
-    sockets().iter().map(|one| PassedSocket::copy(&one.socket, one.is_kept)).collect()
+    SOCKETS.lock().iter().map(|one| PassedSocket::copy(&one.socket, one.is_kept)).collect()
 }
 
 /// Closes the sockets of the process before this one that no part has taken. Those that systemd keeps open stay.
 pub fn close_unused() {
-    sockets().retain(|one| one.is_kept);
+    SOCKETS.lock().retain(|one| one.is_kept);
 }
 
 /// Returns how many sockets of the process before this one no part has taken.
 #[must_use]
 pub fn count_unused() -> usize {
-    sockets().iter().filter(|one| !one.is_kept).count()
+    SOCKETS.lock().iter().filter(|one| !one.is_kept).count()
 }
 
 /// Returns the TCP addresses that systemd has opened and that no part of this process has taken.
 #[must_use]
 pub fn unused_ports() -> Vec<SocketAddr> {
-    let sockets = sockets();
+    let sockets = SOCKETS.lock();
     let kept = sockets.iter().filter(|one| one.is_kept && one.has_type(Type::STREAM));
     kept.filter_map(|one| one.socket.local_addr().ok()?.as_socket()).collect()
 }
@@ -136,7 +132,7 @@ pub fn dual_stack() -> Vec<SocketAddr> {
             && address(one).is_some_and(|at| at.is_ipv6() && at.ip().is_unspecified())
             && one.socket.only_v6().is_ok_and(|only| !only)
     };
-    sockets().iter().filter(is_dual).filter_map(address).collect()
+    SOCKETS.lock().iter().filter(is_dual).filter_map(address).collect()
 }
 
 impl PassedSocket {
@@ -266,6 +262,6 @@ mod tests {
         assert_eq!(copy_unused().unwrap().len(), 1);
         let file = std::fs::File::open("/dev/null").unwrap();
         assert!(add(vec![file.into()], true).is_err());
-        sockets().clear();
+        SOCKETS.lock().clear();
     }
 }

@@ -1,6 +1,6 @@
 //! Reads certificates and private keys from PEM files. Every error names the file and says what to do.
 
-use std::io::{ErrorKind, Read as _};
+use std::io::ErrorKind;
 use std::path::Path;
 
 use rustls_pki_types::PrivateKeyDer;
@@ -46,7 +46,11 @@ pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
 
 fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
     let shown = path.display();
-    let failed = |error: std::io::Error| {
+    crate::paths::read(path, FILE_BYTES_MAX).map_err(|error| {
+        if error.kind() == ErrorKind::FileTooLarge {
+            let mib = FILE_BYTES_MAX >> 20;
+            return format!("the {what} {shown} is longer than {mib} MiB: give the path of a PEM file");
+        }
         let remedy = match error.kind() {
             ErrorKind::NotFound => ". What to do: correct lb.certificate, or put the file there",
             ErrorKind::PermissionDenied => {
@@ -55,14 +59,5 @@ fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
             _ => "",
         };
         format!("cannot read the {what} {shown}: {error}{remedy}")
-    };
-    let mut bytes = Vec::new();
-    let file = crate::paths::open(path).map_err(failed)?;
-    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(failed)?;
-    match u64::try_from(bytes.len()) {
-        Ok(0..=FILE_BYTES_MAX) => Ok(bytes),
-        _ => {
-            Err(format!("the {what} {shown} is longer than {} MiB: give the path of a PEM file", FILE_BYTES_MAX >> 20))
-        }
-    }
+    })
 }

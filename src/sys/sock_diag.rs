@@ -17,6 +17,7 @@ use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
 use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::app::IpProtocol;
+use scrimp_model::network::plain;
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;
 
@@ -49,7 +50,7 @@ pub struct KernelSockets {
 impl KernelSockets {
     /// Returns the traffic to an address.
     pub fn to(&self, address: SocketAddr) -> Traffic {
-        self.traffic.get(&canonical(address)).copied().unwrap_or_default()
+        self.traffic.get(&plain(address)).copied().unwrap_or_default()
     }
 
     /// For tests: sets the traffic to an address.
@@ -65,7 +66,7 @@ impl KernelSockets {
             return;
         }
         let processor_time_before = processor_time();
-        let addresses = addresses.map(canonical).collect();
+        let addresses = addresses.map(plain).collect();
         match ask(&addresses, began) {
             Ok(traffic) => self.traffic = traffic,
             Err(error) if !self.has_failed => {
@@ -86,10 +87,6 @@ impl KernelSockets {
 /// Returns how long this thread has run on a processor.
 fn processor_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
-}
-
-fn canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// The netlink protocol of sock_diag(7), from `linux/netlink.h`.
@@ -230,7 +227,7 @@ fn find(protocol: u8, own: SocketAddr, peer: SocketAddr, found: impl FnMut(&Inet
 
 /// Returns the request for the one socket with these addresses.
 fn request_for_one(protocol: u8, own: SocketAddr, peer: SocketAddr, extensions: ExtensionFlags) -> Vec<u8> {
-    let (own, peer) = (canonical(own), canonical(peer));
+    let (own, peer) = (plain(own), plain(peer));
     let socket_id = SocketId {
         source_address: own.ip(),
         source_port: own.port(),
@@ -296,7 +293,7 @@ fn encode(request: InetRequest, flags: u16) -> Vec<u8> {
 /// Returns one end of a connection.
 fn address(socket: &InetResponse, side: Side) -> SocketAddr {
     let id = &socket.header.socket_id;
-    canonical(match side {
+    plain(match side {
         Side::Own => SocketAddr::new(id.source_address, id.source_port),
         Side::Remote => SocketAddr::new(id.destination_address, id.destination_port),
     })

@@ -6,9 +6,9 @@
 
 mod keys;
 
+use std::io;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
-use std::{fmt, io};
 
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -65,11 +65,13 @@ pub struct Accepted {
 }
 
 /// Why a balancer refuses a node. Both sides get it inside an error of the kind `PermissionDenied`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// The node's key does not follow from a cluster key of the balancer. Anyone on the path can forge this answer.
+    #[error("the balancer does not accept the node's key")]
     UnknownKey,
     /// The node was removed from the cluster.
+    #[error("the node was removed from the cluster")]
     Removed,
 }
 
@@ -80,17 +82,6 @@ impl Refusal {
         error.get_ref()?.downcast_ref().copied()
     }
 }
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::UnknownKey => "the balancer does not accept the node's key",
-            Self::Removed => "the node was removed from the cluster",
-        })
-    }
-}
-
-impl std::error::Error for Refusal {}
 
 impl From<Refusal> for io::Error {
     fn from(refusal: Refusal) -> Self {

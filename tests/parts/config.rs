@@ -263,7 +263,7 @@ fn defaults_are_the_documented_ones() {
     assert_eq!(config.node.bind, "[::]:7377".parse().unwrap());
     assert_eq!(config.node.advertise, Advertise::Auto);
     assert_eq!(config.cluster.name.as_str(), "default");
-    assert_eq!(config.cluster.seeds, []);
+    assert!(config.cluster.seeds.is_empty());
     assert_eq!(config.cluster.keys.len(), 1, "the default key file was not read");
     assert_eq!(config.admin.listen, [AdminAddr::Unix("/run/scrimp-lb/scrimp.sock".into())]);
     assert!(config.admin.is_default && config.admin.token.is_none());
@@ -275,7 +275,7 @@ fn defaults_are_the_documented_ones() {
     assert_eq!(lb.proxy.bind, [IpAddr::from(Ipv4Addr::UNSPECIFIED), IpAddr::from(Ipv6Addr::UNSPECIFIED)]);
     assert_eq!((lb.proxy.workers, lb.proxy.on_removal), (0, OnRemoval::Drain));
     assert_eq!((lb.pools.policy, lb.pools.allow), (PolicyName::RoundRobin, Allow::default()));
-    assert!(lb.generate.is_none() && lb.proxy.trusted_proxies.is_empty() && lb.certificates.is_empty());
+    assert!(lb.generate.is_none() && lb.proxy.trusted_proxies.is_empty() && lb.proxy.certificates.is_empty());
     let seconds = Duration::from_secs;
     let timeouts = Timeouts {
         connect: seconds(2),
@@ -313,7 +313,6 @@ fn all_settings_are_read() {
     assert_eq!(config.cluster.name.as_str(), "prod");
     let seeds: Vec<&str> = config.cluster.seed_urls().collect();
     assert_eq!(seeds, ["s3://bucket/prefix?region=eu-central-1", "file:///srv/seeds", "192.0.2.1:7377"]);
-    assert!(config.cluster.seeds[1].position.to_string().ends_with("scrimp.toml:9:52: cluster.seeds[2]"));
     assert_eq!(config.cluster.key_path, Some(etc.path("cluster.key")));
     assert_eq!(format!("{:?}", config.cluster.keys), "[ClusterKey(MASKED)]");
     let tcp = AdminAddr::Tcp("127.0.0.1:9377".parse().unwrap());
@@ -368,7 +367,7 @@ fn all_settings_are_read() {
     }
     assert!(!trusts("203.0.113.8") && !trusts("8.8.8.8") && !trusts("2001:db8::1"));
     let certificate = Certificate { chain: etc.path("tls/chain.pem"), key: etc.path("tls/key.pem") };
-    assert_eq!(lb.certificates, [certificate]);
+    assert_eq!(lb.proxy.certificates, [certificate]);
     assert!(lb.generate.is_none(), "the mode is proxy");
 
     let web = App {
@@ -417,7 +416,7 @@ fn generate_mode_has_certificates_and_default_commands() {
     assert_eq!((config.lb.mode, generate.template), (Mode::Generate, TemplateSource::Nginx));
     assert_eq!(generate.target, PathBuf::from("/etc/nginx/conf.d/scrimp.conf"));
     assert_eq!((generate.check, generate.reload), (None, None));
-    assert_eq!(generate.certificates, config.lb.certificates);
+    assert_eq!(generate.certificates, config.lb.proxy.certificates);
     assert_eq!(generate.certificates.len(), 1);
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::app::AppState;
 use scrimp_model::member::Roster;
 use scrimp_model::pool::{Endpoint, EndpointKey, Path, Pools};
+use scrimp_report::list_names;
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
 
 /// A backend needs the tunnel and has none.
@@ -21,8 +22,6 @@ const PLAIN_TCP: Kind = Kind::new("plain-tcp", Alerting::Never);
 const PLAIN_TCP_SHOWN: Duration = Duration::from_hours(1);
 /// Time that a backend has to dial a balancer after one of them has started.
 const DIAL_TIME: Duration = Duration::from_secs(3);
-/// Maximum number of addresses in one problem.
-const ADDRESSES_MAX: usize = 3;
 
 /// Sets the problems of the paths in `pools`.
 pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools, now: Instant) {
@@ -73,12 +72,8 @@ fn unencrypted(pools: &Pools) -> Vec<Problem> {
     keys.sort();
     let problem = |keys: &[&EndpointKey]| {
         let (app, _) = keys.first()?;
-        let shown: Vec<String> = keys.iter().take(ADDRESSES_MAX).map(|(_, address)| address.to_string()).collect();
-        let more = match keys.len() - shown.len() {
-            0 => String::new(),
-            more => format!(" and {more} more"),
-        };
-        let text = format!("requests to {app} at {}{more} are not encrypted", shown.join(", "));
+        let addresses = list_names(keys.iter().map(|(_, address)| address));
+        let text = format!("requests to {app} at {addresses} are not encrypted");
         let remedy = "run scrimp on that machine, use the protocol https or tls, or add a trusted network to lb.direct";
         Some(Problem::new(app, text).with_remedy(remedy))
     };

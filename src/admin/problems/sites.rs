@@ -12,6 +12,7 @@ use scrimp_model::name::{AppName, DomainPattern, NodeName};
 use scrimp_model::outlier::Symptom;
 use scrimp_model::pool::{AutoHttps, Pools, Route, Unreachable};
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
+use scrimp_report::{NAMES_MAX, list_names};
 
 /// [`scrimp_report::changes::routes`] logs the first two, with the backends.
 const NO_BACKEND: Kind = Kind::new("no-backend", Alerting::Site(Harm::Down)).not_logged();
@@ -19,8 +20,6 @@ const LAST_RESORT: Kind = Kind::new("last-resort", Alerting::Site(Harm::Down)).n
 const APP_ERRORS: Kind = Kind::new("app-errors", Alerting::Site(Harm::Errors));
 const PAGE_ERRORS: Kind = Kind::new("page-errors", Alerting::Site(Harm::Pages));
 const OVERLOAD: Kind = Kind::new("overload", Alerting::Site(Harm::Overload));
-/// Maximum number of domains, and of machines, that a problem names.
-const NAMES_MAX: usize = 3;
 
 /// The routes of an application that the same machines offer. A staging copy has the same name, but other machines.
 pub(crate) struct Site<'a> {
@@ -102,7 +101,7 @@ impl Site<'_> {
 
     fn machines_are_down(&self, nodes: &[&NodeName]) -> Problem {
         let verb = if nodes.len() == 1 { "is" } else { "are" };
-        self.problem(format!("{} {verb} down, so {self} does not answer", list(nodes)))
+        self.problem(format!("{} {verb} down, so {self} does not answer", list_names(nodes.iter())))
             .with_remedy("check the machine, and start scrimp there")
     }
 
@@ -128,7 +127,7 @@ impl Site<'_> {
             pool.backends.iter().filter_map(|backend| Some(pools.endpoints.get(&backend.key())?.condition));
         let is_stuck = conditions.all(|one| one.health() == BackendHealth::Busy && now >= one.since + DEADLINE);
         if is_stuck && worst.as_ref().is_none_or(|(kind, _)| *kind == PAGE_ERRORS) {
-            let nodes = list(&Vec::from_iter(pool.backends.iter().map(|backend| &backend.node_name)));
+            let nodes = list_names(pool.backends.iter().map(|backend| &backend.node_name));
             let problem = self.problem(format!("{self} does not answer in time"));
             return Some((APP_ERRORS, problem.with_remedy(format!("check whether it is busy or stuck on {nodes}"))));
         }
@@ -162,14 +161,6 @@ impl Site<'_> {
 impl fmt::Display for Site<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.route.site_name())?;
-        if self.aliases.is_empty() { Ok(()) } else { write!(f, " (and {})", list(&self.aliases)) }
-    }
-}
-
-fn list(names: &[impl fmt::Display]) -> String {
-    let shown: Vec<String> = names.iter().take(NAMES_MAX).map(ToString::to_string).collect();
-    match names.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {more} more", shown.join(", ")),
+        if self.aliases.is_empty() { Ok(()) } else { write!(f, " (and {})", list_names(self.aliases.iter())) }
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::anyhow;
 use scrimp_gossip::{Applicant, Invitation, InvitationKind, JoinFailure, Refusal, Welcome};
 use scrimp_model::backoff::Backoff;
-use scrimp_model::name::ClusterName;
+use scrimp_model::name::{ClusterName, Host};
 use scrimp_report::log;
 use scrimp_seed::{SeedUrl, read_all};
 use tokio::time::sleep;
@@ -131,7 +131,7 @@ fn merge_seeds(answered: SocketAddr, of_line: Vec<SeedUrl>, of_balancer: Vec<See
     let is_store = |url: &SeedUrl| !matches!(url, SeedUrl::Fixed(..));
     let has_store = of_line.iter().any(is_store);
     let of_balancer = of_balancer.into_iter().filter(|url| !(has_store && is_store(url)));
-    let of_line = of_line.into_iter().filter(|url| !matches!(url, SeedUrl::Fixed(scrimp_seed::FixedHost::Ip(_), _)));
+    let of_line = of_line.into_iter().filter(|url| !matches!(url, SeedUrl::Fixed(Host::Ip(_), _)));
     let all = std::iter::once(answered.to_string()).chain(of_line.chain(of_balancer).map(|url| url.to_string()));
     without_duplicates(all)
 }

@@ -138,7 +138,6 @@ fn max_body(node: &Node) -> Result<Switch<NonZeroU64>, String> {
 /// Reads `clients`: one entry, or a list.
 fn clients(section: &mut Section<'_>) -> Option<Clients> {
     let ranges = section.take_list("clients", value::word::<ClientRange>).filter(|_| !section.is_wrong("clients"))?;
-    let ranges: Vec<ClientRange> = ranges.into_iter().map(|(_, range)| range).collect();
     Clients::try_from(ranges).map_err(|message| section.note(section.position("clients"), message)).ok()
 }
 

@@ -515,7 +515,7 @@ fn is_leaving(other: &OtherBalancer) -> bool {
 }
 
 fn is_ready(other: &OtherBalancer) -> bool {
-    other.is_present() && !is_leaving(other) && other.state.as_ref().is_some_and(|state| state.readiness.is_ready())
+    other.is_ready() && !is_leaving(other)
 }
 
 /// Compares the applications that `other` reaches with those of this balancer: `Less` is a proper subset. Returns `None` if

@@ -10,9 +10,10 @@ use std::time::{Duration, Instant};
 
 use scrimp_provider::ErrorKind;
 use scrimp_provider::floating::{Holder, MachineId};
+use scrimp_report::failover::Destination;
 
 use super::detector::{Detector, RecordOwner, Status};
-use super::{Change, Entry, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
+use super::{Change, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
 use crate::Assignment;
 
 /// Time for which a balancer that gave way does not take the address from a ready one.
@@ -190,10 +191,11 @@ impl Rules for Floating {
         let is_own = self.is_holder();
         let entry = self.read.as_ref()?.holder.as_ref().map(|holder| {
             let owner = RecordOwner::Machine(holder.machine.clone());
-            Entry {
+            Destination {
                 address: holder.address,
-                machine: Some(holder.machine.clone()),
-                balancer: if is_own { Some(detector.node()) } else { detector.balancer(&owner) }.cloned(),
+                machine: Some(holder.machine.0.clone().into()),
+                balancer: if is_own { Some(detector.node()) } else { detector.balancer(&owner) }
+                    .map(ToString::to_string),
                 is_managed: is_own || detector.status(&owner) != Some(&Status::Stranger),
             }
         });

@@ -17,9 +17,10 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::name::{ClusterName, Hostname};
 use scrimp_provider::dns::{RecordSet, Values};
+use scrimp_report::failover::Destination;
 
 use super::detector::{Detector, RecordOwner, Status, UNKNOWN_WAIT};
-use super::{Change, Entry, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
+use super::{Change, Event, Observation, Reason, Reply, Request, Rules, Setup, Target, Warning};
 use crate::assignment::{Assignment, CACHE_MARGIN};
 
 /// The further wait of the balancer with the higher address, without conditional writes.
@@ -364,7 +365,12 @@ impl Rules for Name {
             let balancer =
                 if is_own { Some(detector.node()) } else { detector.balancer(&RecordOwner::Address(*address)) };
             let is_managed = self.marks.contains_key(address);
-            Entry { address: Some(*address), machine: None, balancer: balancer.cloned(), is_managed }
+            Destination {
+                address: Some(*address),
+                machine: None,
+                balancer: balancer.map(ToString::to_string),
+                is_managed,
+            }
         };
         self.is_known().then(|| Observation {
             target: Target::Name(self.name.clone()),

@@ -9,6 +9,7 @@ use scrimp_provider::ProviderError;
 use scrimp_provider::dns::{RecordSet, Values};
 use scrimp_provider::floating::{FloatingSettings, Holder, MachineId};
 use scrimp_report::balancers::{BalancerState, OtherBalancer};
+use scrimp_report::failover::Destination;
 
 use crate::probes::Probes;
 
@@ -273,18 +274,5 @@ pub struct Observation {
     /// Whether this balancer has the floating address or a record.
     pub is_own: bool,
     /// The holder, or at most 64 records.
-    pub entries: Vec<Entry>,
-}
-
-/// One record, or the holder of the floating address.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
-    /// The value of the record, or the holder's own address if the provider tells it.
-    pub address: Option<IpAddr>,
-    /// The holder. `None` for a record.
-    pub machine: Option<MachineId>,
-    /// The balancer to which it leads, which may be this one. `None` if none is known.
-    pub balancer: Option<NodeName>,
-    /// Whether scrimp may change it: it is no record without a mark, and no stranger.
-    pub is_managed: bool,
+    pub entries: Vec<Destination>,
 }

@@ -30,12 +30,6 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(settings: &Settings, node: &NodeName) -> Self {
-        let mut calls = Self::default();
-        calls.configure(settings, node);
-        calls
-    }
-
     /// Replaces each client whose settings have changed. The others keep what they have looked up. Reads in progress are
     /// aborted, because the core reads again. Writes go on, so that no program is killed in the middle of a change.
     /// A check ends with its client, because it says nothing about the new one.

@@ -6,12 +6,12 @@ use std::time::SystemTime;
 use scrimp_model::name::NodeName;
 use scrimp_provider::dns::RecordSet;
 use scrimp_report::changes::Line;
-use scrimp_report::failover::{Destination, FailoverReport};
+use scrimp_report::failover::FailoverReport;
 use scrimp_sys::time::Time;
 
 use super::problems;
 use crate::Settings;
-use crate::core::{Call, Entry, Event, Observation, Request, Target, Warning};
+use crate::core::{Call, Event, Observation, Request, Target, Warning};
 
 /// When each target was last read.
 #[derive(Default)]
@@ -50,28 +50,16 @@ pub(super) fn targets(
             _ => false,
         };
         FailoverReport {
-            target: match &of {
-                Target::Floating(address) => address.to_string(),
-                Target::Name(name) => name.to_string(),
-            },
+            target: of.to_string(),
             is_floating: matches!(of, Target::Floating(_)),
             provider: problems::name(&of, settings),
             ok: !warnings.iter().any(fails),
             read_at: observation.and_then(|_| reads.0.get(&of)).copied(),
             leads_here: observation.is_some_and(|observation| observation.is_own),
-            destinations: observation.iter().flat_map(|observation| &observation.entries).map(destination).collect(),
+            destinations: observation.iter().flat_map(|observation| &observation.entries).cloned().collect(),
         }
     };
     configured(settings).map(report).collect()
-}
-
-fn destination(entry: &Entry) -> Destination {
-    Destination {
-        address: entry.address,
-        machine: entry.machine.as_ref().map(|machine| machine.0.clone().into()),
-        balancer: entry.balancer.as_ref().map(ToString::to_string),
-        is_managed: entry.is_managed,
-    }
 }
 
 /// Returns the line for the log and the events. `node` is this balancer.

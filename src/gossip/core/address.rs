@@ -13,12 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use scrimp_model::network::plain;
 use scrimp_report::problem::Problem;
 use scrimp_sys::address::{is_link_local, is_private};
 
 use super::route::is_hidden;
 use super::{Core, Identity, NodeId, Role, Stamp, Timer};
-use crate::identity::plain;
 
 /// How long a node with several addresses waits for replies from all seeds before it chooses an address.
 const REPLIES_WAIT: Duration = Duration::from_millis(300);

@@ -6,8 +6,7 @@
 //!
 //! This module does no I/O.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -76,13 +75,10 @@ impl Core {
         if gap < STALL || !self.has(Extension::StallCorrection) {
             return;
         }
-        let timers: BinaryHeap<_> = std::mem::take(&mut self.timers)
-            .into_iter()
-            .map(|Reverse((deadline, number, slot))| {
-                Reverse((if slot.0.detects_failures() { deadline + gap } else { deadline }, number, slot))
-            })
-            .collect();
-        self.timers = timers;
+        for ((deadline, number), timer) in std::mem::take(&mut self.timers) {
+            let deadline = if timer.detects_failures() { deadline + gap } else { deadline };
+            self.timers.insert((deadline, number), timer);
+        }
         self.suspicions.0.values_mut().for_each(|suspicion| suspicion.since += gap);
         for peer in self.peers.values_mut() {
             for last in [&mut peer.last_heard, &mut peer.last_reply] {

@@ -4,7 +4,6 @@
 //! A change is sent at once, three more times within a second, and every 5 s, because datagrams may get lost. A balancer
 //! that begins to answer echo requests is told too, because it may have missed a change.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +28,7 @@ impl Core {
     pub(super) fn set_index(&mut self, now: Instant, topic: Topic, digest: DocumentDigest) {
         if self.index.own.insert(topic, digest) != Some(digest) {
             self.repeat_index();
-            self.timers.retain(|Reverse((_, _, slot))| slot.0 != Timer::RepeatIndex);
+            self.timers.retain(|_, timer| *timer != Timer::RepeatIndex);
             REPEATS.into_iter().for_each(|after| self.schedule(now, after, Timer::RepeatIndex));
         }
     }

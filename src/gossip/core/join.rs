@@ -6,7 +6,6 @@
 //!
 //! This module does no I/O.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -15,6 +14,7 @@ use foca::{Codec as _, Foca};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use scrimp_model::backoff::Backoff;
+use scrimp_model::network::plain;
 use scrimp_report::problem::Problem;
 use scrimp_report::{ContactReport, JoinReport};
 
@@ -25,7 +25,6 @@ use super::{
     read_header,
 };
 use crate::codec::can_be_node;
-use crate::identity::plain;
 
 /// Backoff between join requests.
 const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
@@ -202,7 +201,7 @@ impl Core {
 
     pub(super) fn schedule_join_attempt(&mut self, now: Instant, after: Duration) {
         // At most one such timer exists.
-        self.timers.retain(|Reverse((_, _, slot))| slot.0 != Timer::JoinAttempt);
+        self.timers.retain(|_, timer| *timer != Timer::JoinAttempt);
         self.schedule(now, after, Timer::JoinAttempt);
     }
 
@@ -404,7 +403,7 @@ impl Core {
         self.settings.identity = next;
         let config = foca_config(|extension| self.has(extension));
         self.foca = Foca::new(next, config, StdRng::from_rng(&mut self.rng), Codec);
-        self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::Foca(_)));
+        self.timers.retain(|_, timer| !matches!(*timer, Timer::Foca(_)));
         self.suspicions.clear();
         self.joining.seeds.values_mut().for_each(|seed| seed.since = now);
         self.begin_joining(now);

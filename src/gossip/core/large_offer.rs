@@ -4,7 +4,6 @@
 //! the balancer and sends the applications. The digest in the record proves them, whichever member has sent them. This
 //! module does no I/O.
 
-use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use scrimp_model::backoff::Backoff;
@@ -74,7 +73,7 @@ impl Core {
             if let Ok(apps) = &decoded {
                 (peer.apps, peer.apps_delay) = (Some((digest, apps.clone())), None);
                 peer.refresh_offer();
-                self.timers.retain(|Reverse((_, _, slot))| slot.0 != Timer::RequestApps(node));
+                self.timers.retain(|_, timer| *timer != Timer::RequestApps(node));
             }
             self.start_echo(now, node);
             self.send_feedback(node, false);

@@ -4,17 +4,16 @@
 //! no mesh key, and gets none. A backend uses the key of the balancers that know most removals, and accepts its
 //! previous keys for 3 s more. It shows its pass to each balancer that it has not met. This module does no I/O.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use scrimp_model::backoff::Backoff;
+use scrimp_model::network::plain;
 use serde::{Deserialize, Serialize};
 
 use super::{Core, Dropped, Identity, Message, NodeId, Peer, Role, Stamp, Timer};
 use crate::codec::can_be_node;
-use crate::identity::plain;
 use crate::keyring::{KEYS_MAX, Keyring, MeshKey, Sender};
 use crate::record::postcard_bytes;
 
@@ -93,14 +92,14 @@ impl Core {
 
     fn change_announcement(&mut self, now: Instant, announcement: Announcement) {
         self.mesh.own = Some(announcement);
-        self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::SendMesh(..)));
+        self.timers.retain(|_, timer| !matches!(*timer, Timer::SendMesh(..)));
         let mut nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         nodes.sort();
         nodes.into_iter().for_each(|node| self.schedule(now, Duration::ZERO, Timer::SendMesh(node, 0)));
     }
 
     fn schedule_mesh(&mut self, now: Instant, node: NodeId) {
-        self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::SendMesh(other, _) if other == node));
+        self.timers.retain(|_, timer| !matches!(*timer, Timer::SendMesh(other, _) if other == node));
         self.schedule(now, Duration::ZERO, Timer::SendMesh(node, 0));
     }
 
@@ -152,7 +151,7 @@ impl Core {
         if is_new {
             received.insert(stamp.node, (now, announcement));
             self.choose_mesh_keys(now);
-            self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::GreetBalancers(_)));
+            self.timers.retain(|_, timer| !matches!(*timer, Timer::GreetBalancers(_)));
             self.greet_balancers(now, 0);
         }
         Ok(())

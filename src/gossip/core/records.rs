@@ -4,7 +4,6 @@
 //! member still misses the change, it notices the newer version in a later message and requests the record.
 //! Applications that do not fit into a record travel over TCP: see `large_offer`. This module does no I/O.
 
-use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -151,7 +150,7 @@ impl Core {
         self.record.version += 1;
         (self.record_bytes, self.outline_bytes) = (self.record.encode(), self.record.encode_outline());
         // A timer left over from the last version would count as an attempt for this one.
-        self.timers.retain(|Reverse((_, _, slot))| !matches!(slot.0, Timer::PushRecord(_)));
+        self.timers.retain(|_, timer| !matches!(*timer, Timer::PushRecord(_)));
         self.peers.values_mut().for_each(|peer| peer.push_attempts = None);
         let mut nodes: Vec<NodeId> = self.foca.iter_members().map(|member| member.id().node).collect();
         // Balancers come first, because they send the requests.

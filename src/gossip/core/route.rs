@@ -139,13 +139,8 @@ impl Core {
 
     /// Sends an encoded message to the addresses at which the node that advertises `addr` may be reached.
     pub(super) fn emit_directly(&mut self, addr: SocketAddr, node: NodeId, bytes: &[u8]) {
-        match self.addresses(addr, node) {
-            [Some(one), Some(other)] => {
-                self.emit(one, node, bytes);
-                self.emit(other, node, bytes);
-            }
-            [Some(one), None] | [None, Some(one)] => self.emit(one, node, bytes),
-            [None, None] => {}
+        for to in self.addresses(addr, node).into_iter().flatten() {
+            self.emit(to, node, bytes);
         }
     }
 

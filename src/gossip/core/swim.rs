@@ -2,7 +2,6 @@
 //!
 //! This module does no I/O.
 
-use std::cmp::Reverse;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::{Duration, Instant};
 
@@ -117,8 +116,8 @@ impl Core {
             }
             // This timer runs for a day, and unverified updates can put one dead identity after another into an entry.
             if let foca::Timer::RemoveDown(id) = &timer {
-                self.timers.retain(|Reverse((_, _, slot))| {
-                    !matches!(&slot.0, Timer::Foca(foca::Timer::RemoveDown(last)) if last.member_key() == id.member_key())
+                self.timers.retain(|_, other| {
+                    !matches!(other, Timer::Foca(foca::Timer::RemoveDown(last)) if last.member_key() == id.member_key())
                 });
             }
             let after = after * self.joining.delay_factor(now, &timer);

@@ -9,12 +9,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_model::network::plain;
 use scrimp_model::pass::{Pass, PassDigest};
 
 use super::route::{Arrival, Path};
 use super::updates::HINTED_EPOCH_MAX;
 use super::{Core, Dropped, Effect, Identity, MEMBERS_MAX, Message, NodeId, Peer, Role, Stamp, Tag};
-use crate::identity::{MemberKey, RunSecret, plain};
+use crate::identity::{MemberKey, RunSecret};
 use crate::keyring::{Seal, Sender};
 use crate::message::{self, Refusal};
 use crate::record::{Apps, Record};

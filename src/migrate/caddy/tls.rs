@@ -60,8 +60,7 @@ pub(super) fn policies(server: &Json, plan: &mut Plan) {
 pub(super) fn is_secure(server: &Json, port: Port, clear: Port, domains: &[DomainPattern]) -> bool {
     let options = server.get("automatic_https");
     let is_off = options.is_some_and(|options| options.text_of("disable") == Some("true"));
-    let skipped: Vec<&str> =
-        options.and_then(|options| options.get("skip")).map(|skip| skip.texts().collect()).unwrap_or_default();
+    let skipped = options.map(|options| super::texts_of(options, "skip")).unwrap_or_default();
     let is_skipped = domains.iter().all(|domain| skipped.contains(&domain.to_string().as_str()));
     let has_policy = server.get("tls_connection_policies").is_some_and(|policies| !policies.is_unset());
     port != clear && (has_policy || (!is_off && !is_skipped))

@@ -22,9 +22,9 @@ pub(super) struct Listen {
 }
 
 /// Parses the arguments of `listen`. Returns `None` for Unix sockets and malformed ones.
-fn listen(directive: &Directive) -> Option<Listen> {
-    let text = directive.arg(0);
-    let has = |word: &str| directive.args.iter().any(|argument| argument == word);
+fn listen(args: &[String]) -> Option<Listen> {
+    let text = args.first()?.as_str();
+    let has = |word: &str| args.iter().any(|argument| argument == word);
     let (host, port) = match text.parse::<Port>() {
         Ok(port) => ("*", port),
         Err(_) => match text.rsplit_once(':') {
@@ -49,17 +49,6 @@ fn listen(directive: &Directive) -> Option<Listen> {
 }
 
 impl Listen {
-    /// The socket of a server without `listen`.
-    const IMPLICIT: Self = Self {
-        ip: None,
-        is_ipv6: false,
-        port: HTTP_PORT,
-        is_tls: false,
-        is_default: false,
-        is_udp: false,
-        has_proxy_protocol: false,
-    };
-
     fn is_same_socket(&self, other: &Self) -> bool {
         (self.ip, self.is_ipv6, self.port) == (other.ip, other.is_ipv6, other.port)
     }
@@ -68,7 +57,10 @@ impl Listen {
 /// Returns all ports of a server.
 pub(super) fn listens(block: &[Directive]) -> Vec<Listen> {
     let mut all = block.iter().filter(|directive| directive.name == "listen").peekable();
-    if all.peek().is_none() { vec![Listen::IMPLICIT] } else { all.filter_map(listen).collect() }
+    if all.peek().is_none() {
+        return Vec::from_iter(listen(&["*:80".to_owned()]));
+    }
+    all.filter_map(|directive| listen(&directive.args)).collect()
 }
 
 /// The default server of each address and port, which gets the requests for unknown hosts.
@@ -131,7 +123,7 @@ impl Addresses {
             ips.contains(&None) || self.common.as_ref() == Some(&ips)
         };
         for directive in block.iter().filter(|directive| directive.name == "listen") {
-            let message = match listen(directive) {
+            let message = match listen(&directive.args) {
                 None => "scrimp listens only on ports: this is left out",
                 Some(listen) if !can_open(&listen) => ONE_ADDRESS,
                 Some(_) if directive.args.iter().any(|argument| argument == "quic") => {

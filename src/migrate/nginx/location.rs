@@ -110,7 +110,7 @@ impl<'d> Locations<'d> {
 
     fn enter(&self, location: &Location<'_>, mut visit: Visit<'_>, plan: &mut Plan) -> Handling {
         let line = location.directive.line();
-        if location.scope.internal.is_some() {
+        if location.scope.is_internal {
             return Handling::respond(line, 404, "", Keys::default());
         }
         if location.adds_slash(&visit.path) {

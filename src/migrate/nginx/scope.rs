@@ -9,7 +9,6 @@ use super::directives::{self, BY_ITSELF, NO_CHANGES};
 use super::keys::{Definitions, Values};
 use super::parse::Directive;
 use crate::keys::Keys;
-use crate::notes::Line;
 use crate::plan::{Plan, Setting};
 use crate::site::Site;
 
@@ -28,7 +27,7 @@ pub(super) struct Scope<'a> {
     pub(super) types: Option<&'a Directive>,
     pub(super) default_type: Option<&'a Directive>,
     pub(super) index: Option<&'a Directive>,
-    pub(super) internal: Option<Line>,
+    pub(super) is_internal: bool,
     /// An `error_page` that leads to a named location. That may have a backend.
     pub(super) named_error_page: Option<&'a Directive>,
     /// The lines `proxy_set_header` and `grpc_set_header`.
@@ -53,7 +52,7 @@ const SAME_HEADERS: &[(&str, &[&str])] = &[
 impl<'a> Scope<'a> {
     /// Returns the scope outside of `http`, with the defaults of nginx.
     pub(super) fn new(definitions: &'a Definitions<'a>) -> Self {
-        let (root, types, default_type, index, internal, named_error_page) = Default::default();
+        let (root, types, default_type, index, is_internal, named_error_page) = Default::default();
         let (values, unknown, request_headers) = (Values::new(), Vec::new(), Vec::new());
         Self {
             definitions,
@@ -64,7 +63,7 @@ impl<'a> Scope<'a> {
             types,
             default_type,
             index,
-            internal,
+            is_internal,
             named_error_page,
             request_headers,
             verifies: false,
@@ -105,7 +104,7 @@ impl<'a> Scope<'a> {
             "types" => self.types = Some(directive).filter(|_| !position.file.ends_with("mime.types")).or(self.types),
             "default_type" => self.default_type = Some(directive),
             "index" => self.index = Some(directive),
-            "internal" => self.internal = Some(directive.line()),
+            "internal" => self.is_internal = true,
             "autoindex" if value == "on" => {
                 plan.notes.list(position, &text, "scrimp lists no directories: add an index.html");
             }

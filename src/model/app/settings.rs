@@ -271,29 +271,6 @@ fn with_paths<S: Serializer>(rules: &[Rule], serializer: S) -> Result<S::Ok, S::
     serializer.collect_seq(rules.iter().map(|rule| WithPath { path: &rule.path, rule }))
 }
 
-/// Serializes a shared value as the value itself. Use it as `#[serde(with = "shared")]` on a field of type `Arc<T>`.
-pub mod shared {
-    use std::sync::Arc;
-
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    /// Serializes the value.
-    ///
-    /// # Errors
-    /// If the serializer fails.
-    pub fn serialize<T: Serialize, S: Serializer>(value: &Arc<T>, serializer: S) -> Result<S::Ok, S::Error> {
-        T::serialize(value, serializer)
-    }
-
-    /// Deserializes a value into a new `Arc`.
-    ///
-    /// # Errors
-    /// If the input is not a valid `T`.
-    pub fn deserialize<'de, T: Deserialize<'de>, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<T>, D::Error> {
-        T::deserialize(deserializer).map(Arc::new)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::num::NonZeroU64;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::AppLoad;
 
@@ -69,12 +69,6 @@ pub(super) struct SharedPace {
     clients: Mutex<HashMap<IpAddr, Arc<AtomicU32>>>,
 }
 
-impl SharedPace {
-    fn clients(&self) -> MutexGuard<'_, HashMap<IpAddr, Arc<AtomicU32>>> {
-        self.clients.lock()
-    }
-}
-
 /// A transfer between a client and an application with a bandwidth limit.
 #[derive(Debug)]
 pub struct Transfer {
@@ -91,8 +85,9 @@ impl Transfer {
     /// Begins a transfer. Without a `client`, it gets a share of its own.
     #[must_use]
     pub fn new(app: &Arc<AppLoad>, way: Way, client: Option<IpAddr>) -> Self {
-        let waiting =
-            client.map(|client| Arc::clone(app.pace(way).clients().entry(client).or_default())).unwrap_or_default();
+        let waiting = client
+            .map(|client| Arc::clone(app.pace(way).clients.lock().entry(client).or_default()))
+            .unwrap_or_default();
         Self { app: Arc::clone(app), way, client, waiting, is_waiting: false }
     }
 
@@ -119,7 +114,7 @@ impl Drop for Transfer {
     fn drop(&mut self) {
         self.finish_piece();
         if let Some(client) = self.client {
-            let mut clients = self.app.pace(self.way).clients();
+            let mut clients = self.app.pace(self.way).clients.lock();
             // The two references are those of the map and of this transfer.
             if Arc::strong_count(&self.waiting) <= 2 {
                 clients.remove(&client);
@@ -153,7 +148,7 @@ mod tests {
             (*due, *piece) = (next, size);
         }
         drop(all);
-        assert!(app.pace(Way::Down).clients().is_empty(), "ended transfers leave nothing");
+        assert!(app.pace(Way::Down).clients.lock().is_empty(), "ended transfers leave nothing");
         bytes
     }
 

@@ -120,7 +120,9 @@ fn reduce(weights: &[u16]) -> Vec<u32> {
     weights.into_iter().map(|weight| coarser(weight).max(1)).collect()
 }
 
-fn gcd(a: u16, b: u16) -> u16 {
+/// Returns the greatest common divisor.
+#[must_use]
+pub fn gcd(a: u16, b: u16) -> u16 {
     if b == 0 { a } else { gcd(b, a % b) }
 }
 

@@ -44,12 +44,12 @@ struct SavedPool {
     app: AppName,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     site: Option<DomainPattern>,
-    settings: AppSettings,
+    settings: Arc<AppSettings>,
     /// The rules without the password hashes, so each login to a restored pool fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    rules: Option<RuleTable>,
-    backends: Vec<Backend>,
-    backups: Vec<Backend>,
+    rules: Option<Arc<RuleTable>>,
+    backends: Vec<Arc<Backend>>,
+    backups: Vec<Arc<Backend>>,
     is_last_resort: bool,
 }
 
@@ -117,27 +117,25 @@ impl SavedPool {
             ejection: _,
             balancer: _,
         } = pool;
-        let copy = |backends: &[Arc<Backend>]| backends.iter().map(|backend| Backend::clone(backend)).collect();
         Self {
             app: app.clone(),
             site: site.clone(),
-            settings: AppSettings::clone(settings),
-            rules: rules.as_deref().cloned(),
-            backends: copy(backends),
-            backups: copy(backups),
+            settings: Arc::clone(settings),
+            rules: rules.clone(),
+            backends: backends.clone(),
+            backups: backups.clone(),
             is_last_resort: *is_last_resort,
         }
     }
 
     fn restore(self) -> Pool {
         let Self { app, site, settings, rules, backends, backups, is_last_resort } = self;
-        let [backends, backups] = [backends, backups].map(|all| all.into_iter().map(Arc::new).collect::<Vec<_>>());
         let balancer = Balancer::new(settings.policy.unwrap_or_default(), &backends);
         Pool {
             app,
             site,
-            settings: Arc::new(settings),
-            rules: rules.map(Arc::new),
+            settings,
+            rules,
             backends,
             backups,
             is_last_resort,

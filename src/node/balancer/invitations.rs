@@ -24,7 +24,7 @@ const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 /// Starts to answer requests for invitations. Returns the channel for them.
 pub(crate) fn serve(node: &mut Node, seen: SeenInvitations) -> mpsc::Sender<InvitationRequest> {
     let (requests, mut received) = mpsc::channel::<InvitationRequest>(REQUESTS_MAX);
-    let (inviter, mut credentials) = (Arc::clone(&node.gossip.inviter), node.credentials.subscribe());
+    let (inviter, mut credentials) = (Arc::clone(&node.gossip.inviter), node.gossip.credentials.subscribe());
     node.spawn_until_closed(async move {
         inviter.update();
         while !matches!(timeout(UPDATE_INTERVAL, credentials.changed()).await, Ok(Err(_))) {

@@ -79,8 +79,8 @@ pub(super) fn start(
     offering: &Offering,
     closes_connections: watch::Sender<bool>,
 ) -> (Handle, mpsc::Sender<BackendRequest>) {
-    let (apps, answer) = offering.answer_requests(node.closed.clone());
-    node.spawn(answer);
+    let (apps, app_requests) = mpsc::channel(REQUESTS_MAX);
+    node.spawn(offering.clone().serve(app_requests, None, node.closed.clone()));
     let mut requests = Requests::new(offering.clone(), apps, node.balancers.clone());
     let old = node.old.as_ref().map(|(_, old)| old).filter(|old| old.state.is_leaving);
     let resumed = old.map(|old| Leave::resume(old.drain, ttl(&failover.settings.get()), Instant::now()));

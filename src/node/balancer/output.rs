@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use scrimp_config::{Config, Mode};
+use scrimp_config::Config;
 use scrimp_generate::ready_path::Responder;
 use scrimp_generate::{Generator, Template};
 use scrimp_model::certificate::Managed;
@@ -54,15 +54,14 @@ pub(super) struct Generating {
 
 impl Output {
     pub(super) fn prepare(config: &Config) -> anyhow::Result<Self> {
-        match (config.lb.mode, &config.lb.generate) {
-            (Mode::Generate, Some(generate)) => {
+        match &config.lb.generate {
+            Some(generate) => {
                 let counters = Arc::<GenerateCounters>::default();
                 let generator = Generator::new(generate.clone(), Arc::clone(&counters))?;
                 log_ignored_keys(config, Some(&generator));
                 Ok(Self::Generate(Box::new(generator), counters))
             }
-            (Mode::Generate, None) => anyhow::bail!("lb.mode is \"generate\", but lb.generate is missing"),
-            (Mode::Proxy, _) => {
+            None => {
                 scrimp_proxy::tls::load(&config.lb.proxy)?;
                 log_ignored_keys(config, None);
                 Ok(Self::Proxy)
@@ -129,16 +128,14 @@ impl Running {
     }
 
     /// Applies the settings that can change while running. On an error, the old ones stay in use.
-    pub(super) async fn reload(&mut self, old: &Config, new: &Config) -> Result<(), String> {
+    pub(super) async fn reload(&mut self, new: &Config) -> Result<(), String> {
         match self {
             Self::Proxy(proxy) => {
                 proxy.reload_certificates(&new.lb.proxy).map_err(|error| error.to_string())?;
                 proxy.reconfigure(new.lb.proxy.clone());
             }
             Self::Generate(generating) => {
-                if let Some(generate) = &new.lb.generate
-                    && old.lb.mode == new.lb.mode
-                {
+                if let Some(generate) = &new.lb.generate {
                     let generator = Generator::new(generate.clone(), Arc::clone(&generating.counters))
                         .map_err(|error| error.to_string())?;
                     log_ignored_keys(new, Some(&generator));

@@ -97,7 +97,7 @@ impl InputChannels {
 /// Describes the machine of `node`, without its addresses. The secret of the aliases is derived from the node's key, so
 /// that a node without a state directory keeps it too.
 pub(super) fn machine(node: &Node) -> Machine {
-    let bytes = derive(&node.credentials.get().key.0, "alias secret", &[]);
+    let bytes = derive(&node.gossip.credentials.get().key.0, "alias secret", &[]);
     let alias_secret = u128::from_be_bytes(std::array::from_fn(|at| bytes[at]));
     Machine { addresses: Vec::new(), sockets: node.own_sockets.clone(), alias_secret, has_low_ports: has_low_ports() }
 }

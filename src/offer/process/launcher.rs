@@ -20,7 +20,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::io::retry_on_intr;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, socketpair};
@@ -162,13 +162,13 @@ impl Launcher {
     /// # Errors
     /// If all file descriptors are in use.
     pub fn socket(&self) -> io::Result<Option<PassedSocket>> {
-        self.lock().as_ref().map(|socket| PassedSocket::copy(socket, false)).transpose()
+        self.socket.lock().as_ref().map(|socket| PassedSocket::copy(socket, false)).transpose()
     }
 
     /// Leaves the launcher and all programs to the process that has replaced this one.
     pub(crate) fn disconnect(&self) {
         self.watcher.abort();
-        self.lock().take();
+        self.socket.lock().take();
     }
 
     /// Waits until no program can be started or stopped any more.
@@ -224,7 +224,7 @@ impl Launcher {
         let number = fastrand::u64(..);
         let packet = serde_json::to_vec(&(number, request)).ok().filter(|packet| packet.len() <= PACKET_BYTES);
         let packet = packet.ok_or_else(|| CommandError::Config("the command is too long: use a script".to_owned()))?;
-        let socket = self.lock();
+        let socket = self.socket.lock();
         let exchange = |socket: &OwnedFd| {
             send(socket, &packet).ok()?;
             // A new node that has failed to take over may have left an answer behind.
@@ -238,10 +238,6 @@ impl Launcher {
             self.lost.cancel();
             Err(CommandError::LauncherLost)
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<OwnedFd>> {
-        self.socket.lock()
     }
 }
 

@@ -41,13 +41,13 @@ pub(super) struct Route53 {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ZonePage {
-    hosted_zones: ZoneList,
+    hosted_zones: List<HostedZone>,
 }
 
 #[derive(Deserialize)]
-struct ZoneList {
-    #[serde(default, rename = "HostedZone")]
-    items: Vec<HostedZone>,
+struct List<T> {
+    #[serde(default = "Vec::new", rename = "HostedZone", alias = "ResourceRecordSet", alias = "ResourceRecord")]
+    items: Vec<T>,
 }
 
 #[derive(Deserialize)]
@@ -68,13 +68,7 @@ struct ZoneConfig {
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct SetPage {
-    resource_record_sets: SetList,
-}
-
-#[derive(Deserialize)]
-struct SetList {
-    #[serde(default, rename = "ResourceRecordSet")]
-    items: Vec<ListedSet>,
+    resource_record_sets: List<ListedSet>,
 }
 
 #[derive(Deserialize)]
@@ -84,15 +78,9 @@ struct ListedSet {
     r#type: String,
     #[serde(rename = "TTL")]
     ttl: Option<u32>,
-    resource_records: Option<RecordList>,
+    resource_records: Option<List<ListedRecord>>,
     set_identifier: Option<String>,
     alias_target: Option<IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-struct RecordList {
-    #[serde(default, rename = "ResourceRecord")]
-    items: Vec<ListedRecord>,
 }
 
 #[derive(Deserialize)]

@@ -67,7 +67,7 @@ const FLOW_BYTES: usize = 2048;
 const MEMORY_PART_OF_FLOWS: usize = 4;
 
 /// Counts open connections and flows, and limits their number.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Admission {
     /// Number of open client connections.
     pub(crate) open: AtomicUsize,
@@ -113,22 +113,11 @@ impl Admission {
         let waiting = (descriptors_max / WAITING_PART).clamp(1, WAITING_MAX);
         let descriptors = descriptors_max.saturating_sub(reserve + 2 * waiting).max(2);
         let admission = Self {
-            open: AtomicUsize::new(0),
-            is_draining: AtomicBool::new(false),
-            late: AtomicUsize::new(0),
-            waiting: AtomicUsize::new(0),
-            extra: AtomicUsize::new(0),
-            flows: AtomicUsize::new(0),
-            listening: AtomicUsize::new(0),
-            limit: AtomicUsize::new(0),
-            flows_limit: AtomicUsize::new(0),
             descriptors_max,
             descriptors: usize::try_from(descriptors).unwrap_or(usize::MAX),
             waiting_max: usize::try_from(waiting).unwrap_or(1),
             pipes: usize::try_from(pipes).unwrap_or(0),
-            clients: Clients::default(),
-            room: Notify::new(),
-            room_requested: Notify::new(),
+            ..Self::default()
         };
         admission.set_limits(limits, memory);
         admission
@@ -147,11 +136,6 @@ impl Admission {
             );
         }
         self.room.notify_waiters();
-    }
-
-    /// Returns the maximum number of pipes of one worker.
-    pub(crate) fn pipes(&self) -> usize {
-        self.pipes
     }
 
     /// Records how many file descriptors the listening sockets take. Clients get the others.

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use scrimp_model::fair_table::{FairTable, Key};
 use tokio::sync::oneshot;
 
@@ -36,17 +36,13 @@ impl Handshakes {
     /// Begins a handshake of a client in `network`, which is `None` for a trusted proxy. Evicts another one if `limit`
     /// are in progress.
     pub(crate) fn begin(&self, network: Option<IpAddr>, limit: usize) -> Handshake<'_> {
-        let mut table = self.lock();
+        let mut table = self.0.lock();
         while table.handshakes.evict_above(limit.saturating_sub(1)).is_some() {}
         table.begun += 1;
         let owner = network.map_or(Owner::Alone(table.begun), Owner::Network);
         let (sender, evicted) = oneshot::channel();
         let key = table.handshakes.insert_with(owner, |_| sender);
         Handshake { all: self, key, evicted }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.0.lock()
     }
 }
 
@@ -59,7 +55,7 @@ impl Handshake<'_> {
 
 impl Drop for Handshake<'_> {
     fn drop(&mut self) {
-        self.all.lock().handshakes.remove(self.key);
+        self.all.0.lock().handshakes.remove(self.key);
     }
 }
 
@@ -84,6 +80,6 @@ mod tests {
         assert_eq!(begin("192.0.2.3"), [3]);
         assert_eq!(begin("192.0.2.4"), [0, 3], "the oldest of all goes if each address has one");
         drop(all);
-        assert_eq!(handshakes.lock().handshakes.count(), 0);
+        assert_eq!(handshakes.0.lock().handshakes.count(), 0);
     }
 }

@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::fs::{FallocateFlags, fallocate, fstatfs, fstatvfs};
 use scrimp_report::problem::Problem;
 use tokio::runtime::Handle;
@@ -87,7 +87,7 @@ impl Usage {
         address: IpAddr,
         purpose: Purpose,
     ) -> Result<TemporaryFile, FileError> {
-        let mut shares = self.lock();
+        let mut shares = self.shares.lock();
         let slot = match purpose {
             Purpose::Request => BackendSlot::take(admission, shares.held_by(address).files)
                 .or_else(|| shares.evict_for_file(address).map(Owner::notify)),
@@ -115,10 +115,6 @@ impl Usage {
     /// Returns the task that shows the recorded failures as a problem.
     pub(crate) fn report_failures(&self) -> impl Future<Output = ()> + use<> {
         error::report(self.last_failure.subscribe())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, DiskShares<Owner>> {
-        self.shares.lock()
     }
 }
 
@@ -154,7 +150,7 @@ impl Storage {
     /// Counts `more` bytes and returns `None`, or returns another file that must be cleared first.
     fn reserve(&self, file: &File, more: u64) -> Result<Option<Owner>, FileError> {
         let disk = Disk::of(file)?;
-        let mut shares = self.usage.lock();
+        let mut shares = self.usage.shares.lock();
         shares.owner(self.id).ok_or(FileError::Evicted)?;
         let limit = disk.limit(shares.bytes()).min(self.settings.size_max);
         if shares.bytes() + more <= limit {
@@ -168,7 +164,7 @@ impl Storage {
     fn read(&self, mut piece: Vec<u8>, at: u64) -> io::Result<Vec<u8>> {
         self.file.get().ok_or(io::ErrorKind::NotFound)?.read_exact_at(&mut piece, at)?;
         // If a write has followed an eviction, the file has zeros instead of its earlier bytes.
-        self.usage.lock().owner(self.id).ok_or(io::ErrorKind::NotFound)?;
+        self.usage.shares.lock().owner(self.id).ok_or(io::ErrorKind::NotFound)?;
         Ok(piece)
     }
 
@@ -181,7 +177,7 @@ impl Storage {
             && fallocate(file, flags, from, to - from).is_ok()
         {
             self.freed.store(to, Relaxed);
-            self.usage.lock().resize(self.id, |bytes| bytes.saturating_sub(to - from));
+            self.usage.shares.lock().resize(self.id, |bytes| bytes.saturating_sub(to - from));
         }
     }
 
@@ -237,7 +233,8 @@ impl TemporaryFile {
     /// together leave free.
     pub(crate) fn has_room(&self, rest: u64) -> bool {
         let Storage { settings, usage, address, .. } = &*self.storage;
-        self.is_writing() || usage.lock().is_within_share(*address, rest.min(PIECE_BYTES as u64), settings.size_max)
+        self.is_writing()
+            || usage.shares.lock().is_within_share(*address, rest.min(PIECE_BYTES as u64), settings.size_max)
     }
 
     /// Returns the memory of the piece that is being written, in bytes.
@@ -273,7 +270,7 @@ impl TemporaryFile {
 
     /// Ready when the file was evicted. Its contents are lost then.
     pub(crate) fn poll_evicted(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut shares = self.storage.usage.lock();
+        let mut shares = self.storage.usage.shares.lock();
         let Some(owner) = shares.owner(self.storage.id) else { return Poll::Ready(()) };
         owner.waker = Some(cx.waker().clone());
         Poll::Pending
@@ -284,13 +281,13 @@ impl TemporaryFile {
     /// # Errors
     /// The file was evicted before.
     pub(crate) fn pin(&self) -> Result<(), FileError> {
-        self.storage.usage.lock().pin(self.storage.id).then_some(()).ok_or(FileError::Evicted)
+        self.storage.usage.shares.lock().pin(self.storage.id).then_some(()).ok_or(FileError::Evicted)
     }
 }
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        let owner = self.storage.usage.lock().remove(self.storage.id);
+        let owner = self.storage.usage.shares.lock().remove(self.storage.id);
         // Freeing a large file takes too long for a worker.
         if self.length > FREED_BYTES
             && let Ok(runtime) = Handle::try_current()
@@ -448,11 +445,11 @@ mod tests {
         append(&mut file, &bytes[100..]).await;
         assert!(read_all(&file, Reader::default()).await == bytes);
         assert!(read_all(&file, Reader::default()).await == bytes, "it can be read again");
-        assert_eq!(usage.lock().bytes(), 3 << 20);
+        assert_eq!(usage.shares.lock().bytes(), 3 << 20);
         assert!(read_all(&file, Reader::freeing()).await == bytes);
-        assert_eq!(usage.lock().bytes(), 1 << 20, "the part that was read is free");
+        assert_eq!(usage.shares.lock().bytes(), 1 << 20, "the part that was read is free");
         drop(file);
-        assert_eq!(usage.lock().bytes(), 0);
+        assert_eq!(usage.shares.lock().bytes(), 0);
     }
 
     #[tokio::test]

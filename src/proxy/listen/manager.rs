@@ -1,7 +1,6 @@
 //! Opens and closes listen ports as the pools need them, and publishes pools and ports to the workers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -117,8 +116,8 @@ impl Manager {
             tokio::select! {
                 () = closing.cancelled() => break,
                 () = stop.cancelled() => break,
-                () = changed(&mut self.source) => self.publish_pools(),
-                () = changed(&mut self.managed) => {
+                Ok(()) = self.source.changed() => self.publish_pools(),
+                Ok(()) = self.managed.changed() => {
                     self.take_managed();
                     self.update_wanted_ports();
                 }
@@ -324,13 +323,6 @@ impl Manager {
         // IPv4 and IPv6 mostly fail for the same reason.
         let error = reasons.into_iter().next();
         ListenReport { port, transport: transport.as_str().to_owned(), addresses, error }
-    }
-}
-
-/// Waits for a new value. Never returns if the sender is gone.
-async fn changed<T>(source: &mut watch::Receiver<T>) {
-    if source.changed().await.is_err() {
-        pending::<()>().await;
     }
 }
 

@@ -63,7 +63,7 @@ fn message(mut bytes: &[u8]) -> Result<Vec<u8>, NoMessage> {
         if message.first().is_some_and(|kind| *kind != CLIENT_HELLO) {
             return Err(Invalid);
         }
-        if let Some((_, [high, middle, low], body)) = split_header(&message) {
+        if let Some((&[_, high, middle, low], body)) = message.split_first_chunk::<4>() {
             let wanted = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
             if wanted > HELLO_BYTES_MAX {
                 return Err(Invalid);
@@ -74,11 +74,6 @@ fn message(mut bytes: &[u8]) -> Result<Vec<u8>, NoMessage> {
         }
         bytes = rest.get(length..).ok_or(Incomplete)?;
     }
-}
-
-fn split_header(message: &[u8]) -> Option<(u8, [u8; 3], &[u8])> {
-    let ([kind, high, middle, low], body) = message.split_first_chunk()?;
-    Some((*kind, [*high, *middle, *low], body))
 }
 
 /// Returns the SNI, `Some(None)` if there is none, or `None` if the message is malformed.

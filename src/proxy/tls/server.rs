@@ -1,7 +1,6 @@
 //! TLS termination: does the handshake with clients, selects certificates by SNI, and reloads them without a restart.
 
 use std::io;
-use std::net::Shutdown;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +9,7 @@ use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use scrimp_model::certificate::Managed;
 use scrimp_model::name::Port;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsStream;
@@ -328,18 +328,10 @@ fn feed(acceptor: &mut Acceptor, mut bytes: &[u8]) -> Result<Option<Accepted>, V
 
 /// Sends the last answer and reads a little of what the client still sends, since closing at once could cause a reset
 /// that overtakes the answer.
-async fn linger(client: TcpStream, answer: &[u8]) {
+async fn linger(mut client: TcpStream, answer: &[u8]) {
     let (limit, bytes_max) = LINGER;
     let sending = async {
-        let mut answer = answer;
-        while !answer.is_empty() && client.writable().await.is_ok() {
-            match client.try_write(answer) {
-                Ok(count) => answer = answer.get(count..).unwrap_or_default(),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(_) => return,
-            }
-        }
-        if socket2::SockRef::from(&client).shutdown(Shutdown::Write).is_err() {
+        if client.write_all(answer).await.is_err() || client.shutdown().await.is_err() {
             return;
         }
         let mut left = bytes_max;

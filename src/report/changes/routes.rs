@@ -12,9 +12,9 @@ use scrimp_sys::watch::Watched;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::ListenReport;
 use crate::changes::{self, ChangeLog, Line, SETTLE};
 use crate::events::EventLog;
+use crate::{ListenReport, list_names};
 
 /// Logs when routes get their first backend or lose their last one, and when applications of backends drain or stop
 /// answering, until `stop`. `listeners` is `None` if nginx has the ports.
@@ -150,11 +150,7 @@ fn update_offers(log: &mut OfferLog, pools: &Pools, now: Instant) -> (Vec<Line>,
 
 /// Returns the names of a pool's nodes, at most three.
 fn node_names(pool: &Pool) -> String {
-    let names: Vec<&str> = pool.backends.iter().take(3).map(|backend| backend.node_name.as_str()).collect();
-    match pool.backends.len() - names.len() {
-        0 => names.join(", "),
-        more => format!("{} and {more} more", names.join(", ")),
-    }
+    list_names(pool.backends.iter().map(|backend| &backend.node_name))
 }
 
 #[cfg(test)]

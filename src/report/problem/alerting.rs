@@ -53,7 +53,7 @@ impl Board {
     /// Returns the present problems that cause alerts. `node` is the name of this node.
     #[must_use]
     pub fn findings(&self, node: &NodeName, now: Instant) -> Vec<Finding> {
-        let sections = self.lock();
+        let sections = self.sections.lock();
         let entries = sections.iter().flat_map(|section| section.entries.iter().map(|entry| (section.kind, entry)));
         let findings = entries.filter_map(|(kind, entry)| {
             Some(Finding {

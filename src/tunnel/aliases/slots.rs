@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use scrimp_model::fair_table::{FairTable, Key};
 use scrimp_model::pass::PassDigest;
 use tokio::sync::Notify;
@@ -41,12 +41,12 @@ impl Slots {
 
     /// Returns how many slots `node` has.
     pub(crate) fn count_of(&self, node: PassDigest) -> usize {
-        self.lock().count_of(node)
+        self.taken.lock().count_of(node)
     }
 
     /// Returns a slot, or `None` if all are taken and `node` has its share.
     pub(crate) fn try_take(self: &Arc<Self>, node: PassDigest) -> Option<Slot> {
-        let mut taken = self.lock();
+        let mut taken = self.taken.lock();
         if taken.count() >= self.limit {
             let largest = taken.largest().filter(|largest| largest.count > taken.count_of(node) + 1)?;
             taken.remove(largest.newest)?.cancel();
@@ -54,10 +54,6 @@ impl Slots {
         let evicted = CancellationToken::new();
         let key = taken.insert_with(node, |_| evicted.clone());
         Some(Slot { slots: Arc::clone(self), key, evicted })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock()
     }
 }
 
@@ -78,7 +74,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        if self.slots.lock().remove(self.key).is_some() {
+        if self.slots.taken.lock().remove(self.key).is_some() {
             self.slots.freed.notify_waiters();
         }
     }
@@ -96,6 +92,6 @@ mod tests {
         assert_eq!([first.len(), second.len(), fill(1).len()], [7, 3, 0]);
         assert!(first.iter().enumerate().all(|(at, slot)| slot.evicted.is_cancelled() == (at >= 4)));
         drop((first, second));
-        assert_eq!(slots.lock().count(), 0);
+        assert_eq!(slots.taken.lock().count(), 0);
     }
 }

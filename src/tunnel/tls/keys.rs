@@ -108,15 +108,6 @@ fn is_key_of(pair: &CertifiedKey, presented: &CertificateDer<'_>) -> bool {
     pair.cert.first().is_some_and(|public| public.as_ref() == presented.as_ref())
 }
 
-fn verify_signature(
-    message: &[u8],
-    key: &CertificateDer<'_>,
-    signature: &DigitallySignedStruct,
-) -> Result<HandshakeSignatureValid, Error> {
-    let algorithms = &PROVIDER.signature_verification_algorithms;
-    verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, algorithms)
-}
-
 /// The keys of the node that dials.
 #[derive(Debug)]
 pub(super) struct NodeSide {
@@ -167,7 +158,8 @@ macro_rules! verify_raw_ed25519_keys {
             key: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify_signature(message, key, signature)
+            let algorithms = &PROVIDER.signature_verification_algorithms;
+            verify_tls13_signature_with_raw_key(message, &key.as_ref().into(), signature, algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -23,7 +23,7 @@ use super::cases::{Case, Cases, Place, count_cases};
 use super::check::CASES_MAX;
 use super::conditions::{Chain, RuleInput, extension, is_among};
 use super::{FixedHeaders, FixedResponse, RULES_MAX, Rate, Redirect, Rule, Users};
-use crate::app::{AppSettings, Clients, shared};
+use crate::app::{AppSettings, Clients};
 use crate::name::{Hostname, PathPrefix};
 use crate::path::{FOLDED_LETTERS, RequestPath};
 
@@ -123,7 +123,6 @@ impl<'t> Found<'t> {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct OtherResponse {
     /// Shared, because they can take 64 KiB and each path of each route has them.
-    #[serde(with = "shared")]
     settings: Arc<AppSettings>,
     values: BackendValues,
 }
@@ -491,11 +490,8 @@ impl Merger<'_> {
 
     /// Returns the value that most ready backends have; of equally common ones, the largest.
     fn most_common<T: Clone + Default + Ord>(&self, column: &[T]) -> T {
-        let mut votes: BTreeMap<&T, usize> = BTreeMap::new();
-        for (value, variant) in column.iter().zip(self.variants) {
-            *votes.entry(value).or_default() += variant.votes;
-        }
-        votes.into_iter().max_by_key(|(_, votes)| *votes).map(|(value, _)| value.clone()).unwrap_or_default()
+        let column: Vec<Option<&T>> = column.iter().map(Some).collect();
+        self.leaders(&column).pop().cloned().unwrap_or_default()
     }
 }
 

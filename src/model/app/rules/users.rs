@@ -137,11 +137,6 @@ impl Users {
         &self.0
     }
 
-    /// Returns the hashes of a name. A password that matches one of them is right.
-    pub fn hashes<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a PasswordHash> {
-        self.0.iter().filter(move |user| user.name.as_str() == name).map(|user| &user.hash)
-    }
-
     /// Returns the union of lists, or `None` if there is no list. A union that is too large is cut.
     pub(super) fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Option<Self> {
         let all: Vec<&User> = lists.flat_map(|list| &list.0).collect::<BTreeSet<_>>().into_iter().collect();

@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use rustix::net::{Shutdown, shutdown};
@@ -95,20 +95,8 @@ struct Known {
     output: Output,
 }
 
-/// The runs by process id.
-#[derive(Clone, Default)]
-struct Runs(Arc<Mutex<BTreeMap<u32, Run>>>);
-
-impl Runs {
-    /// Locks the table. Do nothing that can hang while it is locked.
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u32, Run>> {
-        self.0.lock()
-    }
-
-    fn get(&self, id: u32) -> Option<Run> {
-        self.lock().get(&id).cloned()
-    }
-}
+/// The runs by process id. Do nothing that can hang while the table is locked.
+type Runs = Arc<Mutex<BTreeMap<u32, Run>>>;
 
 /// A program that was not released yet. It is not reaped before, so no other process can get the id of its group.
 #[derive(Clone)]
@@ -172,6 +160,11 @@ impl Server {
         Self { read, oom_score, programs: BTreeMap::new(), runs: Runs::default(), dying: Vec::new() }
     }
 
+    /// Returns a copy, so that the lock is not held while the run is used.
+    fn find(&self, id: u32) -> Option<Run> {
+        self.runs.lock().get(&id).cloned()
+    }
+
     fn run(mut self, socket: &OwnedFd) {
         while let Some((number, request)) = receive(socket).and_then(|packet| serde_json::from_slice(&packet).ok()) {
             // A kill fails while no thread can start. So it is repeated before anything else.
@@ -227,21 +220,21 @@ impl Server {
             Request::Output(name) => {
                 self.programs.get(&name).map(|known| json!((known.output.is_open(), known.output.last_lines())))?
             }
-            Request::Status(id) => json!(self.runs.get(id)?.status()),
+            Request::Status(id) => json!(self.find(id)?.status()),
             Request::HasPort(id, port) => {
-                let run = self.runs.get(id)?;
+                let run = self.find(id)?;
                 json!(run_for(run.account.as_ref(), || run.family.has_socket(port)).ok()?)
             }
             Request::Terminate { id, spares_jobs } => {
-                let mut run = self.runs.get(id)?;
+                let mut run = self.find(id)?;
                 let remaining = run.terminate(spares_jobs);
                 self.runs.lock().insert(id, run);
                 json!(remaining)
             }
-            Request::Kill(id) => json!(self.runs.get(id)?.kill()),
+            Request::Kill(id) => json!(self.find(id)?.kill()),
             // If the program went on, the node could start any number of them.
             Request::Release(id) => {
-                let run = self.runs.get(id)?;
+                let run = self.find(id)?;
                 self.dying.push(run);
                 self.reap();
                 self.runs.lock().remove(&id);

@@ -1,8 +1,8 @@
 //! The reasons why a temporary file cannot take a body, and the problem that tells the operator.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
-use std::{fmt, io};
 
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::watch::Watched as _;
@@ -16,38 +16,25 @@ const PROBLEM_TIME: Duration = Duration::from_secs(60);
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a temporary file cannot take more bytes.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum FileError {
     /// The body alone is larger than all files together may be.
+    #[error("the body is larger than lb.temporary-files.max-size")]
     TooLarge,
     /// The files have reached their maximum size, and no other address must make way.
+    #[error("the temporary files have reached lb.temporary-files.max-size")]
     Full,
     /// Like [`Self::Full`], but the limit is the file system's.
+    #[error("the file system has too little free space")]
     DiskFull,
     /// No file descriptor is left, and no other address must make way.
+    #[error("no file descriptor is left for a temporary file")]
     NoDescriptor,
     /// The file had to make way for the request of another address.
+    #[error("the space for temporary files ran out, and this client used the most")]
     Evicted,
-    Io(io::Error),
-}
-
-impl From<io::Error> for FileError {
-    fn from(error: io::Error) -> Self {
-        Self::Io(error)
-    }
-}
-
-impl fmt::Display for FileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::TooLarge => "the body is larger than lb.temporary-files.max-size",
-            Self::Full => "the temporary files have reached lb.temporary-files.max-size",
-            Self::DiskFull => "the file system has too little free space",
-            Self::NoDescriptor => "no file descriptor is left for a temporary file",
-            Self::Evicted => "the space for temporary files ran out, and this client used the most",
-            Self::Io(error) => return write!(f, "cannot write a temporary file: {error}"),
-        })
-    }
+    #[error("cannot write a temporary file: {0}")]
+    Io(#[from] io::Error),
 }
 
 impl FileError {
