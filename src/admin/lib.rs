@@ -9,7 +9,6 @@ mod config_files;
 pub mod explain;
 mod history;
 mod invitations;
-mod maintenance;
 mod metrics;
 mod outliers;
 mod page;

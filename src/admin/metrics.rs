@@ -166,8 +166,12 @@ fn write<'a, M: EncodeMetric>(
     Ok(())
 }
 
+fn counter_family(name: &'static str, help: &'static str, samples: Vec<(Labels, u64)>) -> Family {
+    Family { name, help, samples: Samples::Counters(samples) }
+}
+
 fn counter(name: &'static str, help: &'static str, counter: &Counter) -> Family {
-    Family { name, help, samples: Samples::Counters(vec![(Labels::new(), counter.get())]) }
+    counter_family(name, help, vec![(Labels::new(), counter.get())])
 }
 
 fn counters<const N: usize>(
@@ -177,7 +181,7 @@ fn counters<const N: usize>(
     values: [(&str, &Counter); N],
 ) -> Family {
     let sample = |(value, counter): (&str, &Counter)| (vec![(label, value.to_owned())], counter.get());
-    Family { name, help, samples: Samples::Counters(values.into_iter().map(sample).collect()) }
+    counter_family(name, help, values.into_iter().map(sample).collect())
 }
 
 fn gauge(name: &'static str, help: &'static str, value: f64) -> Family {
@@ -245,11 +249,11 @@ fn process() -> Vec<Family> {
     let fds =
         procfs::open_descriptors().map(|fds| gauge("scrimp_process_open_fds", "Open file descriptors", count(fds)));
     let tasks = gauge("scrimp_process_tasks", "Async tasks, such as connections", count(heartbeat::task_count()));
-    let lost = Family {
-        name: "scrimp_log_lines_lost",
-        help: "Lines of the log that could not be written",
-        samples: Samples::Counters(vec![(Labels::new(), log::lost_lines())]),
-    };
+    let lost = counter_family(
+        "scrimp_log_lines_lost",
+        "Lines of the log that could not be written",
+        vec![(Labels::new(), log::lost_lines())],
+    );
     resident.into_iter().chain(fds).chain([tasks, lost]).collect()
 }
 
@@ -413,11 +417,11 @@ fn backend_errors(apps: &AppsView) -> [Family; 2] {
     let errors = counted.iter().map(|(labels, backend)| (labels.clone(), backend.errors)).collect();
     let ejected = counted.iter().map(|(labels, backend)| (labels.clone(), yes(backend.state == "ejected")));
     [
-        Family {
-            name: "scrimp_backend_errors",
-            help: "Requests that a backend has answered with 5xx, or failed with 502 or 504",
-            samples: Samples::Counters(errors),
-        },
+        counter_family(
+            "scrimp_backend_errors",
+            "Requests that a backend has answered with 5xx, or failed with 502 or 504",
+            errors,
+        ),
         gauges("scrimp_backend_ejected", "1 while a backend is ejected because of its errors", ejected),
     ]
 }
@@ -452,21 +456,13 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
         ["1xx", "2xx", "3xx", "4xx", "5xx"].map(labels).into_iter().zip(*classes)
     });
     vec![
-        Family {
-            name: "scrimp_app_requests",
-            help: "Requests and connections begun to backends",
-            samples: Samples::Counters(requests),
-        },
-        Family {
-            name: "scrimp_app_failures",
-            help: "Requests and connections that failed on the backend's side",
-            samples: Samples::Counters(failures),
-        },
-        Family {
-            name: "scrimp_app_responses",
-            help: "HTTP responses for an application, also those of the balancer because no backend could answer",
-            samples: Samples::Counters(classes.collect()),
-        },
+        counter_family("scrimp_app_requests", "Requests and connections begun to backends", requests),
+        counter_family("scrimp_app_failures", "Requests and connections that failed on the backend's side", failures),
+        counter_family(
+            "scrimp_app_responses",
+            "HTTP responses for an application, also those of the balancer because no backend could answer",
+            classes.collect(),
+        ),
         Family {
             name: "scrimp_app_request_duration_seconds",
             help: "Time from a complete request to the head of the response, with queue, connecting and retries",

@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::seeds::{alone, seed_stores};
-use super::{Lifecycle, Sources, config_files, maintenance, outliers, show};
+use super::{Lifecycle, Sources, config_files, outliers, show};
 
 /// Time that a new node has to find others. Until then, missing members are not a problem.
 const JOIN_TIME: Duration = Duration::from_secs(5);
@@ -125,7 +125,6 @@ fn update(sources: &Sources, now: SystemTime) {
         set_offers(board, &roster, &pools);
         paths::set(board, &roster, &pools, Instant::now());
         rules::set(board, &pools);
-        maintenance::set_problems(board, &pools, Instant::now());
         let sites = sites::all(&pools);
         named = sites::set(board, &sites, &roster, &pools, Instant::now());
         board.set(FAILING_APP, failing(&pools, &sites, Instant::now()));
@@ -344,7 +343,9 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     }
     // A plain `scrimp drain` is no problem. The balancers name a maintenance that lasts too long.
     let is_paused = |report: &&LocalAppReport| report.state.is_draining() && !report.app.settings.stays_drained;
-    let drained = apps.iter().filter(is_paused).filter(|_| is_drain_manual);
+    // During a deploy, one of the two programs drains.
+    let serves = |name| apps.iter().any(|other| other.app.name == name && !other.state.is_draining());
+    let drained = apps.iter().filter(is_paused).filter(|report| is_drain_manual && !serves(report.app.name.clone()));
     let drained = drained.map(|LocalAppReport { app, .. }| {
         let text = format!("application {} is drained", app.name);
         Problem::new(&app.name, text).with_remedy("run `scrimp undrain` to offer it again")
@@ -368,7 +369,7 @@ fn set_feedback(board: &Board, join: &JoinReport) {
 /// may speak another protocol than its backend says. Failures from before a recovery do not count: they had another cause.
 fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Problem> {
     let has_failed = |endpoint: &Endpoint| {
-        endpoint.condition.health() == BackendHealth::Healthy
+        (endpoint.condition.health(), endpoint.condition.app_state) == (BackendHealth::Healthy, AppState::Ready)
             && endpoint.load.recent_failures(now).min(endpoint.failures_in_condition()) >= FAILURES_MIN
             && endpoint.load.since_success(now).is_none_or(|since| since > Duration::from_mins(1))
     };

@@ -6,14 +6,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use parking_lot::MutexGuard;
 use scrimp_report::events::{EventView, EventsView};
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::history::{History, Record, STEP};
+use super::history::{Record, STEP};
 use super::{NodeInfo, Sources};
 
 /// Minimum time between two regular writes of the file. A crash loses at most this much.
@@ -48,7 +47,7 @@ impl Recorder {
         let (file, owner) = (state.file("history"), state.prefix.clone());
         let recorder = Self { sources, file, owner, has_unsaved_traffic: AtomicBool::new(false) };
         if let Some(Saved { history, mut events, .. }) = recorder.read() {
-            recorder.history().restore(history, SystemTime::now());
+            recorder.sources.history.lock().restore(history, SystemTime::now());
             events.events.push(start_event(&recorder.sources.node, is_upgrade));
             recorder.sources.problems.events().restore(events, is_upgrade);
         }
@@ -82,7 +81,8 @@ impl Recorder {
     /// Reads the counters, if this node forwards requests itself.
     fn sample(&self) {
         if let (Some(pools), Some(counters)) = (&self.sources.pools, &self.sources.proxy_counters) {
-            let has_traffic = self.history().sample(&pools.get(), counters.unanswered.get(), SystemTime::now());
+            let has_traffic =
+                self.sources.history.lock().sample(&pools.get(), counters.unanswered.get(), SystemTime::now());
             self.has_unsaved_traffic.fetch_or(has_traffic, Ordering::Relaxed);
         }
     }
@@ -99,7 +99,7 @@ impl Recorder {
     }
 
     fn write(&self) {
-        let (events, history) = (self.events(), self.history().record());
+        let (events, history) = (self.events(), self.sources.history.lock().record());
         if let Ok(text) = serde_json::to_string(&Saved { format: FORMAT, owner: self.owner.clone(), events, history }) {
             self.file.write(&text);
         }
@@ -107,10 +107,6 @@ impl Recorder {
 
     fn events(&self) -> EventsView {
         self.sources.problems.events().view(0, self.sources.node.started, SystemTime::now())
-    }
-
-    fn history(&self) -> MutexGuard<'_, History> {
-        self.sources.history.lock()
     }
 }
 

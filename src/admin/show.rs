@@ -26,7 +26,7 @@ use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
     MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, StatusView,
 };
-use super::{Lifecycle, Sources, maintenance, outliers, problems, readiness};
+use super::{Lifecycle, Sources, outliers, problems, readiness};
 
 /// Why an application of another machine is not ready.
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
@@ -52,6 +52,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
     let pools = sources.pools.as_ref().map(Watched::get);
     let (join, notices) = (sources.join.get(), sources.notices.get());
     let (problems, programs) = (problems::summary(sources, now), programs(sources));
+    let drained = pools.iter().flat_map(|pools| routes(pools, Pool::is_in_maintenance));
     StatusView {
         node: node(sources, &roster),
         cluster: roster.cluster.to_string(),
@@ -77,7 +78,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         routes: pools.as_ref().map(|pools| pools.routes.len()),
         traffic: pools.as_deref().map(path_counts),
         empty_routes: pools.as_deref().map_or_else(Vec::new, empty_routes),
-        maintenance: pools.iter().flat_map(|pools| maintenance::apps(pools)).map(ToString::to_string).collect(),
+        maintenance: Vec::from_iter(drained.map(|route| route.app).collect::<BTreeSet<_>>()),
         last_resort_routes: pools.as_ref().map_or_else(Vec::new, |pools| routes(pools, |pool| pool.is_last_resort)),
         all_backends_fail: pools.as_ref().is_some_and(|pools| pools.all_backends_fail()),
         local_apps: sources.local_apps.as_ref().map(|apps| apps.get().iter().map(local_app).collect()),
@@ -155,7 +156,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
     let roster = sources.roster.get();
     let pools = sources.pools.as_ref().map(Watched::get);
     let local = sources.local_apps.as_ref().map(Watched::get);
-    let refused = pools.as_ref().map(|pools| reasons(&pools.refused)).unwrap_or_default();
+    let refused = pools.iter().flat_map(|pools| &pools.refused);
     let served = pools.as_ref().map(|pools| served(pools)).unwrap_or_default();
     let join = sources.join.get();
     let context = Context {
@@ -163,7 +164,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         pools: pools.as_deref(),
         local: local.as_deref(),
         join: &join,
-        refused,
+        refused: refused.map(|one| ((one.node, &one.app), one.reason.as_str())).collect(),
         unreachable: pools.as_ref().map(|pools| pools.unreachable()).unwrap_or_default(),
         served,
         vanished: roster.vanished().iter().map(|member| member.id).collect(),
@@ -345,10 +346,6 @@ fn time_of(instant: Instant) -> Option<Time> {
     Some(SystemTime::now().checked_sub(instant.elapsed())?.into())
 }
 
-fn reasons(refused: &[Refused]) -> HashMap<(NodeId, &AppName), &str> {
-    refused.iter().map(|refused| ((refused.node, &refused.app), refused.reason.as_str())).collect()
-}
-
 /// Returns the certificates in files, then those that this balancer gets by itself.
 pub(super) fn certificates(sources: &Sources) -> Option<Vec<CertificateReport>> {
     let mut all = sources.certificates.as_ref()?.get().to_vec();
@@ -357,12 +354,11 @@ pub(super) fn certificates(sources: &Sources) -> Option<Vec<CertificateReport>> 
 }
 
 fn node(sources: &Sources, roster: &Roster) -> NodeView {
-    let me = roster.members.iter().find(|member| member.id == roster.me);
     NodeView {
         name: sources.node.name.to_string(),
         id: roster.me.to_string(),
         role: sources.node.role.as_str().to_owned(),
-        address: me.map(|me| me.address.to_string()),
+        address: roster.this_node().map(|me| me.address.to_string()),
     }
 }
 
@@ -438,7 +434,7 @@ fn refused(roster: &Roster, pools: &Pools) -> Vec<RefusedView> {
 }
 
 /// Returns the routes whose pool matches, each application and port once.
-pub(super) fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<EmptyRouteView> {
+fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<EmptyRouteView> {
     let found = pools.routes.iter().filter(|route| route.https != AutoHttps::Copy && matches(&route.pool));
     let names: BTreeSet<_> =
         found.map(|route| EmptyRouteView { app: route.pool.app.to_string(), listen: route.listen.get() }).collect();
@@ -446,7 +442,7 @@ pub(super) fn routes(pools: &Pools, matches: impl Fn(&Pool) -> bool) -> Vec<Empt
 }
 
 /// Returns the routes that lack a ready backend against the user's will.
-pub(super) fn empty_routes(pools: &Pools) -> Vec<EmptyRouteView> {
+fn empty_routes(pools: &Pools) -> Vec<EmptyRouteView> {
     routes(pools, |pool| pool.backends.is_empty() && !pool.is_in_maintenance())
 }
 

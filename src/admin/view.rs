@@ -50,25 +50,19 @@ pub struct StatusView {
     #[serde(default)]
     pub config: ConfigReport,
     /// The listen ports; `None` unless this node is a proxy.
-    #[serde(default)]
     pub listeners: Option<Vec<ListenReport>>,
     /// The memory budget for clients; `None` unless this node is a proxy.
-    #[serde(default)]
     pub memory: Option<MemoryView>,
     /// The certificates for clients; `None` on a backend.
-    #[serde(default)]
     pub certificates: Option<Vec<CertificateReport>>,
     /// State of the generated configuration; `None` unless this node generates one.
-    #[serde(default)]
     pub generate: Option<GenerateReport>,
     /// Offers that this balancer does not serve in full.
     #[serde(default)]
     pub refused: Vec<RefusedView>,
     /// Number of routes that this balancer serves; `None` on a backend.
-    #[serde(default)]
     pub routes: Option<usize>,
     /// The paths to the backends; `None` on a backend.
-    #[serde(default)]
     pub traffic: Option<PathCountsView>,
     /// Routes without a ready backend.
     #[serde(default)]
@@ -83,19 +77,16 @@ pub struct StatusView {
     #[serde(default)]
     pub all_backends_fail: bool,
     /// This node's own applications; `None` on a balancer.
-    #[serde(default)]
     pub local_apps: Option<Vec<LocalAppView>>,
     /// The lists of backends that run no scrimp.
     #[serde(default)]
     pub lists: Vec<ListReport>,
     /// The most important notice that this machine stops or pauses, and what the node does about it.
-    #[serde(default)]
     pub notice: Option<String>,
     /// The programs that this backend runs.
     #[serde(default)]
     pub programs: Vec<ProgramReport>,
     /// The only one of `programs`; `None` if there is none, or several.
-    #[serde(default)]
     pub program: Option<ProgramReport>,
     /// The version of the launcher, if an upgrade has left it running. Left out of the JSON if not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -281,13 +272,10 @@ pub struct MemberView {
     /// Time of the last change of `state`.
     pub since: Time,
     /// The cluster key with which it encrypts for this node; `None` if that is not known.
-    #[serde(default)]
     pub key: Option<String>,
     /// Whether it has the cluster key, and not only a key of its own. `None` if this node does not know its pass.
-    #[serde(default)]
     pub has_cluster_key: Option<bool>,
     /// The domains for which it was invited. `None` if it may claim any domain, or if this node does not know its pass.
-    #[serde(default)]
     pub domains: Option<Vec<String>>,
     /// The internal applications that its invitation lets it offer. Left out of the JSON if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -355,7 +343,6 @@ pub struct BackendView {
     /// The address of the application. With the tunnel, that is the node's IP address and the application's port.
     pub address: String,
     /// The path from this balancer: `tunnel` or `direct`. `None` on a backend, and if the offer is refused.
-    #[serde(default)]
     pub via: Option<String>,
     /// `ready`, `starting`, `draining`, `suspected` (gets requests only as a last resort) or `ejected` (fails requests that the
     /// others serve, and gets only a few as trials).
@@ -364,7 +351,6 @@ pub struct BackendView {
     /// The reason for the state, or why not all of the offer is served.
     pub reason: Option<String>,
     /// When the state last changed, as far as this node knows. A backend knows it only of its own applications.
-    #[serde(default)]
     pub since: Option<Time>,
     /// Its share of requests, relative to the other backends.
     pub weight: u16,
@@ -372,7 +358,6 @@ pub struct BackendView {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: u16,
     /// The balancing policy that it asks for. With `None`, the balancer's default applies.
-    #[serde(default)]
     pub policy: Option<String>,
     /// All settings that it offers. Left out of the JSON if nothing is set.
     #[serde(default, skip_serializing_if = "AppSettings::is_default")]
@@ -384,13 +369,11 @@ pub struct BackendView {
     /// Requests and connections that failed because of the backend.
     pub failures: u64,
     /// Failures of the last minute. `None` if this node counts no requests: on a backend, or if nginx serves them.
-    #[serde(default)]
     pub recent_failures: Option<u64>,
     /// HTTP requests that ended with 5xx: the backend's own, the same in gRPC, and each 502 or 504 that it caused.
     #[serde(default)]
     pub errors: u64,
     /// Errors of the last minute. `None` if `recent_failures` is, and for TCP and UDP.
-    #[serde(default)]
     pub recent_errors: Option<u64>,
 }
 

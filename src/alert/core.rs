@@ -43,8 +43,8 @@ const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(
 const FAILURES_PER_TURN: u32 = 5;
 /// Number of alerts from which further subjects share one. The rest of the ledger is for those of other balancers.
 const RAISED_MAX: usize = ALERTS_MAX * 3 / 4;
-/// Like [`RAISED_MAX`] for all other problems than outages, so that these find room.
-const LESSER_MAX: usize = ALERTS_MAX / 2;
+/// Like [`RAISED_MAX`] for outages, so that other problems cannot take their room.
+const OUTAGES_MAX: usize = ALERTS_MAX - 1;
 /// Maximum number of subjects whose problems are remembered during a break.
 const BREAKS_MAX: usize = 4096;
 
@@ -327,7 +327,7 @@ impl Core {
         let new: Vec<_> = new.map(|(subject, standing)| (subject.clone(), standing.sentences.join("; "))).collect();
         let mut left_out = Vec::new();
         for (subject, text) in new {
-            let most = if subject.is_outage() { RAISED_MAX } else { LESSER_MAX };
+            let most = if subject.is_outage() { OUTAGES_MAX } else { RAISED_MAX };
             if self.state.ledger.get(&subject).is_none() && self.state.ledger.alerts().len() >= most {
                 left_out.push(subject.to_string());
             } else {

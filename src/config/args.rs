@@ -145,7 +145,7 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   health-status
              a status of a healthy application, such as 401 or 200-299;
              repeatable (default: 200-399)
-  smoke-test a page that must answer below 500 before a deploy, and after a
+  smoke-test a page that must work before a deploy, and after a
              visitor's error; repeatable, or off (default: its first path)
   address    where it listens (default: this node's address, 127.0.0.1 or ::1)
   socket     its Unix socket, in place of PORT: web,socket=/run/web.sock
@@ -311,14 +311,14 @@ the signal TERM when its last request has ended, or at the deadline. It takes ov
 other streams are closed as by `scrimp drain`.
 
 With --watch, that trial lasts as long as you say. A GET that the new program fails goes to the old
-one, whose answer the visitor gets. If the old one serves it, that is a regression. The rollback
-comes at 5 regressions, if their share is above twice the old program's share of errors plus 5 %.
-It also comes at the end, if most requests were regressions.
+one, whose answer the visitor gets. scrimp then compares that page in both programs, and rolls back
+if only the new one keeps failing or hanging. Other requests need 16 failures. Without such proof,
+the new program stays, and the command says that it was not judged.
 
 With a fixed port, both cannot run at the same time. The old program is drained and ended first.
 Meanwhile, other machines serve its requests. If there are none, the requests wait for up to 5 s.
 
-A worker never runs twice. The old one exits first, and the new one must run for 4 s.
+A worker never runs twice. The old one exits first, and the new one must outlast its trial.
 
 Exit status: 0 if each new program serves and has passed its trial, 1 if not, 2 if NAME is missing.")]
     Restart(Restart),

@@ -471,10 +471,8 @@ impl Core {
     }
 
     fn fire_due(&mut self, now: Instant) {
-        while self.next_deadline().is_some_and(|deadline| deadline <= now) {
-            let Some((_, timer)) = self.timers.pop_first() else {
-                return;
-            };
+        while let Some(due) = self.timers.first_entry().filter(|first| first.key().0 <= now) {
+            let timer = due.remove();
             self.fire(now, timer);
             self.drain_foca(now);
         }

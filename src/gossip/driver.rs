@@ -86,7 +86,8 @@ pub(super) struct Driver {
 
 /// An event of the main loop.
 enum Event {
-    Readable,
+    /// A datagram has arrived, or a timer is due.
+    Wake,
     Command(Command),
     /// The applications of this node were sent to this balancer, or that has failed.
     AppsSent(SocketAddr),
@@ -96,7 +97,6 @@ enum Event {
     },
     Received(Received),
     RemovalsChanged,
-    Deadline,
     /// All handles to the gossip were dropped.
     HandlesDropped,
 }
@@ -218,7 +218,7 @@ impl Loop {
             let began = Instant::now();
             self.core.set_wall_clock(began, SystemTime::now());
             match event {
-                Event::Readable => {}
+                Event::Wake => {}
                 Event::Command(Command::Input(input)) => self.decide(input),
                 Event::Command(Command::Documents(topic, documents)) => {
                     let index = documents.index;
@@ -255,7 +255,6 @@ impl Loop {
                     self.decide(Input::Apps(&bytes));
                 }
                 Event::RemovalsChanged => self.decide(Input::Removals(self.removals.get())),
-                Event::Deadline => {}
                 Event::HandlesDropped => return,
             }
             self.read_datagrams();
@@ -287,8 +286,8 @@ impl Loop {
             Some(event) = self.results.recv() => event,
             Some(received) = self.received.recv() => Event::Received(received),
             Ok(()) = self.removals.changed() => Event::RemovalsChanged,
-            _ = self.udp.readable() => Event::Readable,
-            () = sleep_until(deadline) => Event::Deadline,
+            _ = self.udp.readable() => Event::Wake,
+            () = sleep_until(deadline) => Event::Wake,
         }
     }
 
@@ -322,7 +321,11 @@ impl Loop {
                     self.outputs.join.send_replace(join);
                 }
                 Effect::DialSpares(request) => drop(self.outputs.spare_requests.send(request)),
-                Effect::RecordDelivered => self.notify_delivery(),
+                Effect::RecordDelivered => {
+                    for waiter in self.delivery_waiters.drain(..) {
+                        let _ = waiter.send(());
+                    }
+                }
                 Effect::NewSession => self.cipher.begin_sessions(),
                 Effect::Renewed => self.outputs.counters.renewals.inc(),
                 Effect::AddressConflict(addr) => {
@@ -344,12 +347,6 @@ impl Loop {
             None => {}
             Some(0) => warn!("{}", text()),
             Some(suppressed) => warn!("{} ({suppressed} more since the last such message)", text()),
-        }
-    }
-
-    fn notify_delivery(&mut self) {
-        for waiter in self.delivery_waiters.drain(..) {
-            let _ = waiter.send(());
         }
     }
 

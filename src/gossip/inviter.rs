@@ -139,8 +139,7 @@ impl Inviter {
         })
     }
 
-    /// Locks the issuer, and gives it the present keys. A panic cannot leave it in an invalid state, so poisoning is
-    /// ignored.
+    /// Locks the issuer, and gives it the present keys.
     fn lock(&self) -> MutexGuard<'_, Issuer> {
         let mut issuer = self.issuer.lock();
         for id in issuer.set_keys(&self.credentials.get().cluster_keys, Instant::now()) {

@@ -2,11 +2,11 @@
 //!
 //! A stranger can cause these counts. So they lead to a message, and never to an action.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use scrimp_model::backend::{AppLoad, ClientSet, Incident, IncidentKind, PathHash};
+use scrimp_model::backend::{AppLoad, ClientBucket, Incident, IncidentKind, PathHash};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::outlier::{SECTIONS_MAX, Symptom};
 use scrimp_model::pool::Endpoint;
@@ -28,7 +28,7 @@ struct Alarm {
     failures: u32,
     successes: u32,
     /// The clients that have failed since the last success.
-    clients: ClientSet,
+    clients: BTreeSet<ClientBucket>,
     is_raised: bool,
 }
 
@@ -52,7 +52,7 @@ impl Alarms {
             }
         };
         alarm.failures = alarm.failures.saturating_add(incident.count);
-        alarm.clients = alarm.clients | incident.clients;
+        alarm.clients.insert(ClientBucket::of(incident.client));
         if alarms.len() >= SECTIONS_MAX {
             let least = alarms.iter().min_by_key(|(_, one)| (one.is_raised, one.failed_at)).map(|(path, _)| *path);
             alarms.retain(|path, _| Some(*path) != least);
@@ -60,15 +60,17 @@ impl Alarms {
         alarms.insert(*path, alarm);
     }
 
-    /// Counts the new successes. Returns the symptom of each path that is a problem.
-    pub(crate) fn update(&mut self, now: Instant) -> impl Iterator<Item = ((AppName, NodeName), Symptom)> {
+    /// Counts the new successes. Adds each path that is a problem to `symptoms`, which has those of the page checks.
+    pub(crate) fn update(&mut self, symptoms: &mut Vec<((AppName, NodeName), Symptom)>, now: Instant) {
         self.0.retain(|_, (site, alarms)| {
+            // A page check notices the end of an outage at once. These counts would prolong it.
+            alarms.retain(|_, alarm| symptoms.iter().all(|(backend, _)| *backend != alarm.backend));
             alarms.retain(|path, alarm| alarm.update(site.good_paths().take_successes(*path), now));
             // No backend is left if only this table has the site.
             !alarms.is_empty() && Arc::strong_count(site) > 1
         });
         let raised = self.0.values().flat_map(|(_, alarms)| alarms.values()).filter(|alarm| alarm.is_raised);
-        raised.map(|alarm| (alarm.backend.clone(), alarm.symptom.clone()))
+        symptoms.extend(raised.map(|alarm| (alarm.backend.clone(), alarm.symptom.clone())));
     }
 }
 
@@ -77,16 +79,16 @@ impl Alarm {
     fn update(&mut self, successes: u32, now: Instant) -> bool {
         self.successes = self.successes.saturating_add(successes);
         if successes > 0 {
-            self.clients = ClientSet::default();
+            self.clients.clear();
         }
         let is_third = self.failures >= ALARM_FAILURES && self.failures >= self.successes / 2;
-        let hits_all = self.clients.count() >= ALARM_CLIENTS && self.successes == 0;
+        let hits_all = self.clients.len() >= ALARM_CLIENTS && self.successes == 0;
         // The counts then begin again, so that a long outage does not delay the end of its problem.
         if self.failed_at >= self.since + DEADLINE && (is_third || hits_all) {
             *self = Self { since: now, failures: 0, successes: 0, is_raised: true, ..self.clone() };
         }
         let is_rare = self.successes / 2 > self.failures.max(ALARM_FAILURES);
-        let has_recovered = self.clients.count() == 0 && now >= self.failed_at + CALM;
+        let has_recovered = self.clients.is_empty() && now >= self.failed_at + CALM;
         !is_rare && !has_recovered && now < self.failed_at + ALARM_TIME_MAX
     }
 }

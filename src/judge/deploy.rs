@@ -164,10 +164,15 @@ impl Watch {
         }
     }
 
-    /// Returns how many requests the new program has failed, and how many it got.
+    /// Returns the number of requests that the new program got.
     #[must_use]
-    pub fn counts(&self) -> (u64, u64) {
-        self.apps.iter().map(WatchedApp::counts).fold((0, 0), |sum, app| (sum.0 + app.0, sum.1 + app.1))
+    pub fn requests(&self) -> u64 {
+        self.apps.iter().map(WatchedApp::requests).sum()
+    }
+
+    /// Returns the sum of one count in all reported sections.
+    pub fn sum(&self, count: fn(SectionCounts) -> u16) -> u64 {
+        self.apps.iter().flat_map(WatchedApp::sections).map(|(_, counts)| u64::from(count(counts))).sum()
     }
 
     fn summary(&self, balancers: &BTreeMap<NodeId, (NodeName, TrafficReport)>) -> String {
@@ -194,8 +199,8 @@ impl WatchedApp {
         self.reports.values().map(|(traffic, _)| traffic)
     }
 
-    fn counts(&self) -> (u64, u64) {
-        self.traffic().fold((0, 0), |sum, one| (sum.0 + u64::from(one.failed), sum.1 + u64::from(one.requests)))
+    fn requests(&self) -> u64 {
+        self.traffic().map(|traffic| u64::from(traffic.requests)).sum()
     }
 
     /// Returns the sum of each section, the worst first.
@@ -222,33 +227,37 @@ impl WatchedApp {
     }
 
     fn proof(&self) -> Option<String> {
-        let name = &self.app.name;
+        let (name, lines) = (&self.app.name, self.lines());
         if let Some(CheckState::Broken(page)) = self.traffic().map(|traffic| &traffic.check).max() {
-            return Some(format!("in the new {name}, {page}. The old program serves that page"));
+            return Some(format!("in the new {name}, {page}. The old program serves that page{lines}"));
         }
-        let worst = self.sections().first().filter(|_| self.score() >= BROKEN_SCORE).map(describe)?;
-        Some(format!("the new {name} fails requests that the old one serves. {worst}"))
+        let (worst, _) = *self.sections().first().filter(|_| self.score() >= BROKEN_SCORE)?;
+        Some(format!("the new {name} fails requests for {worst} that the old one serves{lines}"))
     }
 
     fn summary(&self) -> String {
-        let (App { name, protocol, .. }, (failed, requests)) = (&self.app, self.counts());
-        if !self.is_http() {
-            let kind = if self.app.is_internal() { "an internal".to_owned() } else { format!("a {protocol}") };
-            return format!("{name} was not judged: balancers see no responses of {kind} application");
-        }
-        let lines: String = self.sections().iter().map(|section| format!("\n  {}", describe(section))).collect();
-        match requests {
+        let (App { name, protocol, .. }, lines) = (&self.app, self.lines());
+        match self.requests() {
+            _ if self.app.is_internal() => format!("{name} was not judged, because it is internal"),
+            _ if !self.is_http() => {
+                format!("{name} was not judged: balancers see no responses of a {protocol} application")
+            }
             0 => format!("{name} got no requests, so it was not judged"),
-            _ if failed == 0 && lines.is_empty() => format!("0 of {requests} requests to {name} failed or were late"),
-            _ => format!(
-                "{name} was not judged: of its {requests} requests, these prove no fault of the release:{lines}"
-            ),
+            all if lines.is_empty() => format!("0 of {all} requests to {name} failed or were late"),
+            all => format!("{name} was not judged: the release may have caused these among its {all} requests{lines}"),
         }
     }
-}
 
-fn describe((section, counts): &(&Section, SectionCounts)) -> String {
-    let SectionCounts { failed, late, missing, old_failed, old_late, .. } = counts;
-    let missing = if *missing > 0 { format!(", {missing} not found (404)") } else { String::new() };
-    format!("{section}: {failed} failed, {late} late{missing} (old program: {old_failed} failed, {old_late} late)")
+    /// Returns a line for each section in which the new program had incidents. Each begins with a line break.
+    fn lines(&self) -> String {
+        let mut text = String::new();
+        for (section, SectionCounts { failed, late, missing, old_failed, old_late, .. }) in self.sections() {
+            let not_found = if missing > 0 { format!(", {missing} not found (404)") } else { String::new() };
+            if [failed, late, missing] != [0; 3] {
+                text += &format!("\n  {section}: {failed} failed, {late} late{not_found}");
+                text += &format!(" (old program: {old_failed} failed, {old_late} late)");
+            }
+        }
+        text
+    }
 }

@@ -121,7 +121,8 @@ impl Judge {
             findings.splits.extend(suspect.split(now).map(|split| (key.clone(), Arc::clone(split))));
             symptoms.extend(suspect.pages.symptoms().map(|symptom| ((key.0.clone(), suspect.node.clone()), symptom)));
         }
-        symptoms.extend(self.alarms.update(now).chain(self.overloads.update(pools, now)));
+        self.alarms.update(&mut symptoms, now);
+        symptoms.extend(self.overloads.update(pools, now));
         symptoms.sort();
         for (machine, symptom) in symptoms {
             findings.symptoms.entry(machine).or_insert(symptom);

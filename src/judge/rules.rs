@@ -30,7 +30,7 @@ pub(crate) const EJECTION: Backoff = Backoff::new(Duration::from_secs(30), Durat
 pub(crate) const CALM: Duration = Duration::from_mins(1);
 
 /// A path is a problem if all requests of this many addresses fail, or [`ALARM_FAILURES`] that are a third of all.
-pub(crate) const ALARM_CLIENTS: u32 = 3;
+pub(crate) const ALARM_CLIENTS: usize = 3;
 pub(crate) const ALARM_FAILURES: u32 = 8;
 /// The problem of a path ends after this time in which no visitor has seen it fail.
 pub(crate) const ALARM_TIME_MAX: Duration = Duration::from_hours(1);

@@ -429,7 +429,7 @@ fn outage_is_named_until_it_ends() {
         quiet("the database is down", |visit| fails(visit, "", ERROR)),
         quiet("one visitor's page fails", |visit| fails(visit, "GET /cart", ERROR)),
         quiet("one visitor's page hangs", |visit| fails(visit, "GET /cart", Reply { takes_thread: false, ..HANG })),
-        site("a page of a busy site fails", 2, |visit| fails(visit, "GET /cart", ERROR)).busy().lasting(160.0),
+        site("a page of a busy site fails", 2, |visit| fails(visit, "GET /cart", ERROR)).busy().lasting(100.0),
         site("a POST fails", 1, |visit| fails(visit, "POST", ERROR)).steady("POST /cart", 1.0).lasting(160.0),
     ];
     let named = |record: &Record, _| record.first_symptom.as_ref().map(|(time, _)| *time);

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
@@ -203,9 +203,8 @@ impl Suspect {
         }
         let mut sections = Vec::from_iter(counts);
         sections.sort_by_key(|(_, counts)| Reverse(SectionCounts { score: counts.score.max(0), ..*counts }));
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX);
-        let (requests, failed) = (read(&self.load.requests), read(&self.load.errors));
-        Some(TakeoverTraffic { port, sequence, requests, failed, score: short(sum(&scores)), check, sections })
+        let requests = self.load.requests.load(Ordering::Relaxed).try_into().unwrap_or(u32::MAX);
+        Some(TakeoverTraffic { port, sequence, requests, score: short(sum(&scores)), check, sections })
     }
 }
 

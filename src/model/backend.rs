@@ -2,7 +2,7 @@
 
 mod app_load;
 mod bandwidth;
-mod client_set;
+mod client_bucket;
 mod condition;
 pub mod drain;
 mod incidents;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 pub use app_load::{AppLoad, Queued, Rank};
 pub use bandwidth::{Pace, Transfer, Way, piece_bytes};
-pub use client_set::ClientSet;
+pub use client_bucket::ClientBucket;
 pub use condition::{BackendHealth, CONNECT_PROBE_TIMEOUT, Condition, ConnectFailure, Drain, HealthReason};
 pub use incidents::{GoodPaths, Incident, IncidentKind, LATE, PathHash, Section};
 use last_minute::LastMinute;

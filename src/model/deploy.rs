@@ -132,8 +132,6 @@ pub struct TakeoverTraffic {
     pub sequence: u32,
     /// The number of requests that the new program got.
     pub requests: u32,
-    /// The number of those that have failed.
-    pub failed: u32,
     /// The new program's score in all sections of its split.
     pub score: i16,
     /// The state of the page checks.

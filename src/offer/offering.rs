@@ -353,6 +353,7 @@ impl Offering {
         let apps = self.apps.get();
         let mut reports = Vec::clone(&self.reports.get());
         reports.retain(|report| apps.offers(&report.app));
+        let drained = self.drained_ports(&apps, &reports);
         let reaction = self.notices.get().reaction;
         let drains = (reaction == Some(Reaction::Drain)).then_some(AppState::Draining);
         let overrides = self.overrides.get();
@@ -365,7 +366,6 @@ impl Offering {
         if reaction == Some(Reaction::ReduceWeight) {
             reports.iter_mut().for_each(|report| report.app.weight = report.app.weight.reduced());
         }
-        let drained = self.drained_ports(&apps, &reports);
         for report in reports.iter_mut().filter(|report| is_listed(&drained, &report.app)) {
             let state = if has(&apps.closing, &report.app) { AppState::Closing } else { AppState::Draining };
             (report.state, report.reason) = (state, None);

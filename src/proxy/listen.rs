@@ -240,8 +240,7 @@ pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> String
 /// Explains an error.
 fn explain(address: SocketAddr, error: &io::Error) -> ListenError {
     use rustix::io::Errno;
-    let code = error.raw_os_error();
-    let is = |errno: Errno| code == Some(errno.raw_os_error());
+    let is = |errno: Errno| Errno::from_io_error(error) == Some(errno);
     let unspecified_v6 = address.is_ipv6() && address.ip().is_unspecified();
     if is(Errno::AFNOSUPPORT) || (unspecified_v6 && is(Errno::ADDRNOTAVAIL)) {
         return ListenError::NoSuchFamily;

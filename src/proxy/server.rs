@@ -123,6 +123,12 @@ async fn run(
     });
     trace!("started: proxy worker {index}");
     tokio::task::spawn_local(heartbeat::beat());
+    // tokio makes a system call for each new timer that is the earliest. This one is always before that of a request.
+    tokio::task::spawn_local(async {
+        loop {
+            tokio::time::sleep(scrimp_model::backend::LATE * 9 / 10).await;
+        }
+    });
     let mut sweeping = tokio::task::spawn_local(udp::sweep(Rc::clone(&worker)));
     let mut accepting = HashMap::new();
     let mut sweep = tokio::time::interval(SWEEP);
@@ -137,7 +143,7 @@ async fn run(
                 worker.set_draining(true);
             }
             Ok(()) = leaving.changed(), if !worker.is_ending.get() => worker.set_draining(leaving.get_and_update()),
-            () = shared.admission.room_requested() => {
+            () = shared.admission.room_requested.notified() => {
                 worker.close_idle();
             }
             Ok(()) = loads_updated.changed() => {
@@ -340,7 +346,7 @@ impl Worker {
             PortProtocol::Http if self.shared.tls.is_tls_port(port, &self.shared.config.load()) => {
                 self.spawn(at, async move {
                     let shared = &worker.shared;
-                    if let Some(client) = shared.tls.accept(shared, guard.account(), client, port, since).await {
+                    if let Some(client) = shared.tls.server.accept(shared, guard.account(), client, port, since).await {
                         // The time for the handshake does not count for the first request.
                         let serving = http1::serve(Rc::clone(&worker), client, peer, port, Instant::now(), guard);
                         worker.spawn(at, serving);

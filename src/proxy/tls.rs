@@ -11,7 +11,6 @@ mod table;
 
 use std::io::ErrorKind;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -21,7 +20,6 @@ use bytes::{Bytes, BytesMut};
 use hello::Hello;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::backend::Backend;
-use scrimp_model::certificate::Managed;
 use scrimp_model::name::{Hostname, Port};
 use scrimp_model::pool::{Pools, PortRoutes};
 use server::Server;
@@ -32,9 +30,8 @@ use tokio_rustls::TlsStream;
 
 use crate::io::stream::Stream;
 use crate::io::tls_socket::Carrier;
-use crate::limit::memory::{Account, Charge};
+use crate::limit::memory::Charge;
 use crate::settings::{Config, Timeouts};
-use crate::shared::Shared;
 
 /// All errors in certificates. Each names the file and a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -68,7 +65,7 @@ pub fn load(config: &Config) -> Result<(), TlsError> {
 /// TLS on both sides of the proxy.
 #[derive(Debug)]
 pub(super) struct Tls {
-    server: Server,
+    pub(super) server: Server,
     backends: ArcSwap<Backends>,
 }
 
@@ -89,11 +86,6 @@ impl Tls {
         Ok(())
     }
 
-    /// Replaces the ACME certificates. New handshakes use them.
-    pub(super) fn replace_managed(&self, managed: Arc<Managed>) {
-        self.server.replace_managed(managed);
-    }
-
     /// Whether there are certificates from files.
     pub(super) fn has_files(&self) -> bool {
         self.server.table().has_files()
@@ -103,19 +95,6 @@ impl Tls {
     /// certificate, so that it never serves plain HTTP.
     pub(super) fn is_tls_port(&self, port: Port, config: &Config) -> bool {
         port != config.https.clear_port && (port == config.https.tls_port || self.server.table().has_files())
-    }
-
-    /// Does the TLS handshake of a client that was accepted at `since`. On `None` the client is answered, and the
-    /// failure is counted.
-    pub(super) async fn accept(
-        &self,
-        shared: &Shared,
-        account: &Rc<Account>,
-        client: TcpStream,
-        port: Port,
-        since: Instant,
-    ) -> Option<Stream> {
-        self.server.accept(shared, account, client, port, since).await
     }
 
     /// Does the TLS handshake of a new connection to a backend, and verifies its certificate.
@@ -175,12 +154,12 @@ impl Tls {
     /// Returns the thumbprint that ends the answer to an HTTP-01 challenge (RFC 8555, 8.1), or `None` if this balancer gets
     /// no certificates by ACME.
     pub(super) fn thumbprint(&self) -> Option<String> {
-        self.server.table().thumbprint().map(str::to_owned)
+        self.server.table().managed.thumbprint.as_deref().map(str::to_owned)
     }
 
-    /// See [`Managed::passes`].
+    /// See [`scrimp_model::certificate::Managed::passes`].
     pub(super) fn passes_challenge(&self, host: &str, token: Option<&str>) -> bool {
-        self.server.table().passes_challenge(host, token)
+        self.server.table().managed.passes(host, token)
     }
 }
 

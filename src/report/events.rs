@@ -32,7 +32,6 @@ pub struct EventView {
     /// A sentence, as in the log.
     pub text: String,
     /// The deploy whose end it reports. `None` for all other events.
-    #[serde(default)]
     pub deploy: Option<DeployView>,
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 
 use parking_lot::Mutex;
-use scrimp_model::backend::ClientSet;
+use scrimp_model::backend::ClientBucket;
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,7 @@ type OfClient = VecDeque<(u64, FailedRequest)>;
 
 #[derive(Debug, Default)]
 struct Table {
-    apps: BTreeMap<AppName, BTreeMap<ClientSet, OfClient>>,
+    apps: BTreeMap<AppName, BTreeMap<ClientBucket, OfClient>>,
     /// The number of requests that were ever added.
     added: u64,
 }
@@ -78,7 +78,7 @@ impl FailedRequests {
         table.added += 1;
         let number = table.added;
         let clients = table.apps.entry(request.app.clone()).or_default();
-        clients.entry(ClientSet::of(client)).or_default().push_back((number, request));
+        clients.entry(ClientBucket::of(client)).or_default().push_back((number, request));
         if number > KEPT as u64 {
             table.make_room();
         }

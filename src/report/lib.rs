@@ -469,17 +469,23 @@ impl IdleApps {
 }
 
 /// A problem of a balancer with the applications that a backend offers. Balancers send these to the backend.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// Its text continues a sentence that begins with the name of the balancer.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
 pub enum OfferProblem {
     /// The balancer does not serve an application, or not in full.
+    #[error("refuses application {0}: {1}")]
     Refused(AppName, Remark),
     /// The balancer cannot connect to an application at this address.
+    #[error("cannot connect to application {0} at {1}: {2}")]
     Unreachable(AppName, SocketAddr, Remark),
     /// The balancer cannot fetch the list of applications.
+    #[error("cannot fetch the applications of this node: {0}")]
     NotFetched(Remark),
     /// The number of further problems, which did not fit into the message.
+    #[error("has {0} more problems with the applications of this node")]
     More(u32),
     /// The application at this address answers nothing. It may only be busy, so this rolls back no restart.
+    #[error("gets no answer from application {0} at {1}. What to do: check whether it is busy, stopped or stuck")]
     Silent(AppName, SocketAddr),
 }
 
@@ -497,24 +503,6 @@ impl OfferProblem {
         match self {
             Self::Refused(app, _) | Self::Unreachable(app, ..) | Self::Silent(app, _) => Some(app),
             Self::NotFetched(_) | Self::More(_) => None,
-        }
-    }
-}
-
-/// Continues a sentence that begins with the name of the balancer.
-impl fmt::Display for OfferProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Refused(app, reason) => write!(f, "refuses application {app}: {reason}"),
-            Self::Unreachable(app, address, reason) => {
-                write!(f, "cannot connect to application {app} at {address}: {reason}")
-            }
-            Self::Silent(app, address) => {
-                let remedy = "check whether it is busy, stopped or stuck";
-                write!(f, "gets no answer from application {app} at {address}. What to do: {remedy}")
-            }
-            Self::NotFetched(reason) => write!(f, "cannot fetch the applications of this node: {reason}"),
-            Self::More(count) => write!(f, "has {count} more problems with the applications of this node"),
         }
     }
 }
@@ -675,7 +663,6 @@ pub struct CertificateReport {
     #[serde(flatten)]
     pub state: CertificateState,
     /// Why port 80 does not redirect to HTTPS although there is a certificate, if this balancer gets it by itself.
-    #[serde(default)]
     pub no_redirect: Option<String>,
     /// Whether its private key comes from an old cluster key, which must stay in the key file until the renewal.
     #[serde(default)]
@@ -877,7 +864,6 @@ pub struct ProgramReport {
     #[serde(default)]
     pub state: ProgramState,
     /// The status with which it has last exited by itself.
-    #[serde(default)]
     pub last_exit_status: Option<u8>,
     /// Its process id; `None` while it does not run.
     pub pid: Option<u32>,
@@ -888,7 +874,6 @@ pub struct ProgramReport {
     /// When it is started again, if it waits for that.
     pub next_start: Option<Time>,
     /// The step of `scrimp restart`, as a sentence. `None` if no restart is in progress.
-    #[serde(default)]
     pub progress: Option<String>,
 }
 

@@ -116,7 +116,7 @@ async fn connect_and_forward(
         if flow == REFUSED {
             refused.notify_waiters();
         // A backend must not reach other sockets of this machine.
-        } else if link.flows().touch(flow, Instant::now()).is_some() {
+        } else if link.flows.lock().touch(flow, Instant::now()).is_some() {
             let _ = SockRef::from(alias).send_to(datagram, &flow.into());
         }
     };
@@ -150,7 +150,7 @@ async fn read_alias(alias: &UdpSocket, gate: &Gate, link: &Link<Instant>) -> io:
     let (mut buffer, own) = (vec![0; DATAGRAM_BYTES], alias.local_addr()?);
     loop {
         let (length, SocketAddr::V4(flow)) = alias.recv_from(&mut buffer).await? else { continue };
-        let (mut flows, now) = (link.flows(), Instant::now());
+        let (mut flows, now) = (link.flows.lock(), Instant::now());
         if flows.touch(flow, now).is_none_or(|admitted| now - *admitted >= ADMISSION_TIME) {
             flows.remove(flow);
             if !gate.admits(IpProtocol::Udp, flow.into(), own, false) {
@@ -194,7 +194,7 @@ pub(crate) async fn serve(mut stream: impl AsyncRead + AsyncWrite + Unpin, addre
     let descriptors = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / DESCRIPTORS_PART;
     let link = Arc::new(Link::<LocalFlow>::new(address.to_string(), descriptors.min(FLOWS_MAX as u64) as usize));
     let deliver = |flow, datagram: &[u8]| {
-        let (mut flows, now) = (link.flows(), Instant::now());
+        let (mut flows, now) = (link.flows.lock(), Instant::now());
         if flows.touch(flow, now).is_none() {
             match LocalFlow::open(flow, address, &link) {
                 Ok(local) => flows.add(flow, local, now),
@@ -239,7 +239,7 @@ async fn read_answers(flow: Flow, socket: Arc<UdpSocket>, link: Weak<Link<LocalF
         let mut buffer = [0; DATAGRAM_BYTES];
         let length = io::Read::read(&mut &*SockRef::from(&*socket), &mut buffer)?;
         if let Some(link) = link.upgrade() {
-            link.flows().touch(flow, Instant::now());
+            link.flows.lock().touch(flow, Instant::now());
             link.send(flow, &buffer[..length]);
         }
         Ok(())

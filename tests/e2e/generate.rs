@@ -317,7 +317,7 @@ fn killed_backend_causes_no_failed_request() {
     // The addresses of nodes that are down may soon be those of strangers.
     backends[0].node.kill();
     backends[2].node.kill();
-    await_problem(&lb, &["application web on port", "has no ready backend"]);
+    await_problem(&lb, &["a, b, c are down, so site.example"]);
     place.await_served(&lb, "site.example", &["503"]);
     let all = [0, 1, 2].map(|at| format!("127.0.0.1:{}", backends[at].port));
     place.await_text(&lb, "none is listed", |text| all.iter().all(|address| !text.contains(address)));
@@ -911,7 +911,7 @@ fn render_prints_the_content_of_the_file() {
     place.await_served(&lb, "site.example", &["a", "b"]);
     place.await_text(&lb, "all are there", |text| text.contains("# gone\n") && text.contains("silent.example"));
     gone.node.kill();
-    await_problem(&lb, &["application web on port", "has no ready backend"]);
+    await_problem(&lb, &["gone is down, so gone.example"]);
     let text = place.await_text(&lb, "it is left out", |text| !text.contains("# gone\n"));
     assert!(text.contains("gone.example") && text.contains("random two least_conn;"), "{text}");
 

@@ -467,9 +467,10 @@ async fn status_of_a_healthy_node_lists_only_missing_backends() {
     assert_eq!((status.node.id.as_str(), status.node.address.as_deref()), ("0000000000000001", Some("10.0.0.1:7377")));
     let counts = &status.members;
     assert_eq!((counts.balancers, counts.backends, counts.suspect, counts.down, counts.silent), (1, 2, 1, 1, 1));
-    let unserved = ["lost", "new"].map(|app| format!("application {app} on port 80 has no ready backend"));
+    let unserved =
+        ["node-4 is down, so lost.example.com does not answer", "application new on port 80 has no ready backend"];
     assert_eq!([0, 1].map(|at| status.problem_details[at].text.clone()), unserved);
-    assert!(status.problems[2].starts_with("backend node-4 (10.0.0.4) has vanished") && status.problem_count == 3);
+    assert_eq!(status.problem_count, 2);
     let text = table::status(&status, SystemTime::now(), 100);
     assert!(text.starts_with("node-1: balancer of cluster default, running\n"), "{text}");
     assert!(text.lines().all(|line| line.len() <= 120), "{text}");

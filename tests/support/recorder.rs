@@ -180,8 +180,11 @@ impl Recorder {
         self.shared.log.lock().unwrap()
     }
 
+    /// Returns the requests without page checks. A balancer sends those whenever a test holds a request for 2 s.
     pub fn requests(&self) -> Vec<ReceivedRequest> {
-        self.log().requests.clone()
+        let is_visit =
+            |seen: &&ReceivedRequest| seen.message.fields.iter().all(|(_, value)| value != "scrimp-smoke-test");
+        self.log().requests.iter().filter(is_visit).cloned().collect()
     }
 
     /// Waits until the log fulfils a condition. Fails with its description `what` after `SOON`.

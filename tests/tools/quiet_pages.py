@@ -9,6 +9,7 @@ The working directory is a release. Its file `fault` is read at each request:
     removed            /cart is not found
     redirect           / redirects to /broken
     starting           all pages answer 503 for 4 s from the first request
+    websocket          Express fails each WebSocket handshake
     hosts              Django has a wrong ALLOWED_HOSTS
 
 /broken always fails, and /up never. /slow has a capacity of 20 a second. Each request but /up is a line in the file that

@@ -23,4 +23,7 @@ app.use(async ({ method, url, path, headers }, response) => {
   const images = headers["user-agent"]?.includes("Chrome") ? [0, 1, 2] : [];
   response.set("cache-control", "no-store").send(RELEASE + images.map((number) => `<img src=/static/${number}.svg>`).join(""));
 });
-app.listen(process.env.PORT, "127.0.0.1");
+app.listen(process.env.PORT, "127.0.0.1").on("upgrade", (_, socket) => {
+  const head = fault() === "websocket" ? "500 Oops\r\nconnection: close" : "101 OK\r\nconnection: upgrade\r\nupgrade: websocket";
+  socket.on("error", () => {}).end(`HTTP/1.1 ${head}\r\n\r\n`);
+});

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use scrimp_judge::DEADLINE;
 use scrimp_model::alert::Harm;
+use scrimp_model::app::App;
 use scrimp_model::backend::{BackendHealth, ConnectFailure};
-use scrimp_model::member::{Role, Roster};
+use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName};
 use scrimp_model::outlier::Symptom;
 use scrimp_model::pool::{AutoHttps, Pools, Route, Unreachable};
@@ -20,6 +21,9 @@ const LAST_RESORT: Kind = Kind::new("last-resort", Alerting::Site(Harm::Down)).n
 const APP_ERRORS: Kind = Kind::new("app-errors", Alerting::Site(Harm::Errors));
 const PAGE_ERRORS: Kind = Kind::new("page-errors", Alerting::Site(Harm::Pages));
 const OVERLOAD: Kind = Kind::new("overload", Alerting::Site(Harm::Overload));
+const MAINTENANCE: Kind = Kind::new("long-maintenance", Alerting::Shared("maintenance of"));
+/// A longer maintenance may have been forgotten.
+const MAINTENANCE_MAX: Duration = Duration::from_hours(1);
 
 /// The routes of an application that the same machines offer. A staging copy has the same name, but other machines.
 pub(crate) struct Site<'a> {
@@ -54,19 +58,22 @@ pub(super) fn set<'a>(
     pools: &Pools,
     now: Instant,
 ) -> Vec<&'a NodeName> {
-    let vanished = roster.vanished().into_iter().filter(|member| member.role == Some(Role::Backend));
-    let vanished: Vec<&NodeName> = vanished.filter_map(|member| member.name.as_ref()).collect();
+    let vanished = roster.vanished();
     let (unreachable, mut problems, mut named) = (pools.unreachable(), Vec::new(), Vec::new());
-    for site in sites.iter().filter(|site| !site.route.pool.is_in_maintenance()) {
-        let down: Vec<&NodeName> = vanished.iter().copied().filter(|node| site.route.nodes.contains(node)).collect();
-        if site.is_down(pools) && !down.is_empty() {
+    for site in sites {
+        let down: Vec<&NodeName> = vanished.iter().filter_map(|member| site.name_of(member)).collect();
+        // If another of its machines still runs, the cause is there.
+        let are_all_down = !down.is_empty() && site.route.nodes.iter().all(|node| down.contains(&node));
+        if let Some(since) = site.route.pool.drained_since.filter(|_| site.route.pool.is_in_maintenance()) {
+            problems.extend((now >= since + MAINTENANCE_MAX).then(|| (MAINTENANCE, site.long_maintenance())));
+        } else if are_all_down && site.is_down(pools) {
             problems.push((NO_BACKEND, site.machines_are_down(&down)));
             named.extend(down.into_iter().take(NAMES_MAX));
         } else {
             problems.extend(site.diagnose(pools, &unreachable, now));
         }
     }
-    for kind in [NO_BACKEND, LAST_RESORT, APP_ERRORS, PAGE_ERRORS, OVERLOAD] {
+    for kind in [NO_BACKEND, LAST_RESORT, APP_ERRORS, PAGE_ERRORS, OVERLOAD, MAINTENANCE] {
         board.set(kind, problems.extract_if(.., |(other, _)| *other == kind).map(|(_, problem)| problem));
     }
     named
@@ -78,8 +85,16 @@ impl Site<'_> {
         self.route.pool.app == *app && self.route.nodes.contains(node)
     }
 
+    /// Returns the name of `member` if that has offered the site. The route remembers only the last machines that did.
+    fn name_of<'a>(&self, member: &'a Member) -> Option<&'a NodeName> {
+        let Route { pool, domain, nodes, .. } = self.route;
+        let is_site = |app: &App| app.name == pool.app && domain.iter().all(|domain| app.domains.contains(domain));
+        let has_offered = member.offer.iter().flat_map(|offer| &offer.apps).any(|(app, _)| is_site(app));
+        member.name.as_ref().filter(|name| has_offered || member.offer.is_none() && nodes.contains(name))
+    }
+
     /// Creates a problem of this site.
-    pub(crate) fn problem(&self, text: String) -> Problem {
+    fn problem(&self, text: String) -> Problem {
         let (app, name) = (&self.route.pool.app, self.route.site_name());
         let subject = match name.strip_prefix("application ") {
             Some(without_domain) => without_domain.to_owned(),
@@ -97,6 +112,12 @@ impl Site<'_> {
     pub(super) fn cause<'a>(&self, pools: &Pools, unreachable: &'a [Unreachable]) -> Option<&'a Unreachable> {
         let is_cause = |one: &&Unreachable| one.failure != ConnectFailure::Silent && self.has(&one.app, &one.node_name);
         unreachable.iter().find(is_cause).filter(|_| self.route.pool.is_last_resort && self.is_down(pools))
+    }
+
+    fn long_maintenance(&self) -> Problem {
+        let node = self.route.nodes.first().map_or("its machine", |node| node.as_str());
+        self.problem(format!("{self} has been in maintenance for more than an hour"))
+            .with_remedy(format!("run `scrimp undrain` on {node}, or `scrimp remove --force` if that is gone for good"))
     }
 
     fn machines_are_down(&self, nodes: &[&NodeName]) -> Problem {
@@ -162,5 +183,25 @@ impl fmt::Display for Site<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.route.site_name())?;
         if self.aliases.is_empty() { Ok(()) } else { write!(f, " (and {})", list_names(self.aliases.iter())) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+
+    #[test]
+    fn maintenance_causes_an_alert_after_an_hour() {
+        let (board, began) = (Board::default(), Instant::now());
+        let pools = Pools::with_known_routes("80 * / shop unlimited - web-1 maintenance", (began, SystemTime::now()));
+        let roster = Roster { cluster: "c".parse().unwrap(), me: Default::default(), members: Vec::new() };
+        let alerts = [59, 60].map(|minutes| {
+            let now = began + Duration::from_mins(minutes);
+            set(&board, &all(&pools), &roster, &pools, now);
+            board.findings(&"lb".parse().unwrap(), now).len()
+        });
+        assert_eq!(alerts, [0, 1]);
     }
 }

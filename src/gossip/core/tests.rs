@@ -471,7 +471,6 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
         port: "65535".parse().unwrap(),
         sequence: u32::MAX,
         requests: u32::MAX,
-        failed: u32::MAX,
         score,
         check: CheckState::Avoided,
         sections: vec![(Section::of("GET", &"a".repeat(999)), counts); REPORTED_SECTIONS_MAX / DEPLOY_APPS_MAX],

@@ -10,7 +10,7 @@ use std::time::Duration;
 use foldhash::fast::FixedState;
 use serde::{Deserialize, Serialize};
 
-use super::{ClientSet, Load};
+use super::Load;
 use crate::alert::Line;
 use crate::outlier::SECTIONS_MAX;
 use crate::smoke::Page;
@@ -80,8 +80,6 @@ pub struct Incident {
     pub count: u32,
     /// The client of the first one.
     pub client: IpAddr,
-    /// All their clients.
-    pub clients: ClientSet,
 }
 
 impl Load {
@@ -93,13 +91,12 @@ impl Load {
         client: IpAddr,
         describe: impl FnOnce() -> (String, Page),
     ) {
-        let (mut incidents, clients) = (self.incidents.lock(), ClientSet::of(client));
+        let mut incidents = self.incidents.lock();
         if let Some(known) = incidents.iter_mut().find(|known| (known.kind, known.path) == (kind, path)) {
             known.count = known.count.saturating_add(1);
-            known.clients = known.clients | clients;
         } else if incidents.iter().filter(|known| known.kind == kind).count() < INCIDENTS_MAX {
             let (method, page) = describe();
-            incidents.push(Incident { kind, path, method, page, count: 1, client, clients });
+            incidents.push(Incident { kind, path, method, page, count: 1, client });
         }
     }
 

@@ -22,7 +22,6 @@ pub struct Snapshot {
     local_ports: Vec<((Port, IpProtocol), LocalApp)>,
     #[serde(default)]
     members: BTreeSet<IpAddr>,
-    #[serde(default)]
     identity: Option<Identity>,
     #[serde(default)]
     keeps_port_80: bool,

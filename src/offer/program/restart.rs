@@ -81,6 +81,8 @@ struct WatchResult {
     /// The figures.
     text: String,
     has_evidence: bool,
+    /// Whether a request has failed or was late.
+    has_incidents: bool,
 }
 
 /// The end of a restart.
@@ -239,8 +241,11 @@ impl ProgramSupervisor {
             None if self.previous.is_none() => Ok(None),
             _ => self.try_program(restart, &new_apps, &cut_off).await,
         };
-        self.previous.take_if(Program::has_ended);
+        let has_lost_old = self.previous.take_if(Program::has_ended).is_some();
         let mut ending = match (verdict, self.obstacle_to_rollback(&old_apps)) {
+            (Ok(Some(WatchResult { text, has_incidents: true, .. })), _) if has_lost_old => {
+                Ending::of(Err(format!("the old program has died, so there is no rollback; {text}")))
+            }
             (Ok(watched), _) => Ending::of(Ok(restart.success(new_pid, watched, &new_apps))),
             (Err(reason), None) => return self.roll_back(&old_apps, restart.limit, &reason).await,
             (Err(reason), Some(obstacle)) => Ending::of(Err(format!("{reason}. There is no rollback: {obstacle}"))),
@@ -470,21 +475,21 @@ async fn watch_responses(
     let mut next_progress = step;
     loop {
         let state = watch.update(&offering.join_report().traffic, Instant::now().into_std());
-        let ((failed, requests), elapsed) = (watch.counts(), began.elapsed());
+        let (failed, late) = (watch.sum(|counts| counts.failed), watch.sum(|counts| counts.late));
+        let (requests, elapsed) = (watch.requests(), began.elapsed());
         let note = match state {
-            WatchState::Kept(text) => return Ok(WatchResult { text, has_evidence: requests > 0 }),
+            WatchState::Kept(text) => {
+                return Ok(WatchResult { text, has_evidence: requests > 0, has_incidents: failed + late > 0 });
+            }
             WatchState::Undone(reason) => return Err(reason),
-            WatchState::OldServes => "; the old program serves while a page is checked",
+            WatchState::OldServes => "; a page is checked, and the old program serves if it can",
             WatchState::Watching if elapsed > length => "; waiting for the verdict on a page",
             WatchState::Watching => "",
         };
         offering.let_old_serve(state == WatchState::OldServes).await;
         if elapsed >= next_progress {
-            let seconds = elapsed.as_secs();
-            show(
-                report,
-                &format!("watched for {seconds} s of {length:?}: {failed} of {requests} requests failed{note}"),
-            );
+            let counts = format!("{failed} of {requests} requests failed, {late} were late");
+            show(report, &format!("watched for {} s of {length:?}: {counts}{note}", elapsed.as_secs()));
             next_progress += step;
         }
         sleep(COUNT_INTERVAL).await;

@@ -1,6 +1,6 @@
 //! Reports the outcomes of requests to the judge, which is in the crate `scrimp-judge`.
 
-use scrimp_model::backend::{Backend, IncidentKind, QUICK, Section};
+use scrimp_model::backend::{Backend, IncidentKind, QUICK};
 use scrimp_model::smoke::Page;
 use tokio::time::Instant;
 
@@ -57,12 +57,11 @@ impl Attempt<'_> {
         let Some(split) = self.request.split.take() else { return };
         match result {
             _ if self.has_error_response.get() => split.finish(true),
-            Ok(AttemptResult::Complete) | Err(AttemptError::PageNotFound | AttemptError::FileNotFound) => {
-                split.finish(false);
-            }
             Ok(AttemptResult::Interrupted(error)) | Err(error) if error.incident() == Some(IncidentKind::Failed) => {
                 split.finish(true);
             }
+            Ok(AttemptResult::Complete | AttemptResult::Upgraded(_) | AttemptResult::Drained(_))
+            | Err(AttemptError::PageNotFound | AttemptError::FileNotFound) => split.finish(false),
             _ => {}
         }
     }
@@ -81,17 +80,6 @@ impl AttemptError {
     }
 }
 
-/// Returns the section of a request that may take part in a split. A stream would outlast the old program.
-pub(super) fn section(request: &Request) -> Option<Section> {
-    let section = Section::of(str::from_utf8(request.method()?).ok()?, &request.path()?);
-    (!opens_stream(request)).then_some(section)
-}
-
-/// Whether the request is for a WebSocket or an event stream.
-fn opens_stream(request: &Request) -> bool {
-    request.is_upgrade() || request.awaits_stream() && request.is_get_or_head()
-}
-
 /// Reports a request that has gone wrong at `backend`.
 #[cold]
 pub(crate) fn report(backend: &Backend, kind: IncidentKind, request: &Request) {
@@ -107,7 +95,8 @@ fn report_page(backend: &Backend, kind: IncidentKind, request: &Request, is_exac
         method.truncate(method.floor_char_boundary(PATH_BYTES_MAX));
         let timeout = request.rules.as_ref().and_then(|rules| rules.response().timeout).unwrap_or_default();
         let mut page = Page { host: Some(host), path, timeout, ..Page::default() };
-        let may_repeat = method == "GET" && !request.length.has_body() && !opens_stream(request);
+        let may_repeat =
+            method == "GET" && request.is_safe_to_repeat() && !request.length.has_body() && !request.awaits_stream();
         let target = request.backend_path().filter(|_| may_repeat).unwrap_or_default();
         if is_exact && request.bytes().len() <= HEAD_BYTES_MAX {
             page.target = target.into_owned();

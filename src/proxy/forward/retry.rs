@@ -328,23 +328,11 @@ pub(super) fn take(error: AttemptError, lease: &Lease, request: &Request) -> boo
     is_allowed && lease.backend().load.app().take_retry(Instant::now().into())
 }
 
-/// Whether a failure says nothing about the backend. An `h2c` or `h2` backend need not speak HTTP/1.1. Otherwise any client
-/// could get it suspected with upgrades.
-fn is_upgrade_to_http2_backend(lease: &Lease, request: &Request) -> bool {
-    request.is_upgrade() && lease.backend().protocol.is_http2()
-}
-
 /// Handles a failed attempt. Returns the page for the client if no other backend may be tried.
 fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &Request) -> Result<(), Page> {
-    let is_failure = !is_upgrade_to_http2_backend(lease, request)
-        && matches!(
-            error,
-            AttemptError::ConnectionLost
-                | AttemptError::ConnectionFailed
-                | AttemptError::InvalidResponse(_)
-                | AttemptError::BackendSuspected
-                | AttemptError::BackendTimeout
-        );
+    // An HTTP/2 backend need not speak HTTP/1.1. Otherwise any client could get it suspected with upgrades.
+    let is_excused = request.is_upgrade() && lease.backend().protocol.is_http2();
+    let is_failure = !is_excused && (error.incident().is_some() || error == AttemptError::BackendSuspected);
     if is_failure {
         error.incident().into_iter().for_each(|kind| incidents::report(lease.backend(), kind, request));
         lease.record_failure(Instant::now().into());

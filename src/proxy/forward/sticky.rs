@@ -2,11 +2,10 @@
 
 use std::net::SocketAddr;
 
-use scrimp_model::backend::{Backend, Lease};
+use scrimp_model::backend::{Backend, Lease, Section};
 use scrimp_model::balance::Cookie;
 use scrimp_model::pool::Pool;
 
-use crate::forward::incidents;
 use crate::http::request::Request;
 
 /// Picks a backend that is not in `tried`, if possible the one that the request's cookie names. Records in `request`
@@ -15,7 +14,8 @@ use crate::http::request::Request;
 #[inline(never)]
 pub(super) fn pick(pool: &Pool, request: &mut Request, tried: &[SocketAddr]) -> Option<Lease> {
     let cookie = request.header_values("cookie").find_map(|header| Cookie::find(header, &pool.app));
-    let section = (tried.is_empty() && pool.ejection.has_splits()).then(|| incidents::section(request)).flatten();
+    let section = || Some(Section::of(str::from_utf8(request.method()?).ok()?, &request.path()?));
+    let section = (tried.is_empty() && pool.ejection.has_splits()).then(section).flatten();
     let choice = pool.pick_for_request(request.client, cookie, section.as_ref(), tried)?;
     request.needs_cookie = choice.sets_cookie;
     request.split = choice.split.map(Box::new);

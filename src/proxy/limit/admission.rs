@@ -195,11 +195,6 @@ impl Admission {
         self.room_requested.notify_waiters();
     }
 
-    /// Waits until an idle client should be evicted.
-    pub(crate) async fn room_requested(&self) {
-        self.room_requested.notified().await;
-    }
-
     /// Returns the number of open client connections.
     pub(crate) fn open(&self) -> usize {
         self.open.load(Ordering::Acquire)

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use scrimp_model::app::{User, Users};
 use scrimp_model::pool::Scope;
 use tokio::sync::Mutex as Turns;
@@ -198,10 +198,6 @@ impl Logins {
         };
         self.right.update_known(digest, now, renew).unwrap_or(false)
     }
-
-    fn clients(&self) -> MutexGuard<'_, WaitingClients> {
-        self.clients.lock()
-    }
 }
 
 /// Counts a request in [`Logins::clients`].
@@ -213,7 +209,7 @@ struct QueueSlot {
 impl QueueSlot {
     /// Also returns the lock of the client.
     fn take(logins: &Arc<Logins>, client: IpAddr) -> (Self, Arc<Turns<()>>) {
-        let mut clients = logins.clients();
+        let mut clients = logins.clients.lock();
         let (count, turns) = clients.entry(client).or_default();
         *count += 1;
         (Self { logins: Arc::clone(logins), client }, Arc::clone(turns))
@@ -222,7 +218,7 @@ impl QueueSlot {
 
 impl Drop for QueueSlot {
     fn drop(&mut self) {
-        if let Entry::Occupied(mut entry) = self.logins.clients().entry(self.client) {
+        if let Entry::Occupied(mut entry) = self.logins.clients.lock().entry(self.client) {
             entry.get_mut().0 -= 1;
             if entry.get().0 == 0 {
                 entry.remove();
@@ -276,7 +272,7 @@ mod tests {
             assert!(pin!(check(&logins, 2, "abandoned")).poll(&mut cx).is_pending());
         }
         assert!(matches!(check(&logins, 2, "right").await, Err(LoginError::Blocked(_))));
-        assert!(logins.clients().is_empty());
+        assert!(logins.clients.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]

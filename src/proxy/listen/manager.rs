@@ -162,7 +162,7 @@ impl Manager {
     }
 
     fn take_managed(&mut self) {
-        self.shared.tls.replace_managed(self.managed.get_and_update());
+        self.shared.tls.server.replace_managed(self.managed.get_and_update());
     }
 
     /// Publishes new pools before it updates the loads. So a worker that has picked a removed backend from the old

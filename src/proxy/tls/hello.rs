@@ -11,7 +11,7 @@ use scrimp_model::name::Hostname;
 pub(super) const HELLO_BYTES_MAX: usize = 16 * 1024;
 
 /// The type of records that hold handshake messages.
-pub(super) const HANDSHAKE: u8 = 22;
+const HANDSHAKE: u8 = 22;
 /// Length of a record's header: type, version and length.
 const RECORD_HEADER_BYTES: usize = 5;
 /// Maximum length of a record (RFC 8446, 5.1).

@@ -26,7 +26,6 @@ use crate::limit::handshakes::Handshakes;
 use crate::limit::memory::{Account, Charge};
 use crate::settings::Timeouts;
 use crate::shared::Shared;
-use crate::tls::hello::HANDSHAKE;
 use crate::tls::table::{Files, Own, Table, answer_to_challenge, host_of};
 use crate::tls::{TlsError, refusal};
 
@@ -58,7 +57,7 @@ const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
 
 /// TLS towards clients.
 #[derive(Debug)]
-pub(super) struct Server {
+pub(crate) struct Server {
     config: Arc<ServerConfig>,
     certificates: Arc<Certificates>,
     /// The sources of `certificates`.
@@ -115,8 +114,8 @@ impl Server {
         })
     }
 
-    /// Replaces the ACME certificates.
-    pub(super) fn replace_managed(&self, managed: Arc<Managed>) {
+    /// Replaces the ACME certificates. New handshakes use them.
+    pub(crate) fn replace_managed(&self, managed: Arc<Managed>) {
         self.update(|sources| sources.own = sources.own.next(managed));
     }
 
@@ -130,7 +129,7 @@ impl Server {
 
     /// Does the handshake of a connection that was accepted at `since`. If it fails, answers the client, counts the
     /// failure and returns `None`.
-    pub(super) async fn accept(
+    pub(crate) async fn accept(
         &self,
         shared: &Shared,
         account: &Rc<Account>,
@@ -278,10 +277,7 @@ async fn read_hello(
     let mut acceptor = Acceptor::default();
     let mut is_first = true;
     let mut judge = |bytes: &[u8]| {
-        if std::mem::take(&mut is_first)
-            && bytes.first().is_some_and(|kind| *kind != HANDSHAKE)
-            && refusal::is_http(bytes)
-        {
+        if std::mem::take(&mut is_first) && refusal::is_http(bytes) {
             return Err(HelloError::Answer(refusal::page(bytes, port, has_certificates)));
         }
         feed(&mut acceptor, bytes).map_err(HelloError::Answer)

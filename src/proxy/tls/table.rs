@@ -109,7 +109,7 @@ pub(super) struct Table {
     names: Names,
     /// Certificates for addresses of this balancer.
     addresses: Vec<(IpAddr, Arc<CertifiedKey>)>,
-    managed: Arc<Managed>,
+    pub(super) managed: Arc<Managed>,
     /// [`Managed::everywhere`], for fast search.
     everywhere: Names,
 }
@@ -178,16 +178,6 @@ impl Table {
     /// Returns the digest for the open TLS-ALPN-01 challenge of a name.
     pub(super) fn alpn_digest(&self, name: &str) -> Option<&[u8; 32]> {
         self.managed.challenges.iter().find(|(wanted, _)| wanted.to_string() == name).map(|(_, digest)| digest)
-    }
-
-    /// Returns the thumbprint that answers HTTP-01 challenges.
-    pub(super) fn thumbprint(&self) -> Option<&str> {
-        self.managed.thumbprint.as_deref()
-    }
-
-    /// See [`Managed::passes`].
-    pub(super) fn passes_challenge(&self, host: &str, token: Option<&str>) -> bool {
-        self.managed.passes(host, token)
     }
 
     /// Whether there is any certificate, also a self-signed one.

@@ -154,7 +154,8 @@ pub(crate) fn keep_alive<'a>(socket: impl Into<SockRef<'a>>) {
 
 /// Whether this machine has caused the error and not the backend: it has run out of file descriptors, ports or memory.
 pub(crate) fn is_local_error(error: &io::Error) -> bool {
-    is_out_of_descriptors(error) || is_one_of(error, &[Errno::NOMEM, Errno::NOBUFS, Errno::ADDRNOTAVAIL])
+    is_out_of_descriptors(error)
+        || matches!(Errno::from_io_error(error), Some(Errno::NOMEM | Errno::NOBUFS | Errno::ADDRNOTAVAIL))
 }
 
 /// Whether a backend that has caused this error may accept a connection soon. A certificate does not change by itself.
@@ -177,11 +178,7 @@ pub(crate) fn explain(error: &io::Error) -> String {
 
 /// Whether there are no file descriptors left.
 pub(crate) fn is_out_of_descriptors(error: &io::Error) -> bool {
-    is_one_of(error, &[Errno::MFILE, Errno::NFILE])
-}
-
-fn is_one_of(error: &io::Error, some: &[Errno]) -> bool {
-    error.raw_os_error().is_some_and(|code| some.iter().any(|errno| errno.raw_os_error() == code))
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
 
 #[cfg(test)]

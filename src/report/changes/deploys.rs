@@ -44,7 +44,7 @@ pub fn log(node: &NodeName, deploy: &Deploy, details: &str, events: &EventLog) {
     };
     let release = deploy.release.as_ref().map(|release| format!(" (release {release})")).unwrap_or_default();
     for app in &deploy.apps {
-        let text = format!("the deploy of {app}{release} on {node} {ending}: {details}");
+        let text = format!("the deploy of {app}{release} on {node} {ending}: {}", details.replace("\n ", ";"));
         events.add_deploy(SystemTime::now(), node.as_str(), &text, DeployView { app: app.clone(), outcome });
         if outcome == DeployOutcome::Succeeded { info!("{text}") } else { warn!("{text}") }
     }

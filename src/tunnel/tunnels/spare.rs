@@ -33,7 +33,6 @@ pub(super) struct Spare {
     pub(super) arrived: Instant,
     /// The round trip during the handshake.
     pub(super) round_trip: Duration,
-    ack_timeout: Duration,
 }
 
 /// How a spare has ended.
@@ -51,8 +50,7 @@ impl Spare {
     pub(super) fn new(accepted: Accepted) -> io::Result<Self> {
         let Accepted { stream, pass, key, round_trip, .. } = accepted;
         let source = Source { ip: stream.get_ref().0.tcp.peer_addr()?.ip().to_canonical(), key };
-        let ack_timeout = (3 * round_trip).clamp(ACK_TIMEOUT_MIN, ACK_TIMEOUT_MAX);
-        Ok(Self { stream: Box::new(stream), pass, source, arrived: Instant::now(), round_trip, ack_timeout })
+        Ok(Self { stream: Box::new(stream), pass, source, arrived: Instant::now(), round_trip })
     }
 
     /// Ready when data has arrived, or when the connection has ended.
@@ -68,7 +66,8 @@ impl Spare {
     /// Asks the backend to connect to an application, and returns its answer. Only the acknowledgement of the kernel has
     /// a timeout, so a slow backend or a full listen queue does not look like a dead connection.
     pub(super) async fn ask(&mut self, open: &Open) -> Result<Status, Loss> {
-        self.set_ack_timeout(Some(self.ack_timeout));
+        let ack_timeout = (3 * self.round_trip).clamp(ACK_TIMEOUT_MIN, ACK_TIMEOUT_MAX);
+        self.set_ack_timeout(Some(ack_timeout));
         // After a failed write, the read tells how the connection has ended.
         let _ = wire::send(&mut self.stream, open).await;
         let began = Instant::now();
@@ -79,7 +78,7 @@ impl Spare {
             }
             // The timeout counts from the last data of the other connections.
             let heard = self.stream.get_ref().0.in_use.heard().unwrap_or(began);
-            let limit = heard.saturating_duration_since(began) + self.ack_timeout;
+            let limit = heard.saturating_duration_since(began) + ack_timeout;
             self.set_ack_timeout(Some(limit.min(ACK_TIMEOUT_BEHIND_DATA)));
         }
         poll_fn(|cx| self.poll_input(cx)).await?;

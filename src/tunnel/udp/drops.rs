@@ -10,18 +10,13 @@ use scrimp_report::log::Limiter;
 use tracing::warn;
 
 /// All connections share these, so that new connections cannot fill the log.
-static DROPPED: AtomicUsize = AtomicUsize::new(0);
+pub(super) static DROPPED: AtomicUsize = AtomicUsize::new(0);
 static WARNINGS: LazyLock<Mutex<Limiter>> = LazyLock::new(Mutex::default);
 
 /// Counts dropped datagrams to or from `app`. Warns at most once a minute.
 pub(super) fn record(count: usize, app: &str, reason: impl Display) {
     let total = DROPPED.fetch_add(count, Ordering::Relaxed) + count;
     if count > 0 && WARNINGS.lock().pass("dropped", Instant::now()).is_some() {
-        warn!("the tunnel dropped datagrams for {app}: {reason}. It has dropped at least {total} in all");
+        warn!("the tunnel dropped datagrams for {app}: {reason}. It has dropped at least {total} so far");
     }
-}
-
-#[cfg(test)]
-pub(super) fn total() -> usize {
-    DROPPED.load(Ordering::Relaxed)
 }

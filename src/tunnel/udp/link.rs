@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::Notify;
 
@@ -23,7 +23,7 @@ const SWEEP_MIN: Duration = Duration::from_millis(100);
 pub(super) struct Link<T> {
     /// Names the application in warnings.
     app: String,
-    flows: Mutex<Flows<T>>,
+    pub(super) flows: Mutex<Flows<T>>,
     queue: Mutex<Vec<u8>>,
     has_frames: Notify,
 }
@@ -31,10 +31,6 @@ pub(super) struct Link<T> {
 impl<T> Link<T> {
     pub(super) fn new(app: String, flows_max: usize) -> Self {
         Self { app, flows: Mutex::new(Flows::new(flows_max)), queue: Mutex::default(), has_frames: Notify::new() }
-    }
-
-    pub(super) fn flows(&self) -> MutexGuard<'_, Flows<T>> {
-        self.flows.lock()
     }
 
     /// Queues a datagram for the other end. Drops it if the queue is full.
@@ -86,7 +82,7 @@ impl<T> Link<T> {
     /// Waits for a quarter of `idle`, and removes the flows that have been idle for all of it. Returns whether any is left.
     pub(super) async fn sweep(&self, idle: Duration) -> bool {
         tokio::time::sleep((idle / 4).max(SWEEP_MIN)).await;
-        let mut flows = self.flows();
+        let mut flows = self.flows.lock();
         flows.expire(Instant::now(), idle);
         !flows.is_empty()
     }
@@ -117,8 +113,8 @@ mod tests {
         let link = Link::<()>::new("dns".to_owned(), 1);
         (0..1000).for_each(|_| link.send(frame::REFUSED, &[0; 1016]));
         assert_eq!(link.queue.lock().len(), QUEUE_BYTES_MAX);
-        assert!(drops::total() >= 744, "256 datagrams fit");
+        assert!(drops::DROPPED.load(std::sync::atomic::Ordering::Relaxed) >= 744, "256 datagrams fit");
         link.count_lost(ErrorKind::ConnectionReset);
-        assert!(drops::total() >= 1000);
+        assert!(drops::DROPPED.load(std::sync::atomic::Ordering::Relaxed) >= 1000);
     }
 }

@@ -351,7 +351,7 @@ fn eight_idle_programs_add_little_memory() {
 
 #[test]
 fn watch_is_the_length_of_a_workers_trial() {
-    let site = Site::new("");
+    let site = site("");
     let script = "if [ -e ran ]; then sleep 6; exit 3; fi; touch ran; exec sleep 1000";
     let backend = site.cluster.start("backend", "a", &format!("[program]\n{}", keys(&site, "jobs", script)), &[]);
     eventually("the worker runs", || site.cluster.path("work/ran").exists());

@@ -265,8 +265,8 @@ fn failing_webhook_is_a_problem_and_its_url_stays_secret() {
     let _backend = site.serve(&[&lb1, &lb2]);
     site.hook.answer_with(404);
     let other = Origin::named("shop");
-    let mut shop =
-        site.cluster.backend("shop", &[&format!("shop:{},listen={}", other.port(), site.cluster.listen().port())]);
+    let offer = format!("shop:{},listen={}", other.port(), site.cluster.listen().port());
+    let mut shop = site.cluster.backend("shop", &[&offer]);
     lb1.wait_ready_backends("shop", 1);
     shop.end();
     lb1.wait_problem(&["cannot send an alert", &site.hook.recorder.address.to_string(), "404"]);
@@ -283,8 +283,7 @@ fn failing_webhook_is_a_problem_and_its_url_stays_secret() {
     site.wait_noted(&lb1);
     fs::write(&lb1.config, fs::read_to_string(&lb1.config).unwrap().replace(&site.hook.url(), &right.url())).unwrap();
     lb1.expect("reload", 0, &[]);
-    let _shop =
-        site.cluster.backend("shop", &[&format!("shop:{},listen={}", other.port(), site.cluster.listen().port())]);
+    let _shop = site.cluster.backend("shop", &[&offer]);
     right.expect("application shop", &["lb1 resolved"]);
     assert!(!lb1.problems().contains("cannot send an alert"));
 }

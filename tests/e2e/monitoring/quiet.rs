@@ -161,7 +161,7 @@ fn few_failed_posts_are_not_judged_and_many_take_a_release_back() {
         })
     };
     let (status, text) = deploy("r2", "50s", 2000);
-    assert!(status == 1 && text.contains("fails requests that the old one serves. POST /cart: "), "{text}");
+    assert!(status == 1 && text.contains("fails requests for POST /cart that the old one serves"), "{text}");
     let (status, text) = deploy("r3", "6s", 4);
     assert!(status == 0 && text.contains("not judged") && text.contains("POST /cart: "), "{text}");
 }

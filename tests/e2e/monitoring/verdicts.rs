@@ -178,3 +178,17 @@ fn old_program_serves_a_removed_page_unless_it_is_broken() {
     });
     assert!(status == 0 && text.contains("GET /cart: 0 failed, 0 late, 1 not found (404)"), "{text}");
 }
+
+#[test]
+#[ignore = "interop: needs Node.js"]
+fn release_that_fails_only_websockets_is_undone() {
+    let site = Site::new("");
+    let [machine] = shop(&site, [Framework::Express], "");
+    machine.install("r2", "websocket");
+    let head = format!("GET /ws HTTP/1.1\r\nhost: {HOST}\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n");
+    let (status, text) = machine.watch(&site, "30s", || {
+        site.send_from([127, 0, 0, 1], &head).head().unwrap();
+        sleep(Duration::from_millis(50));
+    });
+    assert!(status == 1 && text.contains("fails requests for GET /ws"), "{text}");
+}

@@ -165,6 +165,7 @@ fn watch_outlasts_its_client_a_reload_and_the_balancers() {
     let old = site.pid();
     site.install(&failing(1));
     let client = site.begin_watch();
+    site.backend.wait_no_problem();
     site.restart(&[], 1, &["another restart is watching"]);
     assert_eq!(site.run(&["reload"]).0, 0);
     drop(client);
@@ -207,6 +208,19 @@ fn bad_version_stays_if_the_old_program_has_died() {
     kill_process(site.pid(), Signal::KILL).unwrap();
     site.wait_printed("There is no rollback: the old program does not run");
     site.wait_deploys(&["failed"]);
+}
+
+#[test]
+fn watch_with_failures_ends_with_1_if_the_old_program_has_died() {
+    let site = ProgramSite::new(1);
+    let old = site.pid();
+    site.install(&failing(1));
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.restart(&["--watch", "12s"], 1, &["the old program has died", "GET /0: "]));
+        eventually("the new program takes over", || site.pid() != old);
+        kill_process(old, Signal::KILL).unwrap();
+        site.ask(0, 1, 500);
+    });
 }
 
 #[test]

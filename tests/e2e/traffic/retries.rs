@@ -85,7 +85,7 @@ fn busy_listed_backend_is_preferred_to_a_failing_one() {
         failing.address
     );
     let lb = cluster.balancer("lb", &app);
-    lb.wait_problem(&["last resort"]);
+    lb.wait_json("/v1/apps", "it is busy", |apps| apps.to_string().contains("last resort"));
     eventually("the port is open", || TcpStream::connect(listen).is_ok());
     assert_eq!([(); 6].map(|()| http_get(listen, "x", "/").unwrap().0), [200; 6]);
     gate.open();
@@ -106,8 +106,8 @@ fn tls_handshake_waits_for_a_busy_application() {
     let (lb, listen) = (cluster.balancer("lb", settings), cluster.listen());
     let backend =
         cluster.backend("one", &[&format!("web:{}/https,listen={},health=/up", origin.port(), listen.port())]);
-    backend.wait_problem(&["no answer from"]);
-    lb.wait_problem(&["last resort"]);
+    backend.wait_json("/v1/apps", "the check times out", |apps| apps.to_string().contains("no answer from"));
+    lb.wait_json("/v1/apps", "it is busy", |apps| apps.to_string().contains("last resort"));
     eventually("the port is open", || TcpStream::connect(listen).is_ok());
     let mut post = send(listen, "POST", "/", "");
     // Several connect timeouts pass.

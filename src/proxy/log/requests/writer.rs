@@ -98,7 +98,7 @@ fn write_to_file(open: &mut Option<Open>, path: &Path, size_max: u64, text: &[u8
     let is_current = |open: &Open| path.metadata().is_ok_and(|now| (now.dev(), now.ino()) == open.id);
     let mut current = open.take().filter(is_current).map_or_else(|| Open::new(path), Ok)?;
     if current.file.metadata()?.len() + text.len() as u64 > size_max {
-        fs::rename(path, older(path))?;
+        fs::rename(path, path.with_added_extension("1"))?;
         current = Open::new(path)?;
     }
     let file = &mut open.insert(current).file;
@@ -116,11 +116,4 @@ impl Open {
         let now = file.metadata()?;
         Ok(Self { id: (now.dev(), now.ino()), file })
     }
-}
-
-/// Returns the path of the rotated file: `path` with the suffix `.1`.
-fn older(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(".1");
-    name.into()
 }

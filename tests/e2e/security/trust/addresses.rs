@@ -21,6 +21,6 @@ fn stranger_at_the_address_of_a_dead_backend_gets_no_request() {
     for _ in 0..5 {
         assert_eq!(http_get(at, "example.com", "/").unwrap().0, 503);
     }
-    lb.wait_problem(&["application shop", "has no ready backend"]);
+    lb.wait_problem(&["web is down, so application shop"]);
     drop(stranger);
 }
