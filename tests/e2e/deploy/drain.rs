@@ -40,6 +40,10 @@ impl Machine {
         let (name, state) = (name.to_owned(), Arc::<State>::default());
         let shared = Arc::clone(&state);
         let origin = Origin::http(move |request| {
+            // Slow requests cause page checks, which are no visitors.
+            if request.field("user-agent") == Some("scrimp-smoke-test") {
+                return Some(support::ok(""));
+            }
             if request.line.contains("/slow") {
                 shared.open.fetch_add(1, Ordering::SeqCst);
                 drop(shared.released.wait_while(shared.is_held.lock().unwrap(), |is_held| *is_held));

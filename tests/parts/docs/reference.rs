@@ -246,12 +246,8 @@ fn reference_has_exactly_the_metrics() {
     let mut real = BTreeSet::new();
     for (_, code) in sources().iter().filter(|(file, _)| file.starts_with("admin/")) {
         for (at, _) in code.match_indices("\"scrimp_") {
-            let (before, (name, after)) = (code[..at].trim_end(), code[at + 1..].split_once('"').unwrap());
-            let is_counter = if before.ends_with("name:") {
-                after.split_once("Samples::").unwrap().1.starts_with("Counters")
-            } else {
-                before.ends_with("counter(") || before.ends_with("counters(")
-            };
+            let (before, (name, _)) = (code[..at].trim_end(), code[at + 1..].split_once('"').unwrap());
+            let is_counter = ["counter(", "counters(", "counter_family("].iter().any(|call| before.ends_with(call));
             real.insert(format!("{name}{}", if is_counter { "_total" } else { "" }));
         }
     }

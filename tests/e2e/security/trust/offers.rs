@@ -107,7 +107,7 @@ fn offer_that_nginx_rejects_is_left_out() {
     wait_status(at, "www.blog.test", 200);
     // Its routes stay in the pools while it is down.
     evil.kill();
-    lb.wait_problem(&["application c0il on port", "has no ready backend"]);
+    lb.wait_problem(&["c0il is down, so "]);
     lb.expect("remove blog", 0, &[]);
     wait_status(at, &shop, 200);
 }
