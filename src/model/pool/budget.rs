@@ -26,7 +26,7 @@ const BUDGET_BYTES: usize = 10 << 20;
 /// The bytes that each part takes on a balancer, also while the next pools or the next file are computed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Prices {
-    /// An application at one port, with its counters. The proxy adds the table of the paths that have worked.
+    /// An application at one port, with its counters.
     endpoint: usize,
     /// One host and path of an application. That includes a route of an earlier offer, which stays for a while.
     route: usize,
@@ -48,7 +48,7 @@ pub(super) struct Prices {
 
 impl Prices {
     pub(super) const PROXY: Self = Self {
-        endpoint: 24_400,
+        endpoint: 8000,
         route: 3200,
         block: 1000,
         rule: 1000,
@@ -151,7 +151,10 @@ impl Prices {
         // Routes with the same path and the same applications share a pool.
         let mut pools: HashMap<(&PathPrefix, &[usize]), (usize, usize)> = HashMap::new();
         let (mut placed, mut rates) = (Vec::new(), HashMap::new());
-        let mut sum = apps.len() * self.endpoint;
+        // In the proxy, each site has a table of 16 KiB for the paths that have worked.
+        let sites: BTreeSet<_> = apps.iter().map(|one| (&one.app.name, &one.app.domains)).collect();
+        let tables = if self.zone.is_none() { sites.len() * 16 * 1024 } else { 0 };
+        let mut sum = apps.len() * self.endpoint + tables;
         for (&(listen, host, path), claimants) in &claims {
             let next = pools.len();
             let (pool, price) = *pools.entry((path, claimants)).or_insert_with(|| {
