@@ -184,16 +184,17 @@ pub(super) fn watch_records(world: &World, is_over: impl Fn() -> bool) -> Option
 pub(super) fn wait_recoveries(world: &World) -> Vec<Violation> {
     wait(RECOVERY_TIME, || {
         let (messages, mut open) = (world.services.messages.lock().unwrap(), BTreeSet::new());
+        // The rest must wait. No message says so if two sides of a partition have reached the limit together.
+        if messages.len() >= scrimp_model::alert::MESSAGES_PER_HOUR {
+            println!(
+                "seed {}: recoveries are not checked, because the limit of messages is reached",
+                world.history.seed
+            );
+            return Vec::new();
+        }
         for line in messages.iter().flat_map(|message| message["text"].as_str().unwrap().lines()) {
             if let Some(subject) = line.strip_suffix(": no problem any more") {
                 open.retain(|alert: &&str| !alert.starts_with(subject));
-            } else if line.starts_with("Further messages may be late") {
-                // The tenth message of an hour says that the rest must wait.
-                println!(
-                    "seed {}: recoveries are not checked, because the limit of messages is reached",
-                    world.history.seed
-                );
-                return Vec::new();
             } else {
                 open.insert(line);
             }
