@@ -125,10 +125,12 @@ fn busy_site_takes_a_bad_release_back_and_repeats_no_post() {
     let is_over = AtomicBool::new(false);
     // Each of the two clients sends 100 GETs a second, from before the deploy until after it.
     let client = |number: u8| {
+        // Failed GETs can end the release within a moment, so they wait until a POST has reached it.
+        let mut page = "/";
         for count in (0..6000).take_while(|_| !is_over.load(Ordering::Relaxed)) {
-            assert_eq!(ask(&site, number, "GET", ["/", "/cart"][count % 2]).status(), 200);
-            if count % 10 == 0 {
-                ask(&site, number, "POST", &format!("/cart?{number}-{count}"));
+            assert_eq!(ask(&site, number, "GET", ["/", page][count % 2]).status(), 200);
+            if count % 10 == 0 && ask(&site, number, "POST", &format!("/cart?{number}-{count}")).status() == 500 {
+                page = "/cart";
             }
             thread::sleep(Duration::from_millis(8));
         }
