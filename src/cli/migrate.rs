@@ -73,7 +73,7 @@ impl Disk for LocalDisk {
 
 /// Returns the records as text for the user.
 fn notes(notes: &Notes) -> String {
-    let mut text = String::new();
+    let mut text = notes.summary();
     for (reason, settings) in &notes.unneeded {
         let settings = settings.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
         writeln!(text, "not needed ({reason}): {settings}").unwrap_or_default();

@@ -185,6 +185,7 @@ fn server(
                 }
             }
             plan.add_site(site);
+            plan.notes.weaker.clear();
         }
     }
 }

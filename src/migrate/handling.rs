@@ -123,7 +123,9 @@ impl Handling {
                 false
             }
             (Action::Pass(old), Action::Pass(target)) if old == target => !new.keys.removes_headers_of(&self.keys),
-            (Action::Pass(_), Action::Pass(target)) => !is_beside || target.upstream.serves_files(),
+            (Action::Pass(old), Action::Pass(target)) => {
+                !is_beside || target.upstream.serves_files() && !old.upstream.is_single_file()
+            }
             (_, Action::Pass(_)) => !is_public,
             _ => false,
         };

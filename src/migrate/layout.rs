@@ -215,6 +215,7 @@ impl<'s> Layout<'s> {
             is_below && !ignores_case && old.refusal().is_none() && !current.with_guards_of(old).is_same(old);
         let (target, keys) = match (old.target(), owner) {
             _ if matches!(old.action, Action::Unknown(_)) || !is_below && !probe.is_named => return None,
+            (Some(target), _) if target.upstream.is_single_file() => return None,
             (Some(target), Some(owner)) if *target == owner.target => (needs_case
                 || is_below && !old.keys.can_follow(&current.keys))
             .then(|| (target.clone(), old.keys.clone()))?,
@@ -311,6 +312,10 @@ impl<'s> Layout<'s> {
                     app_name(&self.site.name_of(&self.drafts[at]))
                 ),
                 (Action::Unknown(reason), None) => format!("{reason}. So this is left out"),
+                (Action::Pass(target), _) if target.upstream.is_single_file() => format!(
+                    "`files` serves only directories, so this file may be missing: its requests get {after} now. Let the \
+                     application serve it"
+                ),
                 _ if before == after => format!("{request} gets other limits or headers than before{}", advice(probe)),
                 _ => format!("{request} got {before}, and gets {after} now{}", advice(probe)),
             };

@@ -63,9 +63,12 @@ fn read_http(block: &[Directive], addresses: &Addresses, disk: &dyn Disk, plan: 
     certificates(block, plan);
     let servers: Vec<&Directive> = block.iter().filter(|directive| directive.name == "server").collect();
     let defaults = Defaults::of(&servers);
+    let inherited = plan.notes.weaker.len();
     for (index, server) in servers.into_iter().enumerate() {
         Server { upstreams: &upstreams, addresses, defaults: &defaults, index, plan }.read(server, &scope);
+        plan.notes.weaker.truncate(inherited);
     }
+    plan.notes.weaker.clear();
 }
 
 /// Adds the certificates of a block.

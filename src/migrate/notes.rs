@@ -63,9 +63,28 @@ pub struct Notes {
     pub unneeded: BTreeMap<&'static str, BTreeSet<String>>,
     /// The differences that all translations of this server have.
     pub defaults: Option<&'static str>,
+    /// The text of each site in the summary.
+    pub(super) verdicts: Vec<String>,
+    /// The lines that `weaken` has reported for the site that is being read.
+    pub(super) weaker: Vec<Line>,
 }
 
 impl Notes {
+    /// Returns the first paragraph of the messages: whether each site works, and what has become weaker.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        if self.verdicts.is_empty() { String::new() } else { self.verdicts.join("\n") + "\n\n" }
+    }
+
+    /// Like `list`, for a limit, a check or a response header. The summary names these too.
+    pub(super) fn weaken(&mut self, position: &SourceLine, setting: &str, message: impl Into<String>) {
+        self.list(position, setting, message);
+        let line = Line { position: position.clone(), setting: setting.to_owned() };
+        if !self.weaker.contains(&line) {
+            self.weaker.push(line);
+        }
+    }
+
     /// Reports a setting that could not be translated, or not exactly.
     pub(super) fn list(&mut self, position: &SourceLine, setting: &str, message: impl Into<String>) {
         add(&mut self.findings, position, setting, message.into());

@@ -4,6 +4,7 @@
 //! applications, and leaves out what scrimp would refuse.
 
 mod canonical;
+mod verdict;
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -14,7 +15,6 @@ use scrimp_model::app::{App, AppState, Offer, PATHS_MAX, RULES_MAX, Transport, U
 use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix};
 
 use super::backend::Backend;
-use super::handling::Action;
 use super::layout::{Draft, arrange};
 use super::notes::{Notes, SourceLine};
 use super::protection::leave_out_openings;
@@ -130,8 +130,11 @@ impl Plan {
                 self.notes.advise(position, setting, message);
                 Setting::Time(new.max(*old))
             }
-            (Some(_), _) => {
+            (Some(_), value) => {
                 let message = format!("scrimp has one {table}.{key} for all sites: the first one counts");
+                if key == "verify" && value == Setting::Text("on".to_owned()) {
+                    return self.notes.weaken(position, setting, message);
+                }
                 return self.notes.list(position, setting, message);
             }
         };
@@ -200,7 +203,8 @@ impl Plan {
     }
 
     /// Adds a site. One that redirects all requests becomes a redirect to HTTPS, or an alias of another host.
-    pub(super) fn add_site(&mut self, site: Site) {
+    pub(super) fn add_site(&mut self, mut site: Site) {
+        site.weaker.clone_from(&self.notes.weaker);
         let Some((line, status, scheme, host)) = site.redirects_all().filter(|_| !site.is_unserved) else {
             return self.sites.push(site);
         };
@@ -243,13 +247,9 @@ impl Plan {
     /// Turns the sites into applications. Leaves out those that would expose what the old server protected.
     fn add_services(&mut self) {
         let mut sites = std::mem::take(&mut self.sites);
-        // scrimp answers 404 for unknown hosts, whatever the old server did to refuse them.
-        let is_empty = |Sample { old, .. }: &Sample| {
-            old.refusal().is_some()
-                || matches!(&old.action, Action::Respond(one) if (one.status(), one.body()) == (200, ""))
-        };
         for site in sites.iter_mut().filter(|site| !site.is_unserved && !site.samples.is_empty()) {
-            if !site.domains.is_empty() || !site.samples.iter().all(is_empty) {
+            // scrimp answers 404 for unknown hosts, whatever the old server did to refuse them.
+            if !site.domains.is_empty() || !site.samples.iter().all(Sample::is_empty) {
                 site.drafts = arrange(site, &mut self.notes);
             }
         }
@@ -257,6 +257,7 @@ impl Plan {
         for site in &sites {
             site.drafts.iter().for_each(|draft| self.add_draft(site, draft));
         }
+        self.sites = sites;
     }
 
     fn add_draft(&mut self, site: &Site, draft: &Draft) {
@@ -305,6 +306,9 @@ impl Plan {
         self.join_paths();
         self.drop_beyond_limits();
         self.make_room_for_uploads();
+        if matches!(self.origin, Origin::Nginx | Origin::Caddy) {
+            self.notes.verdicts = self.sites.iter().filter_map(|site| self.verdict(site)).collect();
+        }
         if self.origin != Origin::ScrimplbBackend {
             // Without a setting, scrimp gets certificates and redirects sites that had no HTTPS before.
             let https = self.settings.entry("lb.https").or_default();

@@ -131,7 +131,7 @@ impl Plan {
         let Service { app, health, backends, local, .. } = service;
         let mut lines = vec!["[[app]]".to_owned(), format!("name = \"{}\"", app.name)];
         lines.push(match local {
-            Some(Local::Files { .. }) => "port = \"auto\"".to_owned(),
+            Some(Local::Files { .. } | Local::File(_)) => "port = \"auto\"".to_owned(),
             Some(Local::Socket(path)) => format!("protocol = \"{}\"\nsocket = {}", app.protocol, text(path)),
             None => format!("protocol = \"{}\"\nport = {}", app.protocol, app.port),
         });

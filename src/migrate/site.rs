@@ -27,6 +27,8 @@ pub(super) struct Health {
 pub(super) enum Local {
     /// A directory, for `scrimp backend`. Its application is printed as a comment.
     Files { directory: String, fallback: Option<String> },
+    /// A single file, with its `alias` or `root`. It gets no application.
+    File(String),
     /// The path of a Unix socket.
     Socket(String),
 }
@@ -52,7 +54,7 @@ impl Upstream {
     }
 
     /// Returns this upstream with a local destination. Its one backend is a placeholder.
-    fn with_local(self, local: Local) -> Self {
+    pub(super) fn with_local(self, local: Local) -> Self {
         Self {
             backends: vec![Backend { host: Host::LOOPBACK, port: HTTP_PORT, weight: 1 }],
             local: Some(local),
@@ -69,13 +71,17 @@ impl Upstream {
     }
 
     pub(super) fn serves_files(&self) -> bool {
-        matches!(self.local, Some(Local::Files { .. }))
+        matches!(self.local, Some(Local::Files { .. } | Local::File(_)))
+    }
+
+    pub(super) fn is_single_file(&self) -> bool {
+        matches!(self.local, Some(Local::File(_)))
     }
 
     /// Returns its directory, its socket or its first address, for a message.
     pub(super) fn text(&self) -> String {
         match &self.local {
-            Some(Local::Files { directory: path, .. } | Local::Socket(path)) => path.clone(),
+            Some(Local::Files { directory: path, .. } | Local::File(path) | Local::Socket(path)) => path.clone(),
             None => self.backends.first().map(|backend| backend.address(HTTP_PORT)).unwrap_or_default(),
         }
     }
@@ -101,6 +107,14 @@ pub(super) struct Sample {
     pub(super) old: Handling,
 }
 
+impl Sample {
+    /// Whether the old server refused the request, or answered 200 without a body.
+    pub(super) fn is_empty(&self) -> bool {
+        self.old.refusal().is_some()
+            || matches!(&self.old.action, Action::Respond(one) if (one.status(), one.body()) == (200, ""))
+    }
+}
+
 /// Hosts that the old server treats alike at one port.
 #[derive(Debug, Clone)]
 pub(super) struct Site {
@@ -119,6 +133,8 @@ pub(super) struct Site {
     pub(super) is_unserved: bool,
     /// Whether its samples also hold for the hosts of all other sites at its port.
     pub(super) hides_all_hosts: bool,
+    /// The lines with limits, checks and response headers that it loses.
+    pub(super) weaker: Vec<Line>,
 }
 
 impl Site {
@@ -134,6 +150,7 @@ impl Site {
             drafts: Vec::new(),
             is_unserved: false,
             hides_all_hosts: false,
+            weaker: Vec::new(),
         }
     }
 

@@ -261,3 +261,102 @@ fn no_key_of_caddy_is_passed_over_in_silence() {
         }
     }
 }
+
+#[test]
+fn public_file_keeps_the_application() {
+    for location in [
+        "location /a.ico { alias /srv/b.ico; }",
+        "location = /a.ico { alias /srv/b.ico; }",
+        "location ^~ /a.ico { alias /srv/b.ico; default_type image/x-icon; }",
+        "index index.php; location /a.ico { root /srv; }",
+        "location /a.ico { root /srv; try_files $uri /b.ico =404; }",
+    ] {
+        for path in ["/", "/a.ico", "/a.icon"] {
+            assert!(reached(&site_text(location), path).is_some(), "{location} {path}");
+        }
+        let (config, notes) = site(location);
+        assert!(!config.contains("files =") && notes.contains("may be missing"), "{config}{notes}");
+    }
+    let (config, notes) = translated("server { root /www; location /a.ico { alias /srv/a.ico; } }");
+    assert!(config.contains("files = \"/www\""), "{notes}");
+}
+
+#[test]
+fn protected_file_stays_closed() {
+    for inner in [
+        "alias /srv/a.txt; deny all;",
+        "alias /srv/a.txt; allow 10.0.0.1; deny all;",
+        "alias /srv/a.txt; auth_basic x;",
+        "alias /srv/a.txt; internal;",
+        "alias /srv/a.txt; strange on;",
+        "alias /srv/a.txt; limit_except POST { deny all; }",
+        "alias /srv/a.txt; error_page 404 = @gate;",
+        "alias /srv/$remote_user/a.txt;",
+        "alias /srv/refused.html;",
+        "root /srv; try_files $uri =403;",
+        "root /srv; try_files /none =404;",
+    ] {
+        for (modifier, path) in [("=", "/a.txt"), ("", "/a.txt"), ("", "/a.txt2")] {
+            let text = site_text(&format!("location {modifier} /a.txt {{ {inner} }}"));
+            assert_eq!(reached(&text, path), None, "{text}");
+        }
+    }
+}
+
+#[test]
+fn hidden_file_counts_only_below_the_root() {
+    let is_served = |file: &str| {
+        let route = format!(r#"{{"handle": [{{"handler": "file_server", "root": "/srv/a", "hide": ["{file}"]}}]}}"#);
+        caddy(&[&route]).0.contains("files = ")
+    };
+    for file in ["/etc/caddy/sites/a.caddy", "/srv/a.caddy", "/etc/caddy/Caddyfile", "./Caddyfile"] {
+        assert!(is_served(file), "{file}");
+    }
+    for file in "/srv/a/Caddyfile /srv//a/b /srv /srv/*/b /etc/../srv/a/b /{env.A}/b .git ./b Caddyfile".split(' ') {
+        assert!(!is_served(file), "{file}");
+    }
+}
+
+#[test]
+fn body_has_the_escapes_of_nginx() {
+    let config = site(r#"location = /a { return 200 "a\nb\tc\r\\n\"\ \d"; }"#).0;
+    assert!(config.contains(r#"body = "a\nb\tc\r\\n\"\\ \\d""#), "{config}");
+    let config = site("location = /a { return 200 a\u{a0}b\\n; }").0;
+    assert!(config.contains("body = \"a\u{a0}b\\n\""), "{config}");
+}
+
+#[test]
+fn summary_says_whether_a_site_works() {
+    for (more, verdict) in [
+        ("", "works"),
+        ("location /a/ { deny all; }", "works"),
+        ("location /a/ { alias /srv/; }", "works once a backend serves its files"),
+        ("location /a/ { auth_request /b; root /srv; }", "works in part: check /a/…"),
+        ("location /a.ico { alias /srv/a.ico; }", "works in part: check /a.ico"),
+        ("strange on;", "does not work: it is left out"),
+    ] {
+        assert_eq!(plan(&site_text(more)).notes.summary(), format!("any host, port 80: {verdict}\n\n"), "{more}");
+    }
+    let summary =
+        plan(&site_text("listen 81; listen 443 ssl; server_name a.b; ssl_certificate /c; ssl_certificate_key /k;"))
+            .notes
+            .summary();
+    assert!(summary.contains("port 81: does not work") && summary.contains("port 443: works\n"), "{summary}");
+}
+
+#[test]
+fn summary_names_the_weaker_lines_of_each_site() {
+    let server =
+        |name, more| format!("server {{ server_name {name}; {more} location / {{ proxy_pass http://10.0.0.5; }} }}");
+    let text = format!("limit_conn c 1;\n{}\n{}", server("a.b", "add_header X-A $a;"), server("c.d", ""));
+    let shared = "port 80: works\n  weaker: f:1: limit_conn c 1\n";
+    assert_eq!(plan(&text).notes.summary(), format!("a.b, {shared}  weaker: f:2: add_header X-A $a\nc.d, {shared}\n"));
+    let header = r#"{"handle": [{"handler": "headers", "response": {"set": {"X-A": ["{a}"]}}}]}"#;
+    let app = to_app("", "10.0.0.5:80");
+    let text = caddy_text(&[&subroute(r#""a.b""#, &[header, &app]), &subroute(r#""c.d""#, &[&app])]);
+    let summary = plan(&text).notes.summary();
+    assert!(
+        summary.starts_with("a.b, port 80: works\n  weaker: ") && summary.ends_with("c.d, port 80: works\n\n"),
+        "{summary}"
+    );
+}

@@ -32,6 +32,8 @@ DIRECTORY = Path(tempfile.mkdtemp())
 BATCH = 20
 # The body of a configured 404 or 405. Its length tells them from the answers for files, also for HEAD.
 REFUSAL = "refused"
+# A body with each escape of nginx, and with backslashes that stay.
+BODY = r'"a\nb\tc\r\\n\"\ \d"'
 # The password is `second`.
 HASH = "$2b$04$zlU2f8s3A7mJZB172QzsW.MWei.AQlhaeFHZcDZO/LAi0Y5mDycuC"
 PATHS = ["/a", "/b", "/a/b", "/api", "/b/c.txt"]
@@ -98,7 +100,7 @@ def nginx_location(dice, head, path, depth=0):
     if not is_regex:
         passes += [f"proxy_pass http://{backend}/;", f"proxy_pass http://{backend}{path};",
                    f"rewrite ^{base}/(.*)$ /$1 break; proxy_pass http://{backend};"]
-    answers = ["return 403;", "return 404;", "return 410;", "return 200 text;", "return 301 /new;", "return 302 https://o.test/;",
+    answers = ["return 403;", "return 404;", "return 410;", f"return 200 {BODY};", "return 301 /new;", "return 302 https://o.test/;",
                "return 301 https://o.test$request_uri;", f"rewrite ^{base}/(.*)$ /new/$1 permanent;", "deny all;"]
     rare = [f"root {DIRECTORY}/files;", f"root {DIRECTORY}/files; try_files $uri $uri/ =404;", "try_files /none @app;",
             "try_files $uri @app;", "internal;", "return 444;", "return 302 /new$request_uri;", "", "stub_status;",

@@ -1,6 +1,7 @@
 //! Runs Caddy's handlers for one request. Any handler or key that is not known here may refuse the request.
 
 use std::num::NonZeroU64;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -74,6 +75,19 @@ pub(super) fn always_answer(handlers: &Json) -> bool {
         }),
         name => matches!(name, Some("reverse_proxy" | "static_response" | "file_server")),
     })
+}
+
+/// Whether an entry of `hide` names no file below `root`. Caddy adds the file that holds the directive to that list.
+fn is_outside(file: &str, root: &str) -> bool {
+    if file.contains(['*', '?', '[', '{', '\\']) {
+        return false;
+    }
+    if !file.starts_with('/') {
+        // Caddy adds only its main file with a relative path. A name without a slash matches in each directory.
+        return file.contains('/') && file.contains("Caddyfile");
+    }
+    let is_apart = |one: &str, other: &str| !one.contains("/..") && !Path::new(one).starts_with(other);
+    is_apart(file, root) && is_apart(root, file)
 }
 
 impl<'j> Run<'_, 'j> {
@@ -189,9 +203,7 @@ impl<'j> Run<'_, 'j> {
 
     fn files(&mut self, handler: &Json) -> Option<Handling> {
         let root = handler.text_of("root").unwrap_or(self.state.root);
-        // Caddy always hides its own configuration.
-        let hides_nothing =
-            texts_of(handler, "hide").iter().all(|file| file.contains("Caddyfile") && !file.starts_with(root));
+        let hides_nothing = texts_of(handler, "hide").iter().all(|file| is_outside(file, root));
         let is_plain = others(handler, "handler hide root browse precompressed precompressed_order").next().is_none();
         let upstream = Upstream::files(root, self.state.fallback).filter(|_| hides_nothing && is_plain)?;
         handler

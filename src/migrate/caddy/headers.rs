@@ -94,7 +94,7 @@ impl<'j> Changes<'j> {
                 if has_placeholder(text) { Err(NO_FIXED_HEADER) } else { keys.add_header(name, text) }
             });
             if let Err(message) = replaced.unwrap_or(Ok(())).and(added) {
-                list(plan, json, message);
+                plan.notes.weaken(&json.position, &json.setting(), message);
             }
         }
         keys
@@ -105,7 +105,7 @@ impl<'j> Changes<'j> {
 fn run<'j>(changes: &'j Json, all: &mut Values<'j>, unchanged: &[Option<&'j str>], plan: &mut Plan) {
     let mut others = super::guards::others(changes, "add set delete deferred");
     if let Some(other) = others.next() {
-        return list(plan, other, NO_FIXED_HEADER);
+        return plan.notes.weaken(&other.position, &other.setting(), NO_FIXED_HEADER);
     }
     for operation in ["add", "set", "delete"] {
         let Some(headers) = changes.get(operation) else { continue };

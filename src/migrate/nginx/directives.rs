@@ -3,7 +3,7 @@
 //! can make it change an answer.
 
 use super::parse::Directive;
-use crate::notes::UNKNOWN;
+use crate::notes::{Notes, UNKNOWN};
 use crate::plan::Plan;
 
 pub(super) const BY_ITSELF: &str = "scrimp does this by itself";
@@ -26,6 +26,10 @@ const OTHERS: &str = "add_header_inherit aio_write brotli_ charset_map fastcgi_ 
     proxy_download_rate proxy_half_close proxy_ignore_client_abort proxy_requests proxy_ssl_ proxy_upload_rate quic_ \
     read_ahead scgi_ send_lowat sendfile_max_chunk slice source_charset ssl_handshake_timeout ssl_password_file \
     ssl_stapling_ sub_filter_ timer_resolution underscores_in_headers uwsgi_ worker_ zstd_";
+
+/// Harmless directives without which a site is weaker.
+const SAFEGUARDS: &str = "limit_conn limit_rate more_clear_headers more_set_headers proxy_cookie_ proxy_download_rate \
+    proxy_limit_rate proxy_ssl_crl proxy_upload_rate";
 
 /// Access control that `off` ends for a block.
 const SWITCHES: &str = "disable_symlinks auth_basic auth_digest auth_jwt auth_ldap auth_pam auth_request modsecurity ssl_reject_handshake \
@@ -162,7 +166,8 @@ pub(super) fn known(directive: &Directive, plan: &mut Plan) {
         _ if has(SWITCHES, name) => return,
         _ => UNKNOWN,
     };
-    plan.notes.list(&directive.position, &directive.text(), message);
+    let report = if has(SAFEGUARDS, name) { Notes::weaken } else { Notes::list };
+    report(&mut plan.notes, &directive.position, &directive.text(), message);
 }
 
 #[cfg(test)]

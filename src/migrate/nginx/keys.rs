@@ -133,7 +133,7 @@ impl Values {
             _ => return false,
         }
         if let Err(message) = result {
-            plan.notes.list(position, &text, message);
+            plan.notes.weaken(position, &text, message);
         }
         true
     }
@@ -176,7 +176,7 @@ impl Values {
         self.hidden.iter().cloned().chain(expires).for_each(|header| keys.set_header(header));
         for line in &self.added {
             if let Err(message) = keys.add_header(line.arg(0), line.arg(1)) {
-                plan.notes.list(&line.position, &line.text(), message);
+                plan.notes.weaken(&line.position, &line.text(), message);
             }
         }
         keys

@@ -1,5 +1,6 @@
 //! Works out what the locations of one server do with a request, as `ngx_http_core_find_location` chooses among them.
 
+use std::path::Path;
 use std::rc::Rc;
 
 use scrimp_model::app::Protocol;
@@ -15,7 +16,7 @@ use crate::notes::Line;
 use crate::pattern::Pattern;
 use crate::plan::{Plan, Setting};
 use crate::probe::Mentions;
-use crate::site::{Site, Upstream};
+use crate::site::{Local, Site, Upstream};
 
 /// Directives of a `server` or `location` that `Scope` skips, since other code translates them.
 const OWN: &str = "break if limit_except listen location return rewrite server_name ssl ssl_certificate \
@@ -209,12 +210,15 @@ impl<'d> Location<'d> {
                 if is_plain { inner.values.keys(scope.definitions, plan) } else { Err((limit.line(), UNKNOWN_LINE)) },
             )
         });
-        let is_error_page =
-            kind == Kind::Exact && std::path::Path::new(text).extension().is_some_and(|one| one == "html");
+        let is_error_page = kind == Kind::Exact && Path::new(text).extension().is_some_and(|one| one == "html");
         if directive.find("internal").is_some() && !is_error_page {
             plan.notes.list(&directive.position, &directive.text(), INTERNAL);
         }
         let content = content(directive, &scope, upstreams, plan)
+            .or_else(|unknown| {
+                let has_files = unknown.1 == NO_FILES && !matches!(kind, Kind::Regex | Kind::Named);
+                single_file(directive, text, &scope).filter(|_| has_files).map(Content::Files).ok_or(unknown)
+            })
             .and_then(|one| Ok((one, scope.values.keys(scope.definitions, plan)?)));
         let inner = directive.inner().iter().filter(|one| one.name == "location");
         let inner = inner.map(|one| Self::new(one, &scope, upstreams, mentions, plan)).collect();
@@ -333,6 +337,20 @@ fn files(root: &Directive, path: &str, tries: Option<&Directive>) -> Option<Targ
     };
     let upstream = Upstream::files(root.arg(0), fallback).filter(|_| is_directory)?;
     Some(Target { upstream: Rc::new(upstream), stripped: stripped.to_owned() })
+}
+
+/// Returns the file of a location such as `/favicon.ico`. Returns `None` if the location may do more than serve it. A file
+/// with another extension, such as `denied.html` for `/admin.php`, may be there to hide the application.
+fn single_file(location: &Directive, path: &str, scope: &Scope<'_>) -> Option<Target> {
+    let extension = Path::new(path).extension().filter(|_| !path.ends_with('/'))?;
+    let is_alike = |file: &str| !file.contains('$') && Path::new(file).extension() == Some(extension);
+    let (root, _) = scope.root.filter(|_| scope.named_error_page.is_none())?;
+    let is_fixed = if root.name == "alias" { is_alike(root.arg(0)) } else { !root.arg(0).contains('$') };
+    let tries = location.find("try_files").and_then(|tries| tries.args.split_last());
+    let is_plain =
+        tries.is_none_or(|(last, files)| last == "=404" && files.iter().all(|file| file == "$uri" || is_alike(file)));
+    let upstream = Upstream::new(Protocol::Http).with_local(Local::File(root.arg(0).to_owned()));
+    (is_fixed && is_plain).then(|| Target { upstream: Rc::new(upstream), stripped: String::new() })
 }
 
 /// Splits the argument of `proxy_pass` or `grpc_pass` into protocol, host and path. Returns `None` for other protocols.

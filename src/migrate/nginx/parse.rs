@@ -10,6 +10,8 @@ use crate::notes::{Line, SourceLine};
 
 /// Maximum number of nested blocks and includes.
 pub(super) const DEPTH_MAX: usize = 64;
+/// The characters that separate words.
+const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// A directive with its arguments and its block, if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -133,7 +135,7 @@ impl Parser<'_> {
                         self.next();
                     }
                 }
-                Some(c) if c.is_whitespace() => {
+                Some(c) if SPACES.contains(c) => {
                     self.next();
                 }
                 Some('{') => return Ok(self.next().map(|_| Token::Open)),
@@ -164,7 +166,7 @@ impl Parser<'_> {
     fn word(&mut self) -> Token {
         let mut word = String::new();
         while let Some(char) = self.chars.peek().copied() {
-            if char.is_whitespace() || char == ';' || (char == '{' && !word.ends_with('$')) {
+            if SPACES.contains(&char) || char == ';' || (char == '{' && !word.ends_with('$')) {
                 break;
             }
             self.next();
@@ -177,10 +179,13 @@ impl Parser<'_> {
         Token::Word(word)
     }
 
-    /// Returns the text of an escape. In regular expressions, the backslash stays.
+    /// Returns the text of an escape, as `ngx_conf_read_token` does. Before any other character, the backslash stays.
     fn escaped(&mut self) -> Vec<char> {
         match self.next() {
-            Some(char @ ('"' | '\'' | '\\' | ' ')) => vec![char],
+            Some(char @ ('"' | '\'' | '\\')) => vec![char],
+            Some('n') => vec!['\n'],
+            Some('r') => vec!['\r'],
+            Some('t') => vec!['\t'],
             Some(char) => vec!['\\', char],
             None => vec!['\\'],
         }
@@ -217,7 +222,7 @@ mod tests {
     #[test]
     fn words_have_quotes_escapes_and_variables() {
         let text = "a 'b ;' \"c\\\"\" ${d}e # }\n;\nlocation ~ \\.php$ { f\\ g; }";
-        assert_eq!(parsed(text).unwrap(), "f:1:a b ; c\" ${d}e; f:3:location ~ \\.php$ {f:3:f g}");
+        assert_eq!(parsed(text).unwrap(), "f:1:a b ; c\" ${d}e; f:3:location ~ \\.php$ {f:3:f\\ g}");
         assert_eq!(parsed("content_by_lua_block { a({}) }\nb;").unwrap(), "f:1:content_by_lua_block; f:2:b");
     }
 

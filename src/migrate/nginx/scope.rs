@@ -133,7 +133,9 @@ impl<'a> Scope<'a> {
                 plan.notes.list(position, &text, message);
             }
             "allow" | "deny" | "autoindex" | "real_ip_recursive" => {}
-            "grpc_hide_header" => plan.notes.list(position, &text, "remove this header with `headers` in the [[app]]"),
+            "grpc_hide_header" => {
+                plan.notes.weaken(position, &text, "remove this header with `headers` in the [[app]]");
+            }
             _ if self.values.apply(directive, self.definitions, plan) || global(directive, self.depth > 1, plan) => {}
             name => {
                 if name == "error_page" && directive.args.last().is_some_and(|page| page.starts_with('@')) {

@@ -115,7 +115,7 @@ impl Visit<'_> {
                         return self.clone().run(step, &inner, plan).or_else(|| unknown(NO_CONDITION));
                     }
                     _ if has_only(&["set", "add_header", "expires", "access_log", "gzip"]) => {
-                        plan.notes.list(
+                        plan.notes.weaken(
                             &step.position,
                             &step.text(),
                             "scrimp cannot follow this condition, so it is left out",

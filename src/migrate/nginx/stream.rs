@@ -29,7 +29,9 @@ const OWN: [&str; 11] = [
 pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) {
     let upstreams = upstreams(block);
     notes(block, false, plan);
+    let inherited = plan.notes.weaker.len();
     for server in block.iter().filter(|directive| directive.name == "server") {
+        plan.notes.weaker.truncate(inherited);
         let inner = server.inner();
         notes(inner, true, plan);
         let clients = match clients(inner, block) {

@@ -1,0 +1,76 @@
+//! Says for each site whether it works with the finished plan.
+
+use scrimp_model::name::{HTTP_PORT, HTTPS_PORT};
+
+use super::{Plan, Service};
+use crate::handling::Action;
+use crate::layout::Draft;
+use crate::notes::{Line, shown};
+use crate::probe::Spot;
+use crate::site::{Sample, Site};
+
+impl Plan {
+    /// Returns the lines of the summary for a site. `None` if the site served nothing, or if its hosts are not known.
+    pub(super) fn verdict(&self, site: &Site) -> Option<String> {
+        let is_empty = site.drafts.is_empty() && site.samples.iter().all(Sample::is_empty);
+        if is_empty || site.is_unserved && site.domains.is_empty() {
+            return None;
+        }
+        let host = site.domains.first().map_or_else(|| "any host".to_owned(), ToString::to_string);
+        let name = format!("{host}, port {}", site.port);
+        let is_kept = |draft: &&Draft| self.services.iter().any(|service| service.stands_for(site, draft));
+        let drafts: Vec<&Draft> = site.drafts.iter().filter(is_kept).collect();
+        if drafts.is_empty() {
+            return Some(format!("{name}: does not work: it is left out"));
+        }
+        let mut broken: Vec<&Sample> = Vec::new();
+        let mut weaker: Vec<&Line> = site.weaker.iter().collect();
+        for sample @ Sample { probe, old } in site.samples.iter().filter(|sample| is_usual(sample)) {
+            let new = drafts.iter().rfind(|draft| draft.path.covers(&probe.path)).map(|draft| draft.handle(probe));
+            match new.filter(|new| new.refusal().is_none() && has_same_end(&old.action, &new.action)) {
+                Some(new)
+                    if old.target().is_some()
+                        && !old.with_guards_of(&new).is_same(&new)
+                        && !weaker.contains(&&old.line) =>
+                {
+                    weaker.push(&old.line);
+                }
+                None if broken.iter().all(|other| other.old.line != old.line) => broken.push(sample),
+                _ => {}
+            }
+        }
+        let files =
+            if drafts.iter().any(|draft| draft.serves_files()) { " once a backend serves its files" } else { "" };
+        let requests: Vec<String> = broken.iter().map(|sample| shown(&sample.probe.text())).collect();
+        let mut lines = vec![if requests.is_empty() {
+            format!("{name}: works{files}")
+        } else {
+            format!("{name}: works in part{files}: check {}", requests.join(", "))
+        }];
+        lines.extend(weaker.iter().map(|line| format!("  weaker: {}: {}", line.position, shown(&line.setting))));
+        Some(lines.join("\n"))
+    }
+}
+
+impl Service {
+    /// Whether this application serves a draft of a site. It may have been merged with others.
+    fn stands_for(&self, site: &Site, draft: &Draft) -> bool {
+        let app = &self.app;
+        let upstream = &draft.target.upstream;
+        let has_port = app.listen == site.port || (app.listen, site.port) == (HTTP_PORT, HTTPS_PORT);
+        let has_host = site.domains.first().map_or(app.domains.is_empty(), |host| app.domains.contains(host));
+        let has_backends = upstream.backends.starts_with(&self.backends) && upstream.local == self.local;
+        has_port && has_host && has_backends && app.paths.iter().any(|path| path.covers(draft.path.as_str()))
+    }
+}
+
+/// Whether the old server served a request, and the request has a path as the configuration spells it.
+fn is_usual(sample: &Sample) -> bool {
+    let probe = &sample.probe;
+    !sample.is_empty() && !probe.has_other_case && (probe.is_named || probe.spot == Spot::Below)
+}
+
+/// Whether both lead to the same content. The status of a redirect may differ.
+fn has_same_end(old: &Action, new: &Action) -> bool {
+    old == new || matches!((old, new), (Action::Redirect(_, old), Action::Redirect(_, new)) if old == new)
+}
