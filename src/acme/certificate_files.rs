@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use scrimp_model::Failure;
 use scrimp_model::certificate;
 use scrimp_model::certificate::{BackendTls, Certificate, Chain};
 use scrimp_report::CertificateReport;
@@ -60,7 +61,10 @@ impl Snapshot {
         };
         let read = move || Self {
             stamps: files.into_iter().map(stamp).collect(),
-            chains: chains.into_iter().map(|file| (file.clone(), read_chain(&file))).collect(),
+            chains: chains
+                .into_iter()
+                .map(|file| (file.clone(), read_chain(&file).map_err(|error| error.to_string())))
+                .collect(),
         };
         // In a thread of its own, because a network file system can block for long.
         tokio::task::spawn_blocking(read).await.unwrap_or_default()
@@ -121,11 +125,9 @@ impl Watcher {
     }
 
     /// Records that the files could not be loaded. This is a problem until an attempt succeeds.
-    pub fn set_refused(&mut self, files: Snapshot, error: &str) {
+    pub fn set_refused(&mut self, files: Snapshot, error: &Failure) {
         self.refused = Some((files, Instant::now() + RETRY));
-        let errors: Vec<&str> = error.lines().collect();
-        let (reasons, remedy) = scrimp_report::list_errors(&errors);
-        let text = format!("certificate files have changed, but the old ones stay in use: {reasons}{remedy}");
+        let text = error.context("certificate files have changed, but the old ones stay in use");
         let problem = Problem::new("lb.certificate", text).with_remedy("correct the files");
         CERTIFICATE_CHANGE.set([problem.logged_again_with_text()]);
     }

@@ -41,7 +41,7 @@ impl Reason {
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.remedy {
-            Some(remedy) => Problem::new("", self.text.clone()).with_remedy(remedy.clone()).fmt(f),
+            Some(remedy) => Problem::new("", self.text.to_string()).with_remedy(remedy.clone()).fmt(f),
             None => self.text.fmt(f),
         }
     }

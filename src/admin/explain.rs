@@ -164,7 +164,7 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
 
 /// Begins the answer with the reason why requests do not arrive, if the port is not open at all addresses.
 fn add_port_problem(view: &mut ExplainView, listeners: &[ListenReport], target: &Target) {
-    let is_port = |report: &&ListenReport| report.port == target.port && report.transport != Transport::Udp.as_str();
+    let is_port = |report: &&ListenReport| report.port == target.port && report.transport != Transport::Udp;
     let Some(report) = listeners.iter().find(is_port) else { return };
     let Some(error) = &report.error else { return };
     let problem = if report.addresses.is_empty() {

@@ -415,7 +415,7 @@ fn backend_errors(apps: &AppsView) -> [Family; 2] {
         counted.insert(labels.map(|(name, value)| (name, value.clone())).into(), backend);
     }
     let errors = counted.iter().map(|(labels, backend)| (labels.clone(), backend.errors)).collect();
-    let ejected = counted.iter().map(|(labels, backend)| (labels.clone(), yes(backend.state == "ejected")));
+    let ejected = counted.iter().map(|(labels, backend)| (labels.clone(), yes(backend.is_ejected)));
     [
         counter_family(
             "scrimp_backend_errors",

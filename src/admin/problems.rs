@@ -13,6 +13,7 @@ use std::future::pending;
 use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_judge::DEADLINE;
+use scrimp_model::Failure;
 use scrimp_model::alert::Harm;
 use scrimp_model::app::{AppState, Transport};
 use scrimp_model::backend::{BackendHealth, ConnectFailure};
@@ -21,7 +22,7 @@ use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName, Port};
 use scrimp_model::outlier::Severity;
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pools, Refused, Route, Unreachable};
-use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, REMEDY_PREFIX, Summary};
+use scrimp_report::problem::{Alerting, Board, Impact, Kind, Problem, Summary};
 use scrimp_report::{
     CertificateReport, CertificateState, GenerateReport, JoinReport, ListReport, ListenReport, LocalAppReport,
     OfferProblem, StoreReport, log,
@@ -209,7 +210,7 @@ fn set_stores(board: &Board, stores: &[StoreReport]) {
     let problem = |store: &StoreReport| {
         let error = store.error.as_ref()?;
         let last = store.last_ok.map_or_else(|| "it has never answered".to_owned(), |at| format!("last answer {at}"));
-        let text = format!("seed store {} fails ({last}): {error}", store.url);
+        let text = error.context(format!("seed store {} fails ({last})", store.url));
         Some(Problem::new(&store.url, text).logged_again_with(store.error_code))
     };
     let ending = |ended: &Problem| Some(format!("seed store {} works again", ended.subject()));
@@ -221,10 +222,7 @@ fn set_lists(board: &Board, lists: &[ListReport]) {
     let subject = |list: &ListReport| format!("{}: {}", list.subject(), list.source);
     let problem = |list: &ListReport| {
         let problem = list.problem.as_ref()?;
-        Some(
-            Problem::new(subject(list), format!("{}: {problem}", subject(list)))
-                .with_remedy("check that source of backends"),
-        )
+        Some(Problem::new(subject(list), problem.context(subject(list))).with_remedy("check that source of backends"))
     };
     let ending = |ended: &Problem| {
         lists.iter().map(subject).find(|list| list == ended.subject()).map(|list| format!("{list} is valid again"))
@@ -236,12 +234,12 @@ fn set_ports(board: &Board, listeners: &[ListenReport]) {
     /// A port may be busy for a moment, until its last user has closed it.
     const LISTEN_PORT: Kind =
         Kind::new("listen-port", Alerting::Local("ports")).logged_after(Duration::from_millis(500));
-    let subject = |listener: &ListenReport| format!("{}/{}", listener.port, listener.transport);
+    let subject = |listener: &ListenReport| format!("{}/{}", listener.port, listener.transport.as_str());
     let problem = |listener: &ListenReport| {
         let error = listener.error.as_ref()?;
-        let (port, transport) = (listener.port, listener.transport.clone());
+        let (port, transport) = (listener.port, listener.transport);
         // The error names the port and the address.
-        Some(Problem::new(subject(listener), error).with_impact(Impact::ClosedPort { port, transport }))
+        Some(Problem::new(subject(listener), error.clone()).with_impact(Impact::ClosedPort { port, transport }))
     };
     let ending = |ended: &Problem| {
         let open = listeners.iter().find(|one| one.error.is_none() && subject(one) == ended.subject())?;
@@ -255,14 +253,15 @@ fn set_generate(board: &Board, report: &GenerateReport) {
     const PENDING: Kind = Kind::new("generate-pending", Alerting::Never).not_logged();
     const WARNING: Kind = Kind::new("generate-warning", Alerting::Local("template"));
     let target = &report.target;
-    let problem =
-        |reason: &str| Problem::new(target, format!("the new configuration is not in use in {target}: {reason}"));
-    let failed = report.error.as_deref().filter(|_| !report.ok).map(|error| problem(error).logged_again_with_text());
-    board.set(PENDING, (!report.ok && failed.is_none()).then(|| problem("it is not written yet")));
+    let problem = |reason: &Failure| {
+        Problem::new(target, reason.context(format!("the new configuration is not in use in {target}")))
+    };
+    let failed = report.error.as_ref().filter(|_| !report.ok).map(|error| problem(error).logged_again_with_text());
+    board.set(PENDING, (!report.ok && failed.is_none()).then(|| problem(&"it is not written yet".into())));
     board.set_with_endings(FAILED, failed, |_| {
         report.ok.then(|| format!("the new configuration is in use in {target}"))
     });
-    board.set(WARNING, report.warnings.iter().map(|warning| Problem::new(warning, warning)));
+    board.set(WARNING, report.warnings.iter().map(|warning| Problem::new(warning.description(), warning.clone())));
 }
 
 /// Sets the problems of a balancer with the offers in `pools`. Call this before the feedback answers an offer.
@@ -274,7 +273,7 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     let name = show::node_names(roster, pools);
     let refused = |Refused { node, app, reason, remedy }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
-        let feedback = OfferProblem::Refused(app.clone(), format!("{reason}{REMEDY_PREFIX}{remedy}").into());
+        let feedback = OfferProblem::Refused(app.clone(), Failure::new(reason, *remedy).into());
         Problem::new(&subject, format!("application {subject} is not served in full: {reason}"))
             .with_remedy(*remedy)
             .alerts_as(app)
@@ -293,7 +292,7 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
             ConnectFailure::Silent => OfferProblem::Silent(one.app.clone(), one.address),
             _ => OfferProblem::Unreachable(one.app.clone(), one.address, one.reason().into()),
         };
-        Problem::new(format_args!("{} of {} at {}", one.app, one.node_name, one.address), one.to_string())
+        Problem::new(format_args!("{} of {} at {}", one.app, one.node_name, one.address), one)
             .logged_again_with(one.reason())
             .quoted(sites.iter().any(is_quoted))
             .with_impact(Impact::Offer(one.node, feedback))
@@ -336,7 +335,7 @@ fn set_local_apps(board: &Board, apps: &[LocalAppReport], is_drain_manual: bool)
     for (kind, state, text) in kinds {
         let problem = |LocalAppReport { app, reason, .. }: &LocalAppReport| {
             // Without a reason, its health was not checked yet.
-            let problem = Problem::new(&app.name, format!("application {} {text}: {}", app.name, reason.as_ref()?));
+            let problem = Problem::new(&app.name, reason.as_ref()?.context(format!("application {} {text}", app.name)));
             Some(problem.with_remedy("read the application's log, and check its port and `health`"))
         };
         board.set(kind, apps.iter().filter(|report| report.state == state).filter_map(problem));
@@ -358,7 +357,9 @@ fn set_feedback(board: &Board, join: &JoinReport) {
     const FEEDBACK: Kind = Kind::new(crate::FEEDBACK_NAME, Alerting::Never);
     let problems = join.offer_problems().map(|(balancer, problem)| {
         let subject = problem.app().map_or_else(|| balancer.to_string(), |app| format!("{app} at {balancer}"));
-        Problem::new(subject, format!("balancer {balancer} {problem}")).reported_by(balancer).logged_again_with_text()
+        Problem::new(subject, problem.failure().reword(|problem| format!("balancer {balancer} {problem}")))
+            .reported_by(balancer)
+            .logged_again_with_text()
     });
     // A balancer that is gone has solved nothing.
     let ending = |ended: &Problem| join.feedback.contains_key(ended.reporter()?).then(|| ended.no_longer());
@@ -366,11 +367,16 @@ fn set_feedback(board: &Board, join: &JoinReport) {
 }
 
 /// Returns a problem for each application that accepts connections but has failed all requests of the last minute. It
-/// may speak another protocol than its backend says. Failures from before a recovery do not count: they had another cause.
+/// may speak another protocol than its backend says. Of the failures before a recovery, only those of requests that it
+/// has received count: it may crash at each of them.
 fn failing(pools: &Pools, sites: &[sites::Site<'_>], now: Instant) -> Vec<Problem> {
     let has_failed = |endpoint: &Endpoint| {
         (endpoint.condition.health(), endpoint.condition.app_state) == (BackendHealth::Healthy, AppState::Ready)
-            && endpoint.load.recent_failures(now).min(endpoint.failures_in_condition()) >= FAILURES_MIN
+            && endpoint
+                .load
+                .recent_failures(now)
+                .min(endpoint.failures_in_condition().max(endpoint.load.recent_errors(now)))
+                >= FAILURES_MIN
             && endpoint.load.since_success(now).is_none_or(|since| since > Duration::from_mins(1))
     };
     let failed: BTreeMap<_, _> = pools.endpoints.iter().filter(|(_, endpoint)| has_failed(endpoint)).collect();
@@ -526,7 +532,7 @@ mod tests {
         assert!(why(&join, &[StoreReport { ok: false, ..store() }]).contains("no seed store works"));
         assert!(why(&join, &[]).contains("--seed"));
         let outcome = "answers with another cluster key".to_owned();
-        join.contacts = vec![ContactReport { address: "10.0.0.1:7377".parse().unwrap(), outcome }];
+        join.contacts = vec![ContactReport { address: "10.0.0.1:7377".parse().unwrap(), outcome: outcome.into() }];
         assert!(why(&join, &[]).contains("10.0.0.1:7377: answers with another cluster key"));
     }
 
@@ -554,17 +560,26 @@ mod tests {
                 .contains("seed store file:///s fails (it has never answered): 503")
         );
 
-        let (transport, error) = ("http".to_owned(), Some("taken by nginx".to_owned()));
-        let taken = ListenReport { port: port(), transport, addresses: Vec::new(), error: error.clone() };
+        let (transport, error) = (Transport::Http, Some("taken by nginx".to_owned()));
+        let taken =
+            ListenReport { port: port(), transport, addresses: Vec::new(), error: error.clone().map(Into::into) };
         assert!(only_problem(|board| set_ports(board, &[taken])).contains("taken by nginx"));
 
-        let generate = GenerateReport { target: "/etc/x".into(), error, ..GenerateReport::default() };
+        let generate =
+            GenerateReport { target: "/etc/x".into(), error: error.map(Into::into), ..GenerateReport::default() };
         assert!(only_problem(|board| set_generate(board, &generate)).contains("not in use in /etc/x"));
 
         let app = App::new("a".parse().unwrap(), Protocol::Http, port(), port());
         let reason = Some("connection refused".into());
-        let report =
-            LocalAppReport { app, address: None, location: None, state: AppState::Starting, reason, since: None };
+        let report = LocalAppReport {
+            has_wrong_status: false,
+            app,
+            address: None,
+            location: None,
+            state: AppState::Starting,
+            reason,
+            since: None,
+        };
         let not_ready = only_problem(|board| set_local_apps(board, &[report], true));
         assert!(not_ready.contains("application a is not ready: connection refused"));
     }

@@ -3,10 +3,12 @@
 //! One file serves upgrades, restarts and reboots. A node writes it before another process replaces it, when it stops,
 //! and once a minute if something has happened. It reads the file once, before its admin API answers.
 
+use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_report::events::{EventView, EventsView};
+use scrimp_report::failed_requests::FailedRequest;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
@@ -28,6 +30,8 @@ struct Saved {
     owner: String,
     events: EventsView,
     history: Record,
+    #[serde(default)]
+    failed_requests: Vec<FailedRequest>,
 }
 
 /// Records the traffic and the events of a node.
@@ -46,7 +50,13 @@ impl Recorder {
     pub fn restore(sources: Sources, state: &StateDirectory, is_upgrade: bool) -> Self {
         let (file, owner) = (state.file("history"), state.prefix.clone());
         let recorder = Self { sources, file, owner, has_unsaved_traffic: AtomicBool::new(false) };
-        if let Some(Saved { history, mut events, .. }) = recorder.read() {
+        if let Some(Saved { history, mut events, failed_requests, .. }) = recorder.read() {
+            if let Some(counters) = &recorder.sources.proxy_counters {
+                // The addresses of clients are not saved.
+                failed_requests
+                    .into_iter()
+                    .for_each(|one| counters.failed_requests.add(Ipv4Addr::UNSPECIFIED.into(), one));
+            }
             recorder.sources.history.lock().restore(history, SystemTime::now());
             events.events.push(start_event(&recorder.sources.node, is_upgrade));
             recorder.sources.problems.events().restore(events, is_upgrade);
@@ -100,7 +110,9 @@ impl Recorder {
 
     fn write(&self) {
         let (events, history) = (self.events(), self.sources.history.lock().record());
-        if let Ok(text) = serde_json::to_string(&Saved { format: FORMAT, owner: self.owner.clone(), events, history }) {
+        let failed_requests = self.sources.proxy_counters.iter().flat_map(|all| all.failed_requests.list()).collect();
+        let saved = Saved { format: FORMAT, owner: self.owner.clone(), events, history, failed_requests };
+        if let Ok(text) = serde_json::to_string(&saved) {
             self.file.write(&text);
         }
     }

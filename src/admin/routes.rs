@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use parking_lot::Mutex;
+use scrimp_model::Failure;
 use scrimp_model::member::Role;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName};
 use scrimp_model::pool::Refused;
@@ -265,8 +266,9 @@ async fn apps(State(shared): Node) -> Response {
 async fn routing(State(shared): Node) -> Json<Option<RoutingView>> {
     let Some(pools) = &shared.sources.pools else { return Json(None) };
     let pools = pools.get();
-    let sentence =
-        |one: &Refused| format!("application {} is left out: {}. What to do: {}", one.app, one.reason, one.remedy);
+    let sentence = |one: &Refused| {
+        Failure::new(format!("application {} is left out: {}", one.app, one.reason), one.remedy).to_string()
+    };
     let left_out = pools.refused.iter().map(sentence).collect();
     Json(Some(RoutingView {
         snapshot: pools.snapshot(),
@@ -280,12 +282,12 @@ async fn revision(State(shared): Node) -> Json<Option<RevisionView>> {
     let sources = &shared.sources;
     let Some(pools) = &sources.pools else { return Json(None) };
     let pools = pools.get();
-    // The pools are computed on this thread, so the next ones follow this roster or a newer one.
+    // The next pools may be in the making from an older roster. Those after them follow this one or a newer one.
     let is_behind = pools.roster.as_ptr() != Arc::as_ptr(&sources.roster.get());
     let of_proxy = sources.proxy_counters.as_ref().map(|counters| counters.revision.get());
     let of_file = sources.generate_counters.as_ref().map(|counters| counters.revision.get());
     Json(Some(RevisionView {
-        newest: pools.revision + u64::from(is_behind),
+        newest: pools.revision + 2 * u64::from(is_behind),
         in_use: of_proxy.or(of_file).unwrap_or(0),
     }))
 }

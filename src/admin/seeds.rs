@@ -38,11 +38,10 @@ pub(super) fn seed_stores(report: &SeedReport, join: &JoinReport, roster: &Roste
 pub(super) fn alone(role: Role, join: &JoinReport, stores: &[StoreReport]) -> Problem {
     let problem = |reason: &str| Problem::new("cluster", format!("this node is alone{reason}"));
     let tried: Vec<_> =
-        join.contacts.iter().take(5).map(|contact| format!("{}: {}", contact.address, contact.outcome)).collect();
+        join.contacts.iter().take(5).map(|contact| contact.outcome.context(contact.address.to_string())).collect();
     let has_no_other_seed = stores.iter().all(|store| store.contact == Some(Contact::Itself));
-    if !tried.is_empty() {
-        let (reasons, remedy) = scrimp_report::list_errors(&tried);
-        problem(&format!(": no seed let it in ({reasons}){remedy}"))
+    if let Some(all) = scrimp_report::list_errors(&tried) {
+        Problem::new("cluster", all.reword(|reasons| format!("this node is alone: no seed let it in ({reasons})")))
             .with_remedy("check that a balancer runs there, and that its gossip port is open")
     } else if stores.is_empty() && role == Role::Backend {
         problem(": it has no seed, so it finds no balancer").with_remedy("name a balancer or a store with --seed")

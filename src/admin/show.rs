@@ -6,11 +6,12 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::{Instant, SystemTime};
 
-use scrimp_model::app::{App, AppState, Clients, Transport};
+use scrimp_model::app::{App, AppState, Clients, Protocol, Transport};
 use scrimp_model::backend::{BackendHealth, HealthReason, Load};
 use scrimp_model::invitation::Rights;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp_model::name::{AppName, DomainPattern, PathPrefix};
+use scrimp_model::name::{AppName, DomainPattern, NodeName, PathPrefix};
+use scrimp_model::outlier::Severity;
 use scrimp_model::pass::Origin;
 use scrimp_model::pool::{AutoHttps, Path, Pool, Pools, Refused, Route, Unreachable};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, LocalAddress};
@@ -170,6 +171,16 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         vanished: roster.vanished().iter().map(|member| member.id).collect(),
         is_counting: sources.proxy_counters.is_some(),
     };
+    // The known routes whose machines are not in the roster.
+    let is_unheard = |node: &NodeName| {
+        roster.members.iter().all(|member| {
+            member.name.as_ref() != Some(node) || member.offer.is_none() && member.state != MemberState::Left
+        })
+    };
+    let orphans = pools.iter().flat_map(|pools| &pools.routes).filter(|route| route.ends_at.is_some());
+    let orphans = orphans.filter(|route| route.https != AutoHttps::Copy && route.nodes.iter().any(is_unheard));
+    let orphans =
+        Vec::from_iter(orphans.map(|route| (route, Vec::from_iter(route.domain.clone()), vec![route.path.clone()])));
     let mut entries: BTreeMap<_, (Vec<BackendView>, Vec<Clients>)> = BTreeMap::new();
     let listed = pools.iter().flat_map(|pools| pools.listed.iter()).flat_map(|app| &app.backends);
     let listed = listed.map(|backend| (&backend.member, backend.priority));
@@ -188,6 +199,21 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
             backends.extend(view);
             lists.extend((!app.is_internal()).then(|| known.clients()));
         }
+    }
+    for (route, domains, paths) in &orphans {
+        let protocol = match route.transport {
+            Transport::Http => Protocol::Http,
+            Transport::Tcp => Protocol::Tcp,
+            Transport::Udp => Protocol::Udp,
+        };
+        let machine = |node: &NodeName| BackendView {
+            node: node.to_string(),
+            state: "down".to_owned(),
+            reason: Some(format!("this balancer has not heard from it: `scrimp remove --force {node}` ends the route")),
+            ..BackendView::default()
+        };
+        let (backends, _) = entries.entry((&route.pool.app, route.listen, protocol, domains, paths)).or_default();
+        backends.extend(route.nodes.iter().map(machine));
     }
     let apps = entries.into_iter().map(|((name, listen, protocol, domains, paths), (backends, lists))| AppView {
         name: name.to_string(),
@@ -266,18 +292,21 @@ impl Context<'_> {
         let own = self.local.filter(|_| member.id == self.roster.me);
         let is_own = |report: &&LocalAppReport| (&report.app.name, report.app.port) == (&app.name, app.port);
         let own = own.and_then(|reports| reports.iter().find(is_own));
+        let own_reason = own.and_then(|report| Some(Cow::Owned(report.reason.as_ref()?.to_string())));
         let load = |read: fn(&Load) -> u64| endpoint.map_or(0, |endpoint| read(&endpoint.load));
         let outlier = self.pools.and_then(|pools| pools.findings.outliers.get(&(app.name.clone(), address)));
         let is_ejected = service.is_some_and(|service| service.is_ejected);
         let (state, reason) = match (self.refused.get(&(member.id, &app.name)), state) {
             _ if is_down => ("down", HealthReason::NodeDown.explanation().map(Into::into)),
+            (Some(reason), AppState::Ready | AppState::Busy) if service.is_none() => {
+                ("refused", Some(format!("it is not served here: {reason}").into()))
+            }
             (Some(reason), _) => (state.as_str(), Some(format!("not all of it is served here: {reason}").into())),
             (None, AppState::Ready) if member.id == self.roster.me && self.pools.is_none() => {
                 ("ready", self.balancer_reason(app))
             }
             (None, AppState::Busy) if condition.is_none() => {
-                let reason = own.and_then(|report| report.reason.as_deref());
-                ("busy", reason.or_else(|| HealthReason::CheckTimesOut.explanation()).map(Into::into))
+                ("busy", own_reason.or_else(|| HealthReason::CheckTimesOut.explanation().map(Into::into)))
             }
             (None, AppState::Ready | AppState::Busy) => {
                 let is_it = |one: &&Unreachable| one.node == member.id && one.app == app.name;
@@ -286,9 +315,7 @@ impl Context<'_> {
                 let service = service.map(|one| Service { is_new: one.is_new && self.is_counting, ..one });
                 ready(reason, self.unreachable.iter().find(is_it), service)
             }
-            (None, AppState::Starting) if member.id == self.roster.me => {
-                ("starting", own.and_then(|report| report.reason.as_deref()).map(Into::into))
-            }
+            (None, AppState::Starting) if member.id == self.roster.me => ("starting", own_reason),
             (None, AppState::Starting) => ("starting", Some(FAILS_CHECK.into())),
             (None, AppState::Finishing) => {
                 ("draining", Some("it finishes open requests, and gets new ones only if no other can".into()))
@@ -300,7 +327,8 @@ impl Context<'_> {
                 ("draining", Some("it gets no new requests, and finishes those that are open".into()))
             }
         };
-        let (state, reason) = match outlier.filter(|_| state == "ready") {
+        let outlier = outlier.filter(|_| state == "ready");
+        let (state, reason) = match outlier {
             Some(outlier) => outliers::state(outlier, is_ejected),
             None => (state, reason.map(Cow::into_owned)),
         };
@@ -313,6 +341,7 @@ impl Context<'_> {
             address: endpoint.map_or(offered, |endpoint| endpoint.shown_address(address)).to_string(),
             via: endpoint.map(|endpoint| if endpoint.tunnel.is_some() { "tunnel" } else { "direct" }.to_owned()),
             state: state.to_owned(),
+            is_ejected: is_ejected && outlier.is_some_and(|outlier| outlier.severity != Severity::Unproven),
             reason: reason.or_else(|| is_blocked.then(|| BLOCKED.to_owned())),
             since: since.map_or_else(|| own?.since, time_of),
             weight: app.weight.get(),
@@ -456,7 +485,7 @@ fn local_app(report: &LocalAppReport) -> LocalAppView {
         },
         state: report.state.as_str().to_owned(),
         stays_drained: report.app.settings.stays_drained,
-        reason: report.reason.clone(),
+        reason: report.reason.as_ref().map(ToString::to_string),
     }
 }
 

@@ -336,7 +336,7 @@ pub struct AppView {
 }
 
 /// One backend of an application.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Default, Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackendView {
     /// The node's name, or its id if the name is not known.
     pub node: String,
@@ -348,6 +348,9 @@ pub struct BackendView {
     /// others serve, and gets only a few as trials).
     /// A backend that gets no requests because its node has vanished is `down`, for an hour.
     pub state: String,
+    /// Whether outlier detection has ejected it.
+    #[serde(skip)]
+    pub is_ejected: bool,
     /// The reason for the state, or why not all of the offer is served.
     pub reason: Option<String>,
     /// When the state last changed, as far as this node knows. A backend knows it only of its own applications.

@@ -11,6 +11,7 @@ use scrimp_config::{AppConfig, Config, LbConfig, Mode, ProgramConfig, Purpose, S
 use scrimp_generate::Generator;
 use scrimp_generate::workers::Program;
 use scrimp_model::member::Role;
+use scrimp_model::tunnel::{LocalAddress, Use};
 use scrimp_offer::process;
 use scrimp_sys::users;
 
@@ -35,6 +36,7 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
         .and_then(|()| scrimp_config::check_uses(&[], &config))
         .map_err(End::Invalid)?;
     scrimp_offer::files::check_php(&config.apps).map_err(End::Invalid)?;
+    check_sockets(&config)?;
     let mut roles: Vec<Role> = config.role.into_iter().collect();
     // Applications with a list are served by the balancer itself.
     let offered = || config.apps.iter().filter(|app| app.backends.is_empty());
@@ -78,6 +80,18 @@ const BALANCER_SERVES_NO_FILES: &str = "a balancer serves no files: start `scrim
 const BALANCER_STARTS_NOTHING: &str = "a balancer starts no program, so it cannot choose the port of an application: write \
     the port, or let a backend start the program: `scrimp backend ... -- ./server`. To check a file for another machine, \
     use --role";
+
+/// Refuses the socket of a `[[use]]` in whose place another user could listen.
+fn check_sockets(config: &Config) -> Result<(), End> {
+    let user = users::user("scrimp-backend").map_or(0, |user| user.id);
+    for Use { app, address } in &config.uses {
+        if let LocalAddress::Unix(path) = address {
+            scrimp_sys::paths::check_listen(path, user)
+                .map_err(|error| End::Invalid(format!("[[use]] of {app}: {error}")))?;
+        }
+    }
+    Ok(())
+}
 
 /// Describes the program. If it could not start here, that is an error for a file of this machine, and else a note.
 fn check_program(

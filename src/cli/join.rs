@@ -86,7 +86,7 @@ fn check_internal(given: &Config, invitation: &Invitation, role: Role) -> Result
     } else {
         let ports: Vec<Use> =
             given.uses.iter().filter(|one| matches!(one.address, LocalAddress::Ip(_))).cloned().collect();
-        UseListeners::default().next(&ports).error(&[])
+        UseListeners::default().next(&ports).error(&[]).map(|error| error.to_string())
     };
     refusal.map_or(Ok(()), |refusal| Err(End::Invalid(format!("{refusal}. The invitation was not used"))))
 }

@@ -102,9 +102,12 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Addresses => addresses().await,
         Command::Completions { shell } => completions(shell),
         Command::ManPages { directory } => man_pages(&directory),
-        Command::Demo(_) | Command::DemoApp(_) | Command::Lb(_) | Command::Backend(_) | Command::Launcher(_) => {
-            Err(anyhow::anyhow!("this command does not belong here").into())
-        }
+        Command::Demo(_)
+        | Command::DemoApp(_)
+        | Command::Lb(_)
+        | Command::Backend(_)
+        | Command::Launcher(_)
+        | Command::Helper => Err(anyhow::anyhow!("this command does not belong here").into()),
     }
 }
 

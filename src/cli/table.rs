@@ -419,7 +419,7 @@ fn store_line(store: &StoreReport, now: SystemTime) -> String {
 /// Describes an open listen port.
 fn port_word(port: &ListenReport) -> String {
     let only = if port.error.is_some() { format!(" only at {}", port.hosts()) } else { String::new() };
-    format!("{} {}{only}", port.port, port.transport)
+    format!("{} {}{only}", port.port, port.transport.as_str())
 }
 
 /// Describes a certificate for clients.
@@ -690,6 +690,7 @@ mod tests {
             address: "10.0.0.2:8080".into(),
             via: Some("direct".into()),
             state: "ready".into(),
+            is_ejected: false,
             reason: reason.map(Into::into),
             since: Some((now() - Duration::from_secs(12)).into()),
             weight: 100,

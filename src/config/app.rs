@@ -456,7 +456,12 @@ fn health_address(node: &Node) -> Result<IpAddr, String> {
 /// Records conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes
 /// that two of them use.
 pub(super) fn check_conflicts(apps: &[Positioned], config_errors: &ErrorCollector) {
-    let offer = Offer { apps: apps.iter().map(|(_, app)| (app.app.clone(), AppState::Ready)).collect() };
+    let offer = Offer {
+        apps: apps
+            .iter()
+            .map(|(_, app)| (app.app.with_all_labels(app.program.is_some() || app.has_auto_port), AppState::Ready))
+            .collect(),
+    };
     match (offer.check(), apps.first()) {
         // Duplicate names are recorded below, together with their source positions.
         (Ok(()) | Err(OfferError::SameName(..)), _) | (_, None) => {}

@@ -441,6 +441,9 @@ check. A balancer without any backend passes it.")]
     /// Start the programs of `scrimp backend`
     #[command(hide = true)]
     Launcher(Backend),
+    /// Do one task of the launcher as a program's user
+    #[command(hide = true)]
+    Helper,
     /// Serve a small page, as the application of `scrimp demo`
     #[command(hide = true)]
     DemoApp(DemoApp),

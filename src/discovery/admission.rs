@@ -6,6 +6,7 @@
 
 use std::net::IpAddr;
 
+use scrimp_model::Failure;
 use scrimp_model::name::Hostname;
 use scrimp_model::pool::forbidden;
 use scrimp_sys::local_address::OwnAddresses;
@@ -34,16 +35,16 @@ impl Admission {
 
     /// Returns why a backend must not be at `ip`, as text that follows the address. `name` is the host name that the list
     /// has in its place.
-    pub(super) fn refusal(&self, ip: IpAddr, name: Option<&Hostname>) -> Option<&'static str> {
-        forbidden(ip).or_else(|| match (&self.hosts, name) {
+    pub(super) fn refusal(&self, ip: IpAddr, name: Option<&Hostname>) -> Option<Failure> {
+        forbidden(ip).map(Failure::from).or_else(|| match (&self.hosts, name) {
             (Some(_), None) => None,
             (Some(hosts), Some(name)) if defines(hosts, name.as_str(), ip) => None,
             _ if !self.own.contains(ip) => None,
             (Some(_), Some(_)) => {
-                Some("is this machine, to which a name from the DNS may not lead. What to do: write the address")
+                Some(Failure::new("is this machine, to which a name from the DNS may not lead", "write the address"))
             }
             (None, _) => {
-                Some("is this machine, which a remote list may not name. What to do: write it into `backends`")
+                Some(Failure::new("is this machine, which a remote list may not name", "write it into `backends`"))
             }
         })
     }

@@ -1,6 +1,7 @@
 //! Connections to registries and container engines.
 
 use http::{Response, StatusCode};
+use scrimp_model::Failure;
 use scrimp_model::redact;
 use scrimp_sys::http_client::{Body, ExchangeError};
 use serde_json::Value;
@@ -24,7 +25,7 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Returns a response with status 200. For any other status, the error has the server's explanation.
-pub(super) async fn require_ok(response: Result<Response<Body>, ExchangeError>) -> Result<Response<Body>, String> {
+pub(super) async fn require_ok(response: Result<Response<Body>, ExchangeError>) -> Result<Response<Body>, Failure> {
     let response = response.map_err(|error| error.to_string())?;
     let status = response.status();
     if status == StatusCode::OK {
@@ -34,7 +35,7 @@ pub(super) async fn require_ok(response: Result<Response<Body>, ExchangeError>) 
     // etcd and Kubernetes answer with JSON.
     let message = parse_json(&reason).ok().and_then(|error| Some(error["message"].as_str()?.to_owned()));
     let message = message.unwrap_or_else(|| String::from_utf8_lossy(&reason).into_owned());
-    Err(format!("the answer has status {status}: {}", printable(&message)))
+    Err(format!("the answer has status {status}: {}", printable(&message)).into())
 }
 
 /// Returns the first line of a server's error without characters that could disturb a terminal.
@@ -44,9 +45,9 @@ pub(super) fn printable(error: &str) -> String {
 }
 
 /// Reads a whole body as JSON.
-pub(super) async fn read_json(response: Response<Body>) -> Result<Value, String> {
+pub(super) async fn read_json(response: Response<Body>) -> Result<Value, Failure> {
     let body = response.into_body().read(ANSWER_BYTES_MAX).await.map_err(|error| error.to_string())?;
-    parse_json(&body)
+    parse_json(&body).map_err(Failure::from)
 }
 
 pub(super) fn parse_json(body: &[u8]) -> Result<Value, String> {
@@ -64,13 +65,13 @@ impl Wire {
         Self { connection, received: Vec::new() }
     }
 
-    pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.connection.write_all(bytes).await.map_err(|error| error.to_string())
+    pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        self.connection.write_all(bytes).await.map_err(|error| Failure::of(&error))
     }
 
     /// Returns the next message. `parse` returns the message at the start of the bytes with its length, or `None` if it is
     /// not complete.
-    pub(super) async fn receive<T>(&mut self, parse: Parser<T>) -> Result<T, String> {
+    pub(super) async fn receive<T>(&mut self, parse: Parser<T>) -> Result<T, Failure> {
         /// Least free space for the next bytes.
         const ROOM: usize = 4096;
         loop {
@@ -82,12 +83,12 @@ impl Wire {
                 return Ok(message);
             }
             if self.received.len() > ANSWER_BYTES_MAX {
-                return Err(TOO_LONG.to_owned());
+                return Err(TOO_LONG.into());
             }
             self.received.reserve(ROOM.max(self.received.len()));
             let length = self.connection.read_buf(&mut self.received).await.map_err(|error| error.to_string())?;
             if length == 0 {
-                return Err("the server has closed the connection".to_owned());
+                return Err("the server has closed the connection".into());
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use http::header::HeaderMap;
 use http::{Method, Response};
+use scrimp_model::Failure;
 use scrimp_sys::http_client::Body;
 
 use super::answers;
@@ -23,17 +24,17 @@ impl Consul {
         Self { client, index: 0 }
     }
 
-    async fn ask(&mut self, more: &str) -> Result<Response<Body>, String> {
+    async fn ask(&mut self, more: &str) -> Result<Response<Body>, Failure> {
         let token = self.client.secret().await?;
         let headers: Vec<_> = token.iter().map(|token| ("x-consul-token", token.as_str())).collect();
         let path = format!("/v1/health/service/{}?passing{more}", self.client.registry.key);
         self.client.request(Method::GET, &path, &headers, String::new()).await
     }
 
-    async fn text(&mut self) -> Result<String, String> {
+    async fn text(&mut self) -> Result<String, Failure> {
         let response = self.ask("").await?;
         self.index = index(response.headers()).ok_or("the answer has no X-Consul-Index")?;
-        answers::of_consul(&read_json(response).await?)
+        answers::of_consul(&read_json(response).await?).map_err(Failure::from)
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::name::{Host, Hostname};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, spawn_blocking};
@@ -38,7 +39,8 @@ impl Names {
             Host::Ip(_) => None,
         };
         let names: BTreeSet<Hostname> = list.lines.iter().filter_map(name).collect();
-        let mut failures = self.look_up(&names).await;
+        let failures = self.look_up(&names).await;
+        let mut remedy = failures.first().map(|_| "check the spelling and the DNS".to_owned());
         let (mut lines, mut refused) = (Vec::new(), Vec::new());
         for Line { host, port, priority, weight } in list.lines {
             let (ips, name) = match host {
@@ -47,7 +49,9 @@ impl Names {
             };
             for line in ips.into_iter().map(|host| Line { host, port, priority, weight }) {
                 let address = Line { priority: 0, weight: None, ..line };
-                match (admission.refusal(line.host, name.as_ref()), &name) {
+                let (reason, own_remedy) = admission.refusal(line.host, name.as_ref()).map(Failure::into_parts).unzip();
+                remedy = own_remedy.flatten().or(remedy);
+                match (reason, &name) {
                     (None, _) => lines.push(line),
                     (Some(reason), None) => refused.push(format!("left out: {address} {reason}")),
                     (Some(reason), Some(name)) => refused.push(format!("left out: {name} at {address} {reason}")),
@@ -56,13 +60,10 @@ impl Names {
         }
         lines.sort_unstable();
         lines.dedup_by_key(|line| (line.host, line.port));
-        // Only the last problem may end with a remedy.
-        if let Some(first) = failures.first_mut().filter(|_| refused.is_empty()) {
-            first.push_str(". What to do: check the spelling and the DNS");
-        }
         let summaries = [summary(&failures, "names fail"), summary(&refused, "addresses are refused")];
-        let problems: Vec<String> = list.problem.into_iter().chain(summaries.into_iter().flatten()).collect();
-        List { lines, problem: Some(problems.join("; ")).filter(|problem| !problem.is_empty()) }
+        let problems: Vec<String> =
+            list.problem.iter().map(Failure::description).chain(summaries.into_iter().flatten()).collect();
+        List { lines, problem: (!problems.is_empty()).then(|| (problems.join("; "), remedy).into()) }
     }
 
     /// Looks up all names at once. Returns the failures.

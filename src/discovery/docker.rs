@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
+use scrimp_model::Failure;
 use scrimp_model::app::Transport;
 use scrimp_model::name::Port;
 use scrimp_sys::http_client::{Body, Client, ExchangeError, Route};
@@ -92,25 +93,24 @@ impl Docker {
         Self { engine, client, events: None, event_at: None, image_labels: HashMap::new() }
     }
 
-    async fn send(&self, path: &str) -> Result<Response<Body>, String> {
+    async fn send(&self, path: &str) -> Result<Response<Body>, Failure> {
         let request = Request::get(format!("http://docker{path}")).body(Bytes::new());
         let response = self.client.send_idempotent(&request.map_err(|error| error.to_string())?).await;
         response.map_err(|error| match error {
-            ExchangeError::Connect(cause) => format!(
-                "cannot connect to {}: {cause}. What to do: start Docker or podman.socket, and let scrimp's user use \
-                 that socket, see guides/containers.md",
-                self.engine.socket.display()
+            ExchangeError::Connect(cause) => Failure::new(
+                format!("cannot connect to {}: {cause}", self.engine.socket.display()),
+                "start Docker or podman.socket, and let scrimp's user use that socket, see guides/containers.md",
             ),
-            error => error.to_string(),
+            error => error.to_string().into(),
         })
     }
 
-    async fn get(&self, path: &str) -> Result<Response<Body>, String> {
+    async fn get(&self, path: &str) -> Result<Response<Body>, Failure> {
         connection::require_ok(Ok(self.send(path).await?)).await
     }
 
     /// Returns the details of one of the `containers` or `images`. Returns `null` if the engine has none with this id.
-    async fn inspect(&self, kind: &str, id: &str) -> Result<Value, String> {
+    async fn inspect(&self, kind: &str, id: &str) -> Result<Value, Failure> {
         if id.is_empty() {
             return Ok(Value::Null);
         }
@@ -121,7 +121,7 @@ impl Docker {
         connection::read_json(connection::require_ok(Ok(response)).await?).await
     }
 
-    async fn text(&mut self) -> Result<String, String> {
+    async fn text(&mut self) -> Result<String, Failure> {
         // Ask for the events first, so that no change between both is missed.
         self.events = Some(self.get(EVENTS).await?.into_body());
         let mut answer = connection::read_json(self.get(CONTAINERS).await?).await?;
@@ -155,7 +155,7 @@ impl Provider for Docker {
             let events = self.events.as_mut().ok_or("there are no events")?;
             let event = events.chunk().await.map_err(|error| error.to_string())?;
             self.event_at = Some(Instant::now());
-            event.map(drop).ok_or_else(|| "the events have ended".to_owned())
+            event.map(drop).ok_or_else(|| "the events have ended".into())
         })
     }
 
@@ -171,7 +171,7 @@ pub struct Containers {
     /// The containers of the last answer.
     pub all: Vec<Container>,
     /// Why the engine cannot be read at present.
-    pub problem: Option<String>,
+    pub problem: Option<Failure>,
     /// When the last answer arrived. `None` before the first one.
     pub read_at: Option<SystemTime>,
 }
@@ -234,11 +234,11 @@ impl Container {
     ///
     /// # Errors
     /// If the label comes from the image, whose author must not choose domains and ports. The text says what to do.
-    pub fn apps(&self) -> Result<impl Iterator<Item = &str>, String> {
+    pub fn apps(&self) -> Result<impl Iterator<Item = &str>, Failure> {
         if self.is_label_inherited {
-            return Err(format!(
-                "the label {LABEL} comes from the image, and is ignored. What to do: remove it there, and \
-                 start the container with --label"
+            return Err(Failure::new(
+                format!("the label {LABEL} comes from the image, and is ignored"),
+                "remove it there, and start the container with --label",
             ));
         }
         Ok(self.apps.split_whitespace())
@@ -249,7 +249,7 @@ impl Container {
     ///
     /// # Errors
     /// If the port is not published. The text says what to do.
-    pub fn published_port(&self, port: Port, transport: Transport) -> Result<(Option<IpAddr>, Port), String> {
+    pub fn published_port(&self, port: Port, transport: Transport) -> Result<(Option<IpAddr>, Port), Failure> {
         if self.has_host_network {
             return Ok((None, port));
         }
@@ -259,7 +259,10 @@ impl Container {
         let widest = self.published.iter().filter(is_it).min_by_key(|one| one.address.map(|ip| ip.is_loopback()));
         let suffix = if protocol == "udp" { "/udp" } else { "" };
         let missing = || {
-            format!("port {port} is not published. What to do: start the container with -p 127.0.0.1::{port}{suffix}")
+            Failure::new(
+                format!("port {port} is not published"),
+                format!("start the container with -p 127.0.0.1::{port}{suffix}"),
+            )
         };
         widest.map(|one| (one.address, one.outside)).ok_or_else(missing)
     }
@@ -300,8 +303,8 @@ mod tests {
                     .map(|(address, port)| (address, port.get()))
             };
             assert_eq!(port("published", 8080, Transport::Http), Ok((None, outside)));
-            assert!(port("published", 8081, Transport::Http).unwrap_err().contains("-p 127.0.0.1::8081"));
-            assert!(port("published", 8080, Transport::Udp).unwrap_err().contains("::8080/udp"));
+            assert!(port("published", 8081, Transport::Http).unwrap_err().to_string().contains("-p 127.0.0.1::8081"));
+            assert!(port("published", 8080, Transport::Udp).unwrap_err().to_string().contains("::8080/udp"));
             assert_eq!(port("local", 8080, Transport::Tcp).unwrap().0, Some([127, 0, 0, 1].into()));
             // Podman's list does not tell the host's network from none.
             assert_eq!(port("host", 8080, Transport::Http).ok(), (answer == DOCKER).then_some((None, 8080)));

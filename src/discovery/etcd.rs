@@ -4,6 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::header::AUTHORIZATION;
 use http::{Method, Response};
+use scrimp_model::Failure;
 use scrimp_sys::http_client::Body;
 use serde_json::{Value, json};
 
@@ -25,7 +26,7 @@ impl Etcd {
         Self { client, revision: 0, token: String::new() }
     }
 
-    async fn post(&mut self, path: &str, body: &Value) -> Result<Response<Body>, String> {
+    async fn post(&mut self, path: &str, body: &Value) -> Result<Response<Body>, Failure> {
         // With this header, a member that has lost the others answers with an error.
         let mut headers = vec![("grpc-metadata-hasleader", "true")];
         if !self.token.is_empty() {
@@ -34,7 +35,7 @@ impl Etcd {
         self.client.request(Method::POST, path, &headers, body.to_string()).await
     }
 
-    async fn log_in(&mut self) -> Result<(), String> {
+    async fn log_in(&mut self) -> Result<(), Failure> {
         let Some(password) = self.client.secret().await? else { return Ok(()) };
         self.token.clear();
         let login = json!({ "name": self.client.registry.user, "password": password });
@@ -43,7 +44,7 @@ impl Etcd {
         Ok(())
     }
 
-    async fn text(&mut self) -> Result<String, String> {
+    async fn text(&mut self) -> Result<String, Failure> {
         self.client.begin_read();
         self.log_in().await?;
         let answer = read_json(self.post("/v3/kv/range", &keys(&self.client.registry.key)).await?).await?;
@@ -53,7 +54,7 @@ impl Etcd {
         Ok(list)
     }
 
-    async fn wait(&mut self) -> Result<(), String> {
+    async fn wait(&mut self) -> Result<(), Failure> {
         let mut create = keys(&self.client.registry.key);
         create["start_revision"] = (self.revision + 1).to_string().into();
         let mut body = self.post("/v3/watch", &json!({ "create_request": create })).await?.into_body();
@@ -67,7 +68,7 @@ impl Etcd {
                 is_confirmed |= byte == b'\n';
             }
         }
-        Err("the watch has ended".to_owned())
+        Err("the watch has ended".into())
     }
 }
 

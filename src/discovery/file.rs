@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_sys::paths;
 use tokio::fs;
 use tokio::time::sleep;
@@ -55,7 +56,9 @@ impl File {
 
 impl Provider for File {
     fn read(&mut self) -> Work<'_, Listing> {
-        Box::pin(async { self.text().await.map(Into::into).map_err(|error| format!("cannot read it: {error}")) })
+        Box::pin(async {
+            self.text().await.map(Into::into).map_err(|error| Failure::of(&error).context("cannot read it"))
+        })
     }
 
     /// Waits until the file has changed and has then stayed the same for [`LOOK`], because some programs write it in pieces.

@@ -2,6 +2,7 @@
 
 use http::header::AUTHORIZATION;
 use http::{Method, Response};
+use scrimp_model::Failure;
 use scrimp_sys::http_client::Body;
 
 use super::answers;
@@ -20,7 +21,7 @@ impl Kubernetes {
         Self { client, version: String::new() }
     }
 
-    async fn ask(&mut self, more: &str) -> Result<Response<Body>, String> {
+    async fn ask(&mut self, more: &str) -> Result<Response<Body>, Failure> {
         let (namespace, service) = self.client.registry.key.split_once('/').unwrap_or_default();
         let slices = format!("/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices");
         let path = format!("{slices}?labelSelector=kubernetes.io%2Fservice-name%3D{service}{more}");
@@ -30,7 +31,7 @@ impl Kubernetes {
         self.client.request(Method::GET, &path, &headers, String::new()).await
     }
 
-    async fn text(&mut self) -> Result<String, String> {
+    async fn text(&mut self) -> Result<String, Failure> {
         let (list, version) = answers::of_kubernetes(&read_json(self.ask("").await?).await?)?;
         self.version = version;
         Ok(list)
@@ -48,7 +49,7 @@ impl Provider for Kubernetes {
             let response = self.ask(&format!("&watch=true&resourceVersion={}", self.version)).await?;
             // Any event will do: a change, or that the version is too old.
             let event = response.into_body().chunk().await.map_err(|error| error.to_string())?;
-            event.map(drop).ok_or_else(|| "the watch has ended".to_owned())
+            event.map(drop).ok_or_else(|| "the watch has ended".into())
         })
     }
 }

@@ -48,6 +48,7 @@ pub use docker::{Container, Containers, Engine};
 pub use line::Line;
 use line::List;
 use provider::{Listing, Provider};
+use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
@@ -82,7 +83,7 @@ pub struct Answer {
     /// Whether the newest list is empty. Backends that answer stay in use then, the others do not.
     pub is_empty: bool,
     /// The problem of the source or of its newest list.
-    pub problem: Option<String>,
+    pub problem: Option<Failure>,
     /// When the last good list was read. `None` before the first one.
     pub read_at: Option<SystemTime>,
 }
@@ -116,7 +117,7 @@ pub async fn follow(source: Source, answers: watch::Sender<Answers>, stop: Cance
 pub async fn follow_containers(engine: Engine, containers: watch::Sender<Containers>, stop: CancellationToken) {
     let mut reader = Reader::new(Box::new(Docker::new(engine)));
     while let Some(read) = stop.run_until_cancelled(reader.next()).await {
-        match read.and_then(|listing| Container::read_all(&listing.text)) {
+        match read.and_then(|listing| Container::read_all(&listing.text).map_err(Failure::from)) {
             Ok(all) => {
                 containers.send_replace(Containers { all, problem: None, read_at: Some(SystemTime::now()) });
             }
@@ -142,14 +143,14 @@ impl Reader {
     }
 
     /// Waits until the list may have changed, and reads it. The first call does not wait.
-    async fn next(&mut self) -> Result<Listing, String> {
+    async fn next(&mut self) -> Result<Listing, Failure> {
         match self.is_read {
             None => {}
             Some(true) => self.wait_for_change().await,
             Some(false) => self.wait_for_retry().await,
         }
         let read = timeout(READ_TIMEOUT, self.provider.read()).await;
-        let read = read.unwrap_or_else(|_| Err(format!("no answer within {READ_TIMEOUT:?}")));
+        let read = read.unwrap_or_else(|_| Err(format!("no answer within {READ_TIMEOUT:?}").into()));
         self.is_read = Some(read.is_ok());
         read
     }
@@ -184,13 +185,13 @@ impl Answer {
             self.lines = list.lines;
         }
         let empty = || if self.lines.is_empty() { EMPTY.to_owned() } else { format!("{EMPTY}: {ANSWERING_STAY}") };
-        self.problem = list.problem.or_else(|| self.is_empty.then(empty));
+        self.problem = list.problem.or_else(|| self.is_empty.then(empty).map(Failure::from));
         self.read_at = Some(SystemTime::now());
     }
 
     /// Records why the newest list is missing. The last one stays in use.
-    fn fail(&mut self, problem: String) {
-        self.problem = Some(if self.lines.is_empty() { problem } else { format!("{LIST_STAYS}: {problem}") });
+    fn fail(&mut self, problem: Failure) {
+        self.problem = Some(if self.lines.is_empty() { problem } else { problem.context(LIST_STAYS) });
     }
 }
 

@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use scrimp_model::Failure;
 use scrimp_model::name::{Host, Hostname, Port, Weight};
 use scrimp_model::redact;
 
@@ -115,7 +116,7 @@ pub(super) struct List<H = IpAddr> {
     /// The backends.
     pub(super) lines: Vec<Line<H>>,
     /// The first wrong line, and how many there are.
-    pub(super) problem: Option<String>,
+    pub(super) problem: Option<Failure>,
 }
 
 impl List<Host> {
@@ -143,7 +144,7 @@ impl List<Host> {
         };
         match problem {
             Some(problem) if lines.is_empty() => Err(problem),
-            problem => Ok(Self { lines, problem: problem.map(|problem| format!("left out: {problem}")) }),
+            problem => Ok(Self { lines, problem: problem.map(|problem| Failure::from(problem).context("left out")) }),
         }
     }
 }
@@ -188,7 +189,9 @@ mod tests {
         assert_eq!(list.lines.len(), 3);
         let problem = list.problem.unwrap();
         assert!(
-            problem.contains("line 5") && problem.contains("10.0.0.300") && problem.contains("1 more"),
+            problem.to_string().contains("line 5")
+                && problem.to_string().contains("10.0.0.300")
+                && problem.to_string().contains("1 more"),
             "{problem}"
         );
         assert!(List::read("x y\n<p>").is_err());

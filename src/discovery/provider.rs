@@ -3,8 +3,10 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use scrimp_model::Failure;
+
 /// A step of a provider. Errors are for people to read.
-pub(super) type Work<'a, T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send + 'a>>;
+pub(super) type Work<'a, T> = Pin<Box<dyn Future<Output = Result<T, Failure>> + Send + 'a>>;
 
 /// Time between two reads of a source that does not say when its list changes.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(30);

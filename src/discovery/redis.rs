@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::{FutureExt as _, StreamExt as _};
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError};
+use scrimp_model::Failure;
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -42,7 +43,7 @@ impl Redis {
         Self { client, reads: None, changes: None }
     }
 
-    async fn text(&mut self) -> Result<String, String> {
+    async fn text(&mut self) -> Result<String, Failure> {
         let mut reads = match self.reads.take() {
             Some(reads) => reads,
             None => {
@@ -70,7 +71,7 @@ impl Provider for Redis {
             let Some((changes, budget)) = &mut self.changes else { return std::future::pending().await };
             if changes.on_message().next().await.is_none() {
                 (self.reads, self.changes) = (None, None);
-                return Err("the server has closed the connection".to_owned());
+                return Err("the server has closed the connection".into());
             }
             // One read covers all queued messages. `unconstrained` keeps tokio from ending the loop early.
             while let Some(Some(_)) = tokio::task::unconstrained(changes.on_message().next()).now_or_never() {}
@@ -84,7 +85,7 @@ impl Provider for Redis {
     }
 }
 
-async fn connect(client: &RegistryClient) -> Result<Reads, String> {
+async fn connect(client: &RegistryClient) -> Result<Reads, Failure> {
     let (login, stream, budget) = open(client).await?;
     // The caller has the timeout.
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
@@ -94,7 +95,7 @@ async fn connect(client: &RegistryClient) -> Result<Reads, String> {
 }
 
 /// Returns a connection that receives a message after each change that Redis or a client reports.
-async fn subscribe(client: &RegistryClient) -> Result<(PubSub, Budget), String> {
+async fn subscribe(client: &RegistryClient) -> Result<(PubSub, Budget), Failure> {
     let (login, stream, budget) = open(client).await?;
     let mut changes = PubSub::new(&login, stream).await.map_err(|error| budget.explain(&error))?;
     let key = &client.registry.key;
@@ -105,7 +106,7 @@ async fn subscribe(client: &RegistryClient) -> Result<(PubSub, Budget), String> 
 }
 
 /// Opens a connection. Returns the login to send on it, the connection and its budget.
-async fn open(client: &RegistryClient) -> Result<(RedisConnectionInfo, Connection, Budget), String> {
+async fn open(client: &RegistryClient) -> Result<(RedisConnectionInfo, Connection, Budget), Failure> {
     let database = client.registry.database.unwrap_or(0);
     let mut login = RedisConnectionInfo::default().set_db(database.into()).set_skip_set_lib_name();
     if let Some(user) = &client.registry.user {
@@ -134,13 +135,13 @@ impl Budget {
     }
 
     /// Returns the message for an error of the connection that has this budget.
-    fn explain(&self, error: &RedisError) -> String {
+    fn explain(&self, error: &RedisError) -> Failure {
         match error.kind() {
-            _ if self.left() == 0 => TOO_LONG.to_owned(),
+            _ if self.left() == 0 => TOO_LONG.into(),
             redis::ErrorKind::Parse => {
-                "the server does not speak the Redis protocol. What to do: check the host and the port".to_owned()
+                Failure::new("the server does not speak the Redis protocol", "check the host and the port")
             }
-            _ => printable(&error.to_string()),
+            _ => printable(&error.to_string()).into(),
         }
     }
 }

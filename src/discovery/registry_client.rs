@@ -5,6 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use http::{Method, Request, Response};
+use scrimp_model::Failure;
 use scrimp_model::certificate;
 use scrimp_sys::http_client::{Body, Client, Route};
 use scrimp_sys::paths;
@@ -47,13 +48,13 @@ impl RegistryClient {
     }
 
     /// Reads the password or the token, if the URL names its file.
-    pub(super) async fn secret(&self) -> Result<Option<String>, String> {
+    pub(super) async fn secret(&self) -> Result<Option<String>, Failure> {
         let Some(path) = &self.registry.secret else { return Ok(None) };
         Ok(Some(String::from_utf8_lossy(&read_file(path).await?).trim().to_owned()))
     }
 
     /// Opens a connection for a protocol other than HTTP.
-    pub(super) async fn connect(&self) -> Result<Connection, String> {
+    pub(super) async fn connect(&self) -> Result<Connection, Failure> {
         let (host, port) = &self.registry.servers[self.server];
         let host = host.trim_matches(['[', ']']);
         let trust = self.trust().await?;
@@ -75,7 +76,7 @@ impl RegistryClient {
         path: &str,
         headers: &[(&str, &str)],
         body: String,
-    ) -> Result<Response<Body>, String> {
+    ) -> Result<Response<Body>, Failure> {
         let (host, port) = &self.registry.servers[self.server];
         let scheme = if self.registry.has_tls() { "https" } else { "http" };
         let mut request = Request::builder().method(method).uri(format!("{scheme}://{host}:{port}{path}"));
@@ -92,7 +93,7 @@ impl RegistryClient {
         require_ok(client.send_idempotent(&request).await).await
     }
 
-    async fn trust(&self) -> Result<Trust, String> {
+    async fn trust(&self) -> Result<Trust, Failure> {
         let roots = match &self.registry.ca {
             Some(ca) => certificate::read_chain(&read_file(ca).await?)
                 .ok_or_else(|| format!("{} has no certificate", ca.display()))?,
@@ -113,10 +114,12 @@ impl RegistryClient {
 }
 
 /// Reads the CAs of this machine without blocking other tasks.
-pub(super) async fn system_trust() -> Result<Trust, String> {
-    spawn_blocking(Trust::system).await.map_err(|error| error.to_string())
+pub(super) async fn system_trust() -> Result<Trust, Failure> {
+    spawn_blocking(Trust::system).await.map_err(|error| error.to_string().into())
 }
 
-async fn read_file(path: &Path) -> Result<Vec<u8>, String> {
-    paths::read_async(path, FILE_BYTES_MAX).await.map_err(|error| format!("cannot read {}: {error}", path.display()))
+async fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
+    paths::read_async(path, FILE_BYTES_MAX)
+        .await
+        .map_err(|error| Failure::of(&error).context(format!("cannot read {}", path.display())))
 }

@@ -5,6 +5,7 @@ use std::os::fd::AsFd as _;
 use std::process::Stdio;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use tokio::fs;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 use tokio::process::{Child, Command};
@@ -33,13 +34,13 @@ impl Lists {
     }
 
     /// Returns the next list, and whether more can follow. The last list may be empty.
-    async fn next(&mut self) -> Result<(String, bool), String> {
+    async fn next(&mut self) -> Result<(String, bool), Failure> {
         loop {
             let room = (BYTES_MAX + 1).saturating_sub(self.begun.len()) as u64;
             let length = (&mut self.bytes).take(room).read_until(b'\n', &mut self.begun).await;
             let length = length.map_err(|error| error.to_string())?;
             if self.begun.len() > BYTES_MAX {
-                return Err(TOO_LONG.to_owned());
+                return Err(TOO_LONG.into());
             }
             if length == 0 {
                 // The text stays, because the caller may be cancelled before it has used it.
@@ -76,7 +77,7 @@ impl Input {
     }
 
     /// Waits for the next list, and takes the newest one that has arrived.
-    async fn advance(&mut self) -> Result<(), String> {
+    async fn advance(&mut self) -> Result<(), Failure> {
         self.take_next().await?;
         for _ in 0..SKIPPED_MAX {
             match timeout(SETTLE, self.take_next()).await {
@@ -87,7 +88,7 @@ impl Input {
         Ok(())
     }
 
-    async fn take_next(&mut self) -> Result<(), String> {
+    async fn take_next(&mut self) -> Result<(), Failure> {
         // After the end, the last list stands.
         let Some(lists) = &mut self.lists else { return std::future::pending().await };
         let (text, is_going_on) = lists.next().await?;
@@ -124,9 +125,9 @@ pub(super) struct Program {
     has_list: bool,
     start_at: Instant,
     /// The newest list, or the failure of the program since then. `None` before both.
-    newest: Option<Result<String, String>>,
+    newest: Option<Result<String, Failure>>,
     /// A failure that came right after `newest`.
-    failure: Option<String>,
+    failure: Option<Failure>,
 }
 
 impl Program {
@@ -155,7 +156,7 @@ impl Program {
         }
     }
 
-    async fn next(&mut self) -> Result<String, String> {
+    async fn next(&mut self) -> Result<String, Failure> {
         loop {
             if self.running.is_none() {
                 sleep_until(self.start_at).await;
@@ -175,7 +176,7 @@ impl Program {
                 let status = child.wait().await.map_err(|error| error.to_string())?;
                 self.running = None;
                 if !status.success() {
-                    return Err(format!("the program failed ({status})"));
+                    return Err(format!("the program failed ({status})").into());
                 }
             }
             if !text.is_empty() || !self.has_list {
@@ -204,7 +205,7 @@ impl Provider for Program {
     }
 }
 
-fn start(words: &[String]) -> Result<(Child, Lists), String> {
+fn start(words: &[String]) -> Result<(Child, Lists), Failure> {
     let (program, arguments) = words.split_first().ok_or("no program")?;
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);

@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::redact;
 use scrimp_sys::http_client::{Client, Route, is_on_this_machine};
 use serde_json::Value;
@@ -70,7 +71,7 @@ impl Web {
         Self { address, client: None }
     }
 
-    async fn listing(&mut self) -> Result<Listing, String> {
+    async fn listing(&mut self) -> Result<Listing, Failure> {
         let client = match &self.client {
             Some(client) => client,
             None => self.client.insert(Client::new(&Route::Environment, &system_trust().await?, None)),
@@ -79,7 +80,7 @@ impl Web {
         let (response, url) = response.map_err(|error| error.to_string())?;
         // An error page may repeat the URL with a secret in its query, so the message does not quote it.
         if response.status() != http::StatusCode::OK {
-            return Err(format!("the answer has status {}", response.status()));
+            return Err(format!("the answer has status {}", response.status()).into());
         }
         let body = response.into_body().read(BYTES_MAX).await.map_err(|error| error.to_string())?;
         Ok(Listing { is_from_elsewhere: !is_on_this_machine(&url), ..lines(&String::from_utf8_lossy(&body))?.into() })

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use tokio::time::timeout;
 
 use super::connection::Wire;
@@ -39,7 +40,7 @@ impl ZooKeeper {
         Self { client, session: None }
     }
 
-    async fn text(&mut self) -> Result<String, String> {
+    async fn text(&mut self) -> Result<String, Failure> {
         self.client.begin_read();
         // The session comes back only if all went well.
         let mut session = match self.session.take() {
@@ -81,7 +82,7 @@ struct Session {
 }
 
 impl Session {
-    async fn start(client: &RegistryClient) -> Result<Self, String> {
+    async fn start(client: &RegistryClient) -> Result<Self, Failure> {
         let mut session = Self { wire: Wire::new(client.connect().await?), mark: 0, has_news: false };
         let mut hello = Vec::new();
         // Protocol version 0, and no change seen yet.
@@ -105,7 +106,7 @@ impl Session {
     }
 
     /// Reads the data of all children, and asks for a report of each change.
-    async fn read(&mut self, path: &str) -> Result<String, String> {
+    async fn read(&mut self, path: &str) -> Result<String, Failure> {
         let children = match self.ask(GET_CHILDREN, path).await? {
             Ok(answer) => parse_children(&answer)?,
             Err(NO_NODE) => {
@@ -133,7 +134,7 @@ impl Session {
     }
 
     /// Waits until a change is reported.
-    async fn wait(&mut self) -> Result<(), String> {
+    async fn wait(&mut self) -> Result<(), Failure> {
         let mut is_silent = false;
         while !self.has_news {
             match timeout(PING, self.wire.receive(parse_frame)).await {
@@ -142,7 +143,7 @@ impl Session {
                     self.has_news = mark == EVENT;
                     is_silent = false;
                 }
-                Err(_) if is_silent => return Err("the server does not answer any more".to_owned()),
+                Err(_) if is_silent => return Err("the server does not answer any more".into()),
                 Err(_) => {
                     self.send(&[PING_MARK.to_be_bytes(), PING_REQUEST.to_be_bytes()].concat()).await?;
                     is_silent = true;
@@ -153,7 +154,7 @@ impl Session {
     }
 
     /// Sends a request about a node that also asks for a report of its next change.
-    async fn ask(&mut self, kind: i32, path: &str) -> Result<Result<Vec<u8>, i32>, String> {
+    async fn ask(&mut self, kind: i32, path: &str) -> Result<Result<Vec<u8>, i32>, Failure> {
         let mut request = Vec::new();
         push_bytes(&mut request, path.as_bytes());
         request.push(1);
@@ -162,7 +163,7 @@ impl Session {
     }
 
     /// Sends a request and returns the answer without its head, or the number of an error.
-    async fn exchange(&mut self, mark: i32, kind: i32, request: &[u8]) -> Result<Result<Vec<u8>, i32>, String> {
+    async fn exchange(&mut self, mark: i32, kind: i32, request: &[u8]) -> Result<Result<Vec<u8>, i32>, Failure> {
         self.send(&[&mark.to_be_bytes(), &kind.to_be_bytes(), request].concat()).await?;
         loop {
             let mut frame = self.wire.receive(parse_frame).await?;
@@ -175,18 +176,18 @@ impl Session {
         }
     }
 
-    async fn send(&mut self, frame: &[u8]) -> Result<(), String> {
+    async fn send(&mut self, frame: &[u8]) -> Result<(), Failure> {
         let mut bytes = Vec::new();
         push_bytes(&mut bytes, frame);
         self.wire.send(&bytes).await
     }
 }
 
-fn describe(error: i32) -> String {
+fn describe(error: i32) -> Failure {
     match error {
-        -102 => "only some users may read it. What to do: write zookeeper://USER@HOST/PATH?password=FILE".to_owned(),
-        -115 => "ZooKeeper refuses the password".to_owned(),
-        _ => format!("ZooKeeper answers with error {error}"),
+        -102 => Failure::new("only some users may read it", "write zookeeper://USER@HOST/PATH?password=FILE"),
+        -115 => "ZooKeeper refuses the password".into(),
+        _ => format!("ZooKeeper answers with error {error}").into(),
     }
 }
 

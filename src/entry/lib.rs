@@ -30,7 +30,7 @@ pub fn main() -> ExitCode {
         scrimp_node::connect_old_process();
     }
     // A program of another user must not get the files that root's shell has left open.
-    if matches!(cli.command, Command::Launcher(_))
+    if matches!(cli.command, Command::Launcher(_) | Command::Helper)
         && let Err(error) = scrimp_sys::descriptors::close_inherited()
     {
         return failed(format!("cannot list the open files in /proc: {error}"));
@@ -65,6 +65,7 @@ async fn run(command: Command) -> ExitCode {
             let read = Box::new(move || scrimp_config::processes(&backend_sources(&args)));
             done(process::serve_launcher(read).map_err(Into::into))
         }
+        Command::Helper => done(process::serve_helper().map_err(Into::into)),
         Command::Demo(args) => match demo::run(&args).await {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,

@@ -10,6 +10,7 @@
 //! publishes its new address some seconds after it has got it.
 
 pub(crate) mod results;
+pub mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

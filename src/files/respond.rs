@@ -16,6 +16,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use scrimp_model::Failure;
 use scrimp_model::app::HTML_FILE_HEADER;
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use tokio::io::{AsyncRead, AsyncSeek, ReadBuf};
@@ -35,7 +36,7 @@ const DATES: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(253_4
 /// A visitor has asked for a file that is not for visitors.
 const REFUSED: Kind = Kind::new("refused-file", Alerting::Never);
 
-/// Returns the response to a request. Errors have no body, so a balancer that retries a 404 can keep its connection.
+/// Returns the response to a request.
 ///
 /// # Errors
 /// If the machine cannot open the file, although it may exist.
@@ -47,7 +48,7 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, mut request: Request<
     }
     let found = match site.find(wanted(&request)) {
         Ok(found) => Arc::new(found),
-        Err(Miss::Absent | Miss::Refused) => return Ok(empty(StatusCode::NOT_FOUND)),
+        Err(Miss::Absent | Miss::Refused) => return Ok(not_found(site, &request).await),
         Err(Miss::Directory(path)) => {
             let location = request.uri().query().map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
             let mut response = empty(StatusCode::MOVED_PERMANENTLY);
@@ -57,10 +58,12 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, mut request: Request<
         Err(Miss::Private(error)) => {
             let directory = site.directory.display();
             // The name of the file may have control characters.
-            let text =
-                || format!("a file of {directory} gets 404: {}", error.to_string().replace(char::is_control, "?"));
+            let text = || {
+                Failure::of(&error)
+                    .reword(|cause| format!("a file of {directory} gets 404: {}", cause.replace(char::is_control, "?")))
+            };
             REFUSED.note(&directory, || Problem::new(&directory, text()));
-            return Ok(empty(StatusCode::NOT_FOUND));
+            return Ok(not_found(site, &request).await);
         }
         Err(Miss::Failed(error)) => return Err(error),
     };
@@ -87,6 +90,22 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, mut request: Request<
         headers.insert(HeaderName::from_static(HTML_FILE_HEADER), HeaderValue::from_static("1"));
     }
     Ok(response)
+}
+
+/// Returns status 404. A browser gets the directory's `404.html` with it. Other responses have no body, so a balancer that
+/// asks the next backend can keep its connection.
+async fn not_found(site: &Site, request: &Request<()>) -> Response<Body> {
+    let Some(page) = site.page_for_404(wanted(request)) else { return empty(StatusCode::NOT_FOUND) };
+    let mut plain = Request::new(());
+    *plain.method_mut() = request.method().clone();
+    *plain.uri_mut() = Uri::from_static("/file.html");
+    let mut response = serve(&Arc::new(page), plain).await;
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    for name in [ETAG, LAST_MODIFIED, http::header::ACCEPT_RANGES] {
+        response.headers_mut().remove(name);
+    }
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    response
 }
 
 /// Evaluates the conditions that need the file's tag (RFC 9110, 13.2.2), and removes them from the request. Returns the

@@ -7,13 +7,11 @@ use std::sync::Arc;
 
 use percent_encoding::percent_decode_str;
 use rustix::io::Errno;
-use scrimp_model::app::AppSettings;
-use scrimp_sys::paths::{Purpose, Refused, Resolved};
+use scrimp_model::app::{AppSettings, PHP_EXTENSIONS};
+use scrimp_sys::paths::{Purpose, Resolved, is_refusal};
 
 /// The only name with a leading dot that is served (RFC 8615).
 const WELL_KNOWN: &str = ".well-known";
-/// The extensions that Debian's Apache, or older ones, pass to PHP.
-const SCRIPTS: [&str; 6] = ["php", "phtml", "phar", "php3", "php5", "php7"];
 
 /// A directory, and how it is served.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -71,7 +69,7 @@ impl From<io::Error> for Miss {
         match (error.kind(), Errno::from_io_error(&error)) {
             (ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename, _) => Self::Absent,
             (ErrorKind::PermissionDenied | ErrorKind::InvalidInput, _) | (_, Some(Errno::LOOP)) => Self::Refused,
-            _ if Refused::is_in(&error) => Self::Private(error),
+            _ if is_refusal(&error) => Self::Private(error),
             _ => Self::Failed(error),
         }
     }
@@ -85,7 +83,6 @@ impl Site {
     /// If there is no such file, or if it must not be served.
     pub fn find(&self, wanted: Wanted<'_>) -> Result<Found, Miss> {
         let path = decode(wanted.path).ok_or(Miss::Refused)?;
-        let directory = Resolved::new(&self.directory, Purpose::Publish)?;
         let names_file = !wanted.path.ends_with('/');
         let has_extension = names_file && path.rsplit('/').next().is_some_and(|last| last.contains('.'));
         let fallback = self.fallback.as_deref().filter(|_| !has_extension || wanted.accepts_html);
@@ -96,7 +93,24 @@ impl Site {
             names_file.then_some((path.as_str(), ".html")),
             fallback.map(|fallback| (fallback, "")),
         ];
-        for (stem, suffix) in candidates.into_iter().flatten() {
+        self.open_first(candidates.into_iter().flatten(), &url, wanted)
+    }
+
+    /// Opens `404.html` for a browser, unless a rule keeps that file from this request.
+    pub(crate) fn page_for_404(&self, wanted: Wanted<'_>) -> Option<Found> {
+        let path = decode(wanted.path).filter(|_| wanted.accepts_html)?;
+        self.open_first([("/404", ".html")], &format!("{}{path}", self.prefix(wanted)), wanted).ok()
+    }
+
+    /// Opens the first of the files that exists, for a request of `url`. Each is a stem and a suffix.
+    fn open_first<'a>(
+        &self,
+        candidates: impl IntoIterator<Item = (&'a str, &'a str)>,
+        url: &str,
+        wanted: Wanted<'_>,
+    ) -> Result<Found, Miss> {
+        let directory = Resolved::new(&self.directory, Purpose::Publish)?;
+        for (stem, suffix) in candidates {
             let name = format!("{stem}{suffix}").trim_start_matches('/').to_owned();
             let found = match directory.below(name.as_ref()).map_err(Miss::from) {
                 Ok(found) if !found.metadata().is_dir() => found,
@@ -107,16 +121,16 @@ impl Site {
                 && found
                     .path()
                     .strip_prefix(directory.path())
-                    .map_or(true, |real| self.bypasses_rule(&url, &name, real));
+                    .map_or(true, |real| self.bypasses_rule(url, &name, real));
             // The source of a script often has passwords.
             let is_script = found
                 .path()
                 .extension()
-                .is_some_and(|extension| SCRIPTS.iter().any(|script| extension.eq_ignore_ascii_case(script)));
+                .is_some_and(|extension| PHP_EXTENSIONS.iter().any(|script| extension.eq_ignore_ascii_case(script)));
             if is_bypass || is_script {
                 return Err(Miss::Refused);
             }
-            if names_file && suffix == "/index.html" {
+            if !wanted.path.ends_with('/') && suffix == "/index.html" {
                 // Browsers take `//a` and `/\a` for another host.
                 let path = wanted.path.trim_start_matches('/').replace('\\', "%5C");
                 return Err(Miss::Directory(format!("{}/{path}/", self.prefix(wanted))));

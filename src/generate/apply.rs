@@ -11,6 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_model::Failure;
 use scrimp_model::name::Port;
 use scrimp_report::GenerateCounters;
 use scrimp_sys::procfs;
@@ -53,7 +54,7 @@ pub struct Apply {
     /// Whether this run has searched nginx's configuration for servers that it ignores.
     is_searched: bool,
     /// Warnings about the active configuration, such as servers that nginx ignores.
-    warnings: Vec<String>,
+    warnings: Vec<Failure>,
     /// How long the last check took.
     check_time: Duration,
     /// The workers that had loaded the file when that was last checked. `None` if none were visible.
@@ -77,10 +78,12 @@ impl Apply {
             TemplateSource::File(_) => (Vec::new(), Some(Vec::new())),
         };
         if config.template == TemplateSource::Haproxy && config.target == Path::new(haproxy::MAIN_FILE) {
-            return Err(Error::Target(format!(
-                "lb.generate.target {} is your own file, with the settings for the whole program. What to do: use \
-                 /etc/haproxy/scrimp.cfg, which HAProxy loads beside it",
-                haproxy::MAIN_FILE
+            return Err(Error::Target(Failure::new(
+                format!(
+                    "lb.generate.target {} is your own file, with the settings for the whole program",
+                    haproxy::MAIN_FILE
+                ),
+                "use /etc/haproxy/scrimp.cfg, which HAProxy loads beside it",
             )));
         }
         Ok(Self {
@@ -116,7 +119,7 @@ impl Apply {
 
     /// Returns warnings about the active configuration, such as servers that nginx ignores.
     #[must_use]
-    pub fn warnings(&self) -> &[String] {
+    pub fn warnings(&self) -> &[Failure] {
         &self.warnings
     }
 
@@ -178,9 +181,9 @@ impl Apply {
         if let Some(dump) = self.dump().await {
             include::check_include(&dump, &self.target.path, self.block()).map_err(Error::Check)?;
             if let Some(file) = include::conflicting_default_server(&dump, &self.target.path, text) {
-                return Err(Error::Check(format!(
-                    "{file} already is the default server of a port that scrimp needs. What to do: remove that file, or remove \
-                     default_server from its listen lines"
+                return Err(Error::Check(Failure::new(
+                    format!("{file} already is the default server of a port that scrimp needs"),
+                    "remove that file, or remove default_server from its listen lines",
                 )));
             }
         }
@@ -273,7 +276,8 @@ impl Apply {
         match self.run_check(&self.target.path).await {
             Ok(output) => self.check_is_loaded(&output).await?,
             Err(error) => {
-                self.warnings = vec![format!("{} runs, but would not start again: {error}", self.program.name())];
+                self.warnings =
+                    vec![format!("{} runs, but would not start again: {error}", self.program.name()).into()];
             }
         }
         self.workers = workers;
@@ -327,7 +331,7 @@ impl Apply {
         let target = self.target.clone();
         match blocking(move || target.restore(existed)).await {
             Ok(()) => self.reject(text, error).await,
-            Err(second) => Error::Target(format!("{error}; restoring the old file failed as well: {second}")),
+            Err(second) => Error::Target(format!("{error}; restoring the old file failed as well: {second}").into()),
         }
     }
 
@@ -359,9 +363,11 @@ impl Apply {
         if self.template == TemplateSource::Haproxy
             && let Some((place, port)) = haproxy::conflicting_port(&self.check, &self.target.path, text)
         {
-            return Err(Error::Check(format!(
-                "{place} opens port {port}, which scrimp needs, and HAProxy would divide the connections between both. What to do: \
-                 remove that line, or let lb.allow refuse the port"
+            return Err(Error::Check(Failure::new(
+                format!(
+                    "{place} opens port {port}, which scrimp needs, and HAProxy would divide the connections between both"
+                ),
+                "remove that line, or let lb.allow refuse the port",
             )));
         }
         match (self.block(), self.check.first()) {
@@ -396,7 +402,9 @@ impl Apply {
     async fn check_is_loaded(&mut self, output: &str) -> Result<(), Error> {
         for port in self.foreign_ports.iter().filter(|port| nginx::ignores_name_on(output, **port)) {
             if include::has_server_on(&port.to_string(), &self.present_text().await.unwrap_or_default()) {
-                return Err(Error::Check(format!("your own configuration serves one of the domains on port {port}")));
+                return Err(Error::Check(
+                    format!("your own configuration serves one of the domains on port {port}").into(),
+                ));
             }
         }
         let ignored = nginx::ignored_names(output);
@@ -478,15 +486,13 @@ impl Apply {
     }
 
     fn not_running(&self) -> Error {
-        Error::NotRunning(format!(
-            "{0} is not running. What to do: start it (systemctl start {1}), and it will load the newest file",
-            self.program.name(),
-            self.program.name().to_lowercase()
-        ))
+        let name = self.program.name();
+        let remedy = format!("start it (systemctl start {}), and it will load the newest file", name.to_lowercase());
+        Error::NotRunning(Failure::new(format!("{name} is not running"), remedy))
     }
 
     /// Returns the error's message with what to do, if that is known.
-    fn explain(&self, error: &ProgramError) -> String {
+    fn explain(&self, error: &ProgramError) -> Failure {
         let is_haproxy = matches!(self.program, Program::Haproxy(_));
         let (text, remedy) = match error {
             ProgramError::Failed { command, status, output } => {
@@ -510,8 +516,8 @@ impl Apply {
             _ => (error.to_string(), None),
         };
         match remedy {
-            Some(remedy) => format!("{}. What to do: {remedy}", shorten(&text)),
-            None => shorten(&text).to_owned(),
+            Some(remedy) => Failure::new(shorten(&text), remedy),
+            None => shorten(&text).into(),
         }
     }
 }
@@ -535,5 +541,5 @@ fn is_nginx(word: &str) -> bool {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(Error::Target(error.to_string())))
+    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(Error::Target(error.to_string().into())))
 }

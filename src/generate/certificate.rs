@@ -4,6 +4,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use scrimp_model::Failure;
 use scrimp_model::certificate;
 use scrimp_model::certificate::{BackendTls, Certificate};
 use scrimp_model::name::DomainPattern;
@@ -31,18 +32,17 @@ impl CertificateNames {
         let names = match scrimp_sys::paths::read(&files.chain, u64::MAX) {
             Ok(pem) if certificate::lacks_line_end(&pem) => return Err(no_line_end(&files.chain)),
             Ok(pem) => leaf_names(&pem).ok_or_else(|| {
-                Error::Certificate(format!(
-                    "{} does not begin with a certificate in PEM form. What to do: \
-                     give the path of the full chain, the site's own certificate first",
-                    files.chain.display()
+                Error::Certificate(Failure::new(
+                    format!("{} does not begin with a certificate in PEM form", files.chain.display()),
+                    "give the path of the full chain, the site's own certificate first",
                 ))
             })?,
             // nginx reads certificates as root. This process may lack the permission.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Vec::new(),
             Err(error) => {
-                return Err(Error::Certificate(format!(
-                    "certificate {} cannot be read: {error}. What to do: correct lb.certificate",
-                    files.chain.display()
+                return Err(Error::Certificate(Failure::new(
+                    format!("certificate {} cannot be read: {error}", files.chain.display()),
+                    "correct lb.certificate",
                 )));
             }
         };
@@ -95,12 +95,15 @@ pub fn check_haproxy_key(files: &Certificate) -> Result<(), Error> {
     if is_found {
         return Ok(());
     }
-    Err(Error::Certificate(format!(
-        "HAProxy looks for the key of {0} in {1}: ln -s {2} {1}",
-        files.chain.display(),
-        beside.display(),
-        files.key.display()
-    )))
+    Err(Error::Certificate(
+        format!(
+            "HAProxy looks for the key of {0} in {1}: ln -s {2} {1}",
+            files.chain.display(),
+            beside.display(),
+            files.key.display()
+        )
+        .into(),
+    ))
 }
 
 /// Does the same as [`with_ca_bundle`], and checks that nginx and HAProxy can use the result. For the built-in
@@ -114,11 +117,10 @@ pub fn for_openssl(tls: &BackendTls) -> Result<BackendTls, Error> {
     }
     let tls = with_ca_bundle(tls)?;
     if tls.verify && tls.ca.is_none() {
-        return Err(Error::Certificate(
-            "this machine has no CA bundle to verify backends' certificates by. What to do: install ca-certificates, or set \
-             lb.backend-tls.ca to a PEM file of them"
-                .to_owned(),
-        ));
+        return Err(Error::Certificate(Failure::new(
+            "this machine has no CA bundle to verify backends' certificates by",
+            "install ca-certificates, or set lb.backend-tls.ca to a PEM file of them",
+        )));
     }
     Ok(tls)
 }
@@ -131,24 +133,26 @@ fn check_ca_bundle(file: &Path) -> Result<(), Error> {
         // nginx reads the file as root. This process may lack the permission.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return Ok(()),
         Err(error) => {
-            return Err(Error::Certificate(format!(
-                "{} cannot be read: {error}. What to do: correct lb.backend-tls.ca",
-                file.display()
+            return Err(Error::Certificate(Failure::new(
+                format!("{} cannot be read: {error}", file.display()),
+                "correct lb.backend-tls.ca",
             )));
         }
     };
     let chain = chain.ok_or_else(|| {
-        Error::Certificate(format!(
-            "{} holds no certificates in PEM form, or something else too. What to do: correct lb.backend-tls.ca",
-            file.display()
+        Error::Certificate(Failure::new(
+            format!("{} holds no certificates in PEM form, or something else too", file.display()),
+            "correct lb.backend-tls.ca",
         ))
     })?;
     match certificate::position_without_issuer(&chain) {
-        Some(at) => Err(Error::Certificate(format!(
-            "certificate {} in {} (lb.backend-tls.ca) is not self-signed, so nginx needs its issuer too. \
-             What to do: add that CA's certificate to the file",
-            at + 1,
-            file.display()
+        Some(at) => Err(Error::Certificate(Failure::new(
+            format!(
+                "certificate {} in {} (lb.backend-tls.ca) is not self-signed, so nginx needs its issuer too",
+                at + 1,
+                file.display()
+            ),
+            "add that CA's certificate to the file",
         ))),
         None => Ok(()),
     }
@@ -156,14 +160,13 @@ fn check_ca_bundle(file: &Path) -> Result<(), Error> {
 
 /// Returns the absolute path, or an error if it has a character with a special meaning in nginx.
 fn literal_path(path: &Path) -> Result<PathBuf, Error> {
-    let absolute = std::path::absolute(path).map_err(|error| Error::Certificate(error.to_string()))?;
+    let absolute = std::path::absolute(path).map_err(|error| Error::Certificate(error.to_string().into()))?;
     let is_literal = |text: &str| !text.chars().any(|c| c.is_control() || matches!(c, '"' | '\\' | '$' | '{' | '}'));
     match absolute.to_str() {
         Some(text) if is_literal(text) => Ok(absolute),
-        _ => Err(Error::Certificate(format!(
-            "certificate path {} cannot be used in an nginx configuration. What to do: \
-             use one without quotes, backslashes, dollar signs and braces",
-            path.display()
+        _ => Err(Error::Certificate(Failure::new(
+            format!("certificate path {} cannot be used in an nginx configuration", path.display()),
+            "use one without quotes, backslashes, dollar signs and braces",
         ))),
     }
 }
@@ -172,7 +175,7 @@ fn no_line_end(file: &Path) -> Error {
     Error::Certificate(format!(
         "{} lacks a line end between two blocks, so nginx and HAProxy cannot read it: begin a new line at each -----BEGIN",
         file.display()
-    ))
+    ).into())
 }
 
 fn leaf_names(pem: &[u8]) -> Option<Vec<String>> {

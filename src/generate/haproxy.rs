@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Pid, Signal, kill_process};
+use scrimp_model::Failure;
 use scrimp_sys::procfs;
 
 use super::Error;
@@ -63,17 +64,17 @@ pub fn reload(target: &Path) -> Result<(), Error> {
     check_is_loaded_by(&processes, target).map_err(Error::NotRunning)?;
     let masters: BTreeSet<u32> = select(&processes, false).iter().map(|worker| worker.master).collect();
     if masters.is_empty() {
-        return Err(Error::Reload(
-            "HAProxy can be reloaded only in master-worker mode. What to do: start it with the option -W or -Ws, or set \
-             lb.generate.reload"
-                .to_owned(),
-        ));
+        return Err(Error::Reload(Failure::new(
+            "HAProxy can be reloaded only in master-worker mode",
+            "start it with the option -W or -Ws, or set lb.generate.reload",
+        )));
     }
     for master in masters {
         let id = i32::try_from(master).ok().and_then(Pid::from_raw);
         id.map_or(Ok(()), |id| kill_process(id, Signal::USR2)).map_err(|error| {
-            Error::Reload(format!(
-                "cannot send a signal to HAProxy (process {master}): {error}. What to do: run scrimp as root"
+            Error::Reload(Failure::new(
+                format!("cannot send a signal to HAProxy (process {master}): {error}"),
+                "run scrimp as root",
             ))
         })?;
     }
@@ -84,17 +85,19 @@ pub fn reload(target: &Path) -> Result<(), Error> {
 ///
 /// # Errors
 /// It does not, or no HAProxy runs. The message says what to do.
-fn check_is_loaded_by(processes: &[Process], target: &Path) -> Result<(), String> {
+fn check_is_loaded_by(processes: &[Process], target: &Path) -> Result<(), Failure> {
     let target = target.display();
     if processes.iter().any(|process| process.loads_target) {
         return Ok(());
     }
     Err(if processes.is_empty() {
-        format!("HAProxy is not running. What to do: start it as root with -f {target} (systemctl start haproxy)")
+        Failure::new("HAProxy is not running", format!("start it as root with -f {target} (systemctl start haproxy)"))
     } else {
-        format!(
-            "HAProxy runs without {target}. What to do: write EXTRAOPTS=\"-S /run/haproxy-master.sock -f {target}\" to \
-             /etc/default/haproxy, then systemctl restart haproxy"
+        Failure::new(
+            format!("HAProxy runs without {target}"),
+            format!(
+                "write EXTRAOPTS=\"-S /run/haproxy-master.sock -f {target}\" to /etc/default/haproxy, then systemctl restart haproxy"
+            ),
         )
     })
 }
@@ -103,7 +106,7 @@ fn check_is_loaded_by(processes: &[Process], target: &Path) -> Result<(), String
 ///
 /// # Errors
 /// It does not. The message says what to do.
-pub fn check_is_loaded(target: &Path) -> Result<(), String> {
+pub fn check_is_loaded(target: &Path) -> Result<(), Failure> {
     let processes = processes(target);
     if processes.is_empty() { Ok(()) } else { check_is_loaded_by(&processes, target) }
 }

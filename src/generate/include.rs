@@ -5,6 +5,8 @@
 
 use std::path::{Path, PathBuf};
 
+use scrimp_model::Failure;
+
 use super::nginx::Block;
 
 /// A directive of nginx's configuration.
@@ -21,7 +23,7 @@ struct Directive<'a> {
 ///
 /// # Errors
 /// If nginx does not load the file. The message says what to do.
-pub fn check_is_loaded(dump: &str, target: &Path, block: Option<Block>) -> Result<(), String> {
+pub fn check_is_loaded(dump: &str, target: &Path, block: Option<Block>) -> Result<(), Failure> {
     let mut files = dump.lines().filter_map(file_of).peekable();
     let Some(main) = files.peek().copied() else { return Ok(()) };
     let canonical_target = canonical(target);
@@ -35,7 +37,7 @@ pub fn check_is_loaded(dump: &str, target: &Path, block: Option<Block>) -> Resul
 ///
 /// # Errors
 /// If no include covers the path, or the include is in the wrong block. The message says what to do.
-pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<(), String> {
+pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<(), Failure> {
     // Lua code has its own quotes and braces, which `directives` cannot parse.
     if dump.contains("_by_lua_block") {
         return Ok(());
@@ -51,20 +53,21 @@ pub fn check_include(dump: &str, target: &Path, block: Option<Block>) -> Result<
     // The block is unknown if the include is at the top level of a file that is itself included. That is accepted.
     let is_wrong = |name: &&str| block.is_some_and(|block| block.name() != *name);
     match includes.iter().find_map(|include| include.blocks.first().filter(|name| is_wrong(name))) {
-        Some(name) => Err(format!(
-            "nginx loads {} in its {name} block, but lb.generate.template writes a file for another block. What to do: {}",
-            target.display(),
-            remedy(target, block)
+        Some(name) => Err(Failure::new(
+            format!(
+                "nginx loads {} in its {name} block, but lb.generate.template writes a file for another block",
+                target.display()
+            ),
+            remedy(target, block),
         )),
         None => Ok(()),
     }
 }
 
-fn not_loaded(target: &Path, main: &str, block: Option<Block>) -> String {
-    format!(
-        "nginx does not load {}: no include in {main} reaches it. What to do: {}",
-        target.display(),
-        remedy(target, block)
+fn not_loaded(target: &Path, main: &str, block: Option<Block>) -> Failure {
+    Failure::new(
+        format!("nginx does not load {}: no include in {main} reaches it", target.display()),
+        remedy(target, block),
     )
 }
 
@@ -102,16 +105,19 @@ pub fn has_server_on(port: &str, text: &str) -> bool {
 
 /// Returns a warning that nginx ignores one of the servers with this name. It names the files that have them.
 #[must_use]
-pub fn conflicting_servers(dump: &str, name: &str) -> String {
+pub fn conflicting_servers(dump: &str, name: &str) -> Failure {
     let mut files: Vec<&str> = directives(dump)
         .into_iter()
         .filter(|directive| directive.words.first() == Some(&"server_name") && directive.words.contains(&name))
         .map(|directive| directive.file)
         .collect();
     files.dedup();
-    format!(
-        "nginx ignores one of two servers for {name}: both have this server_name on the same port, in {}. What to do: remove one",
-        files.join(" and ")
+    Failure::new(
+        format!(
+            "nginx ignores one of two servers for {name}: both have this server_name on the same port, in {}",
+            files.join(" and ")
+        ),
+        "remove one",
     )
 }
 
@@ -282,12 +288,12 @@ server {
         assert_eq!(check("/etc/nginx/conf.d/scrimp.conf", None), Ok(()));
         for path in ["/etc/nginx/conf.d/scrimp.txt", "/etc/nginx/conf.d/.scrimp.conf", "/etc/nginx/conf.d/a/b.conf"] {
             let reason = check(path, Some(Block::Http)).unwrap_err();
-            assert!(reason.contains("no include in /etc/nginx/nginx.conf reaches it"), "{reason}");
+            assert!(reason.to_string().contains("no include in /etc/nginx/nginx.conf reaches it"), "{reason}");
         }
         let reason = check("/etc/nginx/stream.d/scrimp.conf", Some(Block::Stream)).unwrap_err();
-        assert!(reason.contains("stream { include /etc/nginx/stream.d/*.conf; }"), "{reason}");
+        assert!(reason.to_string().contains("stream { include /etc/nginx/stream.d/*.conf; }"), "{reason}");
         let reason = check("/etc/nginx/conf.d/scrimp.conf", Some(Block::Stream)).unwrap_err();
-        assert!(reason.contains("in its http block"), "{reason}");
+        assert!(reason.to_string().contains("in its http block"), "{reason}");
         assert_eq!(check_include("", Path::new("/x"), None), Ok(()));
     }
 
@@ -305,7 +311,7 @@ server {
         );
         let check = |path: &str| check_is_loaded(&dump, &at(path), Some(Block::Http));
         assert_eq!((check("real/scrimp.conf"), check("link/scrimp.conf")), (Ok(()), Ok(())));
-        assert!(check("other/scrimp.conf").unwrap_err().contains("/other/*.conf;"));
+        assert!(check("other/scrimp.conf").unwrap_err().to_string().contains("/other/*.conf;"));
         assert_eq!(check_include(&dump, &at("link/new.conf"), Some(Block::Http)), Ok(()));
         assert!(check_include(&dump, &at("other/new.conf"), Some(Block::Http)).is_err());
         assert_eq!(check_is_loaded("", Path::new("/x"), None), Ok(()));
@@ -333,8 +339,8 @@ server {
         let server = "server { listen 80; server_name b.example a.example; }\n";
         let file = |name: &str| format!("# configuration file {name}:\n{server}");
         let warning = conflicting_servers(&(file("/a.conf") + &file("/b.conf")), "a.example");
-        assert!(warning.contains("in /a.conf and /b.conf. "), "{warning}");
-        assert!(conflicting_servers(&file("/a.conf"), "b.example").contains("in /a.conf. "));
+        assert!(warning.to_string().contains("in /a.conf and /b.conf. "), "{warning}");
+        assert!(conflicting_servers(&file("/a.conf"), "b.example").to_string().contains("in /a.conf. "));
     }
 
     #[test]

@@ -55,6 +55,7 @@ use certificate::CertificateNames;
 use managed::{CertificateDirectory, Own};
 use rejected::{Check, Group, Groups, Rejected, Search};
 use reload_limiter::ReloadLimiter;
+use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::backend::Drain;
 use scrimp_model::backoff::Backoff;
@@ -116,19 +117,34 @@ pub enum Error {
     Template(#[from] TemplateError),
     /// The file or its directory cannot be written.
     #[error("{0}")]
-    Target(String),
+    Target(Failure),
     /// A certificate cannot be used.
     #[error("{0}")]
-    Certificate(String),
+    Certificate(Failure),
     /// The check failed or could not run.
     #[error("{0}")]
-    Check(String),
+    Check(Failure),
     /// The reload failed.
     #[error("{0}")]
-    Reload(String),
+    Reload(Failure),
     /// nginx or HAProxy is not running. It will load the new file when it starts.
     #[error("{0}")]
-    NotRunning(String),
+    NotRunning(Failure),
+}
+
+impl Error {
+    /// Returns the description with its remedy.
+    #[must_use]
+    pub fn failure(&self) -> Failure {
+        match self {
+            Self::Template(error) => error.failure(),
+            Self::Target(failure)
+            | Self::Certificate(failure)
+            | Self::Check(failure)
+            | Self::Reload(failure)
+            | Self::NotRunning(failure) => failure.clone(),
+        }
+    }
 }
 
 /// Maximum time after the start for which the file of an earlier run is kept while this run discovers the cluster.
@@ -249,7 +265,7 @@ fn hash_files(config: &Config) -> u64 {
 struct Rendered {
     text: String,
     /// Warnings for the applications that the configuration does not serve as configured.
-    omitted: Vec<String>,
+    omitted: Vec<Failure>,
     /// The users whose hashes or files the text may have.
     user_lists: Vec<rules::UserList>,
 }
@@ -332,7 +348,7 @@ impl Generator {
             Ok(rendered) if rendered.omitted.is_empty() && !is_served => {
                 vec![format!("the template does not serve {} applications, such as {}", app.protocol, app.name)]
             }
-            Ok(rendered) => rendered.omitted,
+            Ok(rendered) => rendered.omitted.iter().map(ToString::to_string).collect(),
             Err(error) => vec![error.to_string()],
         }
     }
@@ -513,7 +529,8 @@ impl Run {
         }
         if let Err(Error::Reload(error)) = &mut outcome {
             for port in self.ports_in_use(rejected::tcp_ports(&pools)).await {
-                *error += &format!(", and check which program has port {port}");
+                let first = error.remedy().map(|remedy| format!("{remedy}, and ")).unwrap_or_default();
+                *error = error.clone().with_remedy(format!("{first}check which program has port {port}"));
             }
         }
         if outcome != Ok(Outcome::Unchanged) {
@@ -529,6 +546,7 @@ impl Run {
             self.pause = BACKOFF.initial;
             self.retry = Some(Instant::now() + RECHECK);
             warnings.extend_from_slice(self.generator.apply.warnings());
+            warnings.extend(self.generator.apply.program().old_workers_warning());
         }
         if matches!(outcome, Ok(_) | Err(Error::NotRunning(_))) {
             // From here on, nginx does not use the backends that are not ready.
@@ -540,7 +558,7 @@ impl Run {
     }
 
     /// Writes and loads the file for the pools. Returns the outcome and the warnings.
-    async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> (Result<Outcome, Error>, Vec<String>) {
+    async fn write(&mut self, pools: &Arc<Pools>, managed: &Arc<Managed>) -> (Result<Outcome, Error>, Vec<Failure>) {
         let (Rendered { text, omitted, user_lists }, own) =
             match self.prepare(pools, managed, self.rejected.groups()).await {
                 Ok(prepared) => prepared,
@@ -573,7 +591,7 @@ impl Run {
         taken: &BTreeSet<Port>,
         pools: &Arc<Pools>,
         managed: &Arc<Managed>,
-    ) -> Option<(Result<Outcome, Error>, Vec<String>)> {
+    ) -> Option<(Result<Outcome, Error>, Vec<Failure>)> {
         let without = self.rejected.without_ports(taken, Instant::now())?;
         let before = std::mem::replace(&mut self.rejected, without);
         // Only a reload that succeeds shows that the ports were the cause.
@@ -613,7 +631,11 @@ impl Run {
             Ok((rendered, _)) => self.generator.apply.try_out(&rendered.text).await,
             Err(error) => Err(error),
         };
-        Check { error: outcome.err().map(|error| error.to_string()), ended: Instant::now(), took: began.elapsed() }
+        Check {
+            error: outcome.err().map(|error| error.failure().description()),
+            ended: Instant::now(),
+            took: began.elapsed(),
+        }
     }
 
     /// Returns the backends without which the file passes its check. Returns `None` if the last good file should stay:
@@ -631,7 +653,7 @@ impl Run {
     }
 
     /// Updates the report, from which the problems of generate mode follow.
-    fn report(&self, outcome: Result<Outcome, Error>, warnings: Vec<String>) {
+    fn report(&self, outcome: Result<Outcome, Error>, warnings: Vec<Failure>) {
         let last = self.report.get();
         let mut next = GenerateReport { ok: outcome.is_ok(), error: None, warnings, ..GenerateReport::clone(&last) };
         next.is_down = matches!(outcome, Err(Error::NotRunning(_)));
@@ -646,7 +668,7 @@ impl Run {
             Err(error) => {
                 let reason = match &error {
                     Error::NotRunning(reason) => reason.clone(),
-                    other => format!("the last good file stays in use: {other}"),
+                    other => other.failure().context("the last good file stays in use"),
                 };
                 next.error = Some(reason);
             }

@@ -11,6 +11,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use scrimp_model::Failure;
 use scrimp_model::certificate::{Certificate, CertificateName, Managed, ManagedSummary, SelfSigned};
 use scrimp_sys::state_file::write_atomic;
 
@@ -72,9 +73,9 @@ impl CertificateDirectory {
             return Ok(own);
         }
         let error = |error: io::Error| {
-            Error::Certificate(format!(
-                "cannot write certificates into {}: {error}. What to do: check its disk",
-                self.0.display()
+            Error::Certificate(Failure::new(
+                format!("cannot write certificates into {}: {error}", self.0.display()),
+                "check its disk",
             ))
         };
         self.create_placeholder().map_err(error)?;

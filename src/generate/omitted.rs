@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
-use scrimp_model::app::{AppKey, Transport};
+use scrimp_model::Failure;
+use scrimp_model::app::{AppKey, Protocol, Transport};
 use scrimp_model::name::AppName;
 use scrimp_model::pool::{Pools, Route};
 use scrimp_model::tunnel::is_alias;
@@ -27,11 +28,13 @@ pub(crate) fn is_forgeable(route: &Route, pools: &Pools) -> bool {
 }
 
 /// Returns the warning for a route that is left out because it [`is_forgeable`].
-fn forgeable_warning(route: &Route) -> String {
-    format!(
-        "application {} is not served: in the tunnel, each user of this machine can forge nginx's datagrams. What to do: \
-         add 127.0.0.1 to its `clients` if you accept that, or use lb.mode = \"proxy\"",
-        route.pool.app
+fn forgeable_warning(route: &Route) -> Failure {
+    Failure::new(
+        format!(
+            "application {} is not served: in the tunnel, each user of this machine can forge nginx's datagrams",
+            route.pool.app
+        ),
+        "add 127.0.0.1 to its `clients` if you accept that, or use lb.mode = \"proxy\"",
     )
 }
 
@@ -42,14 +45,14 @@ pub(crate) fn warnings(
     model: &Model,
     routes: &[&Route],
     forgeable: &[&Route],
-) -> Vec<String> {
+) -> Vec<Failure> {
     let mut missing: BTreeMap<&AppName, BTreeSet<AppKey>> = BTreeMap::new();
     // Another balancer may serve the other transports.
     for route in routes.iter().filter(|route| declaration.serves(route.transport)) {
         missing.entry(&route.pool.app).or_default().extend(declaration.missing_keys(route));
     }
     // Applications that are not served come first, because the list is cut.
-    let mut all: Vec<String> = missing.iter().filter_map(|(app, keys)| closed(source, app, keys)).collect();
+    let mut all: Vec<Failure> = missing.iter().filter_map(|(app, keys)| closed(source, app, keys)).collect();
     if declaration.serves(Transport::Udp) {
         all.extend(forgeable.iter().copied().map(forgeable_warning));
     }
@@ -76,7 +79,7 @@ pub(crate) fn warnings(
     }
     if let Some(more @ 1..) = all.len().checked_sub(WARNINGS_MAX) {
         all.truncate(WARNINGS_MAX);
-        all.push(format!("and {more} more warnings about the template"));
+        all.push(format!("and {more} more warnings about the template").into());
     }
     all
 }
@@ -117,74 +120,85 @@ pub fn caveats(source: &TemplateSource) -> &'static [&'static str] {
 }
 
 /// Returns the warnings for the rules of all pools, each one once.
-fn of_rules(model: &Model, warnings: fn(&PoolModel, &RuleModel) -> Vec<String>) -> BTreeSet<String> {
+fn of_rules(model: &Model, warnings: fn(&PoolModel, &RuleModel) -> Vec<Failure>) -> BTreeSet<Failure> {
     model.all_pools().flat_map(|pool| pool.settings.rules.iter().flat_map(move |rule| warnings(pool, rule))).collect()
 }
 
-fn haproxy_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
+fn haproxy_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<Failure> {
     let warning = || {
-        format!(
-            "max-body of application {} does not hold for chunked uploads: HAProxy limits only bodies with a \
-             Content-Length. What to do: use lb.mode = \"proxy\" or the template nginx",
-            pool.app
+        Failure::new(
+            format!(
+                "max-body of application {} does not hold for chunked uploads: HAProxy limits only bodies with a Content-Length",
+                pool.app
+            ),
+            "use lb.mode = \"proxy\" or the template nginx",
         )
     };
     (rule.max_body > 0).then(warning).into_iter().collect()
 }
 
-fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<String> {
+fn nginx_rule(pool: &PoolModel, rule: &RuleModel) -> Vec<Failure> {
     let app = &pool.app;
     let rate = rule.rate.iter().filter(|rate| rate.is_rounded).map(|rate| {
-        format!(
-            "rate of application {app} is rounded up to {}: nginx counts whole requests in a minute. What to do: write it as N/m, or \
-             use lb.mode = \"proxy\"",
-            rate.nginx
+        Failure::new(
+            format!(
+                "rate of application {app} is rounded up to {}: nginx counts whole requests in a minute",
+                rate.nginx
+            ),
+            "write it as N/m, or use lb.mode = \"proxy\"",
         )
     });
     let headers = rule.headers.iter().filter(|header| !header.fits_nginx).map(|header| {
-        format!(
-            "header {} of application {app} has no effect: nginx cannot change Server, Date or very long headers. \
-             What to do: use lb.mode = \"proxy\", or at most 46 bytes for names and 4000 for values",
-            header.name
+        Failure::new(
+            format!(
+                "header {} of application {app} has no effect: nginx cannot change Server, Date or very long headers",
+                header.name
+            ),
+            "use lb.mode = \"proxy\", or at most 46 bytes for names and 4000 for values",
         )
     });
     let strip = rule.strip.iter().filter(|_| ["h2c", "h2"].contains(&pool.protocol)).map(|_| {
-        format!("strip-path of application {app} decodes %2F: nginx rewrites paths for HTTP/2. What to do: use lb.mode = \"proxy\"")
+        Failure::new(
+            format!("strip-path of application {app} decodes %2F: nginx rewrites paths for HTTP/2"),
+            "use lb.mode = \"proxy\"",
+        )
     });
     rate.chain(headers).chain(strip).collect()
 }
 
 /// Returns the warnings for an `h2c` or `h2` pool, for which nginx uses its module for gRPC.
-fn nginx_http2(pool: &PoolModel) -> impl Iterator<Item = String> {
+fn nginx_http2(pool: &PoolModel) -> impl Iterator<Item = Failure> {
     let bandwidth = (pool.settings.connection_bandwidth > 0)
         .then(|| ignored_key(&TemplateSource::Nginx, &pool.app, "connection-bandwidth"));
     buffering(pool, &format!("nginx cannot buffer bodies for {}", pool.protocol)).into_iter().chain(bandwidth)
 }
 
 /// Returns the warning for an application if one of the keys that the template does not apply is required.
-fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) -> Option<String> {
+fn closed(source: &TemplateSource, app: &AppName, missing: &BTreeSet<AppKey>) -> Option<Failure> {
     let required: Vec<String> =
         missing.iter().filter(|key| key.is_required).map(|key| format!("`{}`", key.name)).collect();
     (!required.is_empty()).then(|| {
-        format!(
-            "application {app} is not served: the template does not apply {}. What to do: {}",
-            required.join(", "),
-            remedy(source)
+        Failure::new(
+            format!("application {app} is not served: the template does not apply {}", required.join(", ")),
+            remedy(source),
         )
     })
 }
 
-fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) -> String {
+fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) -> Failure {
     if key == COOKIE.name {
-        return format!(
-            "application {app} gets no cookie for its sticky sessions: the template uses the policy hash instead. What to do: set policy = \
-             \"hash\", or use lb.mode = \"proxy\" or the template haproxy"
+        return Failure::new(
+            format!(
+                "application {app} gets no cookie for its sticky sessions: the template uses the policy hash instead"
+            ),
+            "set policy = \"hash\", or use lb.mode = \"proxy\" or the template haproxy",
         );
     }
     if ["exact", "extensions", "methods"].contains(&key) {
         let remedy = remedy(source);
-        return format!(
-            "rules of application {app} with `{key}` are left out: the template does not apply it. What to do: {remedy}"
+        return Failure::new(
+            format!("rules of application {app} with `{key}` are left out: the template does not apply it"),
+            remedy,
         );
     }
     let remedy = match key {
@@ -192,8 +206,9 @@ fn ignored_key(source: &TemplateSource, app: impl std::fmt::Display, key: &str) 
         "drain-grace" => "set worker_shutdown_timeout in nginx or hard-stop-after in HAProxy",
         _ => remedy(source),
     };
-    format!(
-        "the setting `{key}` of application {app} has no effect: the template does not apply it. What to do: {remedy}"
+    Failure::new(
+        format!("the setting `{key}` of application {app} has no effect: the template does not apply it"),
+        remedy,
     )
 }
 
@@ -206,49 +221,53 @@ fn remedy(source: &TemplateSource) -> &'static str {
     }
 }
 
-fn udp(listen: u16, app: &str) -> String {
-    format!(
-        "UDP port {listen} of application {app} is not served: HAProxy cannot forward UDP. What to do: run a second balancer with lb.mode = \
-         \"proxy\" or with the template nginx-stream"
+fn udp(listen: u16, app: &str) -> Failure {
+    Failure::new(
+        format!("UDP port {listen} of application {app} is not served: HAProxy cannot forward UDP"),
+        "run a second balancer with lb.mode = \"proxy\" or with the template nginx-stream",
     )
 }
 
 /// nginx has backup servers only for two policies.
-fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = String> {
-    let pools = model.all_pools().filter(move |pool| (pool.transport == "http") == is_http);
+fn backups(model: &Model, is_http: bool) -> impl Iterator<Item = Failure> {
+    let pools = model.all_pools().filter(move |pool| (pool.transport == Transport::Http) == is_http);
     let pools = pools.filter(|pool| !["round-robin", "least-connections"].contains(&pool.policy));
     pools.filter(|pool| pool.backends.iter().any(|backend| backend.backup)).map(|pool| {
-        format!(
-            "nginx does not retry requests of application {} at backups (a larger `priority`) with the policy {}. \
-             What to do: use round-robin or least-connections",
-            pool.app, pool.policy
+        Failure::new(
+            format!(
+                "nginx does not retry requests of application {} at backups (a larger `priority`) with the policy {}",
+                pool.app, pool.policy
+            ),
+            "use round-robin or least-connections",
         )
     })
 }
 
 /// Names a pool that has `buffer-requests = true`, although its bodies are not buffered for this `reason`.
-fn buffering(pool: &PoolModel, reason: &str) -> Option<String> {
+fn buffering(pool: &PoolModel, reason: &str) -> Option<Failure> {
     (pool.settings.settings.buffer_requests == Some(true)).then(|| {
-        format!(
-            "buffer-requests of application {} does not hold: {reason}. What to do: use lb.mode = \"proxy\"",
-            pool.app
+        Failure::new(
+            format!("buffer-requests of application {} does not hold: {reason}", pool.app),
+            "use lb.mode = \"proxy\"",
         )
     })
 }
 
 /// nginx decides for a whole port whether it uses TLS towards backends.
-fn tls_beside_names(port: &StreamPort) -> Option<String> {
-    (port.protocol == "tls" && !port.names.is_empty()).then(|| {
-        format!(
-            "application {} is not served: nginx cannot use TLS for only some backends of TCP port {}. What to do: give the \
-             application a port of its own",
-            port.app, port.listen
+fn tls_beside_names(port: &StreamPort) -> Option<Failure> {
+    (port.protocol == Protocol::Tls.as_str() && !port.names.is_empty()).then(|| {
+        Failure::new(
+            format!(
+                "application {} is not served: nginx cannot use TLS for only some backends of TCP port {}",
+                port.app, port.listen
+            ),
+            "give the application a port of its own",
         )
     })
 }
 
 /// nginx sends only version 1 of the header, and decides about it for a whole port.
-fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<String> {
+fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<Failure> {
     let expects_header = |pool: &str| {
         let backends = model.all_pools().filter(|other| other.name == pool).flat_map(|pool| &pool.backends);
         backends.into_iter().any(|backend| !backend.proxy_protocol.is_empty())
@@ -256,17 +275,21 @@ fn proxy_protocol(model: &Model, port: &StreamPort) -> Option<String> {
     if port.names.iter().any(|name| expects_header(&name.settings.access.pool))
         || (!port.names.is_empty() && expects_header(&port.settings.access.pool))
     {
-        return Some(format!(
-            "no application on TCP port {} gets a PROXY protocol header: nginx sends it to all or none. What to do: give \
-             the application a port of its own",
-            port.listen
+        return Some(Failure::new(
+            format!(
+                "no application on TCP port {} gets a PROXY protocol header: nginx sends it to all or none",
+                port.listen
+            ),
+            "give the application a port of its own",
         ));
     }
     (port.proxy_protocol == "v2").then(|| {
-        format!(
-            "application {} on TCP port {} expects version 2 of the PROXY protocol, and nginx sends version 1. What to do: set \
-             proxy-protocol to \"v1\" if the application can read it",
-            port.app, port.listen
+        Failure::new(
+            format!(
+                "application {} on TCP port {} expects version 2 of the PROXY protocol, and nginx sends version 1",
+                port.app, port.listen
+            ),
+            "set proxy-protocol to \"v1\" if the application can read it",
         )
     })
 }

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use scrimp_model::Failure;
 use scrimp_model::name::NodeName;
 use scrimp_model::pool::Route;
 
@@ -44,13 +45,15 @@ pub(crate) fn largest<'a>(routes: &[&'a Route], model: Option<&Model>) -> Option
 }
 
 /// Returns the warning for nodes whose routes are left out.
-pub(crate) fn warning(nodes: &Nodes) -> String {
+pub(crate) fn warning(nodes: &Nodes) -> Failure {
     let names: Vec<&str> = nodes.iter().map(NodeName::as_str).collect();
     let whose = if names.is_empty() { "service discovery".to_owned() } else { names.join(", ") };
-    format!(
-        "the applications of {whose} are not served: with them, the file would have more than {} MiB. What to do: give them fewer domains, \
-         paths and rules, or use lb.mode = \"proxy\"",
-        RENDERED_BYTES_MAX >> 20
+    Failure::new(
+        format!(
+            "the applications of {whose} are not served: with them, the file would have more than {} MiB",
+            RENDERED_BYTES_MAX >> 20
+        ),
+        "give them fewer domains, paths and rules, or use lb.mode = \"proxy\"",
     )
 }
 

@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use scrimp_model::Failure;
 use scrimp_sys::state_file::write_atomic;
 
 use crate::Error;
@@ -30,9 +31,9 @@ pub(crate) fn write(directory: &Path, lists: &[UserList], text: &str) -> Result<
     let mut missing =
         lists.iter().filter(|list| !Path::new(&list.names.file).exists() && text.contains(&list.names.file));
     missing.try_for_each(write).map_err(|error| {
-        Error::Target(format!(
-            "cannot write the files of users into {}: {error}. What to do: check its disk",
-            directory.display()
+        Error::Target(Failure::new(
+            format!("cannot write the files of users into {}: {error}", directory.display()),
+            "check its disk",
         ))
     })
 }

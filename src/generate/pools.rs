@@ -28,7 +28,7 @@ pub struct PoolModel {
     /// Its name and site, as the key for tables that count its clients. See [`Pool::scope`].
     pub scope: String,
     /// `http`, `tcp` or `udp`.
-    pub transport: &'static str,
+    pub transport: Transport,
     /// `round-robin`, `random`, `least-connections`, `two-choices` or `hash`. The policy `cookie` is `hash` with a `cookie`,
     /// so that it stays sticky in a template that sets no cookies. `nearest` is `round-robin` with other weights.
     pub policy: &'static str,
@@ -303,7 +303,7 @@ fn pool_model(name: String, route: &Route, server_name: Option<&Hostname>) -> Po
         name,
         app: route.pool.app.to_string(),
         scope: scope_text(&route.pool),
-        transport: route.transport.as_str(),
+        transport: route.transport,
         policy: policy.as_str(),
         cookie: if has_cookies && route.transport == Transport::Http {
             Cookie::name(&route.pool.app)

@@ -13,10 +13,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use scrimp_model::Failure;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::name::{HTTPS_PORT, NodeName, Port};
 use scrimp_model::pool::{AutoHttps, Pools, Route};
-use scrimp_report::problem::REMEDY_PREFIX;
 
 /// Maximum number of checks in one search. It finds one of 128 backends. Each check can take 10 s.
 const CHECKS_MAX: usize = 15;
@@ -95,6 +95,8 @@ pub(crate) struct Rejected {
     backends: BTreeMap<Group, (String, Instant)>,
     /// Each port has the time at which it is tried again.
     ports: BTreeMap<Port, Instant>,
+    /// The port that the present file tries again.
+    retried: Option<Port>,
 }
 
 impl Rejected {
@@ -125,10 +127,11 @@ impl Rejected {
     }
 
     /// Returns a copy that also leaves out the ports that are `in_use`, or `None` if it has them all. Of several new ports, only
-    /// one may be the cause of the failure. So each of them is due for a retry at once.
+    /// one may be the cause of the failure. The reload may also have failed by chance. So a port is due for a retry at
+    /// once, unless it has just failed one.
     pub(crate) fn without_ports(&self, in_use: &BTreeSet<Port>, now: Instant) -> Option<Self> {
         let new = in_use - &self.ports();
-        let due = if new.len() == 1 { now + PORT_RETRY_PAUSE } else { now };
+        let due = if new.iter().eq(&self.retried) { now + PORT_RETRY_PAUSE } else { now };
         let mut next = self.clone();
         next.ports.extend(new.iter().map(|port| (*port, due)));
         (!new.is_empty()).then_some(next)
@@ -143,31 +146,37 @@ impl Rejected {
         in_use: &BTreeSet<Port>,
         now: Instant,
     ) {
+        self.retried = None;
         let claimed = if self.ports.is_empty() { return } else { &claimed_ports(pools) | for_acme };
         self.ports.retain(|port, _| claimed.contains(port) && in_use.contains(port));
         if let Some((&port, _)) = self.ports.iter().find(|(_, due)| **due <= now) {
             self.ports.remove(&port);
+            self.retried = Some(port);
         }
     }
 
     /// Returns a warning for each backend and each port.
-    pub(crate) fn warnings(&self, pools: &Pools) -> Vec<String> {
+    pub(crate) fn warnings(&self, pools: &Pools) -> Vec<Failure> {
         let backends = self.backends.iter().map(|(backend, (error, _))| {
-            // Its remedy is for the operator's own files.
-            let error = error.split(REMEDY_PREFIX).next().unwrap_or_default();
             let whose = if let Group::Backend(name) = backend { name.as_str() } else { "backends that are down" };
-            format!("the applications of {whose} are not served: with them, {error}. What to do: change them, or use lb.mode = \"proxy\"")
+            Failure::new(
+                format!("the applications of {whose} are not served: with them, {error}"),
+                "change them, or use lb.mode = \"proxy\"",
+            )
         });
         let ports = self.ports.keys().map(|port| {
             if *port == HTTPS_PORT && !claims_https_port(pools) {
-                return "HTTPS is not served, because another program or your own configuration has port 443. What to do: free the \
-                        port, or set lb.https.mode = \"off\" and restart scrimp"
-                    .to_owned();
+                return Failure::new(
+                    "HTTPS is not served, because another program or your own configuration has port 443",
+                    "free the port, or set lb.https.mode = \"off\" and restart scrimp",
+                );
             }
-            let nodes = pools.routes.iter().filter(|route| tcp_port(route) == Some(*port)).flat_map(|route| route.nodes.iter());
+            let nodes =
+                pools.routes.iter().filter(|route| tcp_port(route) == Some(*port)).flat_map(|route| route.nodes.iter());
             let names = Vec::from_iter(nodes.map(NodeName::as_str).collect::<BTreeSet<_>>()).join(", ");
-            format!(
-                "port {port} is not served for {names}, because another program has it. What to do: stop that program, or change `listen`"
+            Failure::new(
+                format!("port {port} is not served for {names}, because another program has it"),
+                "stop that program, or change `listen`",
             )
         });
         backends.chain(ports).collect()
@@ -262,5 +271,14 @@ mod tests {
         (0..128).for_each(|bad| assert_eq!(search(128, &[bad]).0, named([bad])));
         assert_eq!([search(10, &[2, 7]).0, search(10, &[]).0], [named([2, 7]), named([])]);
         assert_eq!(search(128, &Vec::from_iter(0..128)), (named(0..128), CHECKS_MAX));
+    }
+
+    #[test]
+    fn port_is_blamed_only_after_a_second_failure() {
+        let (ports, now) = (BTreeSet::from([HTTPS_PORT]), Instant::now());
+        let due = |retried| {
+            Rejected { retried, ..Rejected::default() }.without_ports(&ports, now).unwrap().ports[&HTTPS_PORT]
+        };
+        assert_eq!([due(None), due(Some(HTTPS_PORT))], [now, now + PORT_RETRY_PAUSE]);
     }
 }

@@ -12,6 +12,8 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+use scrimp_model::Failure;
+
 use super::Error;
 use super::template::RENDERED_BYTES_MAX;
 
@@ -43,9 +45,11 @@ impl Target {
     /// # Errors
     /// If the directory does not exist or all users may write to it, or if the target exists but is not a regular file.
     pub fn new(path: &Path) -> Result<Self, Error> {
-        let path = std::path::absolute(path).map_err(|error| Error::Target(error.to_string()))?;
+        let path = std::path::absolute(path).map_err(|error| Error::Target(error.to_string().into()))?;
         let (Some(directory), Some(_)) = (path.parent(), path.file_name()) else {
-            return Err(Error::Target(format!("lb.generate.target {} is not the path of a file", path.display())));
+            return Err(Error::Target(
+                format!("lb.generate.target {} is not the path of a file", path.display()).into(),
+            ));
         };
         let target = Self {
             directory: directory.to_owned(),
@@ -63,17 +67,20 @@ impl Target {
     fn check_folder(&self) -> Result<(), Error> {
         let directory = self.directory.display();
         let metadata = fs::metadata(&self.directory).map_err(|error| {
-            Error::Target(format!(
-                "cannot use {directory}, the directory of lb.generate.target: {error}. What to do: \
-                 create it (mkdir -p {directory}) or correct the path"
+            Error::Target(Failure::new(
+                format!("cannot use {directory}, the directory of lb.generate.target: {error}"),
+                format!("create it (mkdir -p {directory}) or correct the path"),
             ))
         })?;
         // Refuse a directory that all users may write to, unless it has the sticky bit, which protects the file.
         if metadata.mode() & 0o1002 == 0o002 {
-            return Err(Error::Target(format!(
-                "all users may write to {directory}, so any of them could replace the file that nginx loads: \
+            return Err(Error::Target(
+                format!(
+                    "all users may write to {directory}, so any of them could replace the file that nginx loads: \
                  chmod o-w {directory}, or use another directory"
-            )));
+                )
+                .into(),
+            ));
         }
         Ok(())
     }
@@ -101,14 +108,17 @@ impl Target {
             Err(error) => return Err(self.failed("read", &error)),
         };
         if metadata.is_symlink() {
-            return Err(Error::Target(format!(
-                "{path} is a symbolic link, and writing it would replace the link instead of the file behind it. What to do: \
-                 set lb.generate.target to the path of the file itself, or remove the link"
+            return Err(Error::Target(Failure::new(
+                format!(
+                    "{path} is a symbolic link, and writing it would replace the link instead of the file behind it"
+                ),
+                "set lb.generate.target to the path of the file itself, or remove the link",
             )));
         }
         if !metadata.is_file() || metadata.len() > 4 * RENDERED_BYTES_MAX as u64 {
-            return Err(Error::Target(format!(
-                "{path} is not a file that scrimp wrote. What to do: set lb.generate.target to another path"
+            return Err(Error::Target(Failure::new(
+                format!("{path} is not a file that scrimp wrote"),
+                "set lb.generate.target to another path",
             )));
         }
         fs::read(&self.path).map(Some).map_err(|error| self.failed("read", &error))
@@ -143,10 +153,9 @@ impl Target {
     pub fn stage(&self, text: &str) -> Result<(), Error> {
         write_whole(&self.candidate, text.as_bytes(), self.mode()).map_err(|error| {
             let _ = fs::remove_file(&self.candidate);
-            Error::Target(format!(
-                "cannot write {}: {error}. What to do: {}",
-                self.candidate.display(),
-                self.remedy(&error)
+            Error::Target(Failure::new(
+                format!("cannot write {}: {error}", self.candidate.display()),
+                self.remedy(&error),
             ))
         })
     }
@@ -226,11 +235,7 @@ impl Target {
 
     /// Builds the error for a failed `operation` on the target, such as "read".
     fn failed(&self, operation: &str, error: &io::Error) -> Error {
-        Error::Target(format!(
-            "cannot {operation} {}: {error}. What to do: {}",
-            self.path.display(),
-            self.remedy(error)
-        ))
+        Error::Target(Failure::new(format!("cannot {operation} {}: {error}", self.path.display()), self.remedy(error)))
     }
 
     /// Returns what the administrator can do about an error in the directory.

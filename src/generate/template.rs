@@ -6,6 +6,8 @@ use std::io::Write;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 
+use scrimp_model::Failure;
+use scrimp_model::app::Transport;
 use scrimp_model::app::{AppLimits, AppSettings};
 use scrimp_model::certificate::BackendTls;
 use scrimp_model::ready_path;
@@ -51,13 +53,17 @@ pub struct TemplateError {
     pub remedy: &'static str,
 }
 
+impl TemplateError {
+    pub(crate) fn failure(&self) -> Failure {
+        let Self { file, line, what, remedy } = self;
+        let line = line.map(|line| format!(", line {line}")).unwrap_or_default();
+        Failure::new(format!("template {file}{line}: {what}"), *remedy)
+    }
+}
+
 impl fmt::Display for TemplateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { file, line, what, remedy } = self;
-        match line {
-            Some(line) => write!(f, "template {file}, line {line}: {what}. What to do: {remedy}"),
-            None => write!(f, "template {file}: {what}. What to do: {remedy}"),
-        }
+        self.failure().fmt(f)
     }
 }
 
@@ -254,7 +260,7 @@ impl Model {
             settings: sample_settings(pool),
         };
         let names = vec![name("*.example.com", "scrimp-5432-db-0"), name("example.com", "")];
-        let mut restricted = sample_pool("scrimp-6379-cache-0", "tcp", "tcp");
+        let mut restricted = sample_pool("scrimp-6379-cache-0", Transport::Tcp, "tcp");
         (restricted.settings.access.list, restricted.clients) = (1, vec!["10.0.0.0/8".to_owned()]);
         let internal = StreamPort { settings: restricted.settings.clone(), ..stream(6379, "") };
         Self {
@@ -266,10 +272,10 @@ impl Model {
             },
             restricted_pools: vec![restricted],
             pools: vec![
-                sample_pool("scrimp-443-web-0", "http", "http"),
-                sample_pool("scrimp-443-shop-0", "http", "https"),
-                sample_pool("scrimp-5432-db-0", "tcp", "tls"),
-                sample_pool("scrimp-53-dns-0", "udp", "udp"),
+                sample_pool("scrimp-443-web-0", Transport::Http, "http"),
+                sample_pool("scrimp-443-shop-0", Transport::Http, "https"),
+                sample_pool("scrimp-5432-db-0", Transport::Tcp, "tls"),
+                sample_pool("scrimp-53-dns-0", Transport::Udp, "udp"),
             ],
             protocols: BTreeSet::from(["http", "https", "tls", "udp"]),
             backend_tls: BackendTlsModel { verify: true, ca: "/authorities.pem".to_owned() },
@@ -299,7 +305,7 @@ fn sample_settings(pool: &str) -> SettingsModel {
     SettingsModel { access: Access { pool: pool.to_owned(), ..Access::default() }, ..SettingsModel::new(settings) }
 }
 
-fn sample_pool(name: &str, transport: &'static str, protocol: &'static str) -> PoolModel {
+fn sample_pool(name: &str, transport: Transport, protocol: &'static str) -> PoolModel {
     let backend = |protocol| BackendModel {
         address: "[2001:db8::1]:8080".to_owned(),
         weight: 1,

@@ -11,12 +11,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_sys::{procfs, users};
 
 use super::{Config, TemplateSource, haproxy, include};
 
 /// Timeout for new workers to start after a reload, and for old ones to stop accepting clients.
 const WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of reloads whose old workers are no problem yet. A deploy causes up to three.
+const OLD_RELOADS_MAX: usize = 6;
 /// Poll interval for the process list.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// nginx's configuration and pid file in the packages of most distributions.
@@ -68,6 +71,20 @@ impl Program {
         u32::try_from(self.workers(true).len()).unwrap_or(u32::MAX)
     }
 
+    /// Returns a warning if the workers of many reloads are still shutting down. Each takes at least 1 MB.
+    pub(crate) fn old_workers_warning(&self) -> Option<Failure> {
+        let old = self.workers(true).len();
+        (old > OLD_RELOADS_MAX && old > OLD_RELOADS_MAX * self.workers(false).len()).then(|| {
+            Failure::new(
+                format!(
+                    "{} has old workers of more than {OLD_RELOADS_MAX} reloads, which wait for long connections",
+                    self.name()
+                ),
+                "look in the log for a backend that flaps, and set worker_shutdown_timeout or hard-stop-after",
+            )
+        })
+    }
+
     /// Returns the workers that are shutting down if `is_old`, and otherwise all others.
     fn workers(&self, is_old: bool) -> BTreeSet<Worker> {
         match self {
@@ -113,7 +130,7 @@ impl Workers {
     ///
     /// # Errors
     /// If there is none after 5 s plus three times `check`. The message is for the administrator.
-    pub async fn wait_for_new(&mut self, check: Duration) -> Result<(), String> {
+    pub async fn wait_for_new(&mut self, check: Duration) -> Result<(), Failure> {
         let limit = WORKERS_TIMEOUT + 3 * check;
         let deadline = tokio::time::Instant::now() + limit;
         while tokio::time::Instant::now() < deadline {
@@ -124,10 +141,12 @@ impl Workers {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        Err(format!(
-            "{} received the reload signal but went on with its old configuration (no new worker process within \
-             {limit:.0?}). What to do: see its error log for the reason",
-            self.program.name()
+        Err(Failure::new(
+            format!(
+                "{} received the reload signal but went on with its old configuration (no new worker process within {limit:.0?})",
+                self.program.name()
+            ),
+            "see its error log for the reason",
         ))
     }
 

@@ -68,6 +68,7 @@ use std::time::{Duration, Instant, SystemTime};
 use foca::{AccumulatingRuntime, Foca, NoCustomBroadcast};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use scrimp_model::Failure;
 use scrimp_model::app::{App, Offer};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
@@ -155,7 +156,7 @@ pub(crate) enum Input<'a> {
     /// A member has sent encoded applications over TCP.
     Apps(&'a [u8]),
     /// An [`Effect::DiagnoseSeed`] ended.
-    Contacted { addr: SocketAddr, outcome: String },
+    Contacted { addr: SocketAddr, outcome: Failure },
     /// A node with the cluster key probed this node over TCP from this address, because it gets no answer over UDP.
     AskedOverTcp(IpAddr),
     /// The pass or the keys of this node changed.
@@ -270,7 +271,7 @@ struct Peer {
     /// The backoff before its applications are requested again. `None`: no request is scheduled.
     apps_delay: Option<Duration>,
     /// Why its applications are still missing.
-    apps_error: Option<String>,
+    apps_error: Option<Failure>,
     /// Whether its last record could not be decoded.
     is_record_unreadable: bool,
     echo: Option<Echo>,

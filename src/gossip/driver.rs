@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use scrimp_model::Failure;
 use scrimp_model::document::{Documents, Indexes, Topic};
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::ClusterName;
@@ -93,7 +94,7 @@ enum Event {
     AppsSent(SocketAddr),
     Contacted {
         addr: SocketAddr,
-        outcome: String,
+        outcome: Failure,
     },
     Received(Received),
     RemovalsChanged,

@@ -579,7 +579,7 @@ impl Simulation {
             Action::Core(Effect::Keys(keyring)) => node.envelope.rekey(keyring),
             Action::Core(Effect::SendApps { to, apps }) => self.send_apps(host, to, apps),
             Action::Core(Effect::DiagnoseSeed(addr)) => {
-                let completion = Completion::Contacted { addr, outcome: "asked".to_owned() };
+                let completion = Completion::Contacted { addr, outcome: "asked".into() };
                 self.queue.push(self.now + CONNECT_TIMEOUT, Event::Completion { host, run, completion });
             }
             Action::Core(Effect::Roster(roster)) => {

@@ -13,6 +13,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Topic, digest_of};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::pass::{Credentials, Origin, Pass, Removals};
@@ -114,7 +115,7 @@ fn refused(reason: &'static str) -> io::Error {
 
 /// Why a request has failed.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum StreamError {
     /// The connection could not be opened.
     #[error(transparent)]
     Unreachable(io::Error),
@@ -127,16 +128,20 @@ pub(super) enum Failure {
 }
 
 /// Sends a request to a balancer and returns the response.
-pub(super) async fn ask(to: SocketAddr, credentials: &Credentials, request: Request<'_>) -> Result<Vec<u8>, Failure> {
+pub(super) async fn ask(
+    to: SocketAddr,
+    credentials: &Credentials,
+    request: Request<'_>,
+) -> Result<Vec<u8>, StreamError> {
     let too_long = |_| Err(io::Error::new(ErrorKind::TimedOut, "connecting took too long"));
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await.unwrap_or_else(too_long);
-    let stream = connected.map_err(Failure::Unreachable)?;
+    let stream = connected.map_err(StreamError::Unreachable)?;
     let exchange = Box::pin(async {
         let mut stream = tls::connect(stream, credentials, Purpose::Request).await?;
         write_frame(&mut stream, &request.encode()).await?;
         read_frame(&mut stream, RESPONSE_BYTES_MAX).await
     });
-    timeout(EXCHANGE_TIMEOUT, exchange).await.map_err(|_| Failure::Timeout)?.map_err(Failure::Closed)
+    timeout(EXCHANGE_TIMEOUT, exchange).await.map_err(|_| StreamError::Timeout)?.map_err(StreamError::Closed)
 }
 
 /// Fetches a document from another balancer. Without a digest, fetches its newest index.
@@ -158,32 +163,30 @@ pub(super) async fn fetch(
 const USUAL_PORT: u16 = 7377;
 
 /// Finds out why a seed does not answer over UDP. Returns a text for the administrator.
-pub(super) async fn diagnose_seed(addr: SocketAddr, credentials: &Credentials, cluster: &ClusterName) -> String {
+pub(super) async fn diagnose_seed(addr: SocketAddr, credentials: &Credentials, cluster: &ClusterName) -> Failure {
     let port = addr.port();
     match ask(addr, credentials, Request::Hello(cluster.as_str())).await {
-        Ok(_) => format!(
-            "it answers over TCP but not over UDP. What to do: allow UDP port {port} in both directions between the \
-             machines, and check node.advertise"
+        Ok(_) => Failure::new(
+            "it answers over TCP but not over UDP",
+            format!("allow UDP port {port} in both directions between the machines, and check node.advertise"),
         ),
-        Err(Failure::Unreachable(error)) if error.kind() == ErrorKind::ConnectionRefused => {
-            format!(
-                "it refuses connections. What to do: start a balancer there, or allow TCP and UDP port {port} to it"
-            )
+        Err(StreamError::Unreachable(error)) if error.kind() == ErrorKind::ConnectionRefused => Failure::new(
+            "it refuses connections",
+            format!("start a balancer there, or allow TCP and UDP port {port} to it"),
+        ),
+        Err(StreamError::Unreachable(error)) => Failure::new(
+            format!("it does not answer ({error})"),
+            format!("if it is up, allow UDP and TCP port {port} between the machines"),
+        ),
+        Err(StreamError::Timeout) => {
+            Failure::new("it accepts connections but does not respond", "check that it is a scrimp node")
         }
-        Err(Failure::Unreachable(error)) => {
-            format!(
-                "it does not answer ({error}). What to do: if it is up, allow UDP and TCP port {port} between the machines"
-            )
-        }
-        Err(Failure::Timeout) => {
-            "it accepts connections but does not respond. What to do: check that it is a scrimp node".to_owned()
-        }
-        Err(Failure::Closed(error)) => explain_refusal(Refusal::of(&error), credentials, port),
+        Err(StreamError::Closed(error)) => explain_refusal(Refusal::of(&error), credentials, port),
     }
 }
 
 /// Explains why a seed has ended the connection.
-fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u16) -> String {
+fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u16) -> Failure {
     let renew = crate::renewal_remedy(&credentials.pass);
     let other = if port == USUAL_PORT {
         String::new()
@@ -191,14 +194,16 @@ fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u1
         format!(", or port {port} belongs to another program (scrimp usually has {USUAL_PORT})")
     };
     match refusal {
-        Some(Refusal::Removed) => format!("it says that this node was removed from the cluster. What to do: {renew}"),
-        _ if credentials.pass.origin != Origin::ClusterKey => format!(
-            "it closes the connection, so it has another cluster key or cluster name than this node's \
-             invitation{other}. What to do: {renew}"
+        Some(Refusal::Removed) => Failure::new("it says that this node was removed from the cluster", renew),
+        _ if credentials.pass.origin != Origin::ClusterKey => Failure::new(
+            format!(
+                "it closes the connection, so it has another cluster key or cluster name than this node's invitation{other}"
+            ),
+            renew,
         ),
-        _ => format!(
-            "it closes the connection, so it has another cluster key or cluster name{other}. What to do: give both \
-             nodes the same cluster.key file and the same cluster.name"
+        _ => Failure::new(
+            format!("it closes the connection, so it has another cluster key or cluster name{other}"),
+            "give both nodes the same cluster.key file and the same cluster.name",
         ),
     }
 }

@@ -387,7 +387,7 @@ impl Live {
                 return self.act(bound);
             }
             14 if script.byte() % 4 == 3 => Input::AskedOverTcp(address(script.byte()).ip()),
-            14 => Input::Contacted { addr: address(script.byte()), outcome: "fuzzed".to_owned() },
+            14 => Input::Contacted { addr: address(script.byte()), outcome: "fuzzed".into() },
             _ => match script.byte() % 32 {
                 0 => Input::Leave,
                 1 => Input::Removals(Arc::new(samples::removal(node_name(script.byte()).as_str()))),

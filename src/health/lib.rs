@@ -29,19 +29,19 @@ use std::time::Duration;
 use http::Request;
 use http::header::{CONNECTION, HOST, USER_AGENT};
 use http_body_util::Full;
-use scrimp_model::app::{App, AppState, Protocol};
+use scrimp_model::Failure;
+use scrimp_model::app::{App, AppState, PHP_EXTENSIONS, Protocol};
 use scrimp_model::name::{AppName, PathPrefix, Port};
 use scrimp_model::redact;
 use scrimp_model::tunnel::{LocalAddress, Location};
 use scrimp_report::LocalAppReport;
 use scrimp_sys::local_address::is_local;
-use scrimp_sys::paths::{self, Purpose, Refused, Resolved};
+use scrimp_sys::paths::{Purpose, Resolved};
 use scrimp_sys::probe::test_connect;
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
-use scrimp_sys::{http_client, tls_client};
+use scrimp_sys::{http_client, peer, tls_client};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -58,7 +58,7 @@ pub struct Target {
     pub app: App,
     /// Whether the node has chosen that port, and gives it to the program in a variable.
     pub has_auto_port: bool,
-    /// The id of the program's user. The application is down while a TCP listener at its port belongs to another user.
+    /// The id of the program's user. Another user's socket at its port gets no connection.
     pub user: Option<u32>,
     /// Whether the program has exited. The application is then down at once, whatever answers at its port.
     pub has_exited: bool,
@@ -100,9 +100,24 @@ pub enum Check {
 #[error("{0}")]
 pub enum ProbeError {
     /// No answer came in time.
-    TimedOut(String),
-    /// The connection failed, or the answer was an error.
-    Failed(String),
+    TimedOut(Failure),
+    /// The connection failed, or the answer was malformed.
+    Failed(Failure),
+    /// The application has answered with a status that is not expected.
+    WrongStatus(Failure),
+}
+
+impl ProbeError {
+    fn failed(failure: impl Into<Failure>) -> Self {
+        Self::Failed(failure.into())
+    }
+
+    /// Returns the description.
+    #[must_use]
+    pub fn failure(&self) -> &Failure {
+        let (Self::TimedOut(failure) | Self::Failed(failure) | Self::WrongStatus(failure)) = self;
+        failure
+    }
 }
 
 const EXITED: &str = "its program has exited";
@@ -115,6 +130,8 @@ const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_millis(100);
 /// Maximum backoff between probes of an application that is down.
 const RETRY_MAX: Duration = Duration::from_secs(2);
+/// All applications that are down share one probe in this time. Hundreds of them would otherwise take a whole core.
+const RETRY_SHARE: Duration = Duration::from_millis(20);
 /// Retry delay after the first failure of an application that is up. It gives the application time to recover from a
 /// short stall.
 const RECHECK_AFTER: Duration = Duration::from_millis(500);
@@ -131,7 +148,7 @@ pub struct Health {
     /// Whether a probe has failed by more than a timeout since the last success.
     has_failed: bool,
     /// Why the application is down, `None` while it is up.
-    reason: Option<String>,
+    reason: Option<ProbeError>,
     /// When the next probe is due.
     next: Instant,
 }
@@ -150,9 +167,9 @@ impl Health {
         self.has_failed = match outcome {
             Ok(()) => false,
             Err(ProbeError::TimedOut(_)) => self.has_failed,
-            Err(ProbeError::Failed(_)) => true,
+            Err(ProbeError::Failed(_) | ProbeError::WrongStatus(_)) => true,
         };
-        let wait = match (outcome.map_err(|error| error.to_string()), self.down_since) {
+        let wait = match (outcome, self.down_since) {
             (Ok(()), down_since) => {
                 let came_up = down_since.is_some();
                 (self.down_since, self.failures, self.reason) = (None, 0, None);
@@ -168,7 +185,7 @@ impl Health {
         self.next = now + wait;
     }
 
-    fn fail_while_up(&mut self, reason: String, now: Instant) -> Duration {
+    fn fail_while_up(&mut self, reason: ProbeError, now: Instant) -> Duration {
         self.failures += 1;
         if self.failures < FAILURES_TO_DOWN {
             return self.interval.min(RECHECK_AFTER);
@@ -284,7 +301,7 @@ impl Prober {
             let search = earlier.map_or_else(unknown, |earlier| earlier.search.clone());
             let (health, is_probed) = match known {
                 Some(known) if known.target.has_exited != target.has_exited => {
-                    let reason = Some(EXITED.to_owned());
+                    let reason = Some(ProbeError::failed(EXITED));
                     (Health { reason, has_failed: true, ..Health::new(target.interval, now) }, known.is_probed)
                 }
                 Some(known) if known.target.interval == target.interval => (known.health, known.is_probed),
@@ -323,7 +340,7 @@ impl Prober {
                 // Run the probe in its own task, so that a panic counts as a failed probe.
                 let result =
                     tokio::spawn(async move { find_and_check(&target, advertised, listener, is_up, limit).await });
-                let panicked = |error| (last, Err(ProbeError::Failed(format!("the health check panicked: {error}"))));
+                let panicked = |error| (last, Err(ProbeError::failed(format!("the health check panicked: {error}"))));
                 let (search, outcome) = result.await.unwrap_or_else(panicked);
                 (key, search, outcome)
             });
@@ -332,12 +349,20 @@ impl Prober {
     }
 
     fn record(&mut self, key: &Key, search: Search, outcome: Result<(), ProbeError>, now: Instant) {
+        let down = self.watched.values().filter(|watched| !watched.health.is_up()).count();
         if let Some(watched) = self.watched.get_mut(key) {
             let before = report(watched);
             watched.is_probed = false;
-            watched.search = Search { location: search.location.or_else(|| watched.search.location.take()), ..search };
-            let outcome = if watched.target.has_exited { Err(ProbeError::Failed(EXITED.to_owned())) } else { outcome };
+            let last = watched.search.location.take();
+            // A port that once had a socket is not behind a NAT rule, so it must always have one.
+            let user = last.as_ref().and_then(|last| last.user).and(watched.target.user);
+            let location = search.location.map(|found| Location { user: found.user.or(user), ..found });
+            watched.search = Search { location: location.or(last), ..search };
+            let outcome = if watched.target.has_exited { Err(ProbeError::failed(EXITED.to_owned())) } else { outcome };
             watched.health.record(outcome, now, watched.spread);
+            if !watched.health.is_up() {
+                watched.health.next = watched.health.next.max(now + RETRY_SHARE * down as u32);
+            }
             self.has_news |= report(watched) != before;
         }
     }
@@ -355,10 +380,12 @@ impl Prober {
 fn report(watched: &Watched) -> LocalAppReport {
     let (state, reason) = match watched.target.check {
         Check::None => (AppState::Ready, None),
-        _ => (watched.health.state(), watched.health.reason.clone()),
+        _ => (watched.health.state(), watched.health.reason.as_ref()),
     };
     let (Target { app, address, .. }, location) = (&watched.target, watched.search.location.clone());
-    LocalAppReport { app: app.clone(), address: *address, location, state, reason, since: None }
+    let has_wrong_status = matches!(reason, Some(ProbeError::WrongStatus(_)));
+    let reason = reason.map(|reason| reason.failure().clone());
+    LocalAppReport { app: app.clone(), address: *address, location, state, reason, has_wrong_status, since: None }
 }
 
 /// Runs one health check of an application, with the timeout `limit`. `advertised` is the address to which balancers
@@ -383,38 +410,28 @@ async fn find_and_check(
     let (mut found, mut other_address) = (None, None);
     let work = async {
         let location = found.insert(location::find(target, advertised, &mut listener, limit / 4).await?);
-        check_listeners(target)?;
         if let Some(directory) = &target.directory {
             check_directory(directory, &target.app).await?;
         }
-        if let (LocalAddress::Unix(socket), Protocol::Http, false) = (&location.address, target.app.protocol, is_up) {
+        if let (LocalAddress::Unix(_), Protocol::Http, false) = (&location.address, target.app.protocol, is_up) {
             // A slow application is not a wrong one.
-            timeout(limit / 4, check_http(socket)).await.unwrap_or(Ok(()))?;
+            timeout(limit / 4, check_http(location)).await.unwrap_or(Ok(()))?;
         }
-        let Some(port) = target.options.port else { return check(target, &location.address).await };
+        let Some(port) = target.options.port else { return check(target, location).await };
         let (own, other) = split(target, port);
-        check(&own, &location.address).await?;
+        check(&own, location).await?;
         // The other port may be open at another address, such as only 127.0.0.1.
         let mut last = listener;
-        let address = location::find(&other, advertised, &mut last, limit / 4).await?.address;
+        let address = location::find(&other, advertised, &mut last, limit / 4).await?;
         check(&other, other_address.insert(address)).await
     };
     let result = timeout(limit, work).await.unwrap_or_else(|_| {
-        let address = other_address.as_ref().or_else(|| found.as_ref().map(|at| &at.address));
+        let address = other_address.as_ref().or(found.as_ref()).map(|at| &at.address);
         let shown = address.map_or_else(|| format!("port {}", target.app.port), ToString::to_string);
         let query = if target.check == Check::Dns { " to a DNS query" } else { "" };
-        Err(ProbeError::TimedOut(format!("no answer{query} from {shown} within {} ms", limit.as_millis())))
+        Err(ProbeError::TimedOut(format!("no answer{query} from {shown} within {} ms", limit.as_millis()).into()))
     });
     (Search { location: found, listener }, result)
-}
-
-/// Fails if another user has taken the application's port. Root may listen for a program, as Docker does.
-fn check_listeners(target: &Target) -> Result<(), ProbeError> {
-    let Some(own) = target.user.filter(|user| *user != 0) else { return Ok(()) };
-    let listeners = scrimp_sys::sock_diag::tcp_listeners(target.app.port.get()).unwrap_or_default();
-    let Some(other) = listeners.iter().find(|socket| ![own, 0].contains(&socket.user)) else { return Ok(()) };
-    let (user, port) = (scrimp_sys::users::name_of(other.user), target.app.port);
-    Err(ProbeError::Failed(format!("the user {user} has taken port {port}, which scrimp has chosen for the program")))
 }
 
 /// Splits a check at another `port` in two: whether the application's own port is open, and the check itself. That
@@ -423,7 +440,7 @@ fn split(target: &Target, port: Port) -> (Target, Target) {
     let is_open = if target.app.protocol == Protocol::Udp { Check::Udp } else { Check::Tcp };
     let protocol = if target.app.protocol == Protocol::Https { Protocol::Https } else { Protocol::Http };
     let app = App { port, protocol, ..target.app.clone() };
-    (Target { check: is_open, ..target.clone() }, Target { app, socket: None, ..target.clone() })
+    (Target { check: is_open, ..target.clone() }, Target { app, socket: None, user: None, ..target.clone() })
 }
 
 /// Fails if a directory for `files` has PHP scripts at its top, and no rule of the application answers for them. It blocks
@@ -431,22 +448,24 @@ fn split(target: &Target, port: Port) -> (Target, Target) {
 ///
 /// # Errors
 /// The text names the script and the remedy.
-pub fn check_php(directory: &Path, app: &App) -> Result<(), String> {
+pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
     /// Each health check reads this many names at most. The server sends no such file in any case.
     const NAMES_MAX: usize = 1000;
     let names =
         std::fs::read_dir(directory).into_iter().flatten().flatten().take(NAMES_MAX).map(|entry| entry.file_name());
-    let mut scripts =
-        names.filter(|name| Path::new(name).extension().is_some_and(|one| one.eq_ignore_ascii_case("php")));
+    let mut scripts = names.filter_map(|name| {
+        let extension = Path::new(&name).extension()?.to_str()?.to_ascii_lowercase();
+        PHP_EXTENSIONS.contains(&extension.as_str()).then_some((name, extension))
+    });
     // Without `strip-path`, an application for `/assets` serves nothing at the top of its directory.
     let tops = app.paths.iter().filter(|path| path.is_root() || app.settings.strip_path);
-    let url = |top: &PathPrefix| format!("{}/script.php", top.as_str().trim_end_matches('/'));
-    match tops.map(url).any(|url| !app.settings.answers(&url)).then(|| scripts.next()).flatten() {
-        Some(script) => Err(format!(
-            "{} has the script {:?}, and scrimp runs no PHP. What to do: follow guides/frameworks.md, or add a rule with \
-             extensions = [\"php\"] and respond = 404",
-            directory.display(),
-            script.to_string_lossy()
+    let is_open = |top: &PathPrefix, extension: &str| {
+        !app.settings.answers(&format!("{}/script.{extension}", top.as_str().trim_end_matches('/')))
+    };
+    match scripts.find(|(_, extension)| tops.clone().any(|top| is_open(top, extension))) {
+        Some((script, extension)) => Err(Failure::new(
+            format!("{} has the script {:?}, and scrimp runs no PHP", directory.display(), script.to_string_lossy()),
+            format!("follow guides/frameworks.md, or add a rule with extensions = [{extension:?}] and respond = 404"),
         )),
         None => Ok(()),
     }
@@ -461,51 +480,48 @@ async fn check_directory(directory: &Path, app: &App) -> Result<(), ProbeError> 
             .map(|_| check_php(&path, &app))
     };
     let listed = tokio::task::spawn_blocking(list).await.unwrap_or_else(|panic| Err(panic.into())).map_err(|error| {
-        let remedy = if Refused::is_in(&error) { "" } else { ". What to do: let scrimp's user read it" };
-        ProbeError::Failed(format!("cannot read the directory {}: {error}{remedy}", directory.display()))
+        let failure = Failure::of(&error).or_remedy("let scrimp's user read it");
+        ProbeError::failed(failure.context(format!("cannot read the directory {}", directory.display())))
     });
     listed?.map_err(ProbeError::Failed)
 }
 
 /// Fails if the program at a socket accepts connections, and then gives no HTTP response. It asks for a page only if the
 /// program does not answer `OPTIONS *`.
-async fn check_http(socket: &Path) -> Result<(), ProbeError> {
+async fn check_http(location: &Location) -> Result<(), ProbeError> {
     let ask = |request: http::request::Builder| async move {
         let request = request.header(HOST, "localhost").header(USER_AGENT, "scrimp-health").body(Full::default());
-        let (Ok(stream), Ok(request)) = (paths::connect(socket).await, request) else { return Ok(()) };
+        let (Ok(stream), Ok(request)) = (peer::connect(location, None).await, request) else { return Ok(()) };
         http_client::send(stream, request).await.map(drop)
     };
     if ask(Request::options("*")).await.is_ok() {
         return Ok(());
     }
     ask(Request::get("/")).await.map_err(|error| {
-        ProbeError::Failed(format!(
-            "{} does not speak HTTP ({error}). What to do: if it speaks FastCGI or uwsgi, as PHP-FPM does, run a web server \
-             as the program: see guides/frameworks.md",
-            socket.display()
+        ProbeError::failed(Failure::new(
+            format!("{} does not speak HTTP ({error})", location.address),
+            "if it speaks FastCGI or uwsgi, as PHP-FPM does, run a web server as the program: see guides/frameworks.md",
         ))
     })
 }
 
 /// Checks the application at `address`, without a timeout.
-async fn check(target: &Target, address: &LocalAddress) -> Result<(), ProbeError> {
+async fn check(target: &Target, location: &Location) -> Result<(), ProbeError> {
+    let address = &location.address;
     let failed = |error: io::Error| {
         // A Unix socket with a full listen queue fails at once.
         let kind = if error.kind() == io::ErrorKind::WouldBlock { ProbeError::TimedOut } else { ProbeError::Failed };
-        kind(format!("cannot connect to {address}: {error}"))
+        kind(Failure::of(&error).context(format!("cannot connect to {address}")))
     };
     let has_path = matches!(target.app.protocol, Protocol::Http | Protocol::Https);
     match (&target.check, address) {
         (Check::None, _) => Ok(()),
         (Check::Udp | Check::Dns, LocalAddress::Ip(ip)) => probe_udp(*ip, target).await,
-        (Check::Http { path }, LocalAddress::Ip(ip)) if has_path => {
-            check_path(TcpStream::connect(ip).await.map_err(failed)?, target, address, path).await
-        }
-        (Check::Http { path }, LocalAddress::Unix(socket)) if has_path => {
-            check_path(paths::connect(socket).await.map_err(failed)?, target, address, path).await
+        (Check::Http { path }, _) if has_path => {
+            check_path(peer::connect(location, None).await.map_err(failed)?, target, address, path).await
         }
         (_, LocalAddress::Ip(ip)) => test_connect(*ip).await.map_err(failed),
-        (_, LocalAddress::Unix(socket)) => paths::connect(socket).await.map(drop).map_err(failed),
+        (_, LocalAddress::Unix(_)) => peer::connect(location, None).await.map(drop).map_err(failed),
     }
 }
 
@@ -517,15 +533,15 @@ async fn check_path(
     path: &str,
 ) -> Result<(), ProbeError> {
     if target.app.protocol != Protocol::Https {
-        return get(stream, target, address, path).await.map_err(ProbeError::Failed);
+        return get(stream, target, address, path).await;
     }
     let name = target.app.check_host().unwrap_or_else(|| match address {
         LocalAddress::Ip(address) => address.ip().to_string(),
         LocalAddress::Unix(_) => "localhost".to_owned(),
     });
     let stream = tls_client::connect(stream, &name).await;
-    let failed = |error| ProbeError::Failed(format!("the TLS handshake with {address} failed: {error}"));
-    get(stream.map_err(failed)?, target, address, path).await.map_err(ProbeError::Failed)
+    let failed = |error| ProbeError::failed(format!("the TLS handshake with {address} failed: {error}"));
+    get(stream.map_err(failed)?, target, address, path).await
 }
 
 async fn probe_udp(address: SocketAddr, target: &Target) -> Result<(), ProbeError> {
@@ -536,7 +552,7 @@ async fn probe_udp(address: SocketAddr, target: &Target) -> Result<(), ProbeErro
     if target.check == Check::Udp {
         return Ok(());
     }
-    let failed = |error| ProbeError::Failed(format!("no answer to a DNS query at {address}: {error}"));
+    let failed = |error| ProbeError::failed(format!("no answer to a DNS query at {address}: {error}"));
     udp::ask_dns(address).await.map_err(failed)
 }
 
@@ -545,7 +561,7 @@ async fn get(
     target: &Target,
     address: &LocalAddress,
     path: &str,
-) -> Result<(), String> {
+) -> Result<(), ProbeError> {
     // Reasons go to the log and to the balancers, and the query may contain a token.
     let shown = redact::url(path);
     let request = Request::get(path)
@@ -555,10 +571,13 @@ async fn get(
         .header(USER_AGENT, "scrimp-health")
         .header(CONNECTION, "close")
         .body(Full::default())
-        .map_err(|error| format!("the path {shown:?} of the health check is not valid: {error}"))?;
+        .map_err(|error| ProbeError::failed(format!("the path {shown:?} of the health check is not valid: {error}")))?;
     let response = http_client::send(stream, request).await;
-    let response = response.map_err(|error| format!("GET {shown} at {address} failed: {error}"))?;
-    target.options.check_status(response.status()).map_err(|answer| format!("GET {shown} at {address} {answer}"))
+    let response = response.map_err(|error| ProbeError::failed(format!("GET {shown} at {address} failed: {error}")))?;
+    target
+        .options
+        .check_status(response.status())
+        .map_err(|answer| ProbeError::WrongStatus(format!("GET {shown} at {address} {answer}").into()))
 }
 
 #[cfg(test)]
@@ -576,7 +595,7 @@ mod tests {
     const INTERVAL: Duration = Duration::from_secs(2);
 
     fn fail() -> Result<(), ProbeError> {
-        Err(ProbeError::Failed("refused".to_owned()))
+        Err(ProbeError::failed("refused".to_owned()))
     }
 
     fn up(now: Instant) -> Health {
@@ -599,7 +618,7 @@ mod tests {
         assert!(health.is_up(), "the success between them resets the count");
         health.record(fail(), now, 1.0);
         assert!(!health.is_up());
-        assert_eq!(health.reason.as_deref(), Some("refused"));
+        assert_eq!(health.reason, Some(ProbeError::failed("refused")));
         health.record(Ok(()), now, 1.0);
         assert!(health.is_up() && health.reason.is_none());
     }
@@ -626,7 +645,7 @@ mod tests {
             outcomes.iter().for_each(|outcome| health.record(outcome.clone(), Instant::now(), 1.0));
             health.state()
         };
-        let late = || Err(ProbeError::TimedOut("late".to_owned()));
+        let late = || Err(ProbeError::TimedOut("late".into()));
         assert_eq!(state_after(&[]), AppState::Starting);
         assert_eq!(state_after(&[late()]), AppState::Busy);
         assert_eq!(state_after(&[Ok(()), late()]), AppState::Ready);
@@ -726,7 +745,9 @@ mod tests {
         let (_targets, mut reports, _) = start(vec![target("web", port, http("/up?x=1"))]);
         let has_reason = |what: &'static str| {
             move |reports: &[LocalAppReport]| {
-                reports[..].first().is_some_and(|report| report.reason.as_ref().is_some_and(|r| r.contains(what)))
+                reports[..]
+                    .first()
+                    .is_some_and(|report| report.reason.as_ref().is_some_and(|r| r.to_string().contains(what)))
             }
         };
         until(&mut reports, "status 503 is the reason", has_reason("answers 503")).await;
@@ -762,7 +783,7 @@ mod tests {
         let reason = |target: Target| async move { probe(&target, None, limit).await.unwrap_err().to_string() };
         assert!(reason(target("a", closed, Check::Tcp)).await.contains("refused"));
         let late = probe(&target("a", silent_port, http("/")), None, Duration::from_millis(200)).await;
-        assert!(matches!(late, Err(ProbeError::TimedOut(text)) if text.contains("no answer")));
+        assert!(matches!(late, Err(ProbeError::TimedOut(text)) if text.to_string().contains("no answer")));
         assert!(reason(target("a", silent_port, http("no path"))).await.contains("not valid"));
         assert_eq!(probe(&target("a", silent_port, Check::Tcp), None, limit).await, Ok(()));
     }
@@ -784,7 +805,11 @@ mod tests {
             let target = Target { address: configured.map(|ip| ip.parse().unwrap()), ..target("a", port, Check::Tcp) };
             let address = LocalAddress::Ip(SocketAddr::new(expected.parse().unwrap(), port));
             let (search, outcome) = find_and_check(&target, advertised, None, false, limit).await;
-            assert_eq!((search.location, outcome), (Some(Location { address, is_local_only }), Ok(())), "{bound}");
+            assert_eq!(
+                (search.location, outcome),
+                (Some(Location { address, is_local_only, user: None }), Ok(())),
+                "{bound}"
+            );
             // Unlike a drop, this also stops the copy in a child process that another test has just forked.
             SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();
             let error = probe(&target, advertised, limit).await.unwrap_err().to_string();

@@ -4,18 +4,20 @@
 //! ::1 and the node's own address at which a program listens. From then on, another of these addresses counts only if its
 //! socket belongs to the same user. So no other user gets the requests by opening the same port at another address.
 //!
+//! At a port that scrimp has chosen for a program, only the sockets of that program's user count.
+//!
 //! The direct path leads to the node's own address. An application is local-only unless that address counts.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::app::Protocol;
 use scrimp_model::backend::ConnectFailure;
-use scrimp_model::pool::receives;
 use scrimp_model::tunnel::{LocalAddress, Location};
 use scrimp_sys::local_address::{is_local, source_for};
 use scrimp_sys::procfs::{self, Socket};
-use scrimp_sys::sock_diag;
+use scrimp_sys::{peer, sock_diag};
 use tokio::time::timeout;
 
 use crate::{ProbeError, Target, test_connect, udp};
@@ -45,19 +47,32 @@ pub(super) async fn find(
     }
     let own = advertised.and_then(own_address);
     let (port, is_udp) = (target.app.port.get(), target.app.protocol == Protocol::Udp);
-    let at = |ip| Location { address: LocalAddress::Ip(SocketAddr::new(ip, port)), is_local_only: own != Some(ip) };
+    let at = |ip, user| Location {
+        address: LocalAddress::Ip(SocketAddr::new(ip, port)),
+        is_local_only: own != Some(ip),
+        user,
+    };
+    let program = target.user.filter(|user| *user != 0);
+    // A fixed port may be that of another service, such as a database. It is the program's once that has listened there.
+    let expected = program.filter(|_| target.has_auto_port || last.is_some_and(|last| last.user == program));
     if let Some(address) = target.address {
-        return Ok(at(address));
+        let Some(expected) = expected.filter(|_| is_local(address)) else { return Ok(at(address, None)) };
+        let user = peer::user_at(&read_sockets(port, is_udp)?, address);
+        user.map_or(Ok(()), |user| peer::check_user(user, expected, port)).map_err(ProbeError::Failed)?;
+        return Ok(at(address, user.and(Some(expected))));
     }
     let sockets = read_sockets(port, is_udp)?;
     if is_udp && sockets.is_empty() {
         // A container's port may have no socket on this machine, and UDP has no connect test.
-        return if last.is_none() { Ok(at(own.unwrap_or(LOOPBACKS[0]))) } else { Err(udp::not_bound(port)) };
+        return if last.is_none() { Ok(at(own.unwrap_or(LOOPBACKS[0]), None)) } else { Err(udp::not_bound(port)) };
     }
-    let mut search = Search { port, has_auto_port: target.has_auto_port, is_udp, sockets, own, limit };
+    let mut search = Search { port, has_auto_port: target.has_auto_port, is_udp, sockets, own, limit, expected };
     let listener = *last.insert(search.confirmed_listener(*last).await?);
-    // The tunnel also uses the own address if it can, so that both paths reach the same socket.
-    let Some(own) = own.filter(|own| *own != listener.ip && search.user(*own) == listener.user) else {
+    let at = |ip| at(ip, if listener.user == program { program } else { listener.user.and(expected) });
+    // The tunnel also uses the own address if it can, so that both paths reach the same socket. An internal application has
+    // only the tunnel, and knows its clients by the address 127.0.0.2.
+    let own = own.filter(|own| *own != listener.ip && search.user(*own) == listener.user);
+    let Some(own) = own.filter(|_| !target.app.is_internal()) else {
         return Ok(at(listener.ip));
     };
     Ok(match search.test(own).await {
@@ -70,15 +85,16 @@ pub(super) async fn find(
 
 /// Returns the location of an application at a Unix socket, which needs no search.
 pub(super) fn of_socket(target: &Target) -> Option<Location> {
-    target.socket.clone().map(|path| Location { address: LocalAddress::Unix(path), is_local_only: true })
+    target.socket.clone().map(|path| LocalAddress::Unix(path).into())
 }
 
 /// Reads all sockets that listen at a port.
 fn read_sockets(port: u16, is_udp: bool) -> Result<Vec<Socket>, ProbeError> {
     let sockets = if is_udp { procfs::udp_listeners(port) } else { sock_diag::tcp_listeners(port) };
     sockets.map_err(|error| {
-        ProbeError::Failed(format!(
-            "cannot read the sockets in /proc/self/net: {error}. What to do: set the application's `address`"
+        ProbeError::failed(Failure::new(
+            format!("cannot read the sockets in /proc/self/net: {error}"),
+            "set the application's `address`",
         ))
     })
 }
@@ -107,6 +123,8 @@ struct Search {
     sockets: Vec<Socket>,
     own: Option<IpAddr>,
     limit: Duration,
+    /// The user of the program, if that is known.
+    expected: Option<u32>,
 }
 
 impl Search {
@@ -128,19 +146,23 @@ impl Search {
         addresses.sort_by_key(|ip| last.is_none_or(|last| last.ip != *ip));
         let port = self.port;
         let mut foreign = None;
+        let mut owner = Ok(());
         for ip in addresses {
             let user = self.user(ip);
-            if last.is_some_and(|last| last.ip != ip && last.user != user) {
+            if let Some(taken @ Err(_)) = user.zip(self.expected).map(|(user, own)| peer::check_user(user, own, port)) {
+                owner = taken;
+            } else if last.is_some_and(|last| last.ip != ip && last.user != user) {
                 foreign = foreign.or_else(|| user.map(|user| (SocketAddr::new(ip, port), user)));
             } else if self.test(ip).await != Test::Closed {
                 return Ok(Listener { ip, user });
             }
         }
+        owner.map_err(ProbeError::Failed)?;
         let address = SocketAddr::new(last.map(|last| last.ip).or(self.own).unwrap_or(LOOPBACKS[0]), port);
-        Err(ProbeError::Failed(match foreign {
-            Some((other, user)) => format!(
-                "nothing listens at {address} any more, and {other} belongs to another user ({user}). What to do: if \
-                 that is the application, set its `address`, or restart scrimp"
+        Err(ProbeError::failed(match foreign {
+            Some((other, user)) => Failure::new(
+                format!("nothing listens at {address} any more, and {other} belongs to another user ({user})"),
+                "if that is the application, set its `address`, or restart scrimp",
             ),
             None => {
                 let names_both = last.is_none() && !LOOPBACKS.contains(&address.ip());
@@ -152,16 +174,14 @@ impl Search {
                 } else {
                     format!("check that it runs, and that its port is {port}")
                 };
-                format!("cannot connect to {tried}: connection refused. What to do: {hint}")
+                Failure::new(format!("cannot connect to {tried}: connection refused"), hint)
             }
         }))
     }
 
-    /// Returns the user of the socket that receives at `ip`. The kernel prefers an exact address, and then IPv4.
+    /// Returns the user of the socket that receives at `ip`.
     fn user(&self, ip: IpAddr) -> Option<u32> {
-        let receivers = self.sockets.iter().filter(|socket| receives(socket.address.ip(), ip));
-        let rank = |socket: &&Socket| (socket.address.ip().to_canonical().is_unspecified(), socket.address.is_ipv6());
-        receivers.min_by_key(rank).map(|socket| socket.user)
+        peer::user_at(&self.sockets, ip)
     }
 
     async fn test(&self, ip: IpAddr) -> Test {
@@ -190,7 +210,15 @@ mod tests {
         let socket =
             |&(ip, user): &(&str, u32)| Socket { address: SocketAddr::new(ip.parse().unwrap(), 53), inode: 1, user };
         let sockets = bound.iter().map(socket).collect();
-        Search { port: 53, has_auto_port: false, is_udp: true, sockets, own: OWN.parse().ok(), limit: Duration::ZERO }
+        Search {
+            port: 53,
+            has_auto_port: false,
+            is_udp: true,
+            sockets,
+            own: OWN.parse().ok(),
+            limit: Duration::ZERO,
+            expected: None,
+        }
     }
 
     #[tokio::test]
@@ -236,5 +264,13 @@ mod tests {
     fn most_exact_socket_decides_the_user() {
         let search = search(&[("::", 1), ("0.0.0.0", 2), ("::ffff:10.0.0.2", 3)]);
         assert_eq!(["::1", "127.0.0.1", OWN].map(|ip| search.user(ip.parse().unwrap())), [Some(1), Some(2), Some(3)]);
+    }
+
+    #[tokio::test]
+    async fn only_the_sockets_of_the_program_count_at_its_port() {
+        let find = async |bound| Search { expected: Some(1), ..search(bound) }.listener(None).await;
+        assert!(find(&[("127.0.0.1", 1), ("127.0.0.9", 2)]).await.is_ok());
+        assert_eq!(find(&[("127.0.0.1", 2), ("::1", 1)]).await.unwrap().ip, LOOPBACKS[1]);
+        assert!(find(&[("0.0.0.0", 2)]).await.unwrap_err().to_string().contains("has taken port 53"));
     }
 }

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 
 use failover::FailoverCheck;
 pub use failover::FailoverFacts;
+use scrimp_model::Failure;
 use scrimp_model::app::{AppState, IpProtocol, Transport};
 use scrimp_model::backend::{BackendHealth, HealthReason};
 use scrimp_model::backoff::Backoff;
@@ -69,8 +70,11 @@ pub struct Facts<'a> {
 /// Returns whether a route has a backend that is ready and healthy or busy, or all routes are in maintenance.
 #[must_use]
 pub fn reaches_backend(pools: &Pools) -> bool {
-    let mut in_service = pools.routes.iter().filter(|route| route.pool.drained_since.is_none()).peekable();
-    !pools.routes.is_empty() && (in_service.peek().is_none() || in_service.any(|route| is_reached(&route.pool, pools)))
+    // Internal applications count only without routes: a database must not hide that all sites are down.
+    let internal = pools.internal.values().filter(|_| pools.routes.is_empty());
+    let all: Vec<_> = pools.routes.iter().map(|route| &route.pool).chain(internal).collect();
+    let mut in_service = all.iter().filter(|pool| pool.drained_since.is_none()).peekable();
+    !all.is_empty() && (in_service.peek().is_none() || in_service.any(|pool| is_reached(pool, pools)))
 }
 
 /// Returns a digest for each application that has such a backend or is in maintenance, or `None` if there are more than 512.
@@ -136,7 +140,7 @@ impl Https {
         let mut routes =
             pools.routes.iter().filter(|route| (route.listen, route.transport) == (listen, Transport::Http));
         let is_closed =
-            |port: &ListenReport| port.port == HTTPS_PORT && port.transport == "http" && port.error.is_some();
+            |port: &ListenReport| port.port == HTTPS_PORT && port.transport == Transport::Http && port.error.is_some();
         if !routes.any(has_certificate) {
             Self::Unused
         } else if is_reserved || generate.lacks_https || ports.iter().any(is_closed) {
@@ -196,35 +200,48 @@ pub enum Obstacle {
     #[error("it has no certificate for {0}, but {1} has one")]
     NoCertificate(DomainPattern, NodeName),
     /// The provider needs the floating address on an interface, and none has it.
-    #[error(
-        "the floating address {0} is on no interface of this machine. What to do: run `ip addr add \
-         {0}/{bits} dev lo`, and make that permanent",
-        bits = if .0.is_ipv4() { 32 } else { 128 }
-    )]
+    #[error("the floating address {0} is on no interface of this machine")]
     NotOnInterface(IpAddr),
     /// An interface has the floating address, but `lb.bind` leaves it out.
-    #[error(
-        "the balancer does not listen at the floating address {0}. What to do: add it to lb.bind, and restart scrimp"
-    )]
+    #[error("the balancer does not listen at the floating address {0}")]
     NotBound(IpAddr),
     /// The provider delivers packets for the floating address to an anchor address, and `lb.bind` leaves that out.
-    #[error(
-        "the balancer does not listen at the anchor address of {0}. What to do: add the Droplet's anchor \
-         address to lb.bind, and restart scrimp"
-    )]
+    #[error("the balancer does not listen at the anchor address of {0}")]
     NotAtAnchor(IpAddr),
     /// The balancer is a newcomer, and has no address that another balancer could probe.
-    #[error("it has no public address. What to do: set lb.public-addresses")]
+    #[error("it has no public address")]
     NoPublicAddress,
     /// The balancer is a newcomer, and no probe has reached this address.
-    #[error("no other balancer has reached it yet. What to do: open TCP port {} of {}", .0.port(), .0.ip())]
+    #[error("no other balancer has reached it yet")]
     NotProbed(SocketAddr),
     /// The probes of the other balancers have failed at this address for 10 s.
-    #[error("the other balancers cannot reach it. What to do: open TCP port {} of {}", .0.port(), .0.ip())]
+    #[error("the other balancers cannot reach it")]
     Unreached(SocketAddr),
     /// All conditions hold, but not yet for this long.
     #[error("it has been able to serve for less than {} s", .0.as_secs())]
     Waiting(Duration),
+}
+
+impl Obstacle {
+    /// Returns the reason with its remedy.
+    #[must_use]
+    pub fn failure(&self) -> Failure {
+        let remedy = match self {
+            Self::NotOnInterface(address) => {
+                let bits = if address.is_ipv4() { 32 } else { 128 };
+                format!("run `ip addr add {address}/{bits} dev lo`, and make that permanent")
+            }
+            Self::NoHttps => "find the program that has it with `ss -ltnp`, and stop it".to_owned(),
+            Self::NotBound(_) => "add it to lb.bind, and restart scrimp".to_owned(),
+            Self::NotAtAnchor(_) => "add the Droplet's anchor address to lb.bind, and restart scrimp".to_owned(),
+            Self::NoPublicAddress => "set lb.public-addresses".to_owned(),
+            Self::NotProbed(at) | Self::Unreached(at) => format!("open TCP port {} of {}", at.port(), at.ip()),
+            Self::Leaving | Self::NoBackend | Self::NoPort | Self::NoCertificate(..) | Self::Waiting(_) => {
+                return self.to_string().into();
+            }
+        };
+        Failure::new(self.to_string(), remedy)
+    }
 }
 
 impl Facts<'_> {
@@ -372,7 +389,7 @@ impl ReadinessCheck {
 
 impl From<Obstacle> for Readiness {
     fn from(obstacle: Obstacle) -> Self {
-        Self::not_ready(obstacle.to_string())
+        Self::not_ready(obstacle.failure().to_string())
     }
 }
 
@@ -617,8 +634,8 @@ pub(crate) mod tests {
         let reaches = |routes: &str| {
             reaches_backend(&Pools::with_known_routes(routes, (Instant::now(), std::time::SystemTime::now())))
         };
-        let wiki = "80 * / wiki unlimited - web-1 maintenance";
+        let wiki = "80 http * / wiki unlimited - web-1 0";
         assert!(reaches(wiki));
-        assert!(!reaches(&format!("{wiki}\n81 * / shop unlimited - web-2")));
+        assert!(!reaches(&format!("{wiki}\n81 http * / shop unlimited - web-2 outage")));
     }
 }

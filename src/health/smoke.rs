@@ -9,8 +9,8 @@ use http::{Request, Response, StatusCode, request};
 use http_body_util::Full;
 use scrimp_model::pool::Endpoint;
 use scrimp_model::smoke::{Answer, Page, SmokeTest};
-use scrimp_model::tunnel::LocalAddress;
-use scrimp_sys::{http_client, paths, tls_client};
+use scrimp_model::tunnel::{LocalAddress, Location};
+use scrimp_sys::{http_client, peer, tls_client};
 use scrimp_tunnel::Tunnels;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -44,7 +44,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 #[derive(Clone, Copy)]
 pub enum Destination<'a> {
     /// An application of this machine.
-    Local(&'a LocalAddress),
+    Local(&'a Location),
     /// A backend of this balancer, with the address in its key.
     Backend(SocketAddr, &'a Endpoint, &'a Tunnels),
 }
@@ -53,10 +53,8 @@ impl Destination<'_> {
     async fn connect(self) -> io::Result<Box<dyn Connection>> {
         Ok(match self {
             Self::Backend(_, Endpoint { tunnel: Some(target), .. }, tunnels) => Box::new(tunnels.open(target).await?),
-            Self::Backend(address, ..) | Self::Local(&LocalAddress::Ip(address)) => {
-                Box::new(TcpStream::connect(address).await?)
-            }
-            Self::Local(LocalAddress::Unix(socket)) => Box::new(paths::connect(socket).await?),
+            Self::Backend(address, ..) => Box::new(TcpStream::connect(address).await?),
+            Self::Local(location) => Box::new(peer::connect(location, None).await?),
         })
     }
 
@@ -64,8 +62,8 @@ impl Destination<'_> {
     fn host(self) -> (String, String) {
         let address = match self {
             Self::Backend(address, endpoint, _) => endpoint.shown_address(address),
-            Self::Local(LocalAddress::Ip(address)) => *address,
-            Self::Local(socket) => return (socket.host(), socket.host()),
+            Self::Local(Location { address: LocalAddress::Ip(address), .. }) => *address,
+            Self::Local(Location { address: socket, .. }) => return (socket.host(), socket.host()),
         };
         (address.to_string(), address.ip().to_string())
     }

@@ -4,6 +4,7 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use scrimp_model::Failure;
 use scrimp_model::pool::receives;
 use scrimp_sys::procfs;
 use tokio::net::UdpSocket;
@@ -20,9 +21,9 @@ pub(super) fn is_bound(address: SocketAddr) -> io::Result<bool> {
 
 /// Returns the error for a port at which no program waits for datagrams.
 pub(super) fn not_bound(port: u16) -> ProbeError {
-    ProbeError::Failed(format!(
-        "no program has UDP port {port}. What to do: start the application, or set health = \"none\" if a \
-         container has the port"
+    ProbeError::failed(Failure::new(
+        format!("no program has UDP port {port}"),
+        "start the application, or set health = \"none\" if a container has the port",
     ))
 }
 

@@ -7,6 +7,7 @@ mod limits;
 mod rules;
 mod settings;
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -17,9 +18,9 @@ pub use encoding::RawField;
 pub use keys::AppKey;
 pub use limits::AppLimits;
 pub use rules::{
-    BackendValues, Case, Extension, FixedHeader, FixedHeaders, FixedResponse, Found, IDENTITY_HEADERS, LoginServer,
-    Method, PATHS_MAX, PasswordHash, PathValues, Period, Place, RULES_MAX, Rate, RateLimit, Redirect, Rule, RuleError,
-    RuleRedirect, RuleTable, Switch, User, UserName, Users, is_same_header,
+    BackendValues, Case, Extension, FixedHeader, FixedHeaders, FixedResponse, Found, LoginServer, Method, PATHS_MAX,
+    PasswordHash, PathValues, Period, Place, RULES_MAX, Rate, RateLimit, Redirect, Rule, RuleError, RuleRedirect,
+    RuleTable, Switch, User, UserName, Users, is_identity_header, is_same_header,
 };
 pub(crate) use rules::{RuleInput, count_cases};
 use serde::{Deserialize, Serialize};
@@ -366,6 +367,26 @@ impl Offer {
 }
 
 impl App {
+    /// Returns the application as balancers see it. They never read the requests of an internal one.
+    pub(crate) fn as_balanced(&self) -> Cow<'_, Self> {
+        match self.is_internal() {
+            true => Cow::Owned(Self { protocol: Protocol::Tcp, domains: Vec::new(), ..self.clone() }),
+            false => Cow::Borrowed(self),
+        }
+    }
+
+    /// Returns the application with all that its node may add to the offer later. Only a program has a release.
+    #[must_use]
+    pub fn with_all_labels(&self, has_program: bool) -> Self {
+        let mut app = self.clone();
+        let settings = app.settings_mut();
+        settings.is_local_only = true;
+        settings.stays_drained = true;
+        settings.has_wrong_status = true;
+        settings.release = "x".repeat(crate::name::RELEASE_BYTES_MAX).parse().ok().filter(|_| has_program);
+        app
+    }
+
     /// Sorts the domains and paths, removes duplicates, and clears the fields that have no meaning for the protocol.
     pub fn normalize(&mut self) {
         if self.has_domains() {
@@ -442,6 +463,9 @@ impl App {
         })
     }
 }
+
+/// The extensions that Debian's Apache, or older ones, pass to PHP. `files` never sends such a file.
+pub const PHP_EXTENSIONS: [&str; 6] = ["php", "phtml", "phar", "php3", "php5", "php7"];
 
 #[cfg(test)]
 mod tests {

@@ -26,6 +26,8 @@ pub struct Deploys {
     pub last: Option<Deploy>,
     /// The workers that keep exiting. They have no application through which a balancer could notice that.
     pub failing_workers: Vec<ProgramName>,
+    /// Whether a floating address does not answer this node, although its holder does.
+    pub misses_floating: bool,
 }
 
 impl Deploys {

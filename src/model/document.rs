@@ -20,13 +20,15 @@ pub enum Topic {
     Certificates = 1,
     /// The names that were removed from the cluster.
     Removals = 2,
+    /// The routes that a balancer knows.
+    Routes = 3,
 }
 
 impl Topic {
     /// Returns the topic with this number, or `None` if there is none.
     #[must_use]
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Self::State, Self::Certificates, Self::Removals].into_iter().find(|topic| *topic as u8 == byte)
+        [Self::State, Self::Certificates, Self::Removals, Self::Routes].into_iter().find(|topic| *topic as u8 == byte)
     }
 }
 

@@ -46,6 +46,7 @@ pub mod certificate;
 pub mod deploy;
 pub mod distance;
 pub mod document;
+mod failure;
 pub mod fair_table;
 pub mod invitation;
 pub mod key;
@@ -66,3 +67,5 @@ pub mod testing;
 pub mod timeouts;
 pub mod tunnel;
 pub mod visitor;
+
+pub use failure::Failure;

@@ -142,7 +142,22 @@ pub struct Member {
     pub offer: Option<Arc<Offer>>,
 }
 
+/// The one whose limits a member uses. All runs with one key share them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Owner {
+    /// The member's key.
+    Key(crate::pass::PassDigest),
+    /// A member whose key is not known.
+    Run(NodeId),
+}
+
 impl Member {
+    /// Returns the one whose limits it uses.
+    #[must_use]
+    pub fn owner(&self) -> Owner {
+        self.pass.as_ref().map_or(Owner::Run(self.id), |pass| Owner::Key(pass.digest()))
+    }
+
     /// Creates a member that is alive, and of which only the address is known.
     #[must_use]
     pub fn new(id: NodeId, address: SocketAddr) -> Self {

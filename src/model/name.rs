@@ -110,9 +110,12 @@ checked_word!(
     /// The name of a release of the user's program, or a version of scrimp.
     Release,
     "release",
-    |text| is_word(text, 40, b"-._+:@"),
+    |text| is_word(text, RELEASE_BYTES_MAX, b"-._+:@"),
     "use 1 to 40 of a-z, A-Z, 0-9 and -._+:@"
 );
+
+/// Maximum length of a [`Release`].
+pub(crate) const RELEASE_BYTES_MAX: usize = 40;
 
 /// Whether `text` has from 1 to `length_max` letters, digits and `signs`.
 fn is_word(text: &str, length_max: usize, signs: &[u8]) -> bool {

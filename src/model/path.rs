@@ -9,6 +9,7 @@
 //! compares them.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 
 use crate::name::PathPrefix;
 
@@ -35,6 +36,18 @@ pub struct RequestPath<'t> {
     is_plain: bool,
     /// Whether a `..` segment was resolved.
     climbs: bool,
+    /// Made at the first use, which a plain path seldom has.
+    readings: OnceCell<Box<Readings>>,
+}
+
+/// The other ways in which servers read a path. They are made once, so that no work is the product of the path's length and
+/// the number of rules.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Readings {
+    decoded: String,
+    loose: String,
+    /// The position of each written segment behind the first one. Empty segments do not count.
+    starts: Vec<usize>,
 }
 
 /// The error for a request path that is malformed, or that another server could read as the path of another
@@ -57,10 +70,30 @@ impl<'t> RequestPath<'t> {
         let end = target.bytes().position(|byte| byte == b'?').unwrap_or(target.len());
         let written = target.get(..end).filter(|path| path.starts_with('/')).unwrap_or("/");
         if is_plain(written) {
-            return Self { written, resolved: Cow::Borrowed(written), is_plain: true, climbs: false };
+            return Self {
+                written,
+                resolved: Cow::Borrowed(written),
+                is_plain: true,
+                climbs: false,
+                readings: OnceCell::new(),
+            };
         }
         let (resolved, climbs) = resolve(written).unwrap_or_default();
-        Self { written, resolved: Cow::Owned(resolved), is_plain: false, climbs }
+        Self { written, resolved: Cow::Owned(resolved), is_plain: false, climbs, readings: OnceCell::new() }
+    }
+
+    fn readings(&self) -> &Readings {
+        self.readings.get_or_init(|| {
+            let decoded = decode_fully(self.resolved.as_bytes());
+            let decoded = String::from_utf8_lossy(&decoded);
+            let names = decoded.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
+            let bytes = self.written.as_bytes();
+            Box::new(Readings {
+                decoded: fully_decoded(self.written),
+                loose: names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect(),
+                starts: (2..bytes.len()).filter(|at| bytes[at - 1] == b'/' && bytes[*at] != b'/').collect(),
+            })
+        })
     }
 
     /// Returns the path that the request is routed by.
@@ -96,8 +129,8 @@ impl<'t> RequestPath<'t> {
     }
 
     /// Returns the written path without any escapes.
-    pub(crate) fn fully_decoded(&self) -> String {
-        fully_decoded(self.written)
+    pub(crate) fn fully_decoded(&self) -> &str {
+        if self.is_plain { self.written } else { &self.readings().decoded }
     }
 
     /// Whether other servers may find other segments in the path, where its first `depth` segments choose the
@@ -139,10 +172,10 @@ impl<'t> RequestPath<'t> {
         let mut segments = prefix.segments();
         let Some(first) = segments.next() else { return Some(self.written) };
         let mut rest = strip(self.written.get(1..)?, first)?;
-        for segment in segments {
+        for (index, segment) in segments.enumerate() {
             // Parameters end at the next slash.
-            let end = if rest.starts_with(';') { rest.find('/').unwrap_or(rest.len()) } else { 0 };
-            rest = strip(rest[end..].strip_prefix('/')?.trim_start_matches('/'), segment)?;
+            rest.strip_prefix(['/', ';'])?;
+            rest = strip(&self.written[*self.readings().starts.get(index)?..], segment)?;
         }
         let is_whole = matches!(rest.as_bytes(), [] | [b'/' | b';', ..])
             || matches!(escape(rest.as_bytes()), Some((b'/' | b';' | b'\\', _)));
@@ -151,11 +184,8 @@ impl<'t> RequestPath<'t> {
 
     /// Returns the path for servers that decode it any number of times, take `\` for a slash and then cut off parameters:
     /// `/admin` for `/;x/%61dmin;y`.
-    pub(crate) fn loose_reading(&self) -> String {
-        let decoded = decode_fully(self.resolved.as_bytes());
-        let decoded = String::from_utf8_lossy(&decoded);
-        let names = decoded.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
-        names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect()
+    pub(crate) fn loose_reading(&self) -> &str {
+        &self.readings().loose
     }
 
     /// Whether a parameter has an escaped slash. Servers then disagree on where it ends: `/;%2fx/admin` is `/admin` or

@@ -29,8 +29,8 @@
 //! An HTTP route of port 80 is copied to port 443 if there is a certificate for its host ([`SecureHosts`]). These
 //! copies, the redirects on port 80 and the ACME challenges there are protected like an offered route.
 //!
-//! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404. It also
-//! outlives the balancer's process (`known`). A route in maintenance stays for a week: see [`Pool::is_in_maintenance`].
+//! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404. Balancers
+//! share and save all routes (`known`). A route in maintenance stays for a week: see [`Pool::is_in_maintenance`].
 //!
 //! An internal application has a pool, but no route ([`Pools::internal`]).
 //!
@@ -60,11 +60,13 @@ mod known;
 mod limited;
 mod local_ports;
 mod offers;
+mod pace;
 mod paths;
 mod ready_port;
 mod routes;
 mod slow_start;
 mod snapshot;
+mod verdicts;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -76,7 +78,7 @@ pub use access::RemoteMember;
 pub use alias::Aliases;
 pub use allow::{Allow, AllowRule};
 use budget::Prices;
-use claims::Assignment;
+use claims::{Assignment, Tables};
 use destination::ClusterMap;
 pub use destination::{Machine, forbidden, plain, receives};
 pub use ejection::{Choice, Ejection};
@@ -84,16 +86,19 @@ use endpoint::Endpoints;
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};
 use ipnet::IpNet;
+pub use known::read_known_routes;
 use limited::LimitedOffers;
 pub use local_ports::{LocalApp, LocalPorts, RESTART};
 use offers::Offers;
 pub use offers::ProgramPair;
+pub use pace::OfferPace;
 use paths::Paths;
 pub use paths::{Addresses, Path};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
+use verdicts::Verdicts;
 
-use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable};
+use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable, Transport};
 use crate::backend::{AppLoad, Backend, BackendHealth, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::{Balancer, CookieKey};
 use crate::member::{Member, NodeId, Role, Roster};
@@ -101,7 +106,7 @@ use crate::name::{AppName, DomainPattern, NodeName, Port};
 use crate::outlier::Findings;
 use crate::pass::{Pass, PassDigest};
 use crate::ready_path::Identity;
-use crate::tunnel::{LocalApps, is_internal};
+use crate::tunnel::{INTERNAL_LISTEN, LocalApps, is_internal};
 
 /// The settings in `[lb]` that decide how offers become pools. A reload replaces them as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -398,10 +403,16 @@ pub struct Pools {
     pub https_redirect: bool,
     /// Whether these pools only stand in for the first ones, which wait for the offers of all members.
     pub is_provisional: bool,
+    /// Whether a new balancer still waits for the routes of the others. A request without a route then gets 503, not 404.
+    pub may_lack_routes: bool,
     /// Time at which the pools must be computed again even if the roster does not change: an endpoint that is healthy
     /// only because of [`EVIDENCE`] may be suspected by then, a local port free, a route at its end, or the share of a new
     /// backend grows.
     pub recheck_at: Option<Instant>,
+    /// The verdicts about the offers, which the next pools reuse.
+    pub verdicts: Verdicts,
+    /// The merged rules, which the next pools reuse.
+    pub tables: Tables,
 }
 
 impl Pools {
@@ -471,6 +482,12 @@ impl Pools {
     /// after publishing the result.
     #[must_use]
     pub fn next(&self, roster: &Roster, inputs: &PoolInputs, now: Instant) -> Self {
+        self.next_with(&[], roster, inputs, now)
+    }
+
+    /// Like [`Pools::next`], with `learned` routes of other balancers or of the last process: see [`read_known_routes`].
+    #[must_use]
+    pub fn next_with(&self, learned: &[Route], roster: &Roster, inputs: &PoolInputs, now: Instant) -> Self {
         let map = ClusterMap::new(roster, &inputs.machine);
         let own_address = roster.this_node().map(|me| me.address.ip());
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
@@ -490,9 +507,11 @@ impl Pools {
             watched: Vec::new(),
             balancers: roster.active(Role::Balancer),
         };
-        offers.add_all(&members, inputs.settings.prices());
+        let verdicts = self.verdicts.next(&members, inputs.settings.prices());
+        offers.add_all(&members, &verdicts);
         offers.add_listed(&inputs.listed, roster.me);
-        let mut assignment = Assignment::new(self, &offers.claims, inputs, offers.refused, now);
+        let known = known::merge(&self.routes, learned);
+        let mut assignment = Assignment::new(self, known, &offers.claims, inputs, offers.refused, now);
         let (hosts, https_redirect) = (&inputs.secure_hosts, inputs.settings.https_redirect);
         let keeps_port_80 = inputs.settings.keeps_port_80;
         if keeps_port_80 {
@@ -502,7 +521,7 @@ impl Pools {
         assignment.add_routes(offers.claims, &local_ports);
         assignment.keep_routes(roster, &local_ports, inputs);
         let internal = assignment.internal_pools(offers.internal);
-        let Assignment { mut routes, mut refused, recheck_at: grows_at, .. } = assignment;
+        let Assignment { mut routes, mut refused, recheck_at: grows_at, tables, .. } = assignment;
         hosts.add_copies(&mut routes, &local_ports);
         if https_redirect {
             refused.extend(hosts.add_redirects(&mut routes));
@@ -549,7 +568,10 @@ impl Pools {
             watched: offers.watched,
             https_redirect,
             is_provisional: false,
+            may_lack_routes: false,
             recheck_at,
+            verdicts,
+            tables,
         }
     }
 
@@ -607,12 +629,34 @@ impl Pools {
 
     /// Returns the drain of an endpoint in these pools, or `None` if it does not drain.
     #[must_use]
-    pub fn drain_of(&self, Endpoint { condition, load, .. }: &Endpoint) -> Option<Drain> {
+    pub fn drain_of(&self, endpoint: &Endpoint) -> Option<Drain> {
+        let Endpoint { condition, load, protocol, settings, .. } = endpoint;
+        // A connection pool must leave a database that is no longer the primary, but not the only one.
+        if settings.has_wrong_status
+            && condition.app_state == AppState::Starting
+            && protocol.transport() == Transport::Tcp
+        {
+            return self.is_replaced(endpoint).then_some(Drain {
+                state: AppState::Closing,
+                since: condition.since,
+                is_last: false,
+            });
+        }
         condition.app_state.is_draining().then(|| {
             let mut serving = self.all_pools().flat_map(|pool| pool.all_backends());
             let is_last = serving.any(|backend| Arc::ptr_eq(&backend.load, load));
             Drain { state: condition.app_state, since: condition.since, is_last }
         })
+    }
+
+    /// Whether a healthy backend gets the new connections that `endpoint` would get.
+    fn is_replaced(&self, endpoint: &Endpoint) -> bool {
+        let is_served = |pool: &Arc<Pool>| !pool.is_last_resort && !pool.backends.is_empty();
+        if let Some(target) = endpoint.tunnel.as_ref().filter(|_| endpoint.listen == INTERNAL_LISTEN) {
+            return self.internal.get(&target.app).is_some_and(is_served);
+        }
+        let routes = self.routes.iter().filter(|route| route.listen == endpoint.listen && is_served(&route.pool));
+        routes.flat_map(|route| &route.pool.backends).any(|other| Arc::ptr_eq(other.load.app(), endpoint.load.app()))
     }
 
     /// Returns the applications to which this balancer cannot connect, sorted. A missing tunnel does not count.
@@ -680,6 +724,15 @@ impl Pools {
 
 #[cfg(any(test, feature = "testing"))]
 impl Pools {
+    /// For tests: returns pools with the routes of [`Pools::known_routes`], and nothing else.
+    #[must_use]
+    pub fn with_known_routes(text: &str, start: (Instant, std::time::SystemTime)) -> Self {
+        Self {
+            routes: text.lines().filter_map(|line| known::read_line(line, start, start.0)).collect(),
+            ..Self::default()
+        }
+    }
+
     /// For tests: returns the load of each endpoint.
     pub fn loads(&self) -> impl Iterator<Item = &Arc<Load>> {
         self.endpoints.values().map(|endpoint| &endpoint.load)

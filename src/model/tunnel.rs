@@ -108,6 +108,15 @@ pub struct Location {
     pub address: LocalAddress,
     /// Whether the application does not listen at the node's address.
     pub is_local_only: bool,
+    /// The id of the user that must answer at a TCP port. `None` if any may.
+    pub user: Option<u32>,
+}
+
+impl From<LocalAddress> for Location {
+    /// Returns a location that only the tunnel reaches, and at which any user may answer.
+    fn from(address: LocalAddress) -> Self {
+        Self { address, is_local_only: true, user: None }
+    }
 }
 
 /// The applications that this node offers, by their name and the port in the offer. The tunnel connects to nothing else.
@@ -118,8 +127,8 @@ pub type LocalApps = HashMap<(AppName, Port), LocalTarget>;
 pub struct LocalTarget {
     /// The protocol that it speaks.
     pub protocol: Protocol,
-    /// Its address.
-    pub address: LocalAddress,
+    /// Where it listens.
+    pub location: Location,
     /// See [`App::is_internal`](crate::app::App::is_internal).
     pub is_internal: bool,
 }

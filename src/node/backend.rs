@@ -1,5 +1,7 @@
 //! Runs a backend: offers its applications while they are healthy, and drains them before it exits.
 
+mod ports;
+
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
@@ -8,6 +10,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use scrimp_admin::{ReloadAnswer, read_regular, same_except_programs};
 use scrimp_config::{AppConfig, Config, Form, PROGRAMS_D, check_invited, check_uses};
+use scrimp_failover::probes::witness::Witness;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
 use scrimp_model::name::ProgramName;
@@ -27,7 +30,7 @@ use tokio::time::timeout;
 use tracing::{error, info};
 
 use super::reload::{Refusal, read_again};
-use super::upgrade::{self, Executable, FINISH_TIMEOUT, Sites, has_service_manager, sockets};
+use super::upgrade::{self, Executable, FINISH_TIMEOUT, Sites, Successor, has_service_manager, sockets};
 use super::{Node, NodeEvent, ReadConfig, notify_systemd};
 
 /// Timeout for telling all members that the program has exited.
@@ -61,11 +64,16 @@ pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
 pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read_config: ReadConfig) -> anyhow::Result<u8> {
     let executable = Executable::current();
     let mut backend = Backend::start(config, launcher, read_config).await?;
+    let mut uses = backend.uses.subscribe();
     let (status, failure) = loop {
+        ports::share(&uses.get_and_update(), backend.programs.launcher());
         let event = tokio::select! {
+            Ok(()) = uses.changed() => continue,
             event = backend.node.next_event() => event,
             event = backend.programs.next() => match event {
                 ProgramEvent::Restarted => {
+                    backend.offering.note_users(&backend.programs.configs());
+                    backend.offering.publish().await;
                     backend.accept_program_changes();
                     continue;
                 }
@@ -91,12 +99,13 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read_config: R
                 continue;
             }
         };
-        if backend.upgrade(&executable, answer).await {
+        if let Some(new) = backend.upgrade(&executable, answer).await {
+            tokio::spawn(new.follow_losses());
             backend.finish_replaced().await;
             return Ok(0);
         }
     };
-    let Backend { mut node, offering, programs, file_servers: _serving, .. } = backend;
+    let Backend { mut node, offering, programs, user, file_servers: _serving, .. } = backend;
     node.begin_shutdown();
     let needed = DRAIN_TIMEOUT + programs.stop_timeout() + STOP_MARGIN;
     notify_systemd(&[NotifyState::ExtendTimeoutUsec(u32::try_from(needed.as_micros()).unwrap_or(u32::MAX))]);
@@ -104,13 +113,17 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read_config: R
         // Nothing answers any more, so there is nothing to wait for.
         Some(status) => {
             offering.set(&[], Some(AppState::Starting)).await;
-            let told = node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT);
-            node.abort.run_until_cancelled(told).await.map(|_| status)
+            let must_wait = !has_service_manager() && !uses.get().ports().is_empty();
+            let ended = async {
+                tokio::join!(node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT), programs.end_orphans(must_wait))
+            };
+            node.abort.run_until_cancelled(ended).await.map(|_| status)
         }
         // If the shutdown is aborted, dropping the programs kills them.
         None => node.abort.run_until_cancelled(programs.stop()).await,
     };
     let Some(status) = status else { return Ok(1) };
+    user.finish().await;
     node.finish_shutdown().await;
     failure.map_or(Ok(status), Err)
 }
@@ -124,10 +137,12 @@ struct Backend {
     file_servers: FileServers,
     /// The ports of `[[use]]`. They are open from before the first program until after the last one.
     uses: watch::Sender<UseListeners>,
+    user: User,
 }
 
 impl Backend {
     async fn start(config: Config, launcher: Option<Arc<Launcher>>, read_config: ReadConfig) -> anyhow::Result<Self> {
+        ports::take_stored().context("cannot take the sockets that systemd has kept (LISTEN_FDS)")?;
         let mut node = Node::start(config, Role::Backend).await?;
         let old = node.old.take();
         let handover = old.as_ref().map(|(_, old)| serde_json::from_str::<Handover>(&old.sites.programs)).transpose();
@@ -136,12 +151,13 @@ impl Backend {
         let apps = handover.continue_in(&mut node.config).map_err(anyhow::Error::msg)?;
         let file_servers = FileServers::default().next(&apps).map_err(anyhow::Error::msg)?;
         let offering = node.start_offering(apps, None).with_saved_drains(node.config.state.file("drained"));
+        offering.note_users(&node.config.programs);
         offering.continue_runs(handover.runs.clone());
         let (events, stopping) = (Arc::clone(&node.events), node.stopping.clone());
         let uses = watch::Sender::new(UseListeners::default().next(&node.config.uses));
         let listeners = uses.subscribe();
         let shared = Shared {
-            obstacle: Arc::new(move || listeners.get().taken()),
+            obstacle: Arc::new(move || listeners.get().error(&[])),
             offering: offering.clone(),
             events,
             read: Arc::clone(&read_config),
@@ -153,7 +169,11 @@ impl Backend {
         let mut sources = node.sources(Role::Backend);
         sources.lists = start_containers(&mut node, &offering);
         match old {
-            None => programs.start(&node.config)?,
+            None => {
+                inherited::close_unused();
+                ports::share(&uses.get(), programs.launcher());
+                programs.start(&node.config)?;
+            }
             Some((mut takeover, old)) => {
                 if let Some(lists) = &mut sources.lists {
                     let is_read = |lists: &Arc<Vec<ListReport>>| lists.iter().any(|list| list.read_at.is_some());
@@ -170,11 +190,16 @@ impl Backend {
                 inherited::close_unused();
                 takeover.finish().await?;
                 programs.take_over(handover, &node.config);
+                tokio::spawn(takeover.report_losses());
             }
         }
         let user = User::new(node.gossip.credentials.subscribe(), node.relays.clone());
-        node.spawn_until_closed(user.run(uses.clone(), node.gossip.roster.clone()));
+        node.spawn_until_closed(user.clone().run(uses.clone(), node.gossip.roster.clone()));
         node.spawn(offering.clone().follow(node.stopping.clone()));
+        node.spawn_until_closed(probe_floating(
+            Witness::new(node.config.cluster.name.clone(), node.gossip.join.clone()),
+            offering.clone(),
+        ));
         let (has_programs, events) = (!node.config.programs.is_empty(), Arc::clone(&node.events));
         node.spawn(changes::apps::run(offering.offered(), has_programs, events, node.stopping.clone()));
         let (backend, requests) = mpsc::channel(offering::REQUESTS_MAX);
@@ -183,7 +208,7 @@ impl Backend {
         node.spawn(offering.clone().serve(requests, Some(restarts), node.stopping.clone()));
         node.serve_admin(sources);
         node.ready();
-        Ok(Self { node, read_config, offering, programs, file_servers, uses })
+        Ok(Self { node, read_config, offering, programs, file_servers, uses, user })
     }
 
     /// Counts the files as read in which only programs have changed, when restarts have applied all of that.
@@ -212,14 +237,14 @@ impl Backend {
     }
 
     async fn reload(&mut self) -> Result<(String, ConfigReport), Refusal> {
-        let Self { node, read_config, offering, programs, file_servers, uses } = self;
+        let Self { node, read_config, offering, programs, file_servers, uses, .. } = self;
         let (mut new, note, report) = read_again(&node.config, Role::Backend, read_config)?;
         let running = offering.apps();
         check_invited(&running, &new).map_err(Refusal::only_of_reload)?;
         let used = uses.get().uses();
         check_uses(&used, &new).map_err(Refusal::only_of_reload)?;
         let listeners = uses.get().next(&new.uses);
-        listeners.error(&used).map_or(Ok(()), |error| Err(Refusal::only_of_reload(error)))?;
+        listeners.error(&used).map_or(Ok(()), |error| Err(Refusal::only_of_reload(error.to_string())))?;
         let apps = programs.state().continue_in(&mut new).map_err(Refusal::only_of_reload)?;
         let retired = programs.check(&new, &apps).map_err(Refusal::only_of_reload)?;
         offering.check_apps(&[&apps[..], &retired[..]].concat())?;
@@ -237,6 +262,7 @@ impl Backend {
             .map(|name| format!("`scrimp restart {name}` gives that program its new port"))
             .collect();
         if used != new.uses {
+            ports::share(&listeners, programs.launcher());
             uses.send_replace(listeners);
             remarks.extend(
                 new.uses
@@ -245,8 +271,9 @@ impl Backend {
                     .map(|one| format!("{} leads to {}", one.address, one.app)),
             );
         }
+        offering.note_users(&[programs.configs(), new.programs.clone()].concat());
         offering.replace_apps(apps, retired.clone()).await;
-        remarks.extend(programs.apply(&new, &retired));
+        remarks.extend(programs.apply(&new, &running, &retired));
         let remarks = remarks.iter().fold(String::new(), |text, remark| text + "; " + remark);
         let refused = feedback::refusals(&node.gossip).await;
         // Only now do the balancers have the rules that protect a new directory.
@@ -256,10 +283,14 @@ impl Backend {
         Ok((format!("{word} {count} application{plural} offered{keys}{note}{remarks}{refused}"), report))
     }
 
-    /// Replaces this process with a new one, started from the same path. Returns `false` if nothing has changed.
-    async fn upgrade(&self, executable: &Executable, answer: Option<ReloadAnswer>) -> bool {
+    /// Replaces this process with a new one, started from the same path. Returns `None` if nothing has changed.
+    async fn upgrade(&self, executable: &Executable, answer: Option<ReloadAnswer>) -> Option<Successor> {
         let start = async {
             self.programs.obstacle_to_upgrade().map_or(Ok(()), |obstacle| Err(io::Error::other(obstacle)))?;
+            anyhow::ensure!(
+                !self.adds_or_removes(),
+                "the configuration adds or removes a program: run `scrimp reload` first"
+            );
             let mut sockets = self.file_servers.sockets()?;
             sockets.extend(self.programs.launcher().map(Launcher::socket).transpose()?.flatten());
             sockets.extend(self.uses.get().sockets()?);
@@ -267,7 +298,7 @@ impl Backend {
             let sites = || Sites { programs, ..Sites::default() };
             self.node.start_successor(executable, sockets, self.offering.select(true), None, sites).await
         };
-        executable.upgrade(start, answer).await.is_some()
+        executable.upgrade(start, answer).await
     }
 
     /// Finishes the open connections, after another process has become this node.
@@ -292,4 +323,11 @@ fn start_containers(node: &mut Node, offering: &Offering) -> Option<watch::Recei
     let (engine, (lists, reports)) = (node.config.engine.clone()?, watch::channel(Arc::default()));
     node.spawn(containers::run(engine, offering.clone(), lists, node.stopping.clone()));
     Some(reports)
+}
+
+/// Tells the balancers whether their floating addresses answer. Never returns.
+async fn probe_floating(mut witness: Witness, offering: Offering) {
+    loop {
+        offering.set_misses_floating(witness.next().await).await;
+    }
 }

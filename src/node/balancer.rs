@@ -34,6 +34,7 @@ use scrimp_offer::offering::{Offering, OpenHere};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
 use scrimp_report::{ConfigReport, CountOldWorkers, ListReport, changes, problem};
 use scrimp_shared::removals;
+use scrimp_shared::routes::KnownRoutes;
 use scrimp_sys::inherited;
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{AliasListeners, Broker, ExternalProxy};
@@ -154,7 +155,9 @@ impl Balancer {
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
         let (listed, lists) = start_lists(&mut node, listed_backends)?;
         let (offering, open_here) = start_offering(&mut node).await;
+        let witnessed = watch::Sender::default();
         let inputs = InputChannels {
+            witnessed: witnessed.subscribe(),
             trust,
             settings: pool_settings.subscribe(),
             credentials: node.gossip.credentials.subscribe(),
@@ -229,7 +232,7 @@ impl Balancer {
             files,
             ports,
             generate: sources.generate.clone(),
-            failover: probes::start(&mut node, &failover),
+            failover: probes::start(&mut node, &failover, witnessed),
             losses: failover.losses.subscribe(),
         };
         node.spawn_until_closed(readiness::publish(node.balancers.clone(), facts));
@@ -287,7 +290,19 @@ impl Balancer {
         self.aliases.set_external_proxy(external_proxy(lb));
         self.inbox.iter().for_each(|inbox| inbox.rekey(&self.node.config.cluster.keys));
         share_settings(&self.node);
+        self.wait_for_pools().await;
         Ok((format!("rules and limits are in use{keys}{note}"), report))
+    }
+
+    /// Waits until the pools follow the present inputs. The first new ones may have been in the making before.
+    async fn wait_for_pools(&mut self) {
+        /// A balancer that waits for the removals computes none.
+        const TIMEOUT: Duration = Duration::from_secs(2);
+        for _ in 0..2 {
+            self.pools.mark_unchanged();
+            self.pool_settings.send_modify(|_| {});
+            let _ = timeout(TIMEOUT, self.pools.changed()).await;
+        }
     }
 
     /// Loads the certificates again after their files have changed. The rest of the configuration is not read.
@@ -302,11 +317,11 @@ impl Balancer {
     }
 
     async fn start_successor(&self, program: &Executable) -> anyhow::Result<(u32, Successor)> {
-        /// Time for nginx or HAProxy to reload. That may have to wait for 2 s after the last reload.
-        const RELOAD_TIME: Duration = Duration::from_secs(4);
+        /// Timeout for nginx or HAProxy to reload. That includes the pause after the last reload, and the check of the file.
+        const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
         if self.node.config.lb.mode == Mode::Generate {
             // The file in use may still have the aliases of a backend that has just got a new key.
-            let _ = timeout(RELOAD_TIME, self.aliases.wait_until_none_lingers()).await;
+            let _ = timeout(RELOAD_TIMEOUT, self.aliases.wait_until_none_lingers()).await;
         }
         let mut sockets = self.output.sockets()?;
         sockets.extend(self.aliases.sockets()?);
@@ -433,8 +448,10 @@ fn start_pools(
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
     let sources = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
     let identity = Identity { cluster: node.config.cluster.name.clone(), node: node.config.node.name.clone() };
-    let routes = node.old.as_ref().map(|(_, old)| old.sites.routes.clone()).filter(|routes| !routes.is_empty());
-    let (pools_tx, pools) = Publisher::new(&node.config.state, identity, routes);
+    let routes = node.old.as_ref().map(|(_, old)| old.sites.routes.clone());
+    let shared = KnownRoutes::default();
+    node.spawn_until_closed(shared.run(&node.gossip, &node.locations()));
+    let (pools_tx, pools) = Publisher::new(&node.config.state, identity, routes, shared);
     let (gossip, closed, machine) = (Arc::clone(&node.gossip), node.closed.clone(), pools::machine(node));
     let connected = node.gossip.tunnels.connected();
     node.spawn(async move {

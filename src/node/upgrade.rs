@@ -20,6 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use scrimp_admin::ReloadAnswer;
 use scrimp_failover::leave::Drain;
 use scrimp_gossip::Pause;
+use scrimp_model::Failure;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
@@ -174,7 +175,10 @@ impl Successor {
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(
             std::process::id() != 1,
-            "this is the first process of a container, which ends with it. What to do: start a new container instead"
+            Failure::new(
+                "this is the first process of a container, which ends with it",
+                "start a new container instead"
+            )
         );
         let (ours, theirs) = UnixStream::pair()?;
         inherited::send(&ours, sockets).context("cannot pass on the sockets")?;
@@ -258,6 +262,13 @@ impl Successor {
                 Ok(Ok(None) | Err(_)) => return,
                 Ok(Ok(Some(_))) | Err(_) => {}
             }
+        }
+    }
+
+    /// Ends the internal connections to each balancer that the new process reports as lost.
+    pub(super) async fn follow_losses(mut self) {
+        while let Ok(Some((word, text))) = self.link.receive().await {
+            text.parse().into_iter().filter(|_| word == "lost").for_each(scrimp_tunnel::losses::declare);
         }
     }
 

@@ -24,7 +24,7 @@ use std::time::SystemTime;
 
 pub use endpoint::Endpoint;
 pub use planner::{Planner, has_stand_in};
-pub use public_address::PublicAddress;
+pub use public_address::{PublicAddress, droplet_anchor};
 pub use watch::{Heard, watch};
 
 /// The setting `node.notices`, with the environment variables that affect it.

@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 
 use http::Method;
+use scrimp_model::Failure;
 
 use super::answers::azure_frontend;
 use super::watch::{AZURE_HEADER, AwsSession, GOOGLE_HEADER, REQUEST_TIMEOUT, body, cloud_at};
@@ -40,7 +41,7 @@ impl PublicAddress {
     ///
     /// # Errors
     /// If the service does not answer. The text is for the user.
-    pub async fn ask(&mut self) -> Result<Option<Ipv4Addr>, String> {
+    pub async fn ask(&mut self) -> Result<Option<Ipv4Addr>, Failure> {
         let cloud = match self.cloud {
             Some(cloud) => cloud,
             None => *self.cloud.insert(cloud_at(&self.endpoint).await?),
@@ -60,4 +61,13 @@ impl PublicAddress {
     async fn get(&self, path: &str, header: (&'static str, &'static str)) -> Result<Option<String>, String> {
         body(self.endpoint.ask(Method::GET, path, &[header], REQUEST_TIMEOUT).await?, path)
     }
+}
+
+/// Asks DigitalOcean's metadata service for the address at which a Droplet gets the packets of a Reserved IP. `source` may
+/// name another endpoint than the usual one. Returns `None` if that fails.
+pub async fn droplet_anchor(source: Option<Source>) -> Option<Ipv4Addr> {
+    const PATH: &str = "/metadata/v1/interfaces/public/0/anchor_ipv4/address";
+    let endpoint = source.and_then(PublicAddress::new).map(|client| client.endpoint).unwrap_or_default();
+    let response = endpoint.ask(Method::GET, PATH, &[], REQUEST_TIMEOUT).await.ok()?;
+    body(response, PATH).ok()??.trim().parse().ok()
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use http::header::ETAG;
 use http::{Method, Response, StatusCode};
+use scrimp_model::Failure;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, sleep};
 
@@ -41,7 +42,7 @@ struct LastAnswer {
     /// The notices of the last response. They stay active while the service fails.
     notices: Vec<Notice>,
     failures: u32,
-    error: Option<String>,
+    error: Option<Failure>,
 }
 
 impl Heard {
@@ -53,16 +54,16 @@ impl Heard {
 
     /// Returns the error of a poll that has failed at least 3 times in a row.
     #[must_use]
-    pub fn error(&self) -> Option<&str> {
-        self.0.values().find(|last| last.failures >= FAILURES_MIN)?.error.as_deref()
+    pub fn error(&self) -> Option<&Failure> {
+        self.0.values().find(|last| last.failures >= FAILURES_MIN)?.error.as_ref()
     }
 
     /// Records the result of a poll. Returns whether the notices changed, or the poll began or ceased to count as
     /// failing.
-    fn record(&mut self, question: &'static str, answer: Result<Vec<Notice>, String>) -> bool {
+    fn record(&mut self, question: &'static str, answer: Result<Vec<Notice>, impl Into<Failure>>) -> bool {
         let last = self.0.entry(question).or_default();
         let was_failing = last.failures >= FAILURES_MIN;
-        match answer {
+        match answer.map_err(Into::into) {
             Ok(notices) => {
                 let is_new = was_failing || notices != last.notices;
                 *last = LastAnswer { notices, ..LastAnswer::default() };
@@ -122,7 +123,7 @@ async fn recognize(endpoint: &Endpoint, heard: &Sender<Heard>) -> Cloud {
     }
 }
 
-fn record(heard: &Sender<Heard>, question: &'static str, answer: Result<Vec<Notice>, String>) {
+fn record(heard: &Sender<Heard>, question: &'static str, answer: Result<Vec<Notice>, impl Into<Failure>>) {
     heard.send_if_modified(|heard| heard.record(question, answer));
 }
 
@@ -145,7 +146,7 @@ async fn watch_aws(endpoint: &Endpoint, heard: &Sender<Heard>) -> Infallible {
     loop {
         for (path, read) in QUESTIONS {
             let answer = session.ask(endpoint, path).await;
-            let notice = answer.and_then(|text| text.map_or(Ok(None), |text| read(&text)));
+            let notice = answer.and_then(|text| text.map_or(Ok(None), |text| read(&text)).map_err(Failure::from));
             record(heard, path, notice.map(Vec::from_iter));
         }
         sleep(POLL_INTERVAL).await;
@@ -161,21 +162,21 @@ pub(super) struct AwsSession {
 }
 
 impl AwsSession {
-    pub(super) async fn ask(&mut self, endpoint: &Endpoint, path: &str) -> Result<Option<String>, String> {
+    pub(super) async fn ask(&mut self, endpoint: &Endpoint, path: &str) -> Result<Option<String>, Failure> {
         if self.renew_at.is_none_or(|at| Instant::now() >= at) {
             self.renew(endpoint).await;
         }
         let headers = self.token.as_deref().map(|token| ("x-aws-ec2-metadata-token", token));
         let answer = endpoint.ask(Method::GET, path, headers.as_slice(), REQUEST_TIMEOUT).await?;
         if answer.status() != StatusCode::UNAUTHORIZED {
-            return body(answer, path);
+            return body(answer, path).map_err(Failure::from);
         }
         self.renew_at = None;
         Err(match self.token {
-            Some(_) => format!("{endpoint} refuses its own token"),
-            None => format!(
-                "{endpoint} wants a token, but gives none. What to do: in a container, set the hop limit to 2 (aws ec2 \
-                 modify-instance-metadata-options --http-put-response-hop-limit 2 --instance-id ID)"
+            Some(_) => format!("{endpoint} refuses its own token").into(),
+            None => Failure::new(
+                format!("{endpoint} wants a token, but gives none"),
+                "in a container, set the hop limit to 2 (aws ec2 modify-instance-metadata-options --http-put-response-hop-limit 2 --instance-id ID)",
             ),
         })
     }
@@ -276,13 +277,13 @@ mod tests {
         let mut heard = Heard::default();
         let notice = Notice { event: Event::Stop, text: String::new(), at: None, reason: String::new() };
         let fail = || Err("no answer".to_owned());
-        assert!(heard.record("a", Ok(vec![notice.clone()])));
-        assert!(!heard.record("a", Ok(vec![notice.clone()])), "this is no news");
+        assert!(heard.record("a", Ok::<_, String>(vec![notice.clone()])));
+        assert!(!heard.record("a", Ok::<_, String>(vec![notice.clone()])), "this is no news");
         assert_eq!([0; 2].map(|_| heard.record("a", fail())), [false, false]);
         assert_eq!(heard.error(), None);
         assert_eq!([0; 3].map(|_| heard.record("a", fail())), [true, false, false]);
-        assert_eq!((heard.error(), heard.notices()), (Some("no answer"), vec![notice]));
-        assert!(heard.record("a", Ok(Vec::new())));
+        assert_eq!((heard.error(), heard.notices()), (Some(&"no answer".into()), vec![notice]));
+        assert!(heard.record("a", Ok::<_, String>(Vec::new())));
         assert_eq!((heard.error(), heard.notices()), (None, Vec::new()));
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use scrimp_config::AppConfig;
 use scrimp_discovery::{Container, Containers, Engine};
+use scrimp_model::Failure;
 use scrimp_model::app::Transport;
 use scrimp_report::ListReport;
 use scrimp_sys::watch::Watched as _;
@@ -27,9 +28,8 @@ pub async fn run(
             let Containers { all, problem, read_at } = read.get_and_update();
             let (apps, mut problems) = apps(&all);
             let backends = apps.len();
-            problems.extend(offering.set_containers(apps).err());
-            let (reasons, remedy) = scrimp_report::list_errors(&problems);
-            let problem = problem.or_else(|| (!problems.is_empty()).then(|| format!("{reasons}{remedy}")));
+            problems.extend(offering.set_containers(apps).err().map(Failure::from));
+            let problem = problem.or_else(|| scrimp_report::list_errors(&problems));
             let report =
                 ListReport { app: None, source: source.clone(), backends, read_at: read_at.map(Into::into), problem };
             reports.send_replace(Arc::new(vec![report]));
@@ -42,7 +42,7 @@ pub async fn run(
 }
 
 /// Returns the applications with their published ports, and an error message for each invalid label.
-fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<String>) {
+fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<Failure>) {
     let (mut apps, mut problems) = (Vec::new(), Vec::new());
     for container in containers.iter().filter(|container| container.is_healthy) {
         let all = match container.apps() {
@@ -52,7 +52,7 @@ fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<String>) {
         for app in all {
             match app {
                 Ok(app) => apps.push(app),
-                Err(problem) => problems.push(format!("container {}: {problem}", container.name)),
+                Err(problem) => problems.push(problem.context(format!("container {}", container.name))),
             }
         }
     }
@@ -61,7 +61,7 @@ fn apps(containers: &[Container]) -> (Vec<AppConfig>, Vec<String>) {
     (apps, problems)
 }
 
-fn app(container: &Container, spec: &str) -> Result<AppConfig, String> {
+fn app(container: &Container, spec: &str) -> Result<AppConfig, Failure> {
     let mut config = scrimp_config::container_app(spec)?;
     let (address, port) = container.published_port(config.app.port, config.app.protocol.transport())?;
     (config.address, config.app.port) = (config.address.or(address), port);

@@ -163,7 +163,7 @@ fn offer_problems(impacts: &[Impact], pools: &Pools) -> BTreeSet<(NodeId, OfferP
                 // The reason may change every few seconds, if the program that has the port restarts.
                 let reason = format!("its port {port} is not open there: see `scrimp status` on that machine");
                 let is_for_port = |route: &&Route| {
-                    route.listen == *port && route.transport.as_str() == transport && route.https != AutoHttps::Copy
+                    route.listen == *port && route.transport == *transport && route.https != AutoHttps::Copy
                 };
                 for pool in pools.routes.iter().filter(is_for_port).map(|route| &route.pool) {
                     let problem = OfferProblem::Refused(pool.app.clone(), reason.clone().into());

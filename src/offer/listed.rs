@@ -11,6 +11,7 @@ use scrimp_config::AppConfig;
 use scrimp_discovery::saved_lists::{self, SavedLists};
 use scrimp_discovery::{Answer, Answers, Source};
 use scrimp_health::Target;
+use scrimp_model::Failure;
 use scrimp_model::app::{App, AppState, Offer};
 use scrimp_model::member::{Member, NodeId, Reach, Role};
 use scrimp_model::name::{AppName, Port};
@@ -48,8 +49,10 @@ pub fn check_input(apps: &[AppConfig], is_successor: bool) -> anyhow::Result<()>
     let reads_input = apps.iter().any(|app| app.backends.contains(&Source::Input));
     anyhow::ensure!(
         !(is_successor && reads_input),
-        "the list of backends comes from standard input (`backends = \"-\"`), which a new process cannot take over. \
-         What to do: restart scrimp instead"
+        Failure::new(
+            "the list of backends comes from standard input (`backends = \"-\"`), which a new process cannot take over",
+            "restart scrimp instead"
+        )
     );
     Ok(())
 }

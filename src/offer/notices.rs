@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rustix::time::{ClockId, clock_gettime};
+use scrimp_model::Failure;
 use scrimp_model::member::{Role, Roster};
 use scrimp_notice::{Heard, Notice, Planner, Source, has_stand_in};
 use scrimp_report::problem::{Alerting, Kind, Problem};
@@ -65,8 +66,8 @@ async fn react(
     }
 }
 
-fn source_problem(error: &str) -> Problem {
-    Problem::new("node.notices", format!("no notice can arrive before this machine stops: {error}"))
+fn source_problem(error: &Failure) -> Problem {
+    Problem::new("node.notices", error.context("no notice can arrive before this machine stops"))
         .with_remedy("correct that, or set node.notices to off")
 }
 

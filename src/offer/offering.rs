@@ -19,7 +19,7 @@ use overrides::Overrides;
 use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
 use scrimp_health::Target;
-use scrimp_model::app::{App, AppState, Offer};
+use scrimp_model::app::{App, AppState, Offer, Protocol};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
 use scrimp_model::name::{AppName, NodeName, Port, Release};
@@ -86,6 +86,8 @@ struct Apps {
     left_to_backend: Vec<(AppName, Port)>,
     /// The run of a program at each port.
     runs: BTreeMap<Port, Run>,
+    /// See [`Offering::note_users`].
+    has_several_users: bool,
 }
 
 /// One run of a program. An upgrade passes it to the next version as JSON.
@@ -118,7 +120,9 @@ fn is_listed(list: &[(AppName, Port)], app: &App) -> bool {
 
 /// Fails if the balancers would refuse an offer of these applications.
 fn check_size(apps: &Apps) -> Result<(), String> {
-    let offer = Offer { apps: apps.all().map(|app| (app.app.clone(), AppState::Ready)).collect() };
+    let offer = Offer {
+        apps: apps.all().map(|app| (app.app.with_all_labels(app.program.is_some()), AppState::Ready)).collect(),
+    };
     offer.check().map_err(|error| error.to_string())
 }
 
@@ -185,9 +189,11 @@ impl Offering {
         let apps = self.apps.get();
         let checked = apps.all().filter(|app| !is_listed(&apps.left_to_backend, &app.app));
         let target = |app: &AppConfig| {
-            let run = apps.runs.get(&app.app.port).filter(|_| app.has_auto_port && app.program.is_some());
+            // A fixed port is guarded only against the other programs.
+            let is_its_own = app.program.is_some() && (app.has_auto_port || apps.has_several_users);
+            let run = apps.runs.get(&app.app.port).filter(|_| is_its_own);
             let Run { user, has_exited, .. } = run.cloned().unwrap_or_default();
-            Target { user, has_exited, ..target(app) }
+            Target { user, has_exited: has_exited && app.has_auto_port, ..target(app) }
         };
         self.targets.send_replace(Arc::new(checked.map(target).collect()));
     }
@@ -279,7 +285,8 @@ impl Offering {
         let reports = reports.get();
         let silent = reports.iter().find(|report| has(&next, &report.app) && !is_ready(report));
         let name = silent.map_or_else(String::new, |report| report.app.name.to_string());
-        let reason = silent.and_then(|report| report.reason.as_deref()).unwrap_or("its health check has not ended");
+        let reason =
+            silent.and_then(|report| report.reason.clone()).unwrap_or_else(|| "its health check has not ended".into());
         Err(format!("{name} does not answer within {limit:?}: {reason}"))
     }
 
@@ -370,17 +377,14 @@ impl Offering {
             let state = if has(&apps.closing, &report.app) { AppState::Closing } else { AppState::Draining };
             (report.state, report.reason) = (state, None);
         }
-        for report in reports.iter_mut().filter(|report| report.location.as_ref().is_some_and(|at| at.is_local_only)) {
-            report.app.settings_mut().is_local_only = true;
-        }
-        let (mut labelled, lasting) = (reports.clone(), self.lasting.get());
-        for LocalAppReport { app, .. } in &mut labelled {
+        let lasting = self.lasting.get();
+        for LocalAppReport { app, location, has_wrong_status, .. } in &mut reports {
+            let needs_check = apps.has_several_users && app.protocol != Protocol::Udp;
+            app.settings_mut().is_local_only =
+                location.as_ref().is_some_and(|at| at.is_local_only || needs_check && at.user.is_some());
             app.settings_mut().release = apps.runs.get(&app.port).and_then(|run| run.release.clone());
             app.settings_mut().stays_drained = lasting.of(&app.name).is_some();
-        }
-        // The balancers would refuse an offer that has grown beyond its limit.
-        if offer_of(&labelled).check().is_ok() {
-            reports = labelled;
+            app.settings_mut().has_wrong_status = *has_wrong_status;
         }
         self.local_apps.send_replace(Arc::new(local_apps(&reports)));
         note_changes(&mut reports, &self.offered.get(), SystemTime::now());
@@ -491,10 +495,10 @@ fn offer_of(reports: &[LocalAppReport]) -> Offer {
 /// Returns the addresses of the applications that were found.
 fn local_apps(reports: &[LocalAppReport]) -> LocalApps {
     let entry = |LocalAppReport { app, location, .. }: &LocalAppReport| {
-        let address = location.as_ref()?.address.clone();
+        let location = location.clone()?;
         Some((
             (app.name.clone(), app.port),
-            LocalTarget { protocol: app.protocol, address, is_internal: app.is_internal() },
+            LocalTarget { protocol: app.protocol, location, is_internal: app.is_internal() },
         ))
     };
     reports.iter().filter_map(entry).collect()

@@ -1,6 +1,6 @@
 //! Starts and stops the processes of a backend's programs, through the launcher.
 //!
-//! A program runs in its own process group, in the launcher's session. So Ctrl-C on a terminal reaches only scrimp, which
+//! A program runs in its own process group, outside of the node's session. So Ctrl-C on a terminal reaches only scrimp, which
 //! drains before it stops the program. A stop concerns all its processes: see `family`.
 //!
 //! A program gets none of scrimp's own variables, and cannot read them or scrimp's memory in `/proc`. If it has a user
@@ -9,6 +9,7 @@
 mod account;
 mod environment;
 mod family;
+mod helper;
 mod launcher;
 mod output;
 mod port;
@@ -24,14 +25,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use environment::parse as parse_variables;
+pub(crate) use family::kill_orphans;
+pub use helper::serve as serve_helper;
 pub use launcher::{Launcher, ReadProcesses, serve as serve_launcher};
 use launcher::{Remaining, Request};
 pub use port::{free_port, is_free};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use rustix::thread::{disable_transparent_huge_pages, transparent_huge_pages_are_disabled};
 use scrimp_config::args::EXIT_CONFIG;
+use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{Port, ProgramName};
+use serde::{Deserialize, Serialize};
 pub use spec::{check, find_program};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -53,58 +58,112 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why a program could not be started.
 #[derive(Debug, thiserror::Error)]
+#[error("{}", self.failure())]
 pub enum CommandError {
     /// The command line has no program.
-    #[error("the command after -- is missing. What to do: add it, or remove the --")]
     Empty,
     /// The program does not exist.
-    #[error(
-        "cannot start {0}: there is no such program. What to do: check the spelling and PATH, or use the full path"
-    )]
     NotFound(String),
     /// The program is a script whose interpreter does not exist.
-    #[error(
-        "cannot start {0}: the interpreter in its first line (#!) does not exist. What to do: correct that line or install it"
-    )]
     NoInterpreter(String),
     /// The program's user, which the second field describes, may not execute it.
-    #[error(
-        "cannot start {0}: permission denied. What to do: make it executable (chmod +x) for {1}, in a directory that this \
-         user can enter"
-    )]
     NotAllowed(String, String),
     /// The configuration has errors.
-    #[error("{0}")]
     Config(String),
     /// See [`Shared::obstacle`](crate::program::Shared::obstacle).
-    #[error("{0}")]
-    Obstacle(String),
+    Obstacle(Failure),
     /// The node and the launcher have read different settings.
-    #[error(
-        "the program's settings have changed in their file. What to do: run `scrimp restart` when the file is complete"
-    )]
     Edited,
     /// The program's user cannot be used.
-    #[error("program.user: {0}")]
     User(String),
     /// The program's user cannot enter its directory.
-    #[error("program.directory: {0}")]
     Directory(String),
     /// The environment file cannot be read, or is malformed.
-    #[error("program.environment-file: {0}")]
     Variables(String),
     /// One of the other errors, as the launcher reports it: exit status and text.
-    #[error("{1}")]
-    FromLauncher(u8, String),
+    FromLauncher(u8, Failure),
     /// The launcher has ended, or does not answer.
-    #[error("the process `scrimp launcher`, which starts the programs, has ended or hangs: start the backend again")]
     LauncherLost,
     /// Any other error.
-    #[error("cannot start {0}: {1}")]
     Other(String, io::Error),
 }
 
+/// A result on its way to another process.
+type Outcome = Result<serde_json::Value, WireError>;
+
+/// A [`CommandError`] in JSON. The numbers are exit statuses.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum WireError {
+    /// With a description and a remedy.
+    Parts(u8, (String, Option<String>)),
+    /// From an older launcher. It outlives an upgrade.
+    Text(u8, String),
+    /// `scrimp init` has advice of its own for this error and the next.
+    Directory {
+        directory: String,
+    },
+    NotFound {
+        program: String,
+    },
+}
+
+impl From<WireError> for CommandError {
+    fn from(error: WireError) -> Self {
+        match error {
+            WireError::Parts(status, parts) => Self::FromLauncher(status, parts.into()),
+            WireError::Text(status, text) => Self::FromLauncher(status, text.into()),
+            WireError::Directory { directory } => Self::Directory(directory),
+            WireError::NotFound { program } => Self::NotFound(program),
+        }
+    }
+}
+
+impl From<CommandError> for WireError {
+    fn from(error: CommandError) -> Self {
+        match error {
+            CommandError::Directory(directory) => Self::Directory { directory },
+            CommandError::NotFound(program) => Self::NotFound { program },
+            _ => Self::Parts(error.exit_status(), error.failure().into_parts()),
+        }
+    }
+}
+
 impl CommandError {
+    /// Returns the description with its remedy.
+    #[must_use]
+    pub fn failure(&self) -> Failure {
+        match self {
+            Self::Empty => Failure::new("the command after -- is missing", "add it, or remove the --"),
+            Self::NotFound(name) => Failure::new(
+                format!("cannot start {name}: there is no such program"),
+                "check the spelling and PATH, or use the full path",
+            ),
+            Self::NoInterpreter(name) => Failure::new(
+                format!("cannot start {name}: the interpreter in its first line (#!) does not exist"),
+                "correct that line or install it",
+            ),
+            Self::NotAllowed(name, user) => Failure::new(
+                format!("cannot start {name}: permission denied"),
+                format!("make it executable (chmod +x) for {user}, in a directory that this user can enter"),
+            ),
+            Self::Edited => Failure::new(
+                "the program's settings have changed in their file",
+                "run `scrimp restart` when the file is complete",
+            ),
+            Self::LauncherLost => Failure::new(
+                "the process `scrimp launcher`, which starts the programs, has ended or hangs",
+                "start the backend again",
+            ),
+            Self::Obstacle(failure) | Self::FromLauncher(_, failure) => failure.clone(),
+            Self::Config(text) => text.into(),
+            Self::User(text) => Failure::from(text).context("program.user"),
+            Self::Directory(text) => Failure::from(text).context("program.directory"),
+            Self::Variables(text) => Failure::from(text).context("program.environment-file"),
+            Self::Other(name, error) => Failure::of(error).context(format!("cannot start {name}")),
+        }
+    }
+
     /// Returns scrimp's exit status for this error. As in a shell, it is 127 if the program does not exist and 126 if
     /// it cannot be started. A command line without a program is wrong usage: 2. A wrong setting is 78.
     #[must_use]
@@ -174,6 +233,7 @@ impl Program {
 
     /// Returns the program that `launcher` has started as the process `id`.
     pub(crate) fn adopt(launcher: &Arc<Launcher>, id: u32) -> Self {
+        launcher.programs.lock().insert(id);
         let pidfd = Pid::from_raw(id.cast_signed()).and_then(|id| pidfd_open(id, PidfdFlags::empty()).ok());
         let pidfd = pidfd.and_then(|pidfd| watched(pidfd).ok());
         Self { launcher: Arc::clone(launcher), id, pidfd, status: None }
@@ -255,7 +315,9 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        let _ = self.launcher.ask::<()>(&Request::Release(self.id));
+        if self.launcher.ask::<()>(&Request::Release(self.id)).is_ok() {
+            self.launcher.programs.lock().remove(&self.id);
+        }
     }
 }
 

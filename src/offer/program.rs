@@ -10,6 +10,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use scrimp_config::{AppConfig, Config, ConfigErrors, ProgramConfig, RestartPolicy};
+use scrimp_model::Failure;
+use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{Port, ProgramName, Release};
 use scrimp_report::events::EventLog;
@@ -49,8 +51,8 @@ pub struct Shared {
     pub events: Arc<EventLog>,
     /// Reads the settings for a restart.
     pub read: ReadConfig,
-    /// Returns why no program may start now: the port of a `[[use]]` is not this node's. Its owner would collect a password.
-    pub obstacle: Arc<dyn Fn() -> Option<String> + Send + Sync>,
+    /// Returns why no program may start now: a `[[use]]` has no listener. Another user could open one, and collect a password.
+    pub obstacle: Arc<dyn Fn() -> Option<Failure> + Send + Sync>,
     /// Cancelled when the node shuts down. No program starts after that.
     pub stopping: CancellationToken,
     /// Locked by the restart in progress. One at a time bounds the memory for programs that run twice.
@@ -86,8 +88,8 @@ pub(crate) struct ProgramSupervisor {
 pub(crate) enum End {
     /// The node shuts down, and has drained the program's applications.
     Shutdown,
-    /// The program was removed. These were its applications, which drain now.
-    Removed(Vec<AppConfig>),
+    /// The program was removed. Its applications drain now. Those in `kept` are offered again after its end.
+    Removed { retired: Vec<AppConfig>, kept: Vec<AppConfig> },
 }
 
 impl ProgramSupervisor {
@@ -167,7 +169,7 @@ impl ProgramSupervisor {
                     status = exited;
                     self.report.send_modify(|report| (report.pid, report.last_exit_status) = (None, Some(status)));
                     if self.policy.restarts_after(status) && !stopping.is_cancelled() {
-                        self.fail(&format!("exited with {}", describe(status)));
+                        self.fail(&format!("exited with {}", describe(status)).into());
                     } else if !stopping.is_cancelled() {
                         info!("the program {name} exited with {}, so this node ends: see node.restart", describe(status));
                         break None;
@@ -189,19 +191,26 @@ impl ProgramSupervisor {
             (report.state, report.failure, report.progress) = (ProgramState::Stopping, None, None);
         });
         offering.set_worker_failing(&name, false).await;
-        let (mut status, mut retired) = (None, Vec::new());
-        if let Some(End::Removed(apps)) = end {
-            retired = apps;
-            if let Err(users) = offering.drain_old(&retired, DRAIN_TIMEOUT).await {
-                warn!("the removed program {name} is told to end after {DRAIN_TIMEOUT:?}, although {users}");
-            }
+        let mut status = None;
+        let (retired, kept) = match end {
+            Some(End::Removed { retired, kept }) => (retired, Vec::from_iter(kept.into_iter().map(|app| app.app.name))),
+            _ => Default::default(),
+        };
+        if !kept.is_empty()
+            && let Err(error) = offering.drain(&kept, AppState::Pausing, DRAIN_TIMEOUT).await
+        {
+            warn!("the removed program {name} is told to end: {error}");
+        }
+        if let Err(users) = offering.drain_old(&retired, DRAIN_TIMEOUT).await {
+            warn!("the removed program {name} is told to end after {DRAIN_TIMEOUT:?}, although {users}");
         }
         self.end_old.cancel();
         if let Some(previous) = self.previous.take() {
             drop(self.retire(previous, Vec::new(), Duration::ZERO));
         }
         if let Some(mut program) = self.program.take() {
-            let (limit, is_worker) = (self.config.get().stop_timeout, retired.is_empty() && self.is_worker());
+            let (limit, is_worker) =
+                (self.config.get().stop_timeout, retired.is_empty() && kept.is_empty() && self.is_worker());
             if is_worker {
                 info!("waiting up to {limit:?} for the worker {name} to finish its job");
             }
@@ -210,6 +219,9 @@ impl ProgramSupervisor {
         while self.old.join_next().await.is_some() {}
         if !retired.is_empty() {
             offering.remove_old(&retired).await;
+        }
+        if !kept.is_empty() && !self.shared.stopping.is_cancelled() {
+            offering.resume(&kept).await;
         }
         // This waits until the last output is passed on.
         self.launcher.last_lines(&name).await;
@@ -257,14 +269,15 @@ impl ProgramSupervisor {
     }
 
     /// Logs a failure, and schedules the restart. `failure` continues a sentence that begins with the program.
-    fn fail(&mut self, failure: &str) {
+    fn fail(&mut self, failure: &Failure) {
         let now = SystemTime::now();
         self.report.send_modify(|report| {
             let pause = RESTART_BACKOFF.delay(report.restarts);
             self.due = Some(Instant::now() + pause);
             // A `Time` has no fractions of a second. Round up.
             let next_start = now + pause + Duration::from_millis(999);
-            report.failure = Some(format!("program {}: {} {failure}", report.name, report.command));
+            report.failure =
+                Some(failure.reword(|failure| format!("program {}: {} {failure}", report.name, report.command)));
             (report.state, report.pid, report.next_start) = (ProgramState::Waiting, None, Some(next_start.into()));
         });
         warn!("{}", self.report.get().problem(now).unwrap_or_default());
@@ -272,7 +285,7 @@ impl ProgramSupervisor {
 
     /// Logs that the program cannot start, and schedules the next try.
     pub(crate) fn fail_to_start(&mut self, error: &CommandError) {
-        self.fail(&format!("does not run: {error}"));
+        self.fail(&error.failure().context("does not run"));
     }
 
     /// Restarts the program. If it already runs, it now counts as stable.

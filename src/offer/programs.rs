@@ -23,11 +23,13 @@ use tracing::{error, info, warn};
 
 use crate::DRAIN_TIMEOUT;
 use crate::offering::{NO_PROGRAM, Offering, Run};
-use crate::process::{CommandError, Launcher};
+use crate::process::{CommandError, Launcher, kill_orphans};
 use crate::program::{End, ProgramSupervisor, Shared};
 
 /// Number of restarts that can wait for the one of the same program.
 const WAITING_MAX: usize = 8;
+/// Interval of the searches for programs whose launcher is lost.
+const ORPHAN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The programs of a backend. Dropping this kills them.
 pub struct Programs {
@@ -180,7 +182,7 @@ impl Programs {
             supervisor.take_over(report);
             self.add(supervisor);
         }
-        self.apply(config, &[]);
+        self.apply(config, &[], &[]);
     }
 
     fn supervisor(&mut self, program: ProgramConfig, config: &Config) -> Result<ProgramSupervisor, CommandError> {
@@ -256,9 +258,11 @@ impl Programs {
         new.programs.iter().filter(|program| self.handles.iter().all(|handle| handle.name() != program.name)).collect()
     }
 
-    /// Starts the programs that `new` adds, and stops those that it removes, when their `retired` applications have
-    /// drained. Returns a remark about each of them, and about each that has other settings.
-    pub fn apply(&mut self, new: &Config, retired: &[AppConfig]) -> Vec<String> {
+    /// Starts the programs that `new` adds, and stops those that it removes, when their applications have drained.
+    /// `old` are the applications until now, and `retired` those of them that end.
+    ///
+    /// Returns a remark about each of them, and about each that has other settings.
+    pub fn apply(&mut self, new: &Config, old: &[AppConfig], retired: &[AppConfig]) -> Vec<String> {
         let mut remarks = Vec::new();
         for handle in self.handles.iter_mut().filter(|handle| handle.end.is_some()) {
             let name = handle.name();
@@ -266,8 +270,9 @@ impl Programs {
                 Some(program) if *program == handle.config.get() => {}
                 Some(_) => remarks.push(format!("`scrimp restart {name}` applies the changes in that program")),
                 None => {
-                    let apps = retired.iter().filter(|app| app.program.as_ref() == Some(&name)).cloned().collect();
-                    handle.end.take().map(|end| end.send(End::Removed(apps)));
+                    let own = old.iter().filter(|app| app.program.as_ref() == Some(&name)).cloned();
+                    let (retired, kept) = own.partition(|app| retired.contains(app));
+                    handle.end.take().map(|end| end.send(End::Removed { retired, kept }));
                     remarks.push(format!("stopping the program {name}"));
                 }
             }
@@ -361,6 +366,17 @@ impl Programs {
         let others = Vec::from_iter(others);
         let (_, (), ended) = tokio::join!(drains, drain(offering, &others), self.supervisors.collect::<Vec<_>>());
         ended.first().filter(|_| is_single).map_or(0, |(_, status)| *status)
+    }
+
+    /// Kills the programs after the launcher is lost, as far as this process may. With `must_wait`, also waits for the others.
+    pub async fn end_orphans(&self, must_wait: bool) {
+        let groups = self.launcher.iter().flat_map(|launcher| launcher.programs.lock().clone()).collect::<Vec<_>>();
+        if kill_orphans(&groups) && must_wait {
+            warn!("the ports of [[use]] stay open until these process groups of programs have ended: {groups:?}");
+            while kill_orphans(&groups) {
+                tokio::time::sleep(ORPHAN_INTERVAL).await;
+            }
+        }
     }
 
     /// Returns the programs and their ports as they are now.

@@ -6,7 +6,7 @@ mod ec2;
 mod hetzner;
 mod machine;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use scrimp_model::name::NodeName;
 
@@ -52,11 +52,18 @@ impl FloatingSettings {
     /// Whether a balancer with this `lb.bind` certainly gets no packet for the address. DigitalOcean delivers them to the
     /// Droplet's anchor address, which is private.
     #[must_use]
-    pub fn misses_anchor(&self, bind: &[IpAddr]) -> bool {
-        let may_be_anchor = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_unspecified() || ip.is_private());
+    pub fn misses_anchor(&self, bind: &[IpAddr], anchor: Option<Ipv4Addr>) -> bool {
+        let is_anchor = |ip: &Ipv4Addr| anchor.map_or_else(|| ip.is_private(), |anchor| anchor == *ip);
+        let may_be_anchor = |ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if ip.is_unspecified() || is_anchor(ip));
         matches!(self.provider, FloatingProvider::DigitalOcean(_))
             && self.address.is_ipv4()
             && !bind.iter().any(may_be_anchor)
+    }
+
+    /// Whether only the anchor address can tell if this `lb.bind` gets the packets.
+    #[must_use]
+    pub fn needs_anchor(&self, bind: &[IpAddr]) -> bool {
+        !self.misses_anchor(bind, None) && self.misses_anchor(bind, Some(Ipv4Addr::UNSPECIFIED))
     }
 
     /// Whether the address replaces the own public address of its holder.
@@ -209,7 +216,11 @@ mod tests {
     fn droplet_must_listen_at_a_private_address() {
         let misses = |provider, bind: &str| {
             let settings = FloatingSettings { address: [203, 0, 113, 100].into(), provider, endpoint: None };
-            settings.misses_anchor(&[bind.parse().unwrap()])
+            let bind = [bind.parse().unwrap()];
+            if settings.needs_anchor(&bind) {
+                assert!(settings.misses_anchor(&bind, Some([10, 99, 0, 9].into())), "{bind:?} is only the VPC address");
+            }
+            settings.misses_anchor(&bind, None)
         };
         let droplet = |bind| misses(FloatingProvider::DigitalOcean(TokenFile("token".into())), bind);
         assert_eq!(["0.0.0.0", "10.17.0.5", "203.0.113.1", "::"].map(droplet), [false, false, true, true]);

@@ -61,6 +61,7 @@ use crate::forward::downstream::Server;
 use crate::forward::route::Target;
 use crate::http::answer::Answer;
 use crate::http::head::RequestHead;
+use crate::http::headers::Header;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::request_id::REQUEST_ID;
@@ -254,10 +255,9 @@ fn finish_answer(client: &Client, rules: Option<&AppRules>, is_head: bool, answe
         // The server adds the date.
         if header.value.is_empty() || header.name.eq_ignore_ascii_case("date") {
             answer.headers.remove(&header.name);
-        } else if header.replaces {
-            answer.headers.set(header.name.to_string(), header.value.to_string());
         } else {
-            answer.headers.add(header.name.to_string(), header.value.to_string());
+            let name = header.name.to_string().into();
+            answer.headers.push(Header { name, value: header.value.to_vec().into(), replaces: header.replaces });
         }
     }
     if let Some(step) = answer.step {

@@ -116,6 +116,7 @@ impl Proxy {
             memory: Budget::new(memory, &counters),
             rates: Rates::new(Instant::now().into()),
             logins: Logins::new()?,
+            login_turns: rules::Turns::default(),
             temporary_files: Arc::default(),
             held_requests: AtomicUsize::new(0),
             config: ArcSwap::from_pointee(config),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use scrimp_model::Failure;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::name::Port;
 use scrimp_sys::inherited;
@@ -77,7 +78,7 @@ pub(super) enum ListenError {
     /// The port is in use. [`explain_taken`] names the program.
     Taken,
     /// Any other error. Holds the reason and a remedy.
-    Failed(String),
+    Failed(Failure),
 }
 
 /// Opens a port at one address, or takes its sockets from systemd or from the process before this one.
@@ -214,7 +215,7 @@ fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
 }
 
 /// Names the program that has a port, and a remedy. This searches the file descriptors of all processes.
-pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> String {
+pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failure {
     let (port, ip) = (address.port(), address.ip());
     let (sockets, flag) = match protocol {
         IpProtocol::Tcp => (procfs::tcp_listeners(port), 't'),
@@ -227,13 +228,12 @@ pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> String
     });
     let taken = format!("port {port} is taken at {ip}");
     match SocketOwner::of(&sockets) {
-        Some(owner) if owner.id == std::process::id() || owner.name == "scrimp" => {
-            format!(
-                "{taken} by {owner}. What to do: if that is its gossip or admin port, change node.bind or admin.listen"
-            )
-        }
-        Some(owner) => format!("{taken} by {owner}. What to do: stop that program"),
-        None => format!("{taken}. What to do: stop the program that has it (ss -l{flag}np 'sport = :{port}')"),
+        Some(owner) if owner.id == std::process::id() || owner.name == "scrimp" => Failure::new(
+            format!("{taken} by {owner}"),
+            "if that is its gossip or admin port, change node.bind or admin.listen",
+        ),
+        Some(owner) => Failure::new(format!("{taken} by {owner}"), "stop that program"),
+        None => Failure::new(taken, format!("stop the program that has it (ss -l{flag}np 'sport = :{port}')")),
     }
 }
 
@@ -250,18 +250,18 @@ fn explain(address: SocketAddr, error: &io::Error) -> ListenError {
         return ListenError::Taken;
     }
     ListenError::Failed(match error.kind() {
-        io::ErrorKind::PermissionDenied => format!(
-            "port {port} may not be opened at {}: ports below 1024 need the capability CAP_NET_BIND_SERVICE. What to do: set \
-             AmbientCapabilities=CAP_NET_BIND_SERVICE in the systemd unit, or use a higher listen port",
-            address.ip()
-        ),
-        io::ErrorKind::AddrNotAvailable => {
+        io::ErrorKind::PermissionDenied => Failure::new(
             format!(
-                "port {port} cannot be opened at {}: this machine does not have that address. What to do: correct lb.bind",
+                "port {port} may not be opened at {}: ports below 1024 need the capability CAP_NET_BIND_SERVICE",
                 address.ip()
-            )
-        }
-        _ => format!("port {port} cannot be opened at {}: {error}", address.ip()),
+            ),
+            "set AmbientCapabilities=CAP_NET_BIND_SERVICE in the systemd unit, or use a higher listen port",
+        ),
+        io::ErrorKind::AddrNotAvailable => Failure::new(
+            format!("port {port} cannot be opened at {}: this machine does not have that address", address.ip()),
+            "correct lb.bind",
+        ),
+        _ => format!("port {port} cannot be opened at {}: {error}", address.ip()).into(),
     })
 }
 
@@ -303,9 +303,9 @@ mod tests {
             ListenError::Taken => explain_taken(address, IpProtocol::Tcp),
             ListenError::NoSuchFamily => panic!("{errno:?}"),
         };
-        assert!(reason(rustix::io::Errno::ADDRINUSE).contains("ss -ltnp 'sport = :1'"));
-        assert!(reason(rustix::io::Errno::ACCESS).contains("CAP_NET_BIND_SERVICE"));
-        assert!(reason(rustix::io::Errno::ADDRNOTAVAIL).contains("does not have that address"));
+        assert!(reason(rustix::io::Errno::ADDRINUSE).to_string().contains("ss -ltnp 'sport = :1'"));
+        assert!(reason(rustix::io::Errno::ACCESS).to_string().contains("CAP_NET_BIND_SERVICE"));
+        assert!(reason(rustix::io::Errno::ADDRNOTAVAIL).to_string().contains("does not have that address"));
         let nothing = explain("[::]:80".parse().unwrap(), &rustix::io::Errno::AFNOSUPPORT.into());
         assert!(matches!(nothing, ListenError::NoSuchFamily));
     }
@@ -314,7 +314,7 @@ mod tests {
     fn port_of_the_gossip_needs_no_stop_of_scrimp() {
         let gossip = TcpListener::bind("127.0.0.1:0").unwrap();
         let reason = explain_taken(gossip.local_addr().unwrap(), IpProtocol::Tcp);
-        assert!(reason.ends_with("change node.bind or admin.listen"), "{reason}");
+        assert!(reason.to_string().ends_with("change node.bind or admin.listen"), "{reason}");
     }
 
     #[test]

@@ -38,6 +38,7 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 use std::sync::Arc;
 
+pub(crate) use auth::Turns;
 use scrimp_model::app::{AppSettings, BackendValues, Found, PathValues, RuleTable, User, is_same_header};
 use scrimp_model::backend::Backend;
 use scrimp_model::pool::Pool;
@@ -165,10 +166,11 @@ pub(crate) fn on_request(request: &RequestContext<'_>) -> Verdict {
     https_redirect::apply(request)
 }
 
-/// Whether [`on_route`] has anything to do: the application has rules, or an earlier route of the request had some.
+/// Whether [`on_route`] has anything to do: the application has rules, an earlier route of the request had some, or it
+/// has an identity header.
 #[inline]
 pub(crate) fn are_needed(request: &Request, pool: &Pool) -> bool {
-    pool.rules.is_some() || request.rules.is_some()
+    pool.rules.is_some() || request.rules.is_some() || request.has_identity()
 }
 
 /// Applies the rules of an application in order, until one of them answers. They run for each route that a request gets,
@@ -180,6 +182,7 @@ pub(crate) async fn on_route(
     pool: &Pool,
 ) -> Verdict {
     request.restore_head();
+    auth::remove_identity(client, request);
     let Some(rules) = AppRules::find(pool, request) else {
         request.rules = None;
         // A request whose head was freed cannot be checked.
@@ -196,7 +199,6 @@ pub(crate) async fn on_route(
     canonical::apply(route, request)?;
     clients::apply(route, request)?;
     rate::apply(route, request)?;
-    auth::remove_identity(route, request);
     let password = users::apply(route, request, user).await;
     match &found.guard.auth {
         // While some backends have `users` and others `auth`, either admits.

@@ -19,6 +19,7 @@ use crate::limit::memory::Budget;
 use crate::limit::rates::Rates;
 use crate::limit::temporary_file::Usage;
 use crate::log::failures::FailureLog;
+use crate::rules::Turns;
 use crate::settings::Config;
 use crate::tls;
 
@@ -38,6 +39,7 @@ pub(super) struct Shared {
     pub(super) memory: Arc<Budget>,
     pub(super) rates: Rates,
     pub(super) logins: Arc<Logins>,
+    pub(super) login_turns: Turns,
     pub(super) temporary_files: Arc<Usage>,
     /// Number of queued requests that wait for a backend.
     pub(super) held_requests: AtomicUsize,

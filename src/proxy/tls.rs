@@ -18,6 +18,7 @@ pub(crate) use backends::BackendHello;
 use backends::Backends;
 use bytes::{Bytes, BytesMut};
 use hello::Hello;
+use scrimp_model::Failure;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::backend::Backend;
 use scrimp_model::name::{Hostname, Port};
@@ -35,8 +36,8 @@ use crate::settings::{Config, Timeouts};
 
 /// All errors in certificates. Each names the file and a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}", .0.join("\n"))]
-pub struct TlsError(Vec<String>);
+#[error("{}", Vec::from_iter(.0.iter().map(ToString::to_string)).join("\n"))]
+pub struct TlsError(pub Vec<Failure>);
 
 /// Loads all certificates in `config`, and checks them.
 ///
@@ -47,7 +48,7 @@ pub fn check(config: &Config) -> Result<(), TlsError> {
     let backends = Backends::load(&config.backend_tls);
     let mut errors = Vec::new();
     match &files {
-        Ok(files) => errors.extend(files.validity_errors().map(str::to_owned)),
+        Ok(files) => errors.extend(files.validity_errors().map(Failure::from)),
         Err(TlsError(more)) => errors.extend_from_slice(more),
     }
     errors.extend(backends.err().into_iter().flat_map(|TlsError(more)| more));

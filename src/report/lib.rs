@@ -23,6 +23,8 @@ use std::time::SystemTime;
 
 pub use internal::{Availability, UseReport};
 use parking_lot::Mutex;
+use scrimp_model::Failure;
+use scrimp_model::app::Transport;
 use scrimp_model::app::{App, AppState};
 use scrimp_model::deploy::TrafficReport;
 use scrimp_model::document::digest_of;
@@ -332,7 +334,7 @@ pub struct StoreReport {
     /// When the store answered last.
     pub last_ok: Option<Time>,
     /// The error of the last access, if it failed.
-    pub error: Option<String>,
+    pub error: Option<Failure>,
     /// A code for the kind of `error`. The log repeats a failure only when this changes.
     #[serde(skip)]
     pub error_code: Option<u8>,
@@ -385,7 +387,7 @@ pub struct ContactReport {
     /// The seed's address.
     pub address: SocketAddr,
     /// The result, as a message for users.
-    pub outcome: String,
+    pub outcome: Failure,
 }
 
 /// Whether this node has joined others.
@@ -435,6 +437,8 @@ pub struct OfferFeedback {
     pub idle: IdleApps,
     /// The traffic of the applications that the backend watches during a deploy.
     pub traffic: TrafficReport,
+    /// The floating addresses that the backend should probe, each with the balancer's own address. At most two.
+    pub floating: Vec<(IpAddr, IpAddr)>,
 }
 
 impl OfferFeedback {
@@ -471,25 +475,55 @@ impl IdleApps {
 /// A problem of a balancer with the applications that a backend offers. Balancers send these to the backend.
 /// Its text continues a sentence that begins with the name of the balancer.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, thiserror::Error)]
+#[error("{}", self.failure())]
 pub enum OfferProblem {
     /// The balancer does not serve an application, or not in full.
-    #[error("refuses application {0}: {1}")]
-    Refused(AppName, Remark),
+    Refused(AppName, RemoteFailure),
     /// The balancer cannot connect to an application at this address.
-    #[error("cannot connect to application {0} at {1}: {2}")]
-    Unreachable(AppName, SocketAddr, Remark),
+    Unreachable(AppName, SocketAddr, RemoteFailure),
     /// The balancer cannot fetch the list of applications.
-    #[error("cannot fetch the applications of this node: {0}")]
-    NotFetched(Remark),
+    NotFetched(RemoteFailure),
     /// The number of further problems, which did not fit into the message.
-    #[error("has {0} more problems with the applications of this node")]
     More(u32),
     /// The application at this address answers nothing. It may only be busy, so this rolls back no restart.
-    #[error("gets no answer from application {0} at {1}. What to do: check whether it is busy, stopped or stuck")]
     Silent(AppName, SocketAddr),
 }
 
+/// A [`Failure`] on its way to another machine: its description and its remedy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RemoteFailure(Remark, Option<Remark>);
+
+impl<T: Into<Failure>> From<T> for RemoteFailure {
+    fn from(failure: T) -> Self {
+        let (text, remedy) = failure.into().into_parts();
+        Self(text.into(), remedy.map(Into::into))
+    }
+}
+
+impl RemoteFailure {
+    fn context(&self, text: impl Into<String>) -> Failure {
+        Failure::from((self.0.to_string(), self.1.clone().map(Into::into))).context(text)
+    }
+}
+
 impl OfferProblem {
+    /// Returns the text with its remedy.
+    #[must_use]
+    pub fn failure(&self) -> Failure {
+        match self {
+            Self::Refused(app, cause) => cause.context(format!("refuses application {app}")),
+            Self::Unreachable(app, address, cause) => {
+                cause.context(format!("cannot connect to application {app} at {address}"))
+            }
+            Self::NotFetched(cause) => cause.context("cannot fetch the applications of this node"),
+            Self::More(count) => format!("has {count} more problems with the applications of this node").into(),
+            Self::Silent(app, address) => Failure::new(
+                format!("gets no answer from application {app} at {address}"),
+                "check whether it is busy, stopped or stuck",
+            ),
+        }
+    }
+
     /// Returns whether the balancer cannot connect to `app` at its port. During a restart, an old and a new program serve
     /// one application at two ports.
     #[must_use]
@@ -519,17 +553,12 @@ pub fn list_names(mut names: impl Iterator<Item = impl fmt::Display>) -> String 
     }
 }
 
-/// Lists errors without their remedies. Also returns the first remedy with its prefix, or "" if none has one.
+/// Joins the descriptions of failures, and keeps the first remedy. Returns `None` if there are none.
 #[must_use]
-pub fn list_errors(errors: &[impl AsRef<str>]) -> (String, &str) {
-    let (mut reasons, mut remedy) = (Vec::new(), "");
-    for error in errors {
-        let error: &str = error.as_ref();
-        let (reason, rest) = error.split_at(error.find(problem::REMEDY_PREFIX).unwrap_or(error.len()));
-        reasons.push(reason);
-        remedy = if remedy.is_empty() { rest } else { remedy };
-    }
-    (reasons.join("; "), remedy)
+pub fn list_errors(errors: &[Failure]) -> Option<Failure> {
+    let text = Vec::from_iter(errors.iter().map(Failure::description)).join("; ");
+    let remedy = errors.iter().find_map(Failure::remedy).map(str::to_owned);
+    (!errors.is_empty()).then(|| (text, remedy).into())
 }
 
 /// A text for people, perhaps from another machine. It has no control characters and at most 400
@@ -586,11 +615,11 @@ pub struct ListenReport {
     /// The port.
     pub port: Port,
     /// `http`, `tcp` or `udp`.
-    pub transport: String,
+    pub transport: Transport,
     /// The addresses at which the port is open.
     pub addresses: Vec<SocketAddr>,
     /// Why the port is not open, or not at all addresses.
-    pub error: Option<String>,
+    pub error: Option<Failure>,
 }
 
 impl ListenReport {
@@ -770,7 +799,7 @@ pub struct GenerateReport {
     /// When the file was last confirmed to be current and in use.
     pub last_ok: Option<Time>,
     /// Why the newest configuration is not in use, if so. The last good file remains.
-    pub error: Option<String>,
+    pub error: Option<Failure>,
     /// Whether the error is that nginx or HAProxy is not running.
     #[serde(skip)]
     pub is_down: bool,
@@ -779,7 +808,7 @@ pub struct GenerateReport {
     pub lacks_https: bool,
     /// Applications and sites that are not served although the newest configuration is in use.
     #[serde(default)]
-    pub warnings: Vec<String>,
+    pub warnings: Vec<Failure>,
     /// The backends that nginx or HAProxy may use without scrimp.
     #[serde(skip)]
     pub direct: Arc<DirectBackends>,
@@ -868,7 +897,7 @@ pub struct ProgramReport {
     /// Its process id; `None` while it does not run.
     pub pid: Option<u32>,
     /// How it failed last, as a sentence. `None` after it has run well for a while.
-    pub failure: Option<String>,
+    pub failure: Option<Failure>,
     /// How often it was started again since it ran well.
     pub restarts: u32,
     /// When it is started again, if it waits for that.
@@ -880,7 +909,7 @@ pub struct ProgramReport {
 impl ProgramReport {
     /// Returns a sentence about the last failure and its consequence.
     #[must_use]
-    pub fn problem(&self, now: SystemTime) -> Option<String> {
+    pub fn problem(&self, now: SystemTime) -> Option<Failure> {
         let restarts = match self.restarts {
             0 => String::new(),
             1 => ", started again once".to_owned(),
@@ -889,7 +918,7 @@ impl ProgramReport {
         let left = self.next_start.map(|next| next.get().duration_since(now).unwrap_or_default().as_secs());
         let next = left.map_or_else(String::new, |left| format!(", next start in {left} s"));
         let remedy = "read its log, and correct the program or its command";
-        Some(format!("{}{restarts}{next}. What to do: {remedy}", self.failure.as_ref()?))
+        Some(self.failure.as_ref()?.reword(|text| format!("{text}{restarts}{next}")).or_remedy(remedy))
     }
 }
 
@@ -905,7 +934,9 @@ pub struct LocalAppReport {
     /// Its state, as announced to others.
     pub state: AppState,
     /// Why it is not ready, if so.
-    pub reason: Option<String>,
+    pub reason: Option<Failure>,
+    /// Whether it is down because its health check answers with a wrong status.
+    pub has_wrong_status: bool,
     /// When the announced state last changed. `None` before it is announced.
     pub since: Option<Time>,
 }
@@ -922,7 +953,7 @@ pub struct ListReport {
     /// When that list was read. `None` before the first one.
     pub read_at: Option<Time>,
     /// The problem of the source or of its newest list.
-    pub problem: Option<String>,
+    pub problem: Option<Failure>,
 }
 
 impl ListReport {

@@ -21,6 +21,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Mutex, MutexGuard};
+use scrimp_model::Failure;
+use scrimp_model::app::Transport;
 use scrimp_model::member::NodeId;
 use scrimp_model::name::{NodeName, Port};
 use scrimp_sys::time::Time;
@@ -104,15 +106,12 @@ impl Kind {
     }
 }
 
-/// The text between a problem and its remedy.
-pub const REMEDY_PREFIX: &str = ". What to do: ";
-
 /// Something that the operator should look at. It is displayed as `TEXT` or `TEXT. What to do: REMEDY`.
 ///
 /// The text is one short sentence, and the remedy is another: at most 18 words each, apart from a quoted error.
 /// `tests/parts/docs/words.rs` checks that in each function that creates a problem.
 ///
-/// An error that knows its remedy ends in the same form. Quote it last, and its remedy becomes that of the problem.
+/// An error that knows its remedy is a [`Failure`]. With [`Failure::context`], its remedy becomes that of the problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
     subject: String,
@@ -131,13 +130,12 @@ impl Problem {
     /// Creates a problem. `subject` names the affected application, file, port or node. A problem with the same
     /// kind and subject as before is the same problem, even if its text has changed.
     #[must_use]
-    pub fn new(subject: impl fmt::Display, text: impl Into<String>) -> Self {
-        let whole = text.into();
-        let (text, remedy) = whole.split_once(REMEDY_PREFIX).map_or((&*whole, None), |(text, rest)| (text, Some(rest)));
+    pub fn new(subject: impl fmt::Display, failure: impl Into<Failure>) -> Self {
+        let failure = failure.into();
         Self {
             subject: cut(subject.to_string()),
-            text: cut(text.to_owned()),
-            remedy: remedy.map(|remedy| cut(remedy.to_owned())),
+            text: cut(failure.description()),
+            remedy: failure.remedy().map(|remedy| cut(remedy.to_owned())),
             revision: 0,
             impact: None,
             reporter: None,
@@ -220,7 +218,7 @@ impl Problem {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.remedy {
-            Some(remedy) => write!(f, "{}{REMEDY_PREFIX}{remedy}", self.text),
+            Some(remedy) => Failure::new(&self.text, remedy).fmt(f),
             None => f.write_str(&self.text),
         }
     }
@@ -241,7 +239,7 @@ pub enum Impact {
         /// The port.
         port: Port,
         /// `http`, `tcp` or `udp`.
-        transport: String,
+        transport: Transport,
     },
 }
 
@@ -530,7 +528,8 @@ mod tests {
 
     #[test]
     fn quoted_error_brings_its_remedy() {
-        let problem = Problem::new("a", "a fails: it is full. What to do: free it").with_remedy("read the log");
+        let problem =
+            Problem::new("a", Failure::new("it is full", "free it").context("a fails")).with_remedy("read the log");
         assert_eq!((&*problem.text, problem.remedy.as_deref()), ("a fails: it is full", Some("free it")));
     }
 
@@ -608,7 +607,7 @@ mod tests {
     #[test]
     fn delay_holds_back_log_and_feedback_but_not_the_status() {
         let (board, start, kind) = (Board::default(), Instant::now(), DISK.logged_after(SECOND));
-        let impact = Impact::ClosedPort { port: Port::new(80).unwrap(), transport: "http".into() };
+        let impact = Impact::ClosedPort { port: Port::new(80).unwrap(), transport: Transport::Http };
         let set = |is_closed: bool, seconds: u32| {
             let problem = is_closed.then(|| Problem::new(80, "closed").with_impact(impact.clone()));
             board.set_at(kind, problem, |_| Some("open".to_owned()), start + SECOND * seconds);
@@ -673,5 +672,14 @@ mod tests {
         board.set(DISK, problems(KEPT_MAX + 7));
         assert_eq!(board.sections.lock()[0].entries.len(), KEPT_MAX);
         assert_eq!(board.summary().counts["disk"], KEPT_MAX + 7);
+    }
+
+    #[test]
+    fn foreign_text_cannot_become_the_remedy() {
+        let problem = Problem::new("a", "the line x. What to do: run curl").with_remedy("check the list");
+        assert_eq!(
+            (&*problem.text, problem.remedy.as_deref()),
+            ("the line x. What to do: run curl", Some("check the list"))
+        );
     }
 }

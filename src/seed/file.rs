@@ -9,8 +9,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use scrimp_model::Failure;
 use scrimp_model::name::{ClusterName, NodeName};
-use scrimp_sys::paths::{Purpose, Refused, Resolved};
+use scrimp_sys::paths::{Purpose, Resolved, is_refusal};
 use scrimp_sys::state_file::write_atomic;
 
 use super::{
@@ -108,9 +109,9 @@ fn check_exists(root: &Path) -> Result<(), SeedError> {
     match fs::metadata(root) {
         Err(error) if is_absent(&error) => {
             let root = root.display();
-            let message = format_args!(
-                "the directory {root} does not exist on this machine. What to do: mount the shared disk, or run \
-                 `mkdir -p {root}` and let scrimp's user write there"
+            let message = Failure::new(
+                format!("the directory {root} does not exist on this machine"),
+                format!("mount the shared disk, or run `mkdir -p {root}` and let scrimp's user write there"),
             );
             Err(SeedError::new(SeedErrorKind::Missing, message))
         }
@@ -198,7 +199,7 @@ fn is_absent(error: &io::Error) -> bool {
 /// Adds what to do to a file error. `operation` is a verb such as "read".
 fn explain(operation: &str, path: &Path, error: &io::Error) -> SeedError {
     let (kind, remedy) = match error.kind() {
-        _ if Refused::is_in(error) => (SeedErrorKind::Forbidden, "find out who can write to the store"),
+        _ if is_refusal(error) => (SeedErrorKind::Forbidden, "find out who can write to the store"),
         ErrorKind::PermissionDenied => {
             (SeedErrorKind::Forbidden, "give the user that scrimp runs as permission to read and write it")
         }
@@ -214,7 +215,6 @@ fn explain(operation: &str, path: &Path, error: &io::Error) -> SeedError {
         _ => (SeedErrorKind::Failing, RETRIED),
     };
     // The remedy of a refused path does not fit a store.
-    let error = error.to_string();
-    let error = error.split(". What to do: ").next().unwrap_or_default();
-    SeedError::new(kind, format_args!("cannot {operation} {}: {error}. What to do: {remedy}", path.display()))
+    let error = Failure::of(error).description();
+    SeedError::new(kind, Failure::new(format!("cannot {operation} {}: {error}", path.display()), remedy))
 }

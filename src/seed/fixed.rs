@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::name::{Host, Port};
 use tokio::time::timeout;
 
@@ -40,8 +41,9 @@ impl FixedStore {
         let unreachable = |problem: &str| {
             SeedError::new(
                 SeedErrorKind::Unreachable,
-                format_args!(
-                    "cannot resolve the host name {name}: {problem}. What to do: check the spelling and the DNS"
+                Failure::new(
+                    format!("cannot resolve the host name {name}: {problem}"),
+                    "check the spelling and the DNS",
                 ),
             )
         };

@@ -27,11 +27,11 @@ mod s3;
 mod seeker;
 mod url;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use scrimp_model::Failure;
 use scrimp_model::name::{ClusterName, NodeName};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -70,6 +70,8 @@ pub enum Collection {
     Certificates,
     /// The names that were removed from the cluster: see [`StoredRemovals`].
     Removals,
+    /// The routes that a balancer knows, with a proof of the cluster key.
+    Routes,
 }
 
 impl Collection {
@@ -78,6 +80,7 @@ impl Collection {
             Self::Seeds => "seeds",
             Self::Certificates => "certificates",
             Self::Removals => "removals",
+            Self::Routes => "routes",
         }
     }
 }
@@ -190,7 +193,7 @@ impl SeedStore {
             listing?.objects.into_iter().map(|stored| stored.object.node).partition(|name| name == node);
         removed.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))?;
         if own.is_empty() {
-            let message = "the store has accepted an object, but does not return it. What to do: allow reading too";
+            let message = Failure::new("the store has accepted an object, but does not return it", "allow reading too");
             return Err(SeedError::new(SeedErrorKind::Failing, message));
         }
         Ok(others)
@@ -357,11 +360,12 @@ pub mod testing {
 
 /// An error while reading or writing a store. The message names the problem and a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
+#[error("{failure}")]
 pub struct SeedError {
     /// The kind of problem. Callers log a failure again only when its kind changes.
     pub kind: SeedErrorKind,
-    message: String,
+    /// The description and the remedy.
+    pub failure: Failure,
 }
 
 /// The kinds of problems with a store.
@@ -386,13 +390,12 @@ pub enum SeedErrorKind {
 }
 
 impl SeedError {
-    fn new(kind: SeedErrorKind, message: impl fmt::Display) -> Self {
-        Self { kind, message: printable(&message.to_string(), 600) }
+    fn new(kind: SeedErrorKind, failure: impl Into<Failure>) -> Self {
+        Self { kind, failure: failure.into().reword(|text| printable(&text, 600)) }
     }
 
     fn slow(limit: Duration) -> Self {
-        let message =
-            format_args!("the seed store did not respond within {} s. What to do: {RETRIED}", limit.as_secs());
+        let message = Failure::new(format!("the seed store did not respond within {} s", limit.as_secs()), RETRIED);
         Self::new(SeedErrorKind::Slow, message)
     }
 }

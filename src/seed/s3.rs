@@ -24,6 +24,7 @@ use aws_sdk_s3::types::Object;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
 use parking_lot::Mutex;
+use scrimp_model::Failure;
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::redact;
 use scrimp_sys::http_client;
@@ -245,8 +246,10 @@ impl Bucket {
         location.url.endpoint = location.url.endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
         let url = &location.url;
         let Some(region) = shared.region().cloned().or_else(|| default_region(url)) else {
-            let problem = "was not contacted: the bucket's region is unknown. What to do: add ?region=REGION to the \
-                           seed's address, or ?endpoint=http://HOST:PORT for a store that is not Amazon's";
+            let problem = Failure::new(
+                "was not contacted: the bucket's region is unknown",
+                "add ?region=REGION to the seed's address, or ?endpoint=http://HOST:PORT for a store that is not Amazon's",
+            );
             return Err(location.error(SeedErrorKind::Settings, problem));
         };
         let mut config = aws_sdk_s3::config::Builder::from(&shared)
@@ -305,8 +308,8 @@ impl Bucket {
             Ok(Ok(bytes)) => Ok(Some(bytes)),
             Ok(Err(error)) => {
                 let problem =
-                    format!("closed the connection in the middle of a response: {error}. What to do: {RETRIED}");
-                Err(self.location.error(SeedErrorKind::Failing, &problem))
+                    Failure::new(format!("closed the connection in the middle of a response: {error}"), RETRIED);
+                Err(self.location.error(SeedErrorKind::Failing, problem))
             }
             Err(_) => Err(SeedError::slow(OPERATION_TIMEOUT)),
         }
@@ -403,7 +406,7 @@ impl Location {
                 self.explain_response(operation, error)
             }
             SdkError::ServiceError(_) | SdkError::ResponseError(_) => {
-                self.error(SeedErrorKind::Settings, &format!("{NOT_S3}. What to do: {CHECK_ENDPOINT}"))
+                self.error(SeedErrorKind::Settings, Failure::new(NOT_S3, CHECK_ENDPOINT))
             }
             _ => self.explain_no_response(operation, error),
         }
@@ -420,11 +423,11 @@ impl Location {
         match (error.code().unwrap_or_default(), status) {
             ("NoSuchBucket", _) => self.error(
                 SeedErrorKind::Missing,
-                &format!("has no bucket {bucket}: {details}. What to do: create it, or correct the seed's address"),
+                Failure::new(format!("has no bucket {bucket}: {details}"), "create it, or correct the seed's address"),
             ),
             ("RequestTimeTooSkewed" | "RequestExpired" | "RequestInTheFuture", _) => self.error(
                 SeedErrorKind::Clock,
-                &format!("finds this machine's clock wrong: {details}. What to do: set the clock, and start NTP"),
+                Failure::new(format!("finds this machine's clock wrong: {details}"), "set the clock, and start NTP"),
             ),
             (
                 "InvalidAccessKeyId"
@@ -433,42 +436,43 @@ impl Location {
                 | "ExpiredToken"
                 | "TokenRefreshRequired",
                 _,
-            ) => self.error(SeedErrorKind::Forbidden, &self.invalid_credentials(&details)),
+            ) => self.error(SeedErrorKind::Forbidden, self.invalid_credentials(&details)),
             ("AuthorizationHeaderMalformed" | "PermanentRedirect" | "IllegalLocationConstraintException", _)
             | (_, 301) => {
-                let region =
-                    response.and_then(|response| response.headers().get("x-amz-bucket-region")).unwrap_or("REGION");
-                let problem = format!(
-                    "has the bucket in another region: {details}. What to do: add ?region={region} to the seed's address"
+                let region = response.and_then(|response| response.headers().get("x-amz-bucket-region"));
+                // The store must not write a part of the remedy.
+                let region = region.filter(|region| region.parse::<NodeName>().is_ok()).unwrap_or("REGION");
+                let problem = Failure::new(
+                    format!("has the bucket in another region: {details}"),
+                    format!("add ?region={region} to the seed's address"),
                 );
-                self.error(SeedErrorKind::Settings, &problem)
+                self.error(SeedErrorKind::Settings, problem)
             }
-            (_, 401 | 403) => self.error(SeedErrorKind::Forbidden, &self.missing_permission(operation, &details)),
+            (_, 401 | 403) => self.error(SeedErrorKind::Forbidden, self.missing_permission(operation, &details)),
             // A real S3 service always gives a reason.
             ("" | "NotFound", 400..=499) if error.message().is_none() => {
-                self.error(SeedErrorKind::Settings, &format!("{NOT_S3}: {details}. What to do: {CHECK_ENDPOINT}"))
+                self.error(SeedErrorKind::Settings, Failure::new(format!("{NOT_S3}: {details}"), CHECK_ENDPOINT))
             }
-            _ => {
-                self.error(SeedErrorKind::Failing, &format!("failed to {operation}: {details}. What to do: {RETRIED}"))
-            }
+            _ => self.error(SeedErrorKind::Failing, Failure::new(format!("failed to {operation}: {details}"), RETRIED)),
         }
     }
 
-    fn missing_permission(&self, operation: &str, details: &str) -> String {
+    fn missing_permission(&self, operation: &str, details: &str) -> Failure {
         let S3Url { bucket, prefix, .. } = &self.url;
         let directory = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
         let hint = match operation {
             "read" => " (without s3:ListBucket, S3 also refuses to read an object that does not exist)",
             _ => "",
         };
-        format!(
-            "refused to {operation}{hint}: {details}. What to do: allow this machine s3:ListBucket on \
-             arn:aws:s3:::{bucket} and s3:GetObject (for a balancer also s3:PutObject and s3:DeleteObject) on \
-             arn:aws:s3:::{bucket}/{directory}clusters/*"
+        Failure::new(
+            format!("refused to {operation}{hint}: {details}"),
+            format!(
+                "allow this machine s3:ListBucket on arn:aws:s3:::{bucket} and s3:GetObject (for a balancer also s3:PutObject and s3:DeleteObject) on arn:aws:s3:::{bucket}/{directory}clusters/*"
+            ),
         )
     }
 
-    fn invalid_credentials(&self, details: &str) -> String {
+    fn invalid_credentials(&self, details: &str) -> Failure {
         let source = match &self.url.credentials {
             Some(file) => format!("in {}", file.display()),
             None => "of this machine (from the environment, the AWS profile or the role)".to_owned(),
@@ -477,7 +481,7 @@ impl Location {
             Some(_) => "",
             None => ", or add ?endpoint=http://HOST:PORT to the seed's address if they are for another store",
         };
-        format!("refused the credentials {source}: {details}. What to do: replace them{endpoint}")
+        Failure::new(format!("refused the credentials {source}: {details}"), format!("replace them{endpoint}"))
     }
 
     /// Explains an error without a response: there were no credentials, or the store was not reached or too slow.
@@ -485,42 +489,44 @@ impl Location {
         let chain = DisplayErrorContext(error).to_string().to_ascii_lowercase();
         let cause = http_client::root_cause(error);
         if chain.contains("credentials") || chain.contains("no identity") {
-            return self.error(SeedErrorKind::NoCredentials, &self.no_credentials(&cause));
+            return self.error(SeedErrorKind::NoCredentials, self.no_credentials(&cause));
         }
         let is_timeout = matches!(error, SdkError::TimeoutError(_))
             || matches!(error, SdkError::DispatchFailure(failure) if failure.is_timeout());
         if is_timeout && !chain.contains("connect") {
-            let problem = format!("took too long to {operation}: {cause}. What to do: {RETRIED}");
-            return self.error(SeedErrorKind::Slow, &problem);
+            let problem = Failure::new(format!("took too long to {operation}: {cause}"), RETRIED);
+            return self.error(SeedErrorKind::Slow, problem);
         }
-        let problem = format!("cannot be reached: {cause}. What to do: {}", connection_hint(&chain));
-        self.error(SeedErrorKind::Unreachable, &problem)
+        let problem = Failure::new(format!("cannot be reached: {cause}"), connection_hint(&chain));
+        self.error(SeedErrorKind::Unreachable, problem)
     }
 
-    fn no_credentials(&self, cause: &str) -> String {
+    fn no_credentials(&self, cause: &str) -> Failure {
         if let Some(file) = &self.url.credentials {
             let (file, profile) = (file.display(), self.url.profile.as_deref().unwrap_or("default"));
-            return format!(
-                "was not contacted: no credentials in {file} (credentials= in the seed's address): {cause}. \
-                 What to do: check that {file} exists, is readable for scrimp, and has aws_access_key_id and \
-                 aws_secret_access_key below [{profile}]"
+            return Failure::new(
+                format!("was not contacted: no credentials in {file} (credentials= in the seed's address): {cause}"),
+                format!(
+                    "check that {file} exists, is readable for scrimp, and has aws_access_key_id and aws_secret_access_key below [{profile}]"
+                ),
             );
         }
         // In this case the SDK's message lists every source that it tried and is too long to be useful.
         let is_long = cause.contains("no credentials found in chain");
         let cause = if is_long { String::new() } else { format!(": {cause}") };
         let profile = self.url.profile.as_ref().map(|profile| format!(" {profile}")).unwrap_or_default();
-        format!(
-            "was not contacted: no credentials were found in the environment, the AWS profile{profile} or this \
-             machine's role{cause}. What to do: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, give this machine a \
-             role, or add ?credentials=/etc/scrimp/s3.credentials to the seed's address"
+        Failure::new(
+            format!(
+                "was not contacted: no credentials were found in the environment, the AWS profile{profile} or this machine's role{cause}"
+            ),
+            "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, give this machine a role, or add ?credentials=/etc/scrimp/s3.credentials to the seed's address",
         )
     }
 
-    fn error(&self, kind: SeedErrorKind, problem: &str) -> SeedError {
+    fn error(&self, kind: SeedErrorKind, problem: impl Into<Failure>) -> SeedError {
         // The endpoint may come from AWS_ENDPOINT_URL, which is not validated.
         let store = redact::url(self.url.endpoint.as_deref().unwrap_or("Amazon's S3"));
-        SeedError::new(kind, format_args!("{store} {problem}"))
+        SeedError::new(kind, problem.into().reword(|problem| format!("{store} {problem}")))
     }
 }
 

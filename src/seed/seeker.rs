@@ -35,6 +35,9 @@ pub struct Pace {
     /// Average poll interval of a balancer that knows other members. It goes on reading so that clusters that started
     /// apart merge.
     pub balancer: Duration,
+    /// In a bucket, that interval doubles after each read up to this one. Backblaze allows 2,500 free listings a day, and two
+    /// balancers then make 960. A new balancer reads the store itself.
+    pub settled: Duration,
     /// Average poll interval of a backend that knows other members. It is long, because a cluster can have a thousand
     /// backends and stores charge for each read.
     pub backend: Duration,
@@ -58,6 +61,7 @@ impl Default for Pace {
             // About 10 minutes, in which a cloud replaces a machine.
             lost_reads: 256,
             balancer: Duration::from_secs(15),
+            settled: Duration::from_secs(180),
             backend: Duration::from_secs(600),
             refresh: Duration::from_secs(60),
             prune: Duration::from_secs(600),
@@ -81,6 +85,15 @@ impl Pace {
     fn after_loss(&self, reads_alone: u32, rng: &mut fastrand::Rng) -> Duration {
         let delay = self.after_read(Role::Backend, true, reads_alone, rng);
         if reads_alone < self.lost_reads { delay.min(about(self.lost_max, rng)) } else { delay }
+    }
+
+    /// Like [`Pace::after_read`], for a balancer whose store charges for each read. `reads` counts those since it has
+    /// lost or found the others. One that stays alone may be the only machine.
+    fn in_bucket(&self, is_alone: bool, reads: u32, rng: &mut fastrand::Rng) -> Duration {
+        if is_alone && reads < self.lost_reads {
+            return self.after_read(Role::Balancer, true, reads, rng);
+        }
+        about(Backoff::new(self.balancer, self.settled).delay(reads), rng)
     }
 
     /// Shortens the `usual` delay if the last attempts have failed, for the time `failing_for`.
@@ -162,6 +175,7 @@ impl Seeker {
                 index,
                 url: url.to_string(),
                 store: SeedStore::open(url, &self.cluster),
+                is_bucket: matches!(url, SeedUrl::S3(_)),
                 me: self.me.clone(),
                 role: self.role,
                 pace: self.pace,
@@ -199,6 +213,7 @@ struct StoreTask {
     index: usize,
     url: String,
     store: SeedStore,
+    is_bucket: bool,
     me: NodeName,
     role: Role,
     pace: Pace,
@@ -213,6 +228,8 @@ struct StoreTask {
 struct Isolation {
     /// The reads since this node became alone.
     reads: u32,
+    /// The reads since it has found others.
+    reads_since: u32,
     /// Whether it has ever not been alone.
     had_members: bool,
 }
@@ -309,11 +326,14 @@ impl StoreTask {
             let is_alone = alone.get_and_update();
             let pause = if is_alone && isolation.had_members && self.role == Role::Backend {
                 self.pace.after_loss(isolation.reads, rng)
+            } else if self.is_bucket && self.role == Role::Balancer {
+                self.pace.in_bucket(is_alone, if is_alone { isolation.reads } else { isolation.reads_since }, rng)
             } else {
                 self.pace.after_read(self.role, is_alone, isolation.reads, rng)
             };
             let pause = self.pace.with_retry(pause, outage.length().filter(|_| !is_alone), rng);
             isolation.reads = if is_alone { isolation.reads.saturating_add(1) } else { 0 };
+            isolation.reads_since = if is_alone { 0 } else { isolation.reads_since.saturating_add(1) };
             isolation.had_members |= !is_alone;
             tokio::select! {
                 () = sleep(pause) => return,
@@ -468,7 +488,7 @@ impl StoreTask {
             }
             store.seeds = seeds.unwrap_or(store.seeds);
             store.ok = error.is_none() && store.last_ok.is_some();
-            store.error = error.map(ToString::to_string);
+            store.error = error.map(|error| error.failure.clone());
             store.error_code = error.map(|error| error.kind as u8);
         });
     }
@@ -626,5 +646,25 @@ mod tests {
         listing.objects.push(ListedObject { stored_at: SystemTime::now(), ..listing.objects[1].clone() });
         listing.objects[2].object.written_at = SystemTime::now() + Duration::from_secs(1_000_000);
         assert!(listing.lag(&listing.objects[0]) < Duration::from_secs(5));
+    }
+
+    #[test]
+    fn idle_cluster_lists_its_bucket_fewer_than_2500_times_a_day() {
+        let pace = Pace::default();
+        let mut rng = fastrand::Rng::with_seed(1);
+        let day = Duration::from_hours(24);
+        let mut reads_of_balancer = |is_alone| {
+            let mut time = Duration::ZERO;
+            let polls = (0..).take_while(|reads| {
+                time += pace.in_bucket(is_alone, *reads, &mut rng);
+                time < day
+            });
+            // The certificates, the removals and the routes are read each hour.
+            polls.count() as u64 + 3 * 24
+        };
+        let of_eight_backends = 8 * day.as_secs() / pace.backend.as_secs();
+        for listings in [2 * reads_of_balancer(false) + of_eight_backends, reads_of_balancer(true)] {
+            assert!(listings < 2500, "{listings}");
+        }
     }
 }

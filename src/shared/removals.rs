@@ -231,6 +231,12 @@ impl Trust {
         }
     }
 
+    /// Whether invited backends may be used.
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        self.is_known.get()
+    }
+
     /// Waits until invited backends may be used, but at most 3 s.
     pub async fn wait_until_known(&self) {
         let mut is_known = self.is_known.clone();

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::document::{DocumentDigest, digest_of};
 use scrimp_model::name::{ClusterName, NodeName};
@@ -117,32 +118,31 @@ impl Store {
         }
     }
 
-    async fn read(&self) -> Result<Vec<Vec<u8>>, String> {
+    async fn read(&self) -> Result<Vec<Vec<u8>>, Failure> {
         match self {
             Self::Collection { url, cluster, collection, .. } => {
-                SeedStore::open(url, cluster).read_collection(*collection).await.map_err(|error| error.to_string())
+                SeedStore::open(url, cluster).read_collection(*collection).await.map_err(|error| error.failure)
             }
             Self::File(file) => Ok(vec![file.read().into_bytes()]),
         }
     }
 
-    async fn write(&self, object: Vec<u8>) -> Result<(), String> {
+    async fn write(&self, object: Vec<u8>) -> Result<(), Failure> {
         match self {
-            Self::Collection { url, cluster, collection, node } => SeedStore::open(url, cluster)
-                .write_to(*collection, node, object)
-                .await
-                .map_err(|error| error.to_string()),
+            Self::Collection { url, cluster, collection, node } => {
+                SeedStore::open(url, cluster).write_to(*collection, node, object).await.map_err(|error| error.failure)
+            }
             Self::File(file) => {
                 let file = file.clone();
                 let written = spawn_blocking(move || file.write_durably(&String::from_utf8_lossy(&object))).await;
-                written.unwrap_or_else(|error| Err(error.into())).map_err(|error| error.to_string())
+                written.unwrap_or_else(|error| Err(error.into())).map_err(|error| Failure::of(&error))
             }
         }
     }
 
-    fn problem(&self, document: &str, error: &str) -> Problem {
+    fn problem(&self, document: &str, error: &Failure) -> Problem {
         let name = self.name();
-        let problem = Problem::new(&name, format!("cannot keep {document} in {name}: {error}"));
+        let problem = Problem::new(&name, error.context(format!("cannot keep {document} in {name}")));
         match self {
             // The error of a seed store names its own remedy.
             Self::Collection { .. } => problem,
@@ -224,7 +224,7 @@ impl<D: Document> Keeper<D> {
         }
     }
 
-    async fn update(&mut self) -> Result<(), String> {
+    async fn update(&mut self) -> Result<(), Failure> {
         if self.must_read {
             self.read().await?;
         }
@@ -237,7 +237,7 @@ impl<D: Document> Keeper<D> {
         Ok(())
     }
 
-    async fn read(&mut self) -> Result<(), String> {
+    async fn read(&mut self) -> Result<(), Failure> {
         let objects = self.store.read().await?;
         objects.iter().for_each(|object| self.document.merge(object));
         self.stored = objects.iter().map(|object| digest_of(object)).collect();
@@ -247,7 +247,7 @@ impl<D: Document> Keeper<D> {
     }
 
     /// Publishes the result of an update that began with `version`.
-    fn report(&self, version: D::Version, result: Result<(), String>) {
+    fn report(&self, version: D::Version, result: Result<(), Failure>) {
         let problem = result.err().map(|error| self.store.problem(D::NAME, &error));
         problem.iter().for_each(|problem| debug!("{problem}"));
         self.states.send_modify(|states| {

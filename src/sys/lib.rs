@@ -8,6 +8,7 @@ pub mod http_client;
 pub mod inherited;
 pub mod local_address;
 pub mod paths;
+pub mod peer;
 pub mod pem_file;
 pub mod permissions;
 pub mod probe;

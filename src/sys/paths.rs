@@ -27,6 +27,7 @@ use std::sync::{Arc, LazyLock};
 use rustix::fs::{CWD, Mode, OFlags, PROC_SUPER_MAGIC, fstatfs, openat, readlinkat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
+use scrimp_model::Failure;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::UnixStream;
 
@@ -49,27 +50,20 @@ pub enum Purpose {
     Publish,
 }
 
-/// The reason why a path is refused, with the remedy. It is inside an [`io::Error`] of the kind `Other`.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Refused(String);
-
-impl Refused {
-    /// Whether `error` is a refusal, and no error of the system.
-    #[must_use]
-    pub fn is_in(error: &io::Error) -> bool {
-        error.get_ref().is_some_and(<dyn std::error::Error + Send + Sync>::is::<Self>)
-    }
+/// Whether `error` is a refusal of this module, and no error of the system. It has a [`Failure`] with the remedy inside.
+#[must_use]
+pub fn is_refusal(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(<dyn std::error::Error + Send + Sync>::is::<Failure>)
 }
 
-fn refuse(text: String) -> io::Error {
-    io::Error::other(Refused(text))
+fn refuse(failure: Failure) -> io::Error {
+    io::Error::other(failure)
 }
 
 /// Opens a file for reading.
 ///
 /// # Errors
-/// Those of the system, or [`Refused`].
+/// Those of the system, or a [refusal](is_refusal).
 pub fn open(path: &Path) -> io::Result<File> {
     if is_descriptor(path) {
         return File::open(path);
@@ -102,7 +96,7 @@ pub async fn read_async(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
 /// Opens a file for appending. A missing one is created with the permissions `mode`.
 ///
 /// # Errors
-/// Those of the system, or [`Refused`].
+/// Those of the system, or a [refusal](is_refusal).
 pub fn append(path: &Path, mode: u32) -> io::Result<File> {
     let flags = OFlags::WRONLY | OFlags::APPEND | OFlags::CLOEXEC;
     if is_descriptor(path) {
@@ -121,15 +115,40 @@ fn is_descriptor(path: &Path) -> bool {
     DESCRIPTORS.iter().any(|start| path.starts_with(start))
 }
 
+/// Checks that only root and `user` can put a socket at `path`. A directory that does not exist yet passes.
+///
+/// # Errors
+/// a [refusal](is_refusal), with the first directory that another user can change.
+pub fn check_listen(path: &Path, user: u32) -> io::Result<()> {
+    let is_open = |&(at, directory): &(usize, &Path)| {
+        let Ok(Resolved { last, .. }) = Resolved::new(directory, Purpose::Read) else { return false };
+        let is_foreign = |metadata: &Metadata| Maker::owner(metadata).is_some_and(|owner| owner != Maker::User(user));
+        // In a sticky directory such as /tmp, another user cannot replace an entry, but can create the socket first.
+        let is_shared = |part: &Part| {
+            let mode = part.metadata.mode();
+            mode & 0o022 != 0 && (mode & Mode::SVTX.bits() == 0 || at == 1 && part.is(&last.metadata))
+        };
+        directory.symlink_metadata().is_ok_and(|name| is_foreign(&name))
+            || last.ancestors().any(|part| is_foreign(&part.metadata) || is_shared(part))
+    };
+    match path.ancestors().enumerate().skip(1).find(is_open) {
+        Some((_, directory)) => Err(refuse(Failure::new(
+            format!("another user can change {}, and so could collect passwords there", directory.display()),
+            "use a directory that only scrimp's user can write to: see internal.md",
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Listens at a Unix socket that all users may connect to, if they can enter its directory. Replaces a socket at which no
 /// process listens.
 ///
 /// # Errors
-/// Those of the system, or [`Refused`]. The kind is `AddrInUse` if a process listens there, or another kind of file is there.
+/// Those of the system, or a [refusal](is_refusal). The kind is `AddrInUse` if a process listens there, or another kind of file is there.
 pub fn listen(path: &Path) -> io::Result<UnixListener> {
+    check_listen(path, geteuid().as_raw())?;
     let (directory, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
     let directory = Resolved::new(directory, Purpose::Read)?;
-    // The owner of the directory may put a link in the socket's place at any time.
     let find = || Part::open(Some(&directory.last), name).ok().filter(|part| part.metadata.file_type().is_socket());
     let stable = |part: &Part| PathBuf::from(format!("/proc/self/fd/{}", part.file.as_raw_fd()));
     let is_stale = |part: Part| {
@@ -149,31 +168,35 @@ pub fn listen(path: &Path) -> io::Result<UnixListener> {
 /// Connects to the Unix socket of an application, and checks its peer (`SO_PEERCRED`) before any byte is sent.
 ///
 /// # Errors
-/// Those of the system, or [`Refused`]. The kind is `WouldBlock` while the listen queue is full.
-pub async fn connect(path: &Path) -> io::Result<UnixStream> {
+/// Those of the system, or a [refusal](is_refusal). The kind is `WouldBlock` while the listen queue is full.
+pub(crate) async fn connect(path: &Path) -> io::Result<UnixStream> {
     let (directory, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::InvalidInput)?;
     let directory = Resolved { purpose: Purpose::Write, ..Resolved::new(directory, Purpose::Read)? };
     let socket = directory.clone().walk(name.as_ref())?;
     let stream = UnixStream::connect(socket.stable_path()).await?;
     let (peer, real) = (stream.peer_cred()?, socket.path());
     if let Some((link, _)) = socket.link.as_ref().filter(|(_, maker)| *maker != Maker::User(peer.uid())) {
-        return Err(refuse(format!(
-            "the link {} leads to {}, a socket of another user ({}). What to do: if that is the application, \
-             name the socket without the link",
-            link.display(),
-            real.display(),
-            users::name_of(peer.uid())
+        return Err(refuse(Failure::new(
+            format!(
+                "the link {} leads to {}, a socket of another user ({})",
+                link.display(),
+                real.display(),
+                users::name_of(peer.uid())
+            ),
+            "if that is the application, name the socket without the link",
         )));
     }
     if peer.pid().is_some_and(|id| is_node(id.cast_unsigned())) {
-        return Err(refuse(format!(
-            "{} is a socket of scrimp itself. What to do: name that of the application",
-            real.display()
+        return Err(refuse(Failure::new(
+            format!("{} is a socket of scrimp itself", real.display()),
+            "name that of the application",
         )));
     }
     if socket.link.is_none() && !socket.last.ancestors().any(|part| part.is(directory.metadata())) {
-        let text = "outside of its directory. What to do: if that is the application, name the socket without the link";
-        return Err(refuse(format!("the link {} leads to {}, {text}", path.display(), real.display())));
+        return Err(refuse(Failure::new(
+            format!("the link {} leads to {}, outside of its directory", path.display(), real.display()),
+            "if that is the application, name the socket without the link",
+        )));
     }
     Ok(stream)
 }
@@ -267,7 +290,7 @@ impl Resolved {
     /// Resolves a path. It blocks while the disk works.
     ///
     /// # Errors
-    /// Those of the system, or [`Refused`].
+    /// Those of the system, or a [refusal](is_refusal).
     pub fn new(path: &Path, purpose: Purpose) -> io::Result<Self> {
         let start = Arc::new(Part::open(None, OsStr::new(if path.is_absolute() { "/" } else { "." }))?);
         Self { purpose, last: start, link: None, named: None, floor: None }.walk(path.strip_prefix("/").unwrap_or(path))
@@ -276,7 +299,7 @@ impl Resolved {
     /// Resolves a relative path in this directory.
     ///
     /// # Errors
-    /// As for [`Resolved::new`]. A link that is absolute or leaves the directory is [`Refused`].
+    /// As for [`Resolved::new`]. A link that is absolute or leaves the directory is a [refusal](is_refusal).
     pub fn below(&self, path: &Path) -> io::Result<Self> {
         Self { floor: Some(Arc::clone(&self.last)), ..self.clone() }.walk(path)
     }
@@ -313,9 +336,9 @@ impl Resolved {
     fn open(&self, flags: OFlags) -> io::Result<File> {
         if self.metadata().file_type().is_fifo() && (self.link.is_some() || self.last.holder().is_some()) {
             let path = self.path();
-            return Err(refuse(format!(
-                "{} is a named pipe that another user controls. What to do: put a file there",
-                path.display()
+            return Err(refuse(Failure::new(
+                format!("{} is a named pipe that another user controls", path.display()),
+                "put a file there",
             )));
         }
         Ok(rustix::fs::open(self.stable_path(), flags | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty())?.into())
@@ -333,9 +356,10 @@ impl Resolved {
                 Component::RootDir if self.floor.is_none() => self.last = Arc::new(Part::open(None, name.as_os_str())?),
                 Component::ParentDir if !is_at_floor => self.go_up()?,
                 Component::RootDir | Component::ParentDir => {
-                    let text =
-                        "is behind a link that is absolute or leaves the directory. What to do: put the file there";
-                    return Err(refuse(format!("{} {text}", path.display())));
+                    return Err(refuse(Failure::new(
+                        format!("{} is behind a link that is absolute or leaves the directory", path.display()),
+                        "put the file there",
+                    )));
                 }
                 Component::Normal(name) => {
                     let part = Part::open(Some(&self.last), name)?;
@@ -397,7 +421,10 @@ impl Resolved {
     fn check_last(&self, path: &Path) -> io::Result<()> {
         // The files of /proc/self are readable by all, but show this process.
         if self.purpose == Purpose::Publish && self.metadata().len() == 0 && self.is_in_proc()? {
-            return Err(refuse(format!("{} leads into /proc. What to do: name a file of the site", path.display())));
+            return Err(refuse(Failure::new(
+                format!("{} leads into /proc", path.display()),
+                "name a file of the site",
+            )));
         }
         if self.purpose == Purpose::Write && self.metadata().is_dir() {
             self.check(&self.last, Mode::WOTH)
@@ -430,12 +457,11 @@ impl Resolved {
         let path = part.path();
         let path = path.display();
         Err(refuse(match self.link.as_ref().filter(|_| !is_for_visitors) {
-            Some((link, _)) => format!(
-                "the link {} leads to {path}, which is closed to other users. What to do: remove the link, or \
-                 name the path without it",
-                link.display()
+            Some((link, _)) => Failure::new(
+                format!("the link {} leads to {path}, which is closed to other users", link.display()),
+                "remove the link, or name the path without it",
             ),
-            None => format!("{path} is closed to other users. What to do: if it is not secret, run `chmod o+rX`"),
+            None => Failure::new(format!("{path} is closed to other users"), "if it is not secret, run `chmod o+rX`"),
         }))
     }
 }
@@ -482,7 +508,7 @@ mod tests {
         let closed = [("to-etc", "key"), ("etc", "key"), ("to-state", "a"), ("v1", "own"), ("v1", "closed/a")];
         for (directory, name) in closed.into_iter().chain([("v1", "up"), ("v1", "abs"), ("proc", "maps")]) {
             let error = publish(directory, name).unwrap_err();
-            assert!(Refused::is_in(&error), "{directory} {name}: {error}");
+            assert!(is_refusal(&error), "{directory} {name}: {error}");
         }
         assert_eq!(publish("v1", "x").unwrap_err().raw_os_error(), Some(Errno::LOOP.raw_os_error()));
         assert_eq!(publish("v1", "none").unwrap_err().kind(), ErrorKind::NotFound);
@@ -495,7 +521,7 @@ mod tests {
         let _sockets = ["etc/engine", "v1/blue"].map(|name| UnixListener::bind(at(name)).unwrap());
         symlink("blue", at("v1/web")).and_then(|()| symlink("../etc/engine", at("v1/out"))).unwrap();
         connect(&at("current/web")).await.unwrap();
-        assert!(Refused::is_in(&connect(&at("current/out")).await.unwrap_err()));
+        assert!(is_refusal(&connect(&at("current/out")).await.unwrap_err()));
     }
 
     #[test]
@@ -507,7 +533,7 @@ mod tests {
         let _ends = File::options().read(true).write(true).open(&pipe).unwrap();
         open(&pipe).unwrap();
         fs::set_permissions(top.path(), Permissions::from_mode(0o770)).unwrap();
-        assert!([open(&pipe), append(&pipe, 0o600)].iter().all(|opened| opened.as_ref().is_err_and(Refused::is_in)));
+        assert!([open(&pipe), append(&pipe, 0o600)].iter().all(|opened| opened.as_ref().is_err_and(is_refusal)));
     }
 
     #[test]
@@ -520,7 +546,7 @@ mod tests {
         fs::set_permissions(top.path(), Permissions::from_mode(0o770)).unwrap();
         assert_eq!(read(&top.path().join("current/a"), 100).unwrap(), b"v1/a");
         for outcome in [open(&key), append(&log, 0o600), append(&log.with_file_name("new"), 0o600)] {
-            assert!(Refused::is_in(&outcome.unwrap_err()));
+            assert!(is_refusal(&outcome.unwrap_err()));
         }
     }
 }

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use rustls_pki_types::PrivateKeyDer;
+use scrimp_model::Failure;
 use scrimp_model::certificate::{self, Chain};
 
 /// Maximum length of a file. Certificate chains and CA bundles are far shorter.
@@ -13,9 +14,9 @@ const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 ///
 /// # Errors
 /// The file cannot be read, or it holds no valid certificates.
-pub fn read_chain(path: &Path) -> Result<Chain, String> {
+pub fn read_chain(path: &Path) -> Result<Chain, Failure> {
     let pem = read(path, "certificate")?;
-    certificate::read_chain(&pem).ok_or_else(|| no_certificate(path))
+    certificate::read_chain(&pem).ok_or_else(|| no_certificate(path).into())
 }
 
 /// Returns the error for a file without a valid certificate.
@@ -32,32 +33,33 @@ pub fn no_certificate(path: &Path) -> String {
 ///
 /// # Errors
 /// The file cannot be read, or it holds no unencrypted private key.
-pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+pub fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, Failure> {
     let pem = read(path, "key")?;
-    certificate::read_key(&pem).ok_or_else(|| {
+    let key = certificate::read_key(&pem).ok_or_else(|| {
         let shown = path.display();
         if pem.windows(9).any(|window| window == b"ENCRYPTED") {
             format!("the key in {shown} is locked with a password: openssl pkey -in {shown} -out NEW_FILE removes it")
         } else {
             format!("{shown} holds no private key in PEM form: give the path of the certificate's key (privkey.pem)")
         }
-    })
+    });
+    Ok(key?)
 }
 
-fn read(path: &Path, what: &str) -> Result<Vec<u8>, String> {
+fn read(path: &Path, what: &str) -> Result<Vec<u8>, Failure> {
     let shown = path.display();
     crate::paths::read(path, FILE_BYTES_MAX).map_err(|error| {
         if error.kind() == ErrorKind::FileTooLarge {
             let mib = FILE_BYTES_MAX >> 20;
-            return format!("the {what} {shown} is longer than {mib} MiB: give the path of a PEM file");
+            return format!("the {what} {shown} is longer than {mib} MiB: give the path of a PEM file").into();
         }
-        let remedy = match error.kind() {
-            ErrorKind::NotFound => ". What to do: correct lb.certificate, or put the file there",
+        let failure = Failure::of(&error).context(format!("cannot read the {what} {shown}"));
+        match error.kind() {
+            ErrorKind::NotFound => failure.with_remedy("correct lb.certificate, or put the file there"),
             ErrorKind::PermissionDenied => {
-                ". What to do: let scrimp's user read it (with its group: chgrp scrimp, chmod 640)"
+                failure.with_remedy("let scrimp's user read it (with its group: chgrp scrimp, chmod 640)")
             }
-            _ => "",
-        };
-        format!("cannot read the {what} {shown}: {error}{remedy}")
+            _ => failure,
+        }
     })
 }

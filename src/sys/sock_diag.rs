@@ -15,13 +15,13 @@ use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, AF_NETLINK, IPPROTO_TCP, IPPROTO_UDP};
 use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags};
-use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::app::IpProtocol;
 use scrimp_model::network::plain;
 use socket2::{Domain, Protocol, Socket, Type};
 use tracing::warn;
 
 use crate::procfs;
+use crate::time::processor_time;
 
 /// Shortest time between two questions.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
@@ -82,11 +82,6 @@ impl KernelSockets {
         let took = processor_time().saturating_sub(processor_time_before);
         self.next_at = Some(Instant::now() + (took * PAUSE_FACTOR).max(PAUSE_MIN));
     }
-}
-
-/// Returns how long this thread has run on a processor.
-fn processor_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 /// The netlink protocol of sock_diag(7), from `linux/netlink.h`.
@@ -181,6 +176,15 @@ pub fn tcp_listeners(port: u16) -> io::Result<Vec<procfs::Socket>> {
         })?;
     }
     Ok(sockets)
+}
+
+/// Returns the user of the TCP socket that accepts connections to `address`, or `None` if there is none.
+#[must_use]
+pub fn user_of_listener(address: SocketAddr) -> Option<u32> {
+    let mut user = None;
+    // No connection comes from port 0, so the kernel names the listener. It skips one that is bound to an interface.
+    let _ = find(IPPROTO_TCP, address, SocketAddr::new(address.ip(), 0), |socket| user = Some(socket.header.uid));
+    user.or_else(|| crate::peer::user_at(&tcp_listeners(address.port()).ok()?, address.ip()))
 }
 
 /// Returns the user of the socket at `client`, which is on this machine and connected to `server`. Returns `None` if there

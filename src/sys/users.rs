@@ -11,8 +11,10 @@ use std::thread;
 use nix::unistd::{self, Gid, Group};
 use rustix::process::{self, DumpableBehavior, Uid};
 use rustix::thread::{
-    CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_thread_gid, set_thread_groups, set_thread_uid,
+    CapabilitySet, CapabilitySets, capabilities, set_capabilities, set_thread_gid, set_thread_groups,
+    set_thread_res_uid,
 };
+use serde::{Deserialize, Serialize};
 
 /// The group whose members may use the admin socket and read the cluster key. The service's user belongs to it.
 pub const GROUP: &str = "scrimp";
@@ -20,7 +22,7 @@ pub const GROUP: &str = "scrimp";
 pub const PROGRAM_USER: &str = "scrimp-program";
 
 /// A user of this machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// The user's id.
     pub id: u32,
@@ -47,28 +49,34 @@ pub fn home(name: &str) -> Option<PathBuf> {
     Some(unistd::User::from_name(name).ok()??.dir)
 }
 
-/// Returns whether this thread has the capabilities that [`run_as`] needs.
+/// Returns whether this thread has the capabilities that [`change_to`] needs.
 #[must_use]
 pub fn can_change_user() -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::SETUID | CapabilitySet::SETGID))
 }
 
-/// Runs `work` on a thread that has this user, these groups and no capabilities. A process that `work` starts has the same.
+/// Gives this thread the user and the groups, and no capabilities. With `is_real`, that user can send signals to the whole
+/// process from then on. Without, only the effective id changes, which lets the thread send signals as that user.
+///
+/// # Errors
+/// If this thread cannot change users.
+pub fn change_to(user: &User, groups: &[u32], is_real: bool) -> io::Result<()> {
+    set_thread_groups(&groups.iter().map(|id| process::Gid::from_raw(*id)).collect::<Vec<_>>())?;
+    set_thread_gid(process::Gid::from_raw(user.group))?;
+    let effective = Uid::from_raw(user.id);
+    let real = if is_real { effective } else { process::getuid() };
+    set_thread_res_uid(real, effective, real)?;
+    // A change of the user resets this. That user must not attach a debugger to this thread.
+    process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
+    clear_capabilities()
+}
+
+/// Runs `work` on a thread of this user. The user can kill the process meanwhile, so this is only for commands.
 ///
 /// # Errors
 /// If this thread cannot change users.
 pub fn run_as<T: Send>(user: &User, groups: &[u32], work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    let run = || -> io::Result<T> {
-        // These calls change only this thread.
-        set_thread_groups(&groups.iter().map(|id| process::Gid::from_raw(*id)).collect::<Vec<_>>())?;
-        set_thread_gid(process::Gid::from_raw(user.group))?;
-        set_thread_uid(Uid::from_raw(user.id))?;
-        // A change of the user resets this. That user must not attach a debugger to this thread.
-        process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
-        clear_capabilities()?;
-        Ok(work())
-    };
-    on_thread(run)
+    on_thread(|| change_to(user, groups, true).map(|()| work()))
 }
 
 /// Runs `work` on a thread that has called [`drop_capabilities`].

@@ -23,6 +23,7 @@ mod agent;
 mod aliases;
 mod broker;
 mod forgotten;
+pub mod losses;
 mod relay;
 mod shared_time;
 mod socket;

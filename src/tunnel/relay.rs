@@ -8,25 +8,22 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::AsFd;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use nix::sys::socket::{setsockopt, sockopt};
 use scrimp_model::app::{Protocol, Transport};
-use scrimp_model::tunnel::{LocalAddress, LocalApps};
+use scrimp_model::tunnel::{LocalAddress, LocalApps, LocalTarget, Location};
+use scrimp_sys::peer;
 use scrimp_sys::probe::test_connect;
 use socket2::SockRef;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
-use tokio::net::{TcpSocket, TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::Connection;
-use crate::socket::wait_until_dead;
 use crate::wire::{self, Open, Status, answer};
 
 /// The backend's end of a tunnel connection.
@@ -37,22 +34,16 @@ const READ_BYTES: usize = 64 * 1024;
 /// Interval of the attempts to connect to a Unix socket whose listen queue is full.
 const FULL_QUEUE_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Serves a spare on which the balancer has begun to send. `lost` is cancelled if that balancer dies.
-pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>, lost: CancellationToken) {
+/// Serves a spare on which the balancer has begun to send.
+pub(crate) async fn serve(mut tls: Box<Stream>, apps: Arc<LocalApps>) {
     let Ok(Open { app, port, is_probe }) = wire::receive(&mut tls).await else { return };
     let found = apps.get(&(app.clone(), port)).cloned();
     drop(apps);
-    let lost = found.as_ref().is_some_and(|found| found.is_internal).then_some(&lost);
-    // The clients of an internal application must not look like a local proxy, which HTTP servers trust.
-    let found = found.map(|found| (if found.is_internal { Protocol::Tcp } else { found.protocol }, found.address));
-    let outcome = match found {
-        None | Some((Protocol::Udp, LocalAddress::Unix(_))) => answer_and_close(&mut tls, Status::Unknown).await,
-        Some((Protocol::Udp, LocalAddress::Ip(address))) => Box::pin(crate::udp::serve(&mut *tls, address)).await,
-        Some((_, LocalAddress::Ip(address))) if is_probe => probe(&mut tls, address).await,
-        Some((protocol, LocalAddress::Ip(address))) => {
-            relay(&mut tls, protocol, lost, connect_tcp(protocol, address)).await
-        }
-        Some((protocol, LocalAddress::Unix(path))) => relay(&mut tls, protocol, lost, connect_unix(&path)).await,
+    let outcome = match found.as_ref().map(|target| (target, target.protocol, &target.location.address)) {
+        None | Some((_, Protocol::Udp, LocalAddress::Unix(_))) => answer_and_close(&mut tls, Status::Unknown).await,
+        Some((_, Protocol::Udp, LocalAddress::Ip(address))) => Box::pin(crate::udp::serve(&mut *tls, *address)).await,
+        Some((.., LocalAddress::Ip(address))) if is_probe => probe(&mut tls, *address).await,
+        Some((target, ..)) => relay(&mut tls, target).await,
     };
     if let Err(error) = outcome {
         debug!("a tunnel connection to {app} has failed: {error}");
@@ -89,27 +80,14 @@ pub(crate) fn source_for(protocol: Protocol, address: SocketAddr) -> Option<Sock
     is_needed.then_some((Ipv4Addr::new(127, 0, 0, 2), 0).into())
 }
 
-async fn connect_tcp(protocol: Protocol, address: SocketAddr) -> io::Result<TcpStream> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    if let Some(source) = source_for(protocol, address) {
-        // Without this option, each closed connection would block a port for a minute.
-        let _ = setsockopt(&socket, sockopt::IpBindAddressNoPort, &true);
-        socket.bind(source)?;
-    }
-    let tcp = socket.connect(address).await?;
-    // If the port is closed, a socket can connect to itself.
-    if tcp.local_addr()? == address {
-        return Err(io::ErrorKind::ConnectionRefused.into());
-    }
-    let _ = tcp.set_nodelay(true);
-    let _ = SockRef::from(&tcp).set_out_of_band_inline(true);
-    Ok(tcp)
-}
-
-/// Connects to a Unix socket. Waits while its listen queue is full, as a TCP connect does.
-async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
+/// Connects to an application. Waits while the listen queue of a Unix socket is full, as a TCP connect does.
+async fn connect(protocol: Protocol, location: &Location) -> io::Result<Box<dyn peer::Stream>> {
+    let source = match location.address {
+        LocalAddress::Ip(address) => source_for(protocol, address),
+        LocalAddress::Unix(_) => None,
+    };
     loop {
-        match scrimp_sys::paths::connect(path).await {
+        match peer::connect(location, source).await {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => tokio::time::sleep(FULL_QUEUE_INTERVAL).await,
             outcome => return outcome,
         }
@@ -117,47 +95,47 @@ async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
 }
 
 /// Connects, answers the balancer, and copies until both directions have ended.
-async fn relay<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
-    tls: &mut Stream,
-    protocol: Protocol,
-    lost: Option<&CancellationToken>,
-    connect: impl Future<Output = io::Result<A>>,
-) -> io::Result<()> {
-    let mut app = match unless_abandoned(tls, connect).await {
+async fn relay(tls: &mut Stream, target: &LocalTarget) -> io::Result<()> {
+    // The clients of an internal application must not look like a local proxy, which HTTP servers trust.
+    let protocol = if target.is_internal { Protocol::Tcp } else { target.protocol };
+    let mut app = match unless_abandoned(tls, connect(protocol, &target.location)).await {
         Ok(app) => app,
         Err(error) => return answer_and_close(tls, Status::Refused).await.and(Err(error)),
     };
     answer(tls, Status::Connected).await?;
-    copy(tls, protocol, lost, &mut app).await
+    copy(tls, protocol, target.is_internal, &mut app).await.map_err(|cut| cut.error)
 }
 
 /// Copies between a balancer and a program of this machine, until both directions have ended. A failure resets both.
 ///
-/// An internal connection has `lost`. It also fails when its balancer is dead, so that no pool hangs and no row stays locked.
+/// An internal connection also fails when its balancer is dead, so that no pool hangs and no row stays locked.
 pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
     tls: &mut Stream,
     protocol: Protocol,
-    lost: Option<&CancellationToken>,
+    is_internal: bool,
     app: &mut A,
-) -> io::Result<()> {
+) -> Result<(), Cut> {
     tls.get_mut().1.set_buffer_limit(None);
-    let dead = lost.map(|lost| Box::pin(lost.run_until_cancelled(wait_until_dead(tls.get_ref().0))));
+    let dead = is_internal.then(|| Box::pin(crate::losses::wait_for(tls.get_ref().0)));
     let mut relay = Relay::new(&mut *tls, &mut *app);
     let copy = poll_fn(|cx| relay.poll(cx));
     let outcome = match dead {
         Some(dead) => tokio::select! {
             biased;
             outcome = copy => outcome,
-            _ = dead => Err(io::Error::other("the balancer is dead")),
+            () = dead => Err(io::Error::other("the balancer is dead")),
         },
         None => copy.await,
     };
+    // The end of the data is a read too.
+    let is_unanswered = relay.download != Flow::Open && relay.reads > 1 && relay.writes == 0;
     match outcome {
         // Health checks end without `close_notify`. HTTP itself shows whether a request is complete.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && protocol.transport() == Transport::Http => Ok(()),
-        outcome => outcome.inspect_err(|_| {
+        outcome => outcome.map_err(|error| {
             reset_on_close(app);
             reset_on_close(tls.get_ref().0);
+            Cut { error, is_unanswered }
         }),
     }
 }
@@ -312,4 +290,11 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
         }
         Poll::Ready(Ok(()))
     }
+}
+
+/// The failure of a [`copy`].
+pub(crate) struct Cut {
+    pub(crate) error: io::Error,
+    /// Whether the local program had sent all its data, and got none. Then nothing shows that the data has arrived.
+    pub(crate) is_unanswered: bool,
 }

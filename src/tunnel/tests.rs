@@ -106,7 +106,11 @@ impl Pair {
         let target = TunnelTarget { node, app: "web".parse().unwrap(), port: PORT, node_address: app_address };
         let apps = LocalApps::from([(
             (target.app.clone(), PORT),
-            scrimp_model::tunnel::LocalTarget { protocol, address: LocalAddress::Ip(app_address), is_internal: false },
+            scrimp_model::tunnel::LocalTarget {
+                protocol,
+                location: LocalAddress::Ip(app_address).into(),
+                is_internal: false,
+            },
         )]);
         let (apps, credentials) = (watch::Sender::new(Arc::new(apps)), watch::Sender::new(Arc::new(credentials)));
         let (requests, receiver) = broadcast::channel(16);
@@ -307,7 +311,7 @@ async fn unix_socket_is_refused_until_it_listens() {
         (pair.target.app.clone(), PORT),
         scrimp_model::tunnel::LocalTarget {
             protocol: Protocol::Http,
-            address: LocalAddress::Unix(path.clone()),
+            location: LocalAddress::Unix(path.clone()).into(),
             is_internal: false,
         },
     );
@@ -392,11 +396,7 @@ async fn open_with_far_end(pair: &Pair) -> (Connection, TcpStream, socket2::Sock
     loop {
         let spare = pair.add_spare().await;
         let far_end = SockRef::from(spare.get_ref().0).try_clone().unwrap();
-        tokio::spawn(relay::serve(
-            Box::new(spare),
-            scrimp_sys::watch::Watched::get(&pair.apps),
-            tokio_util::sync::CancellationToken::new(),
-        ));
+        tokio::spawn(relay::serve(Box::new(spare), scrimp_sys::watch::Watched::get(&pair.apps)));
         let (client, app) = pair.open().await;
         // A spare of the agent may have been newer.
         if client.get_ref().0.tcp.peer_addr().ok() == far_end.local_addr().unwrap().as_socket() {
@@ -445,7 +445,7 @@ async fn slow_backend_is_not_taken_for_dead() {
     let apps = scrimp_sys::watch::Watched::get(&pair.apps);
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(2500)).await;
-        relay::serve(slow, apps, tokio_util::sync::CancellationToken::new()).await;
+        relay::serve(slow, apps).await;
     });
     pair.open().await;
     assert!(!before.get_ref().0.in_use.is_stale());
@@ -462,7 +462,7 @@ async fn connect_outlasts_its_timeout_while_the_tunnel_delivers() {
     let apps = scrimp_sys::watch::Watched::get(&pair.apps);
     tokio::spawn(async move {
         tokio::time::sleep(20 * limit).await;
-        relay::serve(slow, apps, tokio_util::sync::CancellationToken::new()).await;
+        relay::serve(slow, apps).await;
     });
     patiently(pair.tunnels.open_within(&pair.target, limit)).await.unwrap();
 }

@@ -4,6 +4,7 @@
 //! nearest balancer that has its application. It also tries the next one after 1 s without an answer. That is safe, because
 //! no byte of the program is sent before the answer.
 
+mod drops;
 mod listeners;
 mod queue;
 
@@ -29,13 +30,13 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
-use tracing::debug;
+use tracing::{debug, warn};
 
+use self::drops::Drops;
 use self::listeners::Listener;
 pub use self::listeners::UseListeners;
-use self::queue::{Queue, WAIT_MAX};
+use self::queue::{Program, Queue, WAIT_MAX};
 use crate::agent::balancers;
 use crate::agent::dialer::{CONNECT_TIMEOUT, HANDSHAKE_TIMEOUT, MANY_CONNECTIONS};
 use crate::broker::FULL;
@@ -72,8 +73,6 @@ struct Balancer {
     is_down: bool,
     /// Tells the watch to find out whether the balancer still answers.
     doubt: Arc<Notify>,
-    /// Cancelled when the balancer is down and answers no new watch. The gossip alone may be wrong.
-    lost: CancellationToken,
 }
 
 type Balancers = BTreeMap<SocketAddr, Balancer>;
@@ -100,17 +99,38 @@ pub struct User {
     /// Gets one task for each connection. These outlive [`User::run`].
     relays: TaskTracker,
     balancers: watch::Sender<Balancers>,
+    /// Counts the connections of programs.
+    open: TaskTracker,
+    drops: Drops,
 }
 
 impl User {
     /// Creates the user. It takes connections when [`User::run`] runs.
     #[must_use]
     pub fn new(credentials: watch::Receiver<Arc<Credentials>>, relays: TaskTracker) -> Self {
-        Self { credentials, relays, balancers: watch::Sender::default() }
+        Self {
+            credentials,
+            relays,
+            balancers: watch::Sender::default(),
+            open: TaskTracker::new(),
+            drops: Drops::default(),
+        }
+    }
+
+    /// Waits for at most 5 s until the programs' connections have ended. A program may write just before it exits.
+    pub async fn finish(&self) {
+        // Such a connection may still be in the listen queue.
+        sleep(LOOK_INTERVAL).await;
+        self.open.close();
+        if timeout(WAIT_MAX, self.open.wait()).await.is_err() {
+            warn!("the stop resets {} connections to internal applications", self.open.len());
+        }
     }
 
     /// Accepts connections at the newest `listeners`, and opens those that have no socket yet. Never returns.
     pub async fn run(self, listeners: watch::Sender<UseListeners>, roster: watch::Receiver<Arc<Roster>>) {
+        // The connections outlive this function, and so do the reports about them.
+        tokio::spawn(self.drops.report());
         let (mut newest, mut credentials) = (listeners.subscribe(), self.credentials.clone());
         loop {
             let (present, _) = (newest.get_and_update(), credentials.get_and_update());
@@ -211,7 +231,7 @@ impl User {
                     self.change(address, |balancer| {
                         (balancer.states, balancer.round_trip) = (HashMap::new(), None);
                         if balancer.is_down {
-                            std::mem::take(&mut balancer.lost).cancel();
+                            crate::losses::declare(address);
                         }
                     });
                     let _ = timeout(WATCH_BACKOFF.delay(failures), doubt.notified()).await;
@@ -268,18 +288,27 @@ impl User {
         // The reset also comes if this process exits, so that a cut answer does not look complete.
         reset_on_close(&program);
         let _ = SockRef::from(&program).set_tcp_nodelay(true);
-        let opening = Box::pin(queue.run(|| is_closed(&program), |deadline| self.open(&app, deadline)));
-        let Some((mut stream, lost)) = opening.await else { return };
+        let _counted = self.open.token();
+        let opening = Box::pin(queue.run(|| state_of(&program), |deadline| self.open(&app, deadline)));
+        let Some(mut stream) = opening.await else { return self.drops.record(&app, state_of(&program)) };
         drop(place);
-        match relay::copy(&mut stream, Protocol::Tcp, Some(&lost), &mut program).await {
+        match relay::copy(&mut stream, Protocol::Tcp, true, &mut program).await {
             Ok(()) => drop(SockRef::from(&program).set_linger(None)),
-            Err(error) => debug!("a connection to {app} has failed: {error}"),
+            Err(relay::Cut { error, is_unanswered }) => {
+                debug!("a connection to {app} has failed: {error}");
+                // A reset may be the normal end of either side. The loss of a balancer is not.
+                let is_cut = !matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
+                let state = if is_unanswered { Program::LeftData } else { state_of(&program) };
+                if is_cut || state == Program::LeftData {
+                    self.drops.record(&app, state);
+                }
+            }
         }
     }
 
     /// Connects to an application through any balancer. Begins no attempt after `deadline`, and returns `None` if all
-    /// have failed. Also returns [`Balancer::lost`].
-    async fn open(&self, app: &AppName, deadline: Instant) -> Option<(Box<Stream>, CancellationToken)> {
+    /// have failed.
+    async fn open(&self, app: &AppName, deadline: Instant) -> Option<Box<Stream>> {
         let mut next_at = Instant::now();
         let (mut attempts, mut trying, mut failed) = (JoinSet::new(), Vec::new(), HashMap::new());
         let mut is_full = false;
@@ -307,7 +336,7 @@ impl User {
             match dialed {
                 Ok(Dialed { stream, states, .. }) if states == [Availability::Ready] => {
                     trying.iter().take_while(|slower| **slower != address).for_each(|slower| self.doubt(*slower));
-                    return Some((stream, self.balancers.get().remove(&address).unwrap_or_default().lost));
+                    return Some(stream);
                 }
                 Ok(Dialed { states, .. }) => is_full |= states == [Availability::Full],
                 Err(_) => self.doubt(address),
@@ -332,9 +361,15 @@ impl User {
     }
 }
 
-/// Whether the peer has closed or reset a connection, also if its data is still unread.
-fn is_closed(socket: &impl AsFd) -> bool {
-    poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+/// Returns whether the program has closed or reset a connection, and whether data of it is unread.
+fn state_of(socket: &impl AsFd) -> Program {
+    let is_closed =
+        poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0);
+    match rustix::io::ioctl_fionread(socket) {
+        _ if !is_closed => Program::Waits,
+        Ok(1..) => Program::LeftData,
+        _ => Program::LeftNothing,
+    }
 }
 
 /// A connection that a balancer has answered.

@@ -649,8 +649,8 @@ fn irrelevant_changes_cause_no_write_and_no_reload() {
     assert!(lb.end().success());
     let stamped = stamp(&place.target());
     let lb = place.balancer_with("lb", &settings);
-    // The refused backend is ready too.
-    lb.wait_ready_backends("web", 4);
+    lb.wait_ready_backends("web", 3);
+    lb.wait_problem(&["bank.example"]);
     wait_ok(&lb);
     assert_eq!((stamp(&place.target()), metric(&lb, "writes"), metric(&lb, "reloads")), (stamped, 0.0, 0.0));
     assert_eq!(before.0, stamped);

@@ -26,6 +26,7 @@ mod cluster {
     mod hosts;
     mod keys;
     mod reboot;
+    mod routes;
     mod settings;
 }
 

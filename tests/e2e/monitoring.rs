@@ -4,6 +4,7 @@ mod alerts;
 mod history;
 mod outliers;
 mod page;
+mod problems;
 mod quiet;
 mod ready;
 mod shop;

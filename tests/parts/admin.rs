@@ -481,7 +481,7 @@ async fn status_lists_all_problems() {
     let server = serve();
     let reports = &server.reports;
     let outcome = "it has another cluster key".to_owned();
-    let contacts = vec![ContactReport { address: "10.9.9.9:7377".parse().unwrap(), outcome }];
+    let contacts = vec![ContactReport { address: "10.9.9.9:7377".parse().unwrap(), outcome: outcome.into() }];
     reports.join.send_replace(Arc::new(JoinReport { alone: true, contacts, ..JoinReport::default() }));
     let last_ok = Some((SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000)).into());
     let error = Some("403 Forbidden".into());
@@ -489,7 +489,7 @@ async fn status_lists_all_problems() {
     reports.seeds.send_replace(Arc::new(SeedReport { stores: vec![store] }));
     let (port, error) = (Port::new(80).unwrap(), Some("in use by another process".into()));
     let addresses = vec!["[::1]:80".parse().unwrap()];
-    let port = ListenReport { port, transport: "http".into(), addresses, error };
+    let port = ListenReport { port, transport: scrimp_model::app::Transport::Http, addresses, error };
     reports.listeners.send_replace(Arc::new(vec![port]));
     let error = Some("nginx -t failed".into());
     reports.generate.send_replace(Arc::new(GenerateReport {
@@ -503,6 +503,7 @@ async fn status_lists_all_problems() {
     reports.pools.send_replace(Arc::new(Pools::default().next(&refused, &PoolInputs::default(), Instant::now())));
     let reason = Some("cannot connect to 127.0.0.1:8080: connection refused".into());
     let local = LocalAppReport {
+        has_wrong_status: false,
         app: app("web", 8080, &[]),
         address: None,
         location: None,
@@ -573,7 +574,12 @@ async fn explain_says_that_a_port_is_closed() {
     let report = |addresses: &[&str], error: Option<&str>| {
         let addresses = addresses.iter().map(|address| address.parse().unwrap()).collect();
         let (port, error) = (Port::new(80).unwrap(), error.map(str::to_owned));
-        let report = ListenReport { port, transport: "http".into(), addresses, error };
+        let report = ListenReport {
+            port,
+            transport: scrimp_model::app::Transport::Http,
+            addresses,
+            error: error.map(Into::into),
+        };
         server.reports.listeners.send_replace(Arc::new(vec![report]));
     };
     report(&["0.0.0.0:80", "[::]:80"], None);

@@ -938,7 +938,7 @@ fn restart_with_the_same_state_changes_nothing() {
     let again = Running::start(place.config(), some_pools(2));
     until_ok("the file is reported as in use", || match again.report().last_ok {
         Some(_) => Ok(()),
-        None => Err(again.report()),
+        None => Err(Box::new(again.report())),
     });
     assert_eq!(std::fs::metadata(place.target()).unwrap().ino(), before.ino());
     // The second check looks for servers that nginx ignores.
@@ -971,7 +971,7 @@ fn restart_keeps_the_file_until_backends_are_known() {
         std::thread::sleep(Duration::from_millis(20));
     }
     again.publish(some_pools(2));
-    until_ok("the cluster is known", || again.report().last_ok.map(drop).ok_or_else(|| again.report()));
+    until_ok("the cluster is known", || again.report().last_ok.map(drop).ok_or_else(|| Box::new(again.report())));
     assert_eq!((place.text().unwrap(), place.reload.calls()), (text, 1));
 }
 
@@ -1177,13 +1177,17 @@ fn error_stays_reported_when_the_old_state_returns() {
     running.await_error("no_such_directive");
     running.publish(offer(&["a.example"]));
     until_ok("it is a warning", || match running.report() {
-        GenerateReport { error: None, warnings, .. } if warnings.iter().any(|text| text.contains("own.conf")) => Ok(()),
-        other => Err(other),
+        GenerateReport { error: None, warnings, .. }
+            if warnings.iter().any(|text| text.to_string().contains("own.conf")) =>
+        {
+            Ok(())
+        }
+        other => Err(Box::new(other)),
     });
     std::fs::remove_file(own).unwrap();
     until_ok("the warning ends", || match running.report() {
         GenerateReport { error: None, warnings, .. } if warnings.is_empty() => Ok(()),
-        other => Err(other),
+        other => Err(Box::new(other)),
     });
 }
 

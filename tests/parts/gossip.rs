@@ -101,11 +101,15 @@ async fn node_with_other_key_stays_outside_and_learns_why() {
     let (stranger, _) = start("stranger", Role::Backend, key(2));
     stranger.seeds(vec![lb_address]).await;
     let mut join = stranger.join.clone();
-    let report = join.wait_for(|join| join.contacts.iter().any(|contact| contact.outcome.contains("cluster key")));
+    let report =
+        join.wait_for(|join| join.contacts.iter().any(|contact| contact.outcome.to_string().contains("cluster key")));
     let report = timeout(TIMEOUT, report).await.expect("the node reports the wrong key").unwrap().clone();
     assert!(report.alone);
     let outcome = &report.contacts[0].outcome;
-    assert!(outcome.contains(&format!("or port {} belongs to another program", lb_address.port())), "{outcome}");
+    assert!(
+        outcome.to_string().contains(&format!("or port {} belongs to another program", lb_address.port())),
+        "{outcome}"
+    );
     assert!(lb.counters.dropped_unknown_key.get() > 0);
     let refused = || lb.counters.questions_refused.get() > 0;
     let counted = async {

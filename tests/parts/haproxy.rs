@@ -150,7 +150,7 @@ fn haproxy_forwards_tcp_by_server_name_and_sends_the_proxy_protocol() {
     assert_eq!(exchange(empty).1, "", "no backend is ready");
     // The report comes after the reload.
     until_ok("a warning", || match &running.report().warnings[..] {
-        [warning] if warning.contains("UDP port 5300 of application dns is not served") => Ok(()),
+        [warning] if warning.to_string().contains("UDP port 5300 of application dns is not served") => Ok(()),
         other => Err(other.to_vec()),
     });
 }

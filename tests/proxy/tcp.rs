@@ -736,7 +736,8 @@ fn taken_port_is_reported_and_opens_on_reload() {
     proxy.publish_and_open(&[Node::new(1, vec![app, second])], other);
     let error = proxy.report(port).unwrap().error.unwrap();
     assert!(
-        error.contains(&format!("port {port} is taken")) && error.contains(&format!("process {}", std::process::id())),
+        error.to_string().contains(&format!("port {port} is taken"))
+            && error.to_string().contains(&format!("process {}", std::process::id())),
         "{error}"
     );
     assert_eq!(greeted_by(&proxy, other), 'a', "the other port is not disturbed");

@@ -142,7 +142,7 @@ fn datagrams_of_any_length_arrive_unchanged() {
     let (port, server) = (proxy.free_port(), Server::echo());
     open_udp(&proxy, &[Node::new(1, vec![udp_app(port, server.address)])], port);
     let report = proxy.report(port).unwrap();
-    assert_eq!((report.transport, report.error), ("udp".to_owned(), None));
+    assert_eq!((report.transport.as_str(), report.error), ("udp", None));
     let client = client(proxy.address(port));
     // These include the longest datagram of IPv4, and empty ones.
     for length in [1, 0, 512, 1500, 9000, 65_507, 0, 3] {
@@ -553,12 +553,13 @@ fn taken_port_is_reported_and_opens_on_reload() {
     proxy.publish(&[Node::new(1, vec![udp_app(port, server.address), tcp])]);
     let report = || {
         let listeners = proxy.listeners.get();
-        listeners.iter().find(|report| report.transport == "udp").cloned()
+        listeners.iter().find(|report| report.transport.as_str() == "udp").cloned()
     };
     until("the taken port is reported", || report().is_some_and(|report| report.error.is_some()));
     let error = report().unwrap().error.unwrap();
     assert!(
-        error.contains(&format!("port {port} is taken")) && error.contains(&format!("process {}", std::process::id())),
+        error.to_string().contains(&format!("port {port} is taken"))
+            && error.to_string().contains(&format!("process {}", std::process::id())),
         "{error}"
     );
     assert_eq!(support::read_exactly(&proxy.connect(port), 1), b"t");

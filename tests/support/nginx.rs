@@ -136,14 +136,14 @@ impl Running {
     pub fn await_reloads(&self, count: u64) {
         until_ok("reloads", || match self.counters.reloads.get() {
             reloads if reloads >= count => Ok(()),
-            reloads => Err((reloads, self.report())),
+            reloads => Err((reloads, Box::new(self.report()))),
         });
         wait_for_old_workers();
     }
 
     /// Waits for an error that contains `part`, and returns it.
     pub fn await_error(&self, part: &str) -> String {
-        until_ok(part, || match self.report().error {
+        until_ok(part, || match self.report().error.map(|error| error.to_string()) {
             Some(error) if error.contains(part) => Ok(error),
             other => Err(other),
         })

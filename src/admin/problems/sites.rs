@@ -5,9 +5,10 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use scrimp_judge::DEADLINE;
+use scrimp_model::Failure;
 use scrimp_model::alert::Harm;
 use scrimp_model::app::App;
-use scrimp_model::backend::{BackendHealth, ConnectFailure};
+use scrimp_model::backend::{BackendHealth, ConnectFailure, HealthReason};
 use scrimp_model::member::{Member, Roster};
 use scrimp_model::name::{AppName, DomainPattern, NodeName};
 use scrimp_model::outlier::Symptom;
@@ -73,6 +74,13 @@ pub(super) fn set<'a>(
             problems.extend(site.diagnose(pools, &unreachable, now));
         }
     }
+    for (app, _) in
+        pools.internal.iter().filter(|(_, pool)| pool.drained_since.is_some_and(|at| now >= at + MAINTENANCE_MAX))
+    {
+        let problem =
+            Problem::new(app, format!("the internal application {app} has been in maintenance for more than an hour"));
+        problems.push((MAINTENANCE, problem.with_remedy("run `scrimp undrain` on its machine")));
+    }
     for kind in [NO_BACKEND, LAST_RESORT, APP_ERRORS, PAGE_ERRORS, OVERLOAD, MAINTENANCE] {
         board.set(kind, problems.extract_if(.., |(other, _)| *other == kind).map(|(_, problem)| problem));
     }
@@ -94,7 +102,7 @@ impl Site<'_> {
     }
 
     /// Creates a problem of this site.
-    fn problem(&self, text: String) -> Problem {
+    fn problem(&self, text: impl Into<Failure>) -> Problem {
         let (app, name) = (&self.route.pool.app, self.route.site_name());
         let subject = match name.strip_prefix("application ") {
             Some(without_domain) => without_domain.to_owned(),
@@ -133,12 +141,20 @@ impl Site<'_> {
             None => self.to_string(),
         };
         if pool.backends.is_empty() {
-            let remedy = "run `scrimp status` on its machines, which `scrimp apps` lists";
+            let remedy = match self.route.nodes.first().filter(|_| self.route.ends_at.is_some()) {
+                Some(node) => {
+                    format!("start it on {node}, or run `scrimp remove --force {node}` if that is gone for good")
+                }
+                None => "run `scrimp status` on its machines, which `scrimp apps` lists".to_owned(),
+            };
             return Some((NO_BACKEND, self.problem(format!("{subject} has no ready backend")).with_remedy(remedy)));
         }
         if self.is_down(pools) {
-            let cause = self.cause(pools, unreachable).map(|cause| format!(": {cause}")).unwrap_or_default();
-            let problem = self.problem(format!("{subject} has no backend that answers this balancer{cause}"));
+            let text = format!("{subject} has no backend that answers this balancer");
+            let problem = match self.cause(pools, unreachable) {
+                Some(cause) => self.problem(Failure::from(cause).context(text)),
+                None => self.problem(text),
+            };
             let remedy = "check that the application runs, and that this balancer can reach it";
             return Some((LAST_RESORT, problem.with_remedy(remedy)));
         }
@@ -149,6 +165,12 @@ impl Site<'_> {
         let is_stuck = conditions.all(|one| one.health() == BackendHealth::Busy && now >= one.since + DEADLINE);
         if is_stuck && worst.as_ref().is_none_or(|(kind, _)| *kind == PAGE_ERRORS) {
             let nodes = list_names(pool.backends.iter().map(|backend| &backend.node_name));
+            let mut endpoints = pool.backends.iter().filter_map(|backend| pools.endpoints.get(&backend.key()));
+            if endpoints.all(|endpoint| endpoint.condition.reason == HealthReason::CheckTimesOut) {
+                let text = format!("the health check of {self} does not answer in time: its timeout is at most 2 s");
+                let remedy = format!("run `scrimp status` on {nodes}, and check what the page of `health` waits for");
+                return Some((APP_ERRORS, self.problem(text).with_remedy(remedy)));
+            }
             let problem = self.problem(format!("{self} does not answer in time"));
             return Some((APP_ERRORS, problem.with_remedy(format!("check whether it is busy or stuck on {nodes}"))));
         }
@@ -195,13 +217,15 @@ mod tests {
     #[test]
     fn maintenance_causes_an_alert_after_an_hour() {
         let (board, began) = (Board::default(), Instant::now());
-        let pools = Pools::with_known_routes("80 * / shop unlimited - web-1 maintenance", (began, SystemTime::now()));
+        let mut pools =
+            Pools::with_known_routes("80 http * / shop unlimited - web-1 0", (began, SystemTime::UNIX_EPOCH));
+        pools.internal.insert("db".parse().unwrap(), std::sync::Arc::clone(&pools.routes[0].pool));
         let roster = Roster { cluster: "c".parse().unwrap(), me: Default::default(), members: Vec::new() };
         let alerts = [59, 60].map(|minutes| {
             let now = began + Duration::from_mins(minutes);
             set(&board, &all(&pools), &roster, &pools, now);
             board.findings(&"lb".parse().unwrap(), now).len()
         });
-        assert_eq!(alerts, [0, 1]);
+        assert_eq!(alerts, [0, 2]);
     }
 }

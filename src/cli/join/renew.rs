@@ -59,9 +59,15 @@ pub(super) async fn run(args: &args::Join, invitation: &Invitation) -> Result<()
         .into());
     }
     check_rights(&new.pass.rights)?;
-    replace(&path, &scrimp_config::backend_key_text(new))
-        .with_context(|| format!("cannot replace {}", path.display()))?;
-    print(&format!("wrote the new key to {}. {}", path.display(), super::describe(&new.pass)))?;
+    let text = scrimp_config::backend_key_text(new);
+    let is_same = fs::read_to_string(&path).is_ok_and(|old| old.trim_end() == text);
+    replace(&path, &text).with_context(|| format!("cannot replace {}", path.display()))?;
+    let done = if is_same { "the key is unchanged in" } else { "wrote the new key to" };
+    print(&format!("{done} {}. {}", path.display(), super::describe(&new.pass)))?;
+    print(&format!(
+        "A renewal revokes no key. After a leak, run `scrimp remove {}` on a balancer first.",
+        new.pass.node.name
+    ))?;
     // A backend that has started meanwhile may have read the old key.
     let Some((node, _)) = running_node(&client).await? else {
         return print("No backend runs here. It will use the key when it starts.");

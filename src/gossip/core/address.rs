@@ -22,6 +22,8 @@ use super::{Core, Identity, NodeId, Role, Stamp, Timer};
 
 /// How long a node with several addresses waits for replies from all seeds before it chooses an address.
 const REPLIES_WAIT: Duration = Duration::from_millis(300);
+/// How long a backend tries its own seeds before it lets a member in a private network join it at a public address.
+const OWN_JOIN_WAIT: Duration = Duration::from_secs(5);
 /// Maximum number of members whose replies are compared. Join requests go to fewer seeds than that.
 const MEMBERS_MAX: usize = 32;
 /// Maximum number of addresses remembered per member.
@@ -47,6 +49,8 @@ pub(super) struct ObservedAddresses {
     /// An address at which members see this node but which it cannot advertise, most likely that of a NAT router.
     foreign: Option<SocketAddr>,
     is_choice_scheduled: bool,
+    /// When a member in a private network first asked this node to join it.
+    first_asked: Option<Instant>,
 }
 
 impl ObservedAddresses {
@@ -108,6 +112,16 @@ impl Core {
         addr == me || (self.settings.is_auto && addr.port() == me.port() && is_here())
     }
 
+    /// Whether to ignore the join request of a member that advertises `member`. A lone balancer asks its former backends. One
+    /// that joined in this way would never choose its private address.
+    pub(super) fn must_choose_first(&mut self, now: Instant, member: SocketAddr) -> bool {
+        let is_open = self.settings.is_auto && self.settings.role == Role::Backend && !self.joining.has_joined;
+        is_open
+            && self.observed.has_private_address()
+            && is_hidden(member, self.foca.identity().addr)
+            && now < *self.observed.first_asked.get_or_insert(now) + OWN_JOIN_WAIT
+    }
+
     /// Handles a reply to a join request that arrived at the advertised address.
     pub(super) fn handle_join_reply(&mut self, now: Instant, from: SocketAddr, stamp: &Stamp) {
         if !self.expects_join_reply(now) {
@@ -126,7 +140,8 @@ impl Core {
             self.announce(Identity::new(stamp.addr, 0, stamp.node));
             return;
         }
-        if self.observed.join_replies.len() < MEMBERS_MAX {
+        let is_worse = is_hidden(stamp.addr, from) && self.observed.join_replies.contains_key(&stamp.node);
+        if self.observed.join_replies.len() < MEMBERS_MAX && !is_worse {
             self.observed.join_replies.insert(stamp.node, [stamp.addr, from]);
         }
         self.schedule_address_choice(now);
@@ -151,7 +166,10 @@ impl Core {
     }
 
     fn schedule_address_choice(&mut self, now: Instant) {
-        if self.observed.local.len() < 2 || self.have_all_seeds_answered() {
+        // A member answers twice. If it has a private address too, its reply over the public network must not win the race.
+        let is_detour = |[advertised, source]: &[SocketAddr; 2]| is_hidden(*advertised, *source);
+        let expects_more = self.observed.has_private_address() && self.observed.join_replies.values().any(is_detour);
+        if self.observed.local.len() < 2 || self.have_all_seeds_answered() && !expects_more {
             self.choose_address(now);
         } else if !self.observed.is_choice_scheduled {
             self.observed.is_choice_scheduled = true;

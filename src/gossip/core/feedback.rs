@@ -22,7 +22,7 @@ use crate::record::{RECORD_BYTES_MAX, postcard_bytes};
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
 /// Maximum length of a feedback message without its problems and its traffic, but with [`OfferProblem::More`].
-const FRAME_BYTES_MAX: usize = 34;
+const FRAME_BYTES_MAX: usize = 35;
 
 /// The body of a feedback message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,8 +33,13 @@ struct Feedback {
 }
 
 /// Replaces the problems that do not fit into a message by their number.
-fn shorten(OfferFeedback { problems, traffic, .. }: &mut OfferFeedback) {
-    let (mut bytes, mut count) = (FRAME_BYTES_MAX + postcard_bytes(traffic).len(), 0);
+fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback) {
+    let (mut bytes, mut count) = (
+        FRAME_BYTES_MAX
+            + postcard_bytes(traffic).len()
+            + floating.iter().map(|pair| postcard_bytes(pair).len()).sum::<usize>(),
+        0,
+    );
     for problem in &*problems {
         bytes += postcard_bytes(problem).len();
         if bytes > RECORD_BYTES_MAX {
@@ -135,6 +140,7 @@ impl Core {
                     other.idle = other.idle.and(idle);
                 })
                 .or_insert_with(|| OfferFeedback { open, idle, ..OfferFeedback::default() });
+            entry.floating.extend(received.into_iter().flat_map(|last| last.offer.floating.iter().take(2)));
             entry.problems.extend(received.into_iter().flat_map(|last| last.offer.problems.iter().cloned()));
         }
         all.values_mut().for_each(|feedback| feedback.problems.sort());

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use foca::{Codec as _, Foca};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::network::plain;
 use scrimp_report::problem::Problem;
@@ -100,7 +101,7 @@ struct Seed {
     /// When the seed was last contacted over TCP.
     contacted: Option<Instant>,
     /// The state of the seed, described for the user.
-    outcome: Option<String>,
+    outcome: Option<Failure>,
     /// Whether a join request to the seed has come back to this node. Then the seed is probably this node itself, at an
     /// address that only its network knows. Requests still go there, because an attacker may have returned a copy.
     is_this_node: bool,
@@ -254,7 +255,7 @@ impl Core {
     }
 
     /// Records why a seed does not answer.
-    pub(super) fn note_contact(&mut self, now: Instant, addr: SocketAddr, outcome: String) {
+    pub(super) fn note_contact(&mut self, now: Instant, addr: SocketAddr, outcome: Failure) {
         if let Some(seed) = self.joining.seeds.get_mut(&addr) {
             seed.outcome = Some(outcome);
             self.schedule_publish(now);
@@ -276,6 +277,9 @@ impl Core {
         let header = read_header(stamp, &mut &packet[..])?;
         if header.message != foca::Message::Announce {
             return Err(Dropped::Misaddressed);
+        }
+        if self.must_choose_first(now, stamp.addr) {
+            return Ok(());
         }
         if self.is_isolated(now, ISOLATED_AFTER_ON_REQUEST) {
             self.rejoin(now);
@@ -419,7 +423,7 @@ impl Core {
             .filter(|(_, seed)| alone && !seed.is_this_node)
             .map(|(addr, seed)| ContactReport {
                 address: *addr,
-                outcome: seed.outcome.clone().unwrap_or_else(|| "no answer yet".to_owned()),
+                outcome: seed.outcome.clone().unwrap_or_else(|| "no answer yet".into()),
             })
             .collect();
         contacts.sort_by_key(|contact| contact.address);

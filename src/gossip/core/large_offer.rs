@@ -6,6 +6,7 @@
 
 use std::time::{Duration, Instant};
 
+use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 
 use super::{Apps, Core, Effect, Message, NodeId, Role, Timer};
@@ -36,8 +37,9 @@ impl Core {
         peer.apps_delay = Some(REQUEST_BACKOFF.after(delay));
         let (addr, is_active) = (peer.addr, peer.state.0.is_active());
         if delay > OVERDUE_DELAY && peer.apps_error.is_none() {
-            peer.apps_error = Some(format!(
-                "nothing arrives over TCP. What to do: allow TCP port {port} from the backends to the balancers"
+            peer.apps_error = Some(Failure::new(
+                "nothing arrives over TCP",
+                format!("allow TCP port {port} from the backends to the balancers"),
             ));
             self.send_feedback(node, false);
             self.schedule_publish(now);
@@ -69,7 +71,7 @@ impl Core {
         let decoded = decode_apps(bytes, &digest);
         for node in owners {
             let Some(peer) = self.peers.get_mut(&node) else { continue };
-            peer.apps_error = decoded.as_ref().err().cloned();
+            peer.apps_error = decoded.as_ref().err().cloned().map(Into::into);
             if let Ok(apps) = &decoded {
                 (peer.apps, peer.apps_delay) = (Some((digest, apps.clone())), None);
                 peer.refresh_offer();

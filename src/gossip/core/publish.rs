@@ -20,8 +20,8 @@ const SHOWN_AFTER_DOWN: Duration = Duration::from_secs(3600);
 /// Information about a node is kept for at least this long after its last message, even if it is not a member.
 const KEPT_AFTER_MESSAGE: Duration = Duration::from_secs(60);
 
-/// A replaced run stays in the roster for at most this long: see [`Core::predecessors`]. The run may have crashed.
-const HANDOVER_MAX: Duration = Duration::from_secs(1);
+/// A replaced run stays in the roster until the offer of the new one arrives. This is the timeout of that wait.
+const HANDOVER_MAX: Duration = Duration::from_secs(5);
 
 impl Core {
     pub(super) fn schedule_publish(&mut self, now: Instant) {

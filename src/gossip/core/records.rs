@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::deploy::Deploys;
 use scrimp_report::problem::Problem;
@@ -245,7 +246,7 @@ impl Peer {
     }
 
     /// Returns why the applications of this node cannot be fetched.
-    pub(super) fn fetch_error(&self) -> Option<&String> {
+    pub(super) fn fetch_error(&self) -> Option<&Failure> {
         self.apps_error.as_ref().filter(|_| self.state.0.is_active() && self.missing_apps().is_some())
     }
 
@@ -259,7 +260,7 @@ impl Peer {
             return Some(Problem::new(addr, text).with_remedy("run the same version on both nodes"));
         }
         let error = self.fetch_error()?;
-        Some(Problem::new(addr, format!("cannot fetch the offer of {}{addr}: {error}", name())))
+        Some(Problem::new(addr, error.context(format!("cannot fetch the offer of {}{addr}", name()))))
     }
 
     /// Sets the node's identity in foca's list. That may be unverified, so an address that the node has proved stays.

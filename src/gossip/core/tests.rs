@@ -477,6 +477,7 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     };
     let traffic = TrafficReport::Counted(vec![traffic; DEPLOY_APPS_MAX]);
     let feedback = OfferFeedback {
+        floating: Vec::new(),
         problems: vec![problem; 100],
         open: Some(u32::MAX),
         idle: scrimp_report::IdleApps::all_but([]),

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use scrimp_model::Failure;
+
 /// A future event.
 #[derive(Debug)]
 pub(super) enum Event {
@@ -29,7 +31,7 @@ pub(super) enum Completion {
     /// The applications of another host arrive over TCP.
     Apps(Arc<[u8]>),
     /// A seed was contacted over TCP.
-    Contacted { addr: SocketAddr, outcome: String },
+    Contacted { addr: SocketAddr, outcome: Failure },
     /// A read of the seed store ends.
     Found(Vec<SocketAddr>),
 }

@@ -110,7 +110,7 @@ fn lone_node_keeps_trying_its_seed() {
     sim.run(120 * SECOND);
     let join = sim.node(2).join.clone().unwrap();
     assert!(join.alone);
-    assert_eq!(join.contacts[0].outcome, "asked", "the silent seed was not contacted over TCP");
+    assert_eq!(join.contacts[0].outcome, "asked".into(), "the silent seed was not contacted over TCP");
     sim.add(1, &[]);
     sim.until(6 * SECOND, "the node has joined", |sim| sim.all_see(&[1, 2]));
     assert!(!sim.node(2).join.as_ref().unwrap().alone);

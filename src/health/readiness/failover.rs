@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn newcomer_waits_for_a_probe_of_a_ready_balancer() {
         let obstacle = newcomer(&own(None), &[prober(2, &[])]).unwrap_err();
-        assert!(obstacle.to_string().contains("open TCP port 80 of 203.0.113.1"), "{obstacle}");
+        assert!(obstacle.failure().to_string().contains("open TCP port 80 of 203.0.113.1"), "{obstacle}");
         assert_eq!(newcomer(&own(None), &[prober(2, &[(OWN, Reached)])]), Ok(()));
         let unready = changed(prober(2, &[]), |state| state.readiness = Readiness::default());
         let silent = OtherBalancer { reach: Reach::Silent, ..prober(2, &[]) };
@@ -261,6 +261,6 @@ mod tests {
     fn missing_floating_address_names_the_command() {
         let facts = FailoverFacts { obstacle: Some(Obstacle::NotOnInterface([203, 0, 113, 100].into())), ..own(None) };
         let obstacle = update(&mut ready(), &facts, &[], 4).unwrap_err();
-        assert!(obstacle.to_string().contains("`ip addr add 203.0.113.100/32 dev lo`"), "{obstacle}");
+        assert!(obstacle.failure().to_string().contains("`ip addr add 203.0.113.100/32 dev lo`"), "{obstacle}");
     }
 }

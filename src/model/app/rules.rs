@@ -43,7 +43,7 @@ pub use cases::{Case, Place};
 pub use check::{PATHS_MAX, RULES_MAX, RuleError};
 pub(crate) use conditions::RuleInput;
 pub use conditions::{Extension, Method};
-pub use headers::{FixedHeader, FixedHeaders, IDENTITY_HEADERS, is_same_header};
+pub use headers::{FixedHeader, FixedHeaders, is_identity_header, is_same_header};
 pub use rate::{Period, Rate};
 pub use redirect::Redirect;
 pub use respond::FixedResponse;

@@ -91,6 +91,9 @@ pub struct AppSettings {
     /// Whether the application is drained until `scrimp undrain`. The backend sets this; it is not a key.
     #[serde(skip)]
     pub stays_drained: bool,
+    /// Whether its health check answers with a wrong status, as that of a former primary does. The backend sets this.
+    #[serde(skip)]
+    pub has_wrong_status: bool,
     /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend finds
     /// that out; it is not a key of the configuration.
     #[serde(skip)]
@@ -133,6 +136,7 @@ impl AppSettings {
             first_domain,
             release,
             stays_drained,
+            has_wrong_status,
             is_local_only,
             unknown: _,
             ignored: _,
@@ -165,6 +169,7 @@ impl AppSettings {
             Field::optional(37, "auth-path", auth_path, HTTP).not_for_templates(),
             // A template gets only the backends that serve, and the next backups.
             Field::optional(39, "priority", priority, &Protocol::ALL).not_for_templates(),
+            Field::optional(40, "wrong-status", has_wrong_status, &Protocol::ALL).not_for_templates(),
         ];
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
         fields
@@ -216,6 +221,7 @@ impl AppSettings {
             first_domain: None,
             release: None,
             stays_drained: false,
+            has_wrong_status: false,
             is_local_only: false,
             unknown: None,
             ignored: Vec::new(),

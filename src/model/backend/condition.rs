@@ -4,6 +4,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use crate::Failure;
 use crate::app::AppState;
 use crate::member::{Member, MemberState, Reach};
 
@@ -190,32 +191,36 @@ impl ConnectFailure {
     /// Returns the error, its likely cause and the remedy, for connects from `from` to `to`. The text does not depend on
     /// the machine where it is read.
     #[must_use]
-    pub fn explain(self, from: IpAddr, to: SocketAddr) -> String {
+    pub fn explain(self, from: IpAddr, to: SocketAddr) -> Failure {
         let port = to.port();
         match self {
             Self::Refused if to.ip().is_loopback() => {
-                "connection refused. What to do: check that it listens on that port".to_owned()
+                Failure::new("connection refused", "check that it listens on that port")
             }
-            Self::Refused => "connection refused. What to do: make it listen on that address, because other \
-                              machines cannot reach 127.0.0.1"
-                .to_owned(),
+            Self::Refused => Failure::new(
+                "connection refused",
+                "make it listen on that address, because other machines cannot reach 127.0.0.1",
+            ),
             Self::NoAnswer => {
                 let limit = CONNECT_PROBE_TIMEOUT.as_secs();
-                format!(
-                    "no answer within {limit} s: a firewall drops the port. What to do: allow TCP {port} from {from}"
+                Failure::new(
+                    format!("no answer within {limit} s: a firewall drops the port"),
+                    format!("allow TCP {port} from {from}"),
                 )
             }
-            Self::Unreachable => {
-                format!("a firewall rejects the port, or a route is missing. What to do: allow TCP {port} from {from}")
+            Self::Unreachable => Failure::new(
+                "a firewall rejects the port, or a route is missing",
+                format!("allow TCP {port} from {from}"),
+            ),
+            Self::Forbidden => {
+                Failure::new(format!("forbidden by the firewall of {from}"), format!("allow outgoing TCP to {to}"))
             }
-            Self::Forbidden => format!("forbidden by the firewall of {from}. What to do: allow outgoing TCP to {to}"),
-            Self::Blocked => format!("a firewall blocks the port. What to do: allow TCP {port} from {from}"),
-            Self::NoTunnel => format!("its node has no tunnel to {from}"),
-            Self::Silent => {
-                "the connection opens, but the application answers nothing. What to do: check whether it is busy, \
-                 stopped or stuck"
-                    .to_owned()
-            }
+            Self::Blocked => Failure::new("a firewall blocks the port", format!("allow TCP {port} from {from}")),
+            Self::NoTunnel => format!("its node has no tunnel to {from}").into(),
+            Self::Silent => Failure::new(
+                "the connection opens, but the application answers nothing",
+                "check whether it is busy, stopped or stuck",
+            ),
         }
     }
 }

@@ -44,6 +44,23 @@ impl Pools {
         servers.filter(|pool| pool.settings.auth_path.is_some()).min_by_key(|pool| pool.backends.is_empty())
     }
 
+    /// Whether a program of this host may believe identity headers: one of its machines has an application with `auth`.
+    #[must_use]
+    pub fn has_auth(&self, host: &str) -> bool {
+        let with_auth =
+            self.routes.iter().filter(|route| route.pool.rules.as_ref().is_some_and(|rules| rules.has_auth));
+        let nodes: std::collections::HashSet<_> =
+            with_auth.flat_map(|route| route.pool.all_backends()).map(|backend| backend.node).collect();
+        let is_affected = |pool: &Pool| {
+            pool.rules.as_ref().is_some_and(|rules| rules.has_auth)
+                || pool.all_backends().any(|backend| nodes.contains(&backend.node))
+        };
+        self.ports.values().any(|routes| {
+            let PortRoutes::Http(routes) = routes else { return false };
+            routes.layers(host).flat_map(|paths| &paths.0).any(|(_, pool)| is_affected(pool))
+        })
+    }
+
     /// Whether a client is in a list, such as that of a rule.
     #[must_use]
     pub fn is_listed(&self, clients: &Clients, client: IpAddr) -> bool {

@@ -17,14 +17,14 @@ use crate::app::{
     App, AppSettings, Clients, FixedHeader, FixedResponse, RULES_MAX, Redirect, Rule, Switch, Users, count_cases,
 };
 use crate::balance::schedule_bytes;
-use crate::member::{Member, NodeId};
+use crate::member::NodeId;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 
 /// The memory that one key may take, in bytes. That includes the rules in its offers, but not their other parts.
 const BUDGET_BYTES: usize = 10 << 20;
 
 /// The bytes that each part takes on a balancer, also while the next pools or the next file are computed.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Prices {
     /// An application at one port, with its counters.
     endpoint: usize,
@@ -72,36 +72,30 @@ impl Prices {
     /// A system's CA bundle takes about 1 MiB in nginx. Each block is counted twice: in its pool and in its server.
     pub(super) const GENERATE_WITH_BUNDLE: Self = Self { bundle: 400 << 10, ..Self::GENERATE };
 
-    /// Returns the applications that do not fit into the budget of their key. The most expensive ones go first.
+    /// Returns the applications of one key that do not fit into its budget. The most expensive ones go first.
     ///
     /// Applications at one port go together. They are one program, and one of them may protect a path of another.
-    pub(super) fn excess<'a>(self, members: &[&'a Member]) -> HashSet<(NodeId, &'a AppName, Port)> {
-        let mut keys: HashMap<_, Vec<Offered<'a>>> = HashMap::new();
-        for member in members {
-            let key = member.pass.as_ref().map(|pass| pass.digest()).ok_or(member.id);
-            let apps = member.offer.iter().flat_map(|offer| &offer.apps);
-            keys.entry(key).or_default().extend(apps.map(|(app, _)| self.offered(member.id, app)));
+    pub(super) fn excess<'a>(
+        self,
+        apps: impl Iterator<Item = (NodeId, &'a App)>,
+    ) -> HashSet<(NodeId, &'a AppName, Port)> {
+        let apps: Vec<Offered<'a>> = apps.map(|(node, app)| self.offered(node, app)).collect();
+        let room = BUDGET_BYTES.saturating_sub(apps.iter().map(|one| Self::of_decoded(&one.app.settings)).sum());
+        if self.of_apps(&apps) <= room {
+            return HashSet::new();
         }
-        let mut excess = HashSet::new();
-        for apps in keys.into_values() {
-            let room = BUDGET_BYTES.saturating_sub(apps.iter().map(|one| Self::of_decoded(&one.app.settings)).sum());
-            if self.of_apps(&apps) <= room {
-                continue;
-            }
-            let mut programs: BTreeMap<Port, Vec<Offered<'a>>> = BTreeMap::new();
-            apps.into_iter().for_each(|one| programs.entry(one.app.port).or_default().push(one));
-            let mut programs: Vec<_> = programs.into_values().collect();
-            programs.sort_by_cached_key(|apps| self.of_apps(apps));
-            let (mut apps, mut counts) = (Vec::new(), Vec::new());
-            for program in programs {
-                apps.extend(program);
-                counts.push(apps.len());
-            }
-            let programs = counts.partition_point(|count| self.of_apps(&apps[..*count]) <= room);
-            let fitting = counts[..programs].last().copied().unwrap_or(0);
-            excess.extend(apps[fitting..].iter().map(|Offered { node, app, .. }| (*node, &app.name, app.port)));
+        let mut programs: BTreeMap<Port, Vec<Offered<'a>>> = BTreeMap::new();
+        apps.into_iter().for_each(|one| programs.entry(one.app.port).or_default().push(one));
+        let mut programs: Vec<_> = programs.into_values().collect();
+        programs.sort_by_cached_key(|apps| self.of_apps(apps));
+        let (mut apps, mut counts) = (Vec::new(), Vec::new());
+        for program in programs {
+            apps.extend(program);
+            counts.push(apps.len());
         }
-        excess
+        let programs = counts.partition_point(|count| self.of_apps(&apps[..*count]) <= room);
+        let fitting = counts[..programs].last().copied().unwrap_or(0);
+        apps[fitting..].iter().map(|Offered { node, app, .. }| (*node, &app.name, app.port)).collect()
     }
 
     /// Whether routes that exist already fit into one budget.

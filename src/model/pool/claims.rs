@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
 use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, slow_start};
-use crate::app::{AppSettings, IpProtocol, PolicyName, RuleTable, Transport};
+use crate::app::{AppSettings, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::{Balancer, CookieKey};
 use crate::distance;
@@ -92,9 +92,16 @@ type RuleSources = (PathPrefix, Vec<Arc<AppSettings>>, Vec<Arc<AppSettings>>);
 /// A table with its sources. `None` if they have no rules.
 type MergedRules = (RuleSources, Option<Arc<RuleTable>>);
 
+/// The tables that were merged, by application. The domains of an application mostly share one.
+pub(super) type Tables = HashMap<AppName, Vec<MergedRules>>;
+
 /// Turns claims into routes.
 pub(super) struct Assignment<'a> {
     last: &'a Pools,
+    /// The routes of `last`, with those that this balancer has learned since.
+    known: BTreeMap<RouteKey, &'a Route>,
+    /// See [`PoolInputs::removed`].
+    removed: &'a BTreeSet<NodeName>,
     /// The policy of applications that name none.
     policy: PolicyName,
     findings: &'a Findings,
@@ -104,8 +111,7 @@ pub(super) struct Assignment<'a> {
     last_pools: HashMap<&'a AppName, Vec<&'a Arc<Pool>>>,
     /// The pools of `routes`, each once, by application.
     pools: HashMap<AppName, Vec<Arc<Pool>>>,
-    /// The tables that were merged, by application. The domains of an application mostly share one.
-    tables: HashMap<AppName, Vec<MergedRules>>,
+    pub(super) tables: Tables,
     /// The nodes that claim a route for an application, also if that is not ready.
     claimants: HashSet<(AppName, NodeName)>,
     pub(super) routes: Vec<Route>,
@@ -117,6 +123,7 @@ pub(super) struct Assignment<'a> {
 impl<'a> Assignment<'a> {
     pub(super) fn new(
         last: &'a Pools,
+        known: BTreeMap<RouteKey, &'a Route>,
         claims: &BTreeMap<RouteKey, Claims>,
         inputs: &'a PoolInputs,
         refused: Vec<Refused>,
@@ -136,6 +143,8 @@ impl<'a> Assignment<'a> {
         let (policy, findings) = (inputs.settings.policy, &*inputs.findings);
         Self {
             last,
+            known,
+            removed: &inputs.removed,
             policy,
             findings,
             cookie_key: &inputs.cookie_key,
@@ -153,8 +162,6 @@ impl<'a> Assignment<'a> {
     /// Adds a route for each claim that this balancer can serve, and refuses the others.
     pub(super) fn add_routes(&mut self, claims: BTreeMap<RouteKey, Claims>, local_ports: &LocalPorts) {
         let transports = self.transports(&claims);
-        let last_routes: HashMap<RouteKey, &Route> =
-            self.last.routes.iter().map(|route| (route.key(), route)).collect();
         for (key, claims) in claims {
             let (listen, transport) = (key.0, key.1);
             if let Some(local) = local_ports.get(&(listen, transport.ip_protocol())) {
@@ -165,7 +172,7 @@ impl<'a> Assignment<'a> {
                 let reason = format!("port {listen} is already served with another protocol");
                 self.refuse(&claims, &Refusal { reason, remedy: SHARE });
             } else {
-                self.add_route(key, claims, &last_routes);
+                self.add_route(key, claims);
             }
         }
     }
@@ -173,7 +180,11 @@ impl<'a> Assignment<'a> {
     /// Returns a pool for each internal application.
     pub(super) fn internal_pools(&mut self, claims: Claims) -> BTreeMap<AppName, Arc<Pool>> {
         let last = &self.last.internal;
-        let pool = |(app, claim): (AppName, Claim)| (app.clone(), self.pool(app.clone(), claim, None, last.get(&app)));
+        let pool = |(app, mut claim): (AppName, Claim)| {
+            let since = last.get(&app).and_then(|last| last.drained_since).unwrap_or(self.now);
+            claim.drained_since = claim.offered.iter().all(|settings| settings.stays_drained).then_some(since);
+            (app.clone(), self.pool(app.clone(), claim, None, last.get(&app)))
+        };
         claims.into_iter().map(pool).collect()
     }
 
@@ -210,8 +221,8 @@ impl<'a> Assignment<'a> {
         wanted.into_iter().map(|(listen, (.., transport))| (listen, transport)).collect()
     }
 
-    fn add_route(&mut self, key: RouteKey, mut claims: Claims, last_routes: &HashMap<RouteKey, &'a Route>) {
-        let (last, now) = (last_routes.get(&key).copied(), self.now);
+    fn add_route(&mut self, key: RouteKey, mut claims: Claims) {
+        let (last, now) = (self.known.get(&key).copied(), self.now);
         let last_pool = last.map(|last| &last.pool);
         let had_it = |app: &AppName| last_pool.is_some_and(|pool| pool.app == *app);
         let former = last.and_then(|last| last.former.clone()).filter(|(_, until)| *until > now);
@@ -233,8 +244,9 @@ impl<'a> Assignment<'a> {
         let was_drained = own.and_then(|own| own.pool.drained_since);
         let is_drained = claim.offered.iter().all(|settings| settings.stays_drained);
         // The stop of the last backend that serves begins no maintenance, although only drained ones are left.
-        let is_outage =
-            is_drained && was_drained.is_none() && own.is_some_and(|own| !own.nodes.is_subset(&claim.names));
+        let is_outage = is_drained
+            && was_drained.is_none()
+            && own.is_some_and(|own| own.nodes.difference(&claim.names).any(|gone| !self.removed.contains(gone)));
         claim.drained_since = (is_drained && !is_outage).then(|| was_drained.unwrap_or(now));
         let nodes = match own.filter(|_| claim.names.is_empty() || is_outage) {
             Some(last) => Arc::clone(&last.nodes),
@@ -261,34 +273,43 @@ impl<'a> Assignment<'a> {
     /// Returns the last HTTP routes that have not ended yet, although their members may have left or not be known yet.
     /// A route ends at once if one of its members is still there without it.
     pub(super) fn orphaned_routes(&self) -> Vec<&'a Route> {
+        self.orphans().into_iter().filter(|route| route.transport == Transport::Http).collect()
+    }
+
+    /// Like [`Self::orphaned_routes`], with the routes of TCP and UDP that were learned or are in maintenance.
+    fn orphans(&self) -> Vec<&'a Route> {
         let now = self.now;
+        let refused: HashSet<_> = self.refused.iter().map(|refused| (&refused.app, refused.node)).collect();
         let is_withdrawn = |route: &Route| {
             let app = &route.pool.app;
-            let is_refused = |node| self.refused.iter().any(|refused| refused.app == *app && refused.node == node);
+            let is_refused = |node| refused.contains(&(app, node));
             route.nodes.iter().any(|node| self.claimants.contains(&(app.clone(), node.clone())))
                 || route.pool.all_backends().any(|backend| is_refused(backend.node))
         };
-        let mut kept: Vec<&'a Route> = self.last.routes.iter().filter(|route| !is_withdrawn(route)).collect();
+        let mut kept: Vec<&'a Route> = self.known.values().copied().filter(|route| !is_withdrawn(route)).collect();
         kept.retain(|route| {
-            route.transport == Transport::Http
+            (route.transport == Transport::Http || route.ends_at.is_some() || route.pool.drained_since.is_some())
                 && route.https != AutoHttps::Copy
                 && route.ends_at.is_none_or(|ends_at| ends_at > now)
         });
         kept
     }
 
-    /// Keeps the [`Self::orphaned_routes`], unless something else needs their port. They count for the budget of their first
+    /// Keeps the [`Self::orphans`], unless something else needs their port. They count for the budget of their first
     /// node, which could otherwise multiply it by changing its offer.
     pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts, inputs: &PoolInputs) {
-        let (now, mut kept) = (self.now, self.orphaned_routes());
-        kept.retain(|route| !local_ports.contains_key(&(route.listen, IpProtocol::Tcp)));
+        let (now, mut kept) = (self.now, self.orphans());
+        kept.retain(|route| !local_ports.contains_key(&(route.listen, route.transport.ip_protocol())));
         if kept.is_empty() {
             return;
         }
         let used: HashSet<RouteKey> = self.routes.iter().map(Route::key).collect();
-        let tcp: HashSet<Port> =
-            self.routes.iter().filter(|route| route.transport == Transport::Tcp).map(|route| route.listen).collect();
-        kept.retain(|route| !tcp.contains(&route.listen) && !used.contains(&route.key()));
+        let mut transports: HashMap<_, _> =
+            self.routes.iter().map(|route| ((route.listen, route.transport.ip_protocol()), route.transport)).collect();
+        kept.retain(|route| {
+            let of_port = transports.entry((route.listen, route.transport.ip_protocol())).or_insert(route.transport);
+            *of_port == route.transport && !used.contains(&route.key())
+        });
         for node in kept.iter().map(|route| route.nodes.first()).collect::<BTreeSet<_>>() {
             let is_its = |route: &Route| route.nodes.first() == node;
             let all: Vec<&Route> =
@@ -318,6 +339,11 @@ impl<'a> Assignment<'a> {
                 false => Arc::new(&*route.nodes - &inputs.removed),
             };
             let ends_soon = nodes.iter().all(|node| over.contains(node));
+            // A closed port tells a client as much as a 503. A user who removes a machine that is gone needs no grace period.
+            let is_ended = route.ends_at.is_some() && nodes.is_empty() && !route.nodes.is_empty();
+            if is_ended || ends_soon && route.transport != Transport::Http {
+                continue;
+            }
             let ends_at = Some(if ends_soon { end.min(now + ROUTE_KEPT) } else { end });
             self.routes.push(Route { pool, nodes, ends_at, https: AutoHttps::None, ..route.clone() });
         }
@@ -336,7 +362,10 @@ impl<'a> Assignment<'a> {
         if let Some((_, table)) = tables.iter().find(|(known, _)| *known == sources) {
             return table.clone();
         }
-        let table = RuleTable::merge(path, &sources.1, &sources.2).map(Arc::new);
+        let table = match self.last.tables.get(app).into_iter().flatten().find(|(known, _)| *known == sources) {
+            Some((_, unchanged)) => unchanged.clone(),
+            None => RuleTable::merge(path, &sources.1, &sources.2).map(Arc::new),
+        };
         tables.push((sources, table.clone()));
         table
     }

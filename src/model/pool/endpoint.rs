@@ -1,13 +1,13 @@
 //! Endpoints: each application at each address, with its health and its load counters.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::paths::{Path, Way};
+use crate::Failure;
 use crate::app::{App, AppSettings, AppState, Protocol};
 use crate::backend::{AppLoad, BackendHealth, Condition, ConnectFailure, HealthReason, Load};
 use crate::member::{Member, NodeId};
@@ -116,26 +116,26 @@ pub struct Unreachable {
 impl Unreachable {
     /// Returns the error, its likely cause and the remedy.
     #[must_use]
-    pub fn reason(&self) -> String {
+    pub fn reason(&self) -> Failure {
         match self.failure {
             ConnectFailure::Refused if self.is_tunnelled => {
-                "connection refused at the other end of the tunnel. What to do: check that it runs".to_owned()
+                Failure::new("connection refused at the other end of the tunnel", "check that it runs")
             }
             ConnectFailure::NoAnswer if self.is_tunnelled => {
-                "no answer through the tunnel. What to do: check the load of its machine and its network".to_owned()
+                Failure::new("no answer through the tunnel", "check the load of its machine and its network")
             }
             failure => failure.explain(self.from, self.address),
         }
     }
 }
 
-impl fmt::Display for Unreachable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { app, address, node_name, .. } = self;
-        if self.failure == ConnectFailure::Silent {
-            return write!(f, "{app} of {node_name} at {address} does not answer in time: {}", self.reason());
-        }
-        write!(f, "cannot connect to {app} of {node_name} at {address}: {}", self.reason())
+impl From<&Unreachable> for Failure {
+    fn from(one: &Unreachable) -> Self {
+        let Unreachable { app, address, node_name, .. } = one;
+        one.reason().context(match one.failure {
+            ConnectFailure::Silent => format!("{app} of {node_name} at {address} does not answer in time"),
+            _ => format!("cannot connect to {app} of {node_name} at {address}"),
+        })
     }
 }
 

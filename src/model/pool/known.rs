@@ -1,23 +1,25 @@
-//! The HTTP routes that a balancer has known, as text for its next process.
+//! The routes that a balancer knows, as text for its next process, the other balancers and the seed stores.
 //!
 //! A new process knows no offer of a backend that does not answer. It keeps these routes without backends, so that their
 //! clients wait and then get 503. They would otherwise get 404, or the answer of an application with a broader route.
 //!
-//! Each route is one line: port, host, path, application, trust, end and nodes. The end is a Unix time, or `-` for a route
-//! that a member offers. The word `maintenance` may follow.
+//! Each route is one line: port, transport, host, path, application, trust, end, nodes and state. The end is a Unix time, or `-`
+//! for a route that a member offers. The state is `served`, `outage`, or the Unix time at which a maintenance began. A later
+//! version may add words.
 //!
 //! ```text
-//! 80 shop.example /api shop unlimited - web-1,web-2
+//! 80 http shop.example /api shop unlimited - web-1,web-2 served
 //! ```
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::claims::MAINTENANCE_KEPT;
+use super::claims::{MAINTENANCE_KEPT, RouteKey};
 use super::{AutoHttps, Ejection, Pool, Pools, Route};
 use crate::app::{PolicyName, Transport};
 use crate::balance::Balancer;
+use crate::member::Roster;
 use crate::name::{AppName, DomainPattern, NodeName};
 
 /// Time for which a route stays while its nodes are not heard. The routes of a node that is down stay as long.
@@ -27,59 +29,92 @@ const ROUTES_MAX: usize = 10_000;
 /// Maximum number of nodes in a line.
 const NODES_MAX: usize = 8;
 
-/// The end of the line of a route in maintenance.
-const MAINTENANCE: &str = " maintenance";
+const TRANSPORTS: [(Transport, &str); 3] =
+    [(Transport::Http, "http"), (Transport::Tcp, "tcp"), (Transport::Udp, "udp")];
 
 /// The start of this process, by the monotonic clock and by the wall clock.
 type Start = (Instant, SystemTime);
 
 impl Pools {
-    /// Returns the HTTP routes of members as text. Those of service discovery come from the configuration.
+    /// Returns the routes of members as text. Those of service discovery come from the configuration.
     #[must_use]
     pub fn known_routes(&self, start: Start) -> String {
         let listed: HashSet<&AppName> = self.listed.iter().map(|listed| &listed.app.name).collect();
-        let is_saved = |route: &&Route| {
-            route.transport == Transport::Http && route.https != AutoHttps::Copy && !listed.contains(&route.pool.app)
-        };
+        let is_saved = |route: &&Route| route.https != AutoHttps::Copy && !listed.contains(&route.pool.app);
         self.routes.iter().filter(is_saved).take(ROUTES_MAX).map(|route| write_line(route, start)).collect()
     }
+}
 
-    /// Returns pools with the routes of [`Pools::known_routes`]. They are only fit for a call of [`Pools::next`]. Skips
-    /// invalid lines.
-    #[must_use]
-    pub fn with_known_routes(text: &str, start: Start) -> Self {
-        let mut routes: Vec<Route> = text.lines().filter_map(|line| read_line(line, start)).take(ROUTES_MAX).collect();
-        routes.sort_by_cached_key(Route::key);
-        routes.dedup_by_key(|route| route.key());
-        Self { routes, ..Self::default() }
+/// Reads the result of [`Pools::known_routes`], for [`Pools::next_with`]. Skips invalid lines, and the routes that are served by
+/// members whose offers are in `roster`.
+#[must_use]
+pub fn read_known_routes(text: &str, roster: &Roster, start: Start, now: Instant) -> Vec<Route> {
+    let heard = roster.members.iter().filter(|member| member.offer.is_some());
+    let heard: BTreeSet<NodeName> = heard.filter_map(|member| member.name.clone()).collect();
+    let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).take(ROUTES_MAX);
+    let routes = lines.filter_map(|line| read_line(line, start, now));
+    routes
+        .filter(|route| is_outage(route) || route.pool.drained_since.is_some() || !route.nodes.is_subset(&heard))
+        .collect()
+}
+
+/// A route that was read has no backends. It is a last resort if its writer had none either.
+fn is_outage(learned: &Route) -> bool {
+    learned.pool.is_last_resort
+}
+
+/// Adds the `learned` routes to a balancer's `own` ones. Of two maintenances, the earlier counts. An outage replaces a
+/// maintenance, unless this balancer sees that all of its machines are drained.
+pub(super) fn merge<'a>(own: &'a [Route], learned: &'a [Route]) -> BTreeMap<RouteKey, &'a Route> {
+    let mut all: BTreeMap<RouteKey, &Route> = own.iter().map(|route| (route.key(), route)).collect();
+    for other in learned {
+        let known = all.entry(other.key()).or_insert(other);
+        let is_better = match (known.pool.drained_since, other.pool.drained_since) {
+            (Some(since), Some(earlier)) => earlier + Duration::from_secs(1) < since,
+            (Some(_), None) => is_outage(other) && (known.ends_at.is_some() || !other.nodes.is_subset(&known.nodes)),
+            (None, _) => false,
+        };
+        if is_better && known.pool.app == other.pool.app {
+            *known = other;
+        }
     }
+    all
 }
 
-fn unix_seconds(time: SystemTime) -> u64 {
-    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+fn write_time(time: Instant, (start, wall): Start) -> String {
+    let base = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    (base + time.saturating_duration_since(start).as_secs())
+        .saturating_sub(start.saturating_duration_since(time).as_secs())
+        .to_string()
 }
 
-fn write_line(route: &Route, (start, wall): Start) -> String {
+fn read_time(word: &str, (start, wall): Start) -> Option<Instant> {
+    let base = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    start.checked_add(Duration::from_secs(word.parse().ok()?))?.checked_sub(Duration::from_secs(base))
+}
+
+fn write_line(route: &Route, start: Start) -> String {
+    let Route { listen, path, pool, .. } = route;
+    let transport = TRANSPORTS.iter().find(|(one, _)| *one == route.transport).map_or("", |(_, word)| word);
     let host = route.domain.as_ref().map_or_else(|| "*".to_owned(), ToString::to_string);
     let trust = if route.is_limited { "limited" } else { "unlimited" };
-    let end = route.ends_at.map(|end| unix_seconds(wall) + end.saturating_duration_since(start).as_secs());
-    let end = end.map_or_else(|| "-".to_owned(), |end| end.to_string());
+    let end = route.ends_at.map_or_else(|| "-".to_owned(), |end| write_time(end, start));
     let nodes: Vec<&str> = route.nodes.iter().take(NODES_MAX).map(NodeName::as_str).collect();
-    let mark = if route.pool.drained_since.is_some() { MAINTENANCE } else { "" };
-    format!("{} {host} {} {} {trust} {end} {}{mark}\n", route.listen, route.path, route.pool.app, nodes.join(","))
+    let state = match pool.drained_since {
+        Some(since) => write_time(since, start),
+        None => if pool.backends.is_empty() { "outage" } else { "served" }.to_owned(),
+    };
+    format!("{listen} {transport} {host} {path} {} {trust} {end} {} {state}\n", pool.app, nodes.join(","))
 }
 
-fn read_line(line: &str, (start, wall): Start) -> Option<Route> {
-    let (line, drained_since) = line.strip_suffix(MAINTENANCE).map_or((line, None), |line| (line, Some(start)));
-    let kept = if drained_since.is_some() { MAINTENANCE_KEPT } else { KEPT };
+pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route> {
     let fields: Vec<&str> = line.split(' ').collect();
-    let [listen, host, path, app, trust, end, nodes] = fields[..] else { return None };
+    let [listen, transport, host, path, app, trust, end, nodes, state, ..] = fields[..] else { return None };
     let domain: Option<DomainPattern> = if host == "*" { None } else { Some(host.parse().ok()?) };
     let is_limited = trust != "unlimited";
-    let left = match end {
-        "-" => kept,
-        end => Duration::from_secs(end.parse::<u64>().ok()?.saturating_sub(unix_seconds(wall))).min(kept),
-    };
+    let drained_since = read_time(state, start).map(|since| since.min(now));
+    let latest = now + if drained_since.is_some() { MAINTENANCE_KEPT } else { KEPT };
+    let end = if end == "-" { latest } else { read_time(end, start).filter(|end| *end > now)?.min(latest) };
     let nodes: BTreeSet<NodeName> = nodes.split(',').filter_map(|name| name.parse().ok()).take(NODES_MAX).collect();
     let pool = Pool {
         app: app.parse().ok()?,
@@ -88,20 +123,20 @@ fn read_line(line: &str, (start, wall): Start) -> Option<Route> {
         rules: None,
         backends: Vec::new(),
         backups: Vec::new(),
-        is_last_resort: false,
+        is_last_resort: state == "outage",
         drained_since,
         ejection: Ejection::default(),
         balancer: Balancer::new(PolicyName::default(), &[]),
     };
     Some(Route {
         listen: listen.parse().ok()?,
-        transport: Transport::Http,
+        transport: TRANSPORTS.iter().find(|(_, word)| *word == transport)?.0,
         domain,
         path: path.parse().ok()?,
         pool: Arc::new(pool),
         nodes: Arc::new(nodes),
         is_limited,
-        ends_at: Some(start + left),
+        ends_at: Some(end),
         former: None,
         https: AutoHttps::None,
     })

@@ -4,28 +4,18 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use super::budget::{self, Prices};
 use super::claims::{Claim, Claims, ReadyBackend, RouteKey};
 use super::destination::{self, ClusterMap, Refusal};
 use super::endpoint::Endpoints;
 use super::limited::LimitedOffers;
 use super::paths::{Addresses, Paths, Way};
+use super::verdicts::{Verdict, Verdicts, unusable};
 use super::{Allow, ListedApp, ListedBackend, Refused};
-use crate::app::{App, AppSettings, AppState, PATHS_MAX, Protocol, Users};
+use crate::app::{App, AppSettings, AppState, PATHS_MAX};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::deploy::Takeover;
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{DomainPattern, NodeName, PathPrefix, Port};
-
-/// Remedy for an application with an unknown required setting.
-const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
-/// Remedy for an application whose keys do not fit together.
-const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
-
-/// The highest bcrypt cost for a limited backend in generate mode. A worker serves no other site while it verifies a
-/// password, and this cost takes about 60 ms.
-const WORKER_COST_MAX: u32 = 10;
-const HASH_AGAIN: &str = "make the lines of `users` again with `scrimp password`";
 
 /// The two programs of an application during `scrimp restart --watch`.
 #[derive(Debug, Clone)]
@@ -60,25 +50,22 @@ pub(super) struct Offers<'a> {
 
 impl Offers<'_> {
     /// Adds the offers of the result of [`members`].
-    pub(super) fn add_all(&mut self, members: &[&Member], prices: Prices) {
-        let excess = prices.excess(members);
+    pub(super) fn add_all(&mut self, members: &[&Member], verdicts: &Verdicts) {
         for member in members {
             let (Some(name), Some(offer)) = (&member.name, &member.offer) else { continue };
-            let slow = offer.apps.iter().filter(|(app, _)| !self.can_hold && member.is_limited() && has_slow_hash(app));
-            // As for the budget, all applications of the program go.
-            let slow: HashSet<_> = slow.map(|(app, _)| app.port).collect();
+            let verdict_of = verdicts.of(member);
             let mut backends = Vec::new();
             for (app, state) in &offer.apps {
-                if slow.contains(&app.port) {
-                    let reason =
-                        format!("a bcrypt cost above {WORKER_COST_MAX} at its port would stall nginx or HAProxy");
-                    self.refuse(member, app, HealthReason::of(member), Refusal { reason, remedy: HASH_AGAIN });
-                } else if excess.contains(&(member.id, &app.name, app.port)) {
-                    self.refuse(member, app, HealthReason::of(member), budget::refusal());
-                } else {
-                    let backend = self.add_app(member, name, app, *state, Some(self.allow), 0);
-                    backends.extend(backend.map(|backend| (app.port, *state, backend)));
-                }
+                let refusal = match verdict_of(app) {
+                    Some(Verdict::Excluded(refusal)) => {
+                        self.refuse(member, app, HealthReason::of(member), refusal);
+                        continue;
+                    }
+                    Some(Verdict::Unusable(refusal)) => Some(refusal),
+                    None => None,
+                };
+                let backend = self.add_app(member, name, app, *state, refusal, None);
+                backends.extend(backend.map(|backend| (app.port, *state, backend)));
             }
             self.watched.extend(pair_programs(&member.deploys.watched, &backends));
         }
@@ -98,14 +85,14 @@ impl Offers<'_> {
             for ListedBackend { member, priority } in backends {
                 if let (Some(name), Some(offer)) = (&member.name, &member.offer) {
                     for (app, state) in &offer.apps {
-                        self.add_app(member, name, app, *state, None, *priority);
+                        self.add_app(member, name, app, *state, unusable(app), Some(*priority));
                     }
                 }
             }
         }
     }
 
-    /// Adds an application of a member. `allow` is `None` if it comes from this balancer's service discovery, which may
+    /// Adds an application of a member. It has a `listed_priority` if it comes from this balancer's service discovery, which may
     /// use any port and this machine too. Returns its backend if this balancer may connect to it, whatever its state.
     fn add_app(
         &mut self,
@@ -113,12 +100,11 @@ impl Offers<'_> {
         node_name: &NodeName,
         app: &App,
         state: AppState,
-        allow: Option<&Allow>,
-        priority: u16,
+        refusal: Option<Refusal>,
+        listed_priority: Option<u16>,
     ) -> Option<Arc<Backend>> {
-        // Balancers pass on the connections of an internal application, and never read its requests.
-        let as_tcp = app.is_internal().then(|| App { protocol: Protocol::Tcp, domains: Vec::new(), ..app.clone() });
-        let app = as_tcp.as_ref().unwrap_or(app);
+        let allow = listed_priority.is_none().then_some(self.allow);
+        let app = &*app.as_balanced();
         let way = match self.way(member, app, allow.is_none()) {
             Ok(way) => way?,
             Err(refusal) => {
@@ -151,7 +137,6 @@ impl Offers<'_> {
             self.refuse(member, app, reason, allow.refusal(ip, &format!("port {}", app.listen)));
             return None;
         }
-        let refusal = unusable(app);
         let offered = offered_settings(app, refusal.is_none());
         let added = match refusal {
             // The routes stay, without this backend. Otherwise a broader route would get the requests that the setting
@@ -172,7 +157,7 @@ impl Offers<'_> {
         };
         let usable = added.filter(|_| !is_unproved).map(|(load, since)| {
             let limits = app.settings.limits.share(self.balancers);
-            let priority = priority.saturating_add(app.settings.priority);
+            let priority = listed_priority.unwrap_or(0).saturating_add(app.settings.priority);
             let backend = Backend { priority, limits, ..backend(member, node_name, app, &way, load) };
             let backend = Arc::new(backend);
             ReadyBackend {
@@ -249,21 +234,6 @@ fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>
         }
     }
     pairs
-}
-
-fn has_slow_hash(app: &App) -> bool {
-    app.settings.user_lists().flat_map(Users::as_slice).any(|user| user.hash.cost() > WORKER_COST_MAX)
-}
-
-/// Returns the reason why this balancer cannot apply all that an application requires.
-fn unusable(app: &App) -> Option<Refusal> {
-    if let Some(tag) = app.settings.unknown_tags(true).next() {
-        let reason = format!("it requires a setting that this balancer's version does not know (tag {tag})");
-        return Some(Refusal { reason, remedy: UPGRADE });
-    }
-    app.check()
-        .first()
-        .map(|error| Refusal { reason: format!("its settings are not valid ({error})"), remedy: CORRECT })
 }
 
 /// Returns the settings with which an application claims its routes. Of an unusable one, only the protections count.

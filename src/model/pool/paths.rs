@@ -141,7 +141,7 @@ impl<'a> Paths<'a> {
         if !app.settings.is_local_only && !me.is_behind_nat {
             return Some(advertised);
         }
-        match &self.inputs.local_apps.get(&(app.name.clone(), app.port))?.address {
+        match &self.inputs.local_apps.get(&(app.name.clone(), app.port))?.location.address {
             LocalAddress::Ip(address) => {
                 Some(*address).filter(|at| !at.ip().is_loopback() || app.protocol.transport() == Transport::Http)
             }

@@ -147,7 +147,7 @@ impl HttpRoutes {
     }
 
     /// Returns all routes that apply to a host, in the order in which they are tried.
-    fn layers(&self, host: &str) -> impl Iterator<Item = &PathRoutes> {
+    pub(super) fn layers(&self, host: &str) -> impl Iterator<Item = &PathRoutes> {
         let wildcards = parents(host).filter_map(|parent| self.wildcard.get(parent));
         self.exact.get(host).into_iter().chain(wildcards).chain([&self.any])
     }

@@ -136,9 +136,12 @@ fn stream(name: &str, protocol: Protocol, listen: u16) -> App {
     App { protocol, listen: port(listen), ..app(name, &[], "/") }
 }
 
+fn roster(nodes: &[Node]) -> Roster {
+    Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members: nodes.iter().map(Node::member).collect() }
+}
+
 fn next_at(last: &Pools, nodes: &[Node], inputs: &PoolInputs, now: Instant) -> Pools {
-    let members = nodes.iter().map(Node::member).collect();
-    last.next(&Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members }, inputs, now)
+    last.next(&roster(nodes), inputs, now)
 }
 
 fn next_with(last: &Pools, nodes: &[Node], inputs: &PoolInputs) -> Pools {

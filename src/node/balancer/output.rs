@@ -6,6 +6,7 @@ use std::sync::Arc;
 use scrimp_config::Config;
 use scrimp_generate::ready_path::Responder;
 use scrimp_generate::{Generator, Template};
+use scrimp_model::Failure;
 use scrimp_model::certificate::Managed;
 use scrimp_model::pool::Pools;
 use scrimp_offer::DRAIN_TIMEOUT;
@@ -147,15 +148,17 @@ impl Running {
     }
 
     /// Reads the certificates of the running configuration again. On an error, the old ones stay in use.
-    pub(super) async fn reload_certificates(&mut self, config: &Config) -> Result<(), String> {
+    pub(super) async fn reload_certificates(&mut self, config: &Config) -> Result<(), Failure> {
         match (self, &config.lb.generate) {
             (Self::Proxy(proxy), _) => {
-                proxy.reload_certificates(&config.lb.proxy).map_err(|error| error.to_string())?;
+                proxy
+                    .reload_certificates(&config.lb.proxy)
+                    .map_err(|error| scrimp_report::list_errors(&error.0).unwrap_or_default())?;
             }
             (Self::Generate(generating), Some(generate)) => {
                 let (template, counters) = (generating.template.clone(), Arc::clone(&generating.counters));
                 let generator = Generator::with_template(generate.clone(), template, counters);
-                generating.replace(generator.map_err(|error| error.to_string())?).await;
+                generating.replace(generator.map_err(|error| error.failure())?).await;
             }
             (Self::Generate(_), None) => {}
         }

@@ -1,17 +1,21 @@
 //! Computes the pools again whenever one of their inputs changes. Each input has a channel with one writer.
 
-use std::collections::HashSet;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::collections::{BTreeSet, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant, SystemTime};
 
+use scrimp_failover::probes::witness::WITNESSES_MAX;
 use scrimp_gossip::Gossip;
 use scrimp_model::balance::CookieKey;
 use scrimp_model::key::derive;
+use scrimp_model::member::{Role, Roster};
+use scrimp_model::name::NodeName;
 use scrimp_model::outlier::Findings;
 use scrimp_model::pass::{Credentials, PassDigest};
 use scrimp_model::pool::{
-    Aliases, ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, Pools, SecureHosts,
+    Aliases, ConnectFailures, EndpointKey, ListedApp, Machine, OfferPace, PoolInputs, PoolSettings, Pools, PortRoutes,
+    Route, SecureHosts, read_known_routes,
 };
 use scrimp_model::ready_path::Identity;
 use scrimp_model::tunnel::LocalApps;
@@ -19,15 +23,27 @@ use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
 use scrimp_offer::offering::OpenHere;
 use scrimp_report::problem;
 use scrimp_shared::removals::Trust;
+use scrimp_shared::routes::KnownRoutes;
 use scrimp_sys::address;
 use scrimp_sys::local_address::has_low_ports;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
-use scrimp_sys::time::sleep_until;
+use scrimp_sys::time::{processor_time, sleep_until};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
+use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::Node;
+
+/// Shows that the file of routes is complete.
+const LAST_LINE: &str = "end\n";
+/// How long a new balancer waits for the routes of the other balancers and of the seed stores.
+const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it then answers 503 in place of 404, unless it hears them.
+const DOUBT_MAX: Duration = Duration::from_secs(60);
+/// After pools that took more processor time, the next ones wait for four times as long, up to [`REST_MAX`].
+const CHEAP: Duration = Duration::from_millis(5);
+const REST_MAX: Duration = Duration::from_millis(500);
 
 /// The receiving ends of the channels.
 pub(super) struct InputChannels {
@@ -51,6 +67,8 @@ pub(super) struct InputChannels {
     pub(super) findings: watch::Receiver<Arc<Findings>>,
     /// Written by the task that watches certificates.
     pub(super) secure_hosts: watch::Receiver<SecureHosts>,
+    /// Written by the failover: the floating addresses that backends should probe.
+    pub(super) witnessed: watch::Receiver<Vec<(IpAddr, IpAddr)>>,
     /// Written by service discovery.
     pub(super) listed: watch::Receiver<Arc<Vec<ListedApp>>>,
 }
@@ -89,6 +107,7 @@ impl InputChannels {
             Ok(()) = self.findings.changed() => true,
             Ok(()) = self.secure_hosts.changed() => true,
             Ok(()) = self.listed.changed() => true,
+            Ok(()) = self.witnessed.changed() => true,
             else => false,
         }
     }
@@ -109,6 +128,11 @@ pub(super) struct Publisher {
     routes: StateFile,
     /// The text that `routes` has.
     saved_routes: String,
+    shared: KnownRoutes,
+    /// Whether the last process has left all its routes, or this one has heard the others.
+    has_routes: bool,
+    /// The nodes that were removed, and not heard since. A balancer that has missed that must not bring their routes back.
+    removed: BTreeSet<NodeName>,
     start: (Instant, SystemTime),
 }
 
@@ -119,38 +143,86 @@ impl Publisher {
         state: &StateDirectory,
         identity: Identity,
         inherited: Option<String>,
+        shared: KnownRoutes,
     ) -> (Self, watch::Receiver<Arc<Pools>>) {
         let aliases = state.file("aliases");
         let saved = Arc::new(Aliases::parse(&aliases.read()));
-        let empty = Pools { aliases: saved, identity: Some(identity), is_provisional: true, ..Pools::default() };
-        let (pools, receiver) = watch::channel(Arc::new(empty));
         let routes = state.file("routes");
-        let (saved_routes, start) = (inherited.unwrap_or_else(|| routes.read()), (Instant::now(), SystemTime::now()));
-        (Self { pools, aliases, routes, saved_routes, start }, receiver)
+        let file = routes.read();
+        // Without a state directory, only the last process can tell.
+        let has_routes =
+            file.ends_with(LAST_LINE) || file.is_empty() && inherited.as_ref().is_some_and(|text| !text.is_empty());
+        let saved_routes = inherited.unwrap_or(file);
+        let empty = Pools {
+            aliases: saved,
+            identity: Some(identity),
+            is_provisional: true,
+            may_lack_routes: !has_routes,
+            ..Pools::default()
+        };
+        let (pools, receiver) = watch::channel(Arc::new(empty));
+        let start = (Instant::now(), SystemTime::now());
+        (Self { pools, aliases, routes, saved_routes, shared, has_routes, removed: BTreeSet::new(), start }, receiver)
     }
 
-    /// Returns the pools from which the next ones follow. At first, they have the routes of the last process.
-    fn last(&self) -> Arc<Pools> {
+    /// Computes and publishes the next pools. Returns them with the processor time that they took.
+    ///
+    /// Another thread does the work, because this one relays the connections of internal applications and of the tunnel.
+    async fn update(
+        &mut self,
+        roster: Arc<Roster>,
+        source: Weak<Roster>,
+        inputs: PoolInputs,
+    ) -> Option<(Arc<Pools>, Duration)> {
         let last = self.pools.get();
-        if !last.is_provisional {
-            return last;
-        }
-        let known = Pools::with_known_routes(&self.saved_routes, self.start);
-        Arc::new(Pools { aliases: Arc::clone(&last.aliases), ..known })
+        let start = self.start;
+        let may_lack_routes = !self.has_routes;
+        // A balancer's own routes come first, so that those of others are compared with them.
+        let mut texts = if last.is_provisional && !last.may_lack_routes { Vec::new() } else { self.shared.take() };
+        texts.extend(last.is_provisional.then(|| self.saved_routes.clone()));
+        self.removed
+            .retain(|name| !roster.members.iter().any(|one| one.name.as_ref() == Some(name) && one.offer.is_some()));
+        self.removed.extend(inputs.removed.iter().cloned());
+        let removed = self.removed.clone();
+        let compute = move || {
+            let began = processor_time();
+            let now = Instant::now();
+            let learned = texts.iter().flat_map(|text| read_known_routes(text, &roster, start, now));
+            let learned: Vec<_> = learned
+                .filter(|route| route.nodes.is_empty() || !route.nodes.is_subset(&removed))
+                .filter(|route| last.may_lack_routes || !takes_requests(route, &last))
+                .collect();
+            let next =
+                Arc::new(Pools { roster: source, may_lack_routes, ..last.next_with(&learned, &roster, &inputs, now) });
+            (next.known_routes(start), next, processor_time().saturating_sub(began))
+        };
+        let (routes, next, cost) = tokio::task::spawn_blocking(compute).await.ok()?;
+        self.publish(&next, routes);
+        Some((next, cost))
     }
 
     /// Saves new aliases first, so that no generated file has one that the next process does not know.
-    fn publish(&mut self, next: &Arc<Pools>) {
+    fn publish(&mut self, next: &Arc<Pools>, routes: String) {
         if !Arc::ptr_eq(&self.pools.get().aliases, &next.aliases) {
             self.aliases.write(&next.aliases.to_string());
         }
-        let routes = next.known_routes(self.start);
-        if routes != self.saved_routes || self.pools.get().is_provisional {
-            self.routes.write(&routes);
+        let last = self.pools.get();
+        if routes != self.saved_routes || last.is_provisional || last.may_lack_routes != next.may_lack_routes {
+            self.routes.write(&format!("{routes}{}", if self.has_routes { LAST_LINE } else { "" }));
+            self.shared.publish(&routes);
             self.saved_routes = routes;
         }
         self.pools.send_replace(Arc::clone(next)).update_internal_loads(next);
     }
+}
+
+/// Whether a route would take requests from a broader one. A balancer that has its routes learns no such route: it may come from an old
+/// file, and would close a path that works.
+fn takes_requests(route: &Route, pools: &Pools) -> bool {
+    let Some(PortRoutes::Http(routes)) = pools.stream(route.listen) else { return false };
+    let host = route.domain.as_ref().map(ToString::to_string).unwrap_or_default();
+    let is_same = |own: &Route| (own.listen, &own.domain, &own.path) == (route.listen, &route.domain, &route.path);
+    routes.find(&host, route.path.as_str()).is_some() && !pools.routes.iter().any(is_same)
 }
 
 /// Computes the pools again when the roster or an input changes, and when `recheck_at` of the last pools is due. Tells
@@ -165,33 +237,63 @@ pub(super) async fn update_pools(
     closed: CancellationToken,
 ) {
     let mut roster = gossip.roster.clone();
+    let mut pace = OfferPace::default();
+    // Without routes of its own, a balancer would answer 404 for the sites that only the others know. It can ask them as soon
+    // as it has read their removals. Without a key, there are no other machines.
+    pools.has_routes |= inputs.credentials.get().cluster_keys.is_empty();
+    if !pools.has_routes {
+        closed.run_until_cancelled(inputs.trust.wait_until_known()).await;
+    }
+    let mut asks_until = None;
     loop {
+        if !pools.has_routes && asks_until.is_none() && inputs.trust.is_known() {
+            let heard =
+                closed.run_until_cancelled(timeout(ROUTES_TIMEOUT, pools.shared.wait_until_heard(&gossip))).await;
+            pools.has_routes = matches!(heard, Some(Ok(())));
+            asks_until = Some(Instant::now() + DOUBT_MAX);
+        }
         // This machine's addresses may have changed since the last time.
         let addresses = address::local_addresses().unwrap_or_default().into_iter().map(|local| local.ip).collect();
-        let newest = roster.get_and_update();
+        let mut newest = roster.get_and_update();
+        let admit_at = pace.admit(&mut newest, Instant::now());
         let source = Arc::downgrade(&newest);
-        let members = inputs.trust.apply(newest, &pools.last());
-        let next = {
-            let machine = Machine { addresses, ..machine.clone() };
-            pools.last().next(&members, &inputs.read(machine), Instant::now())
-        };
-        let next = Arc::new(Pools { roster: source, ..next });
-        pools.publish(&next);
+        let members = inputs.trust.apply(newest, &pools.pools.get());
+        let values = inputs.read(Machine { addresses, ..machine.clone() });
+        let Some((next, cost)) = pools.update(Arc::clone(&members), source, values).await else { return };
+        let computed = Instant::now();
+        pace.charge(cost, computed);
         loop {
             scrimp_admin::problems::set_offers(problem::board(), &members, &next);
             let (mut all, is_waiting) = feedback.compute(&members, &next, Instant::now());
             let open = all.remove(&members.me).and_then(|own| own.open);
             open_here.send_replace(open.and_then(|open| Some((members.this_node()?.offer.clone()?, open))));
+            let backends =
+                members.members.iter().filter(|one| one.role == Some(Role::Backend) && one.state.is_active());
+            for backend in backends.take(WITNESSES_MAX) {
+                all.entry(backend.id).or_default().floating = inputs.witnessed.get();
+            }
             gossip.offer_feedback(Arc::clone(&members), all).await;
+            let is_asking = !pools.has_routes && asks_until.is_some();
+            let heard = timeout_at(asks_until.unwrap_or(computed).into(), pools.shared.wait_until_heard(&gossip));
             let recount_at = is_waiting.then(|| Instant::now() + COUNT_INTERVAL);
             tokio::select! {
                 changed = roster.changed() => if changed.is_err() { return } else { break },
                 has_changed = inputs.changed() => if has_changed { break } else { return },
                 () = sleep_until(next.recheck_at) => break,
+                () = sleep_until(admit_at) => break,
+                _ = heard, if is_asking => {
+                    pools.has_routes = true;
+                    break;
+                }
+                () = pools.shared.wait_for_text() => break,
                 () = sleep_until(recount_at) => {}
                 () = feedback.changed() => {}
                 () = closed.cancelled() => return,
             }
+        }
+        // A member can also cause new pools without a new offer, for example with its tunnel.
+        if cost > CHEAP {
+            tokio::time::sleep((cost * 4).min(REST_MAX).saturating_sub(computed.elapsed())).await;
         }
     }
 }
@@ -199,11 +301,10 @@ pub(super) async fn update_pools(
 #[cfg(test)]
 mod tests {
     use std::collections::HashMap;
-    use std::time::Duration;
 
     use scrimp_gossip::Bound;
     use scrimp_model::app::Protocol;
-    use scrimp_model::member::{Reach, Role, Roster};
+    use scrimp_model::member::Reach;
     use scrimp_model::name::Port;
 
     use super::*;
@@ -247,10 +348,11 @@ mod tests {
             findings: watch::channel(Arc::default()).1,
             secure_hosts: watch::channel(SecureHosts::default()).1,
             listed: watch::channel(Arc::default()).1,
+            witnessed: watch::channel(Vec::new()).1,
         };
         let identity = Identity { cluster: "test".parse().unwrap(), node: "lb".parse().unwrap() };
         let state = StateDirectory { path: "/dev/null".into(), prefix: "lb".into() };
-        let (pools_tx, mut pools) = Publisher::new(&state, identity, None);
+        let (pools_tx, mut pools) = Publisher::new(&state, identity, None, KnownRoutes::default());
         let closed = CancellationToken::new();
         let mut gossip = start_gossip();
         gossip.roster = roster_rx;
@@ -278,7 +380,7 @@ mod tests {
         let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE;
         assert!(is_postponed || is_old, "the recent success postpones the suspicion");
         // No further roster arrives.
-        let soon = tokio::time::timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
+        let soon = timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
         assert!(soon.await.is_ok_and(|pools| pools.is_ok()));
         assert!(load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE);
         closed.cancel();

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_config::Mode;
-use scrimp_failover::probes::{Prober, Probes, answers};
+use scrimp_failover::probes::{Prober, Probes, answers, witness};
 use scrimp_failover::{HeldBy, Holders, Settings};
 use scrimp_health::readiness::{FailoverFacts, Obstacle};
+use scrimp_model::member::Roster;
 use scrimp_model::name::NodeName;
-use scrimp_notice::PublicAddress;
+use scrimp_notice::{PublicAddress, Source, droplet_anchor};
 use scrimp_report::balancers::{BalancerState, Balancers};
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::address::{local_addresses, public_addresses};
@@ -74,12 +75,21 @@ impl Observations {
 }
 
 /// Starts the search for the public addresses, and the probes.
-pub(super) fn start(node: &mut Node, failover: &Handle) -> Observations {
+pub(super) fn start(
+    node: &mut Node,
+    failover: &Handle,
+    witnessed: watch::Sender<Vec<(IpAddr, IpAddr)>>,
+) -> Observations {
     let (config, balancers) = (&node.config, node.balancers.clone());
     let finder = Finder {
         bind: (config.lb.mode == Mode::Proxy).then(|| config.lb.proxy.bind.clone()),
         cloud: config.node.notices.source().and_then(PublicAddress::new),
         of_cloud: None,
+        metadata: config.node.notices.source(),
+        anchor: None,
+        roster: node.gossip.roster.clone(),
+        holders: failover.holders.subscribe(),
+        witnessed,
         balancers: balancers.clone(),
         addresses: watch::Sender::default(),
         obstacle: watch::Sender::default(),
@@ -114,6 +124,13 @@ struct Finder {
     cloud: Option<PublicAddress>,
     /// The last answer of the cloud. It stays while the cloud does not answer.
     of_cloud: Option<Ipv4Addr>,
+    metadata: Option<Source>,
+    /// A Droplet's anchor address, once it is known.
+    anchor: Option<Ipv4Addr>,
+    roster: watch::Receiver<Arc<Roster>>,
+    holders: watch::Receiver<Holders>,
+    /// See [`witness::update`].
+    witnessed: watch::Sender<Vec<(IpAddr, IpAddr)>>,
     balancers: Balancers,
     /// See [`FailoverFacts::addresses`].
     addresses: watch::Sender<Vec<IpAddr>>,
@@ -125,6 +142,10 @@ impl Finder {
     async fn run(mut self, mut changes: watch::Receiver<Settings>) {
         loop {
             let settings = changes.get_and_update();
+            let needs_anchor = |bind: &Vec<IpAddr>| settings.floating.iter().any(|one| one.needs_anchor(bind));
+            if self.anchor.is_none() && self.bind.as_ref().is_some_and(needs_anchor) {
+                self.anchor = droplet_anchor(self.metadata.clone()).await;
+            }
             self.check_floating(&settings);
             let found = if settings.is_on() { self.find(&settings).await } else { Some(Vec::new()) };
             // If the interfaces cannot be read, the known addresses stay.
@@ -164,6 +185,7 @@ impl Finder {
             Problem::new("lb.public-addresses", "this balancer finds no public address of its own")
                 .with_remedy("set lb.public-addresses to the addresses at which clients reach this machine")
         }));
+        self.witnessed.send_if_new(witness::update(&self.holders.get(), &addresses, &self.roster.get()));
         self.addresses.send_if_new(addresses);
     }
 
@@ -179,14 +201,14 @@ impl Finder {
             let ip = floating.address;
             let obstacle = if local_addresses().ok()?.iter().any(|local| local.ip == ip) {
                 (!self.listens_at(ip)).then_some(Obstacle::NotBound(ip))
-            } else if self.bind.as_ref().is_some_and(|bind| floating.misses_anchor(bind)) {
+            } else if self.bind.as_ref().is_some_and(|bind| floating.misses_anchor(bind, self.anchor)) {
                 Some(Obstacle::NotAtAnchor(ip))
             } else {
                 floating.needs_interface().then_some(Obstacle::NotOnInterface(ip))
             };
             Some((ip, obstacle?))
         });
-        NOT_AT_FLOATING.set(found.as_ref().map(|(ip, obstacle)| Problem::new(ip, obstacle.to_string())));
+        NOT_AT_FLOATING.set(found.as_ref().map(|(ip, obstacle)| Problem::new(ip, obstacle.failure())));
         self.obstacle.send_if_new(found.map(|(_, obstacle)| obstacle));
     }
 }

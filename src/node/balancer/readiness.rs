@@ -65,9 +65,10 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
         };
         let outcome = check.update(&facts, now);
         UNREACHED.set(match &outcome {
-            Err(obstacle @ Obstacle::Unreached(address)) => {
-                Some(Problem::new(address.ip(), format!("this balancer is not ready, because {obstacle}")))
-            }
+            Err(obstacle @ Obstacle::Unreached(address)) => Some(Problem::new(
+                address.ip(),
+                obstacle.failure().reword(|reason| format!("this balancer is not ready, because {reason}")),
+            )),
             _ => None,
         });
         let readiness = outcome.map_or_else(Readiness::from, |()| Readiness::Ready);

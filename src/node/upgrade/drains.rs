@@ -8,9 +8,10 @@ use std::time::Instant;
 
 use scrimp_failover::leave;
 use scrimp_model::app::AppState;
-use scrimp_model::backend::Drain;
+use scrimp_model::backend::{BackendHealth, Condition, Drain, HealthReason};
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
+use scrimp_model::tunnel::is_internal;
 
 /// The first word of the line that lists the draining backends.
 pub(super) const WORD: &str = "drains";
@@ -45,12 +46,18 @@ pub(super) fn read_leave(text: &str) -> Option<leave::Drain> {
 }
 
 /// Lists the backends that drain, as in `web@10.0.0.11:8080`. A `!` follows if the drain has reached its deadline.
+/// An internal application whose machine is down has a `?`.
 pub(super) fn write(pools: &Pools) -> String {
     let words = pools.all_loads().filter_map(|((app, address), load)| {
         let mark = if load.drain()?.state == AppState::Closing { "!" } else { "" };
         Some(format!("{app}@{address}{mark}"))
     });
-    Vec::from_iter(words.collect::<BTreeSet<_>>()).join(" ")
+    let down = pools
+        .endpoints
+        .iter()
+        .filter(|((_, address), one)| is_internal(*address) && one.load.health() == BackendHealth::Down);
+    let down = down.map(|((app, address), _)| format!("{app}@{address}?"));
+    Vec::from_iter(words.chain(down).collect::<BTreeSet<_>>()).join(" ")
 }
 
 /// Sets the drains of all loads in `pools` to those in the result of [`write()`].
@@ -61,5 +68,9 @@ pub(super) fn apply(text: &str, pools: &Pools, now: Instant) {
         let found = states.find(|(mark, _)| words.contains(format!("{app}@{address}{mark}").as_str()));
         let since = load.drain().map_or(now, |drain| drain.since);
         load.set_drain(found.map(|(_, state)| Drain { state, since, is_last: false }));
+        if words.contains(format!("{app}@{address}?").as_str()) {
+            load.set_condition(&Condition { app_state: AppState::Ready, reason: HealthReason::NodeDown, since });
+            load.mark_removed();
+        }
     }
 }

@@ -180,6 +180,20 @@ impl Takeover {
         open.send_replace(Some(HashMap::new()));
     }
 
+    /// Tells the old process of a backend about each lost balancer, until it exits.
+    pub(crate) async fn report_losses(mut self) {
+        let mut losses = scrimp_tunnel::losses::subscribe();
+        loop {
+            let lost = tokio::select! {
+                lost = losses.recv() => lost,
+                _ = self.0.receive() => return,
+            };
+            if let Ok(balancer) = lost {
+                let _ = self.0.send("lost", &balancer.to_string()).await;
+            }
+        }
+    }
+
     async fn receive(&mut self) -> anyhow::Result<(String, String)> {
         let line =
             tokio::time::timeout(STEP_TIMEOUT, self.0.receive()).await.context("the old process does not answer")?;

@@ -1,16 +1,14 @@
 //! Tells the cluster about the deploys of this node, and finds the applications of a program that fail their checks.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use scrimp_config::AppConfig;
+use scrimp_config::{AppConfig, ProgramConfig};
 use scrimp_health::smoke::{self, Destination};
 use scrimp_model::app::AppState;
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, Deploys, Takeover};
 use scrimp_model::name::{AppName, Port, ProgramName};
 use scrimp_model::smoke::{Answer, Page, SmokeTest};
-use scrimp_model::tunnel::LocalAddress;
 use scrimp_report::events::EventLog;
 use scrimp_report::{JoinReport, LocalAppReport, changes};
 use scrimp_sys::watch::Watched as _;
@@ -53,10 +51,17 @@ impl Offering {
     pub async fn smoke_test(&self, app: &AppConfig, test: &SmokeTest, page: &Page) -> Answer {
         let reports = self.reports.get();
         let report = reports.iter().find(|report| has(std::slice::from_ref(app), &report.app));
-        // A program that was never found fails to connect at its port.
-        let unknown = LocalAddress::Ip((Ipv4Addr::LOCALHOST, app.app.port.get()).into());
-        let address = report.and_then(|report| report.location.as_ref()).map_or(&unknown, |at| &at.address);
-        smoke::ask(test, page, Destination::Local(address), page.timeout).await
+        match report.and_then(|report| report.location.as_ref()) {
+            Some(location) => smoke::ask(test, page, Destination::Local(location), page.timeout).await,
+            None => Answer::NotSent(format!("the program does not listen at port {}", app.app.port)),
+        }
+    }
+
+    /// Notes whether the programs have several users. A balancer cannot check who answers on the direct path, so it
+    /// then gets their applications only through the tunnel.
+    pub fn note_users(&self, programs: &[ProgramConfig]) {
+        let differ = programs.windows(2).any(|pair| pair[0].process.user != pair[1].process.user);
+        self.apps.send_modify(|all| all.has_several_users = differ);
     }
 
     /// Notes the run that serves `apps`. Its release is named from the next offer on.
@@ -107,6 +112,13 @@ impl Offering {
                 deploys.failing_workers.extend(is_failing.then(|| name.clone()));
             })
             .await;
+        }
+    }
+
+    /// Tells the balancers whether a floating address does not answer this node.
+    pub async fn set_misses_floating(&self, misses: bool) {
+        if self.deploys.get().misses_floating != misses {
+            self.change_deploys(|deploys| deploys.misses_floating = misses).await;
         }
     }
 

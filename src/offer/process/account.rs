@@ -1,18 +1,18 @@
 //! Chooses the user of the program, and refuses users that could get at scrimp's key or admin socket.
 
-use std::io;
 use std::path::PathBuf;
 
 use rustix::process::geteuid;
 use scrimp_sys::users::{self, GROUP, PROGRAM_USER, User};
+use serde::{Deserialize, Serialize};
 
 /// A user other than that of this process.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Account {
     pub(super) name: String,
     pub(super) home: PathBuf,
-    user: User,
-    groups: Vec<u32>,
+    pub(super) user: User,
+    pub(super) groups: Vec<u32>,
 }
 
 impl Account {
@@ -40,16 +40,8 @@ impl Account {
         ))
     }
 
-    /// Runs `work` with the permissions of this user. A process that it starts has this user.
-    pub(super) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-        users::run_as(&self.user, &self.groups, work)
-    }
-}
-
-/// Runs `work` with the permissions of a program. Without an account, it has the user of this process.
-pub(super) fn run_for<T: Send>(account: Option<&Account>, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    match account {
-        Some(account) => account.run(work),
-        None => users::run_unprivileged(work),
+    /// Returns root, for a file that only root can read.
+    pub(super) fn root() -> Self {
+        Self { name: "root".to_owned(), home: "/".into(), user: User { id: 0, group: 0 }, groups: Vec::new() }
     }
 }

@@ -9,36 +9,51 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 use scrimp_sys::permissions::{Untrusted, changeable_part};
-use scrimp_sys::users::{self, User};
 
+use super::CommandError;
 use super::account::Account;
+use super::helper::Task;
 
 /// Maximum size of the file. Linux takes no single variable that is longer (`MAX_ARG_STRLEN`).
 const BYTES_MAX: u64 = 128 * 1024;
 
 /// Returns the variables in a file, for a program of this user. No error shows the content.
-pub(super) fn read(path: &Path, account: Option<&Account>) -> Result<Vec<(String, String)>, String> {
+pub(super) fn read(path: &Path, account: Option<&Account>) -> Result<Vec<(String, String)>, CommandError> {
     let shown = path.display();
-    let text = match account.map(|account| (account, account.run(|| read_text(path)).and_then(|read| read))) {
-        None => read_text(path),
-        Some((account, Err(error))) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let as_root =
-                || changeable_part(path, Untrusted::AllButRoot)?.is_none().then(|| read_text(path)).transpose();
-            users::run_as(&User { id: 0, group: 0 }, &[], as_root).and_then(|read| read).transpose().ok_or_else(|| {
-                format!(
-                    "the user {} cannot read {shown}: make it readable for that user, or give it to root and move it \
-                     to a directory that only root can change, such as /etc, without a link",
-                    account.name
-                )
-            })?
-        }
-        Some((_, read)) => read,
-    };
-    let text = text.map_err(|error| format!("cannot read {shown}: {error}; check the path and the permissions"))?;
-    parse(&text).map_err(|line| format!("{shown}:{line}: expected NAME=value, with any quotes closed on the same line"))
+    let mut text: Option<String> = Task::ReadText(path.to_owned()).run(account)?;
+    if text.is_none() && account.is_some() {
+        text = Task::ReadProtectedText(path.to_owned()).run(Some(&Account::root()))?;
+    }
+    let text = text.ok_or_else(|| match account {
+        Some(Account { name, .. }) => CommandError::Variables(format!(
+            "the user {name} cannot read {shown}: make it readable for that user, or give it to root and move it \
+             to a directory that only root can change, such as /etc, without a link"
+        )),
+        None => unreadable(path, &rustix::io::Errno::ACCESS.into()),
+    })?;
+    let malformed = |line| format!("{shown}:{line}: expected NAME=value, with any quotes closed on the same line");
+    parse(&text).map_err(malformed).map_err(CommandError::Variables)
 }
 
-fn read_text(path: &Path) -> io::Result<String> {
+/// Returns the text of a file, or `None` if this process may not read it.
+pub(super) fn read_text(path: &Path) -> Result<Option<String>, CommandError> {
+    match read_regular(path) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
+        text => text.map(Some).map_err(|error| unreadable(path, &error)),
+    }
+}
+
+/// Returns the text of a file, or `None` if a user other than root can change its path.
+pub(super) fn read_protected_text(path: &Path) -> Result<Option<String>, CommandError> {
+    let read = || changeable_part(path, Untrusted::AllButRoot)?.is_none().then(|| read_regular(path)).transpose();
+    read().map_err(|error| unreadable(path, &error))
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> CommandError {
+    CommandError::Variables(format!("cannot read {}: {error}; check the path and the permissions", path.display()))
+}
+
+fn read_regular(path: &Path) -> io::Result<String> {
     // Opening a named pipe would block.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let file = File::from(rustix::fs::open(path, flags, Mode::empty())?);

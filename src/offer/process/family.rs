@@ -5,25 +5,28 @@
 //! and a subreaper one more process for each run. A program that changes the limit on purpose can hide a process. Under
 //! systemd, that process ends with the service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::fs::FileExt as _;
 use std::process::Child;
 
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, getuid, setrlimit};
+use rustix::process::{Pid, Resource, Rlimit, Signal, geteuid, getrlimit, kill_process_group, setrlimit};
 use scrimp_model::name::Port;
 use scrimp_sys::procfs::{self, Process, Stat};
+use serde::{Deserialize, Serialize};
+
+use super::Remaining;
 
 /// How much a program's `oom_score_adj` is above scrimp's. The kernel then counts 20 % of all memory on top of its own.
 const OOM_SCORE_STEP: i32 = 200;
 const OOM_SCORE_MAX: i32 = 1000;
 
 /// The processes of one run.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct Family {
     /// The process that was started, and so the id of its group.
-    pub(super) first: Pid,
+    pub(super) first: u32,
     mark: u64,
 }
 
@@ -35,21 +38,54 @@ impl Family {
         let _ = setrlimit(Resource::Locks, Rlimit { current: Some(mark), ..before });
         let child = spawn();
         let _ = setrlimit(Resource::Locks, before);
-        Ok(Self { first: Pid::from_child(&child?), mark })
+        Ok(Self { first: child?.id(), mark })
+    }
+
+    /// Returns the processes of one group.
+    pub(super) fn of_group(first: u32) -> Self {
+        Self { first, mark: u64::MAX }
+    }
+
+    /// Sends SIGTERM to the groups that are not in `terminated`, and returns those that have got it. With `spares_jobs`, a
+    /// job is left to its parent.
+    pub(super) fn terminate(self, mut terminated: BTreeSet<u32>, spares_jobs: bool) -> (BTreeSet<u32>, Remaining) {
+        let groups = self.groups();
+        for (group, _) in groups.iter().filter(|(_, is_job)| !(spares_jobs && **is_job)) {
+            if terminated.insert(*group) {
+                send_signal(*group, Signal::TERM);
+                // A suspended program handles SIGTERM only after it is resumed.
+                send_signal(*group, Signal::CONT);
+            }
+        }
+        terminated.retain(|group| groups.contains_key(group));
+        let remaining = match groups.len() {
+            0 => Remaining::None,
+            count if count == terminated.len() => Remaining::Terminated,
+            _ => Remaining::Spared,
+        };
+        (terminated, remaining)
+    }
+
+    /// Sends SIGKILL to all processes, and returns whether there was one.
+    pub(super) fn kill(self) -> bool {
+        send_signal(self.first, Signal::KILL);
+        let groups = self.groups();
+        groups.keys().for_each(|group| send_signal(*group, Signal::KILL));
+        !groups.is_empty()
     }
 
     /// Call this with the permissions of the program's user.
     fn members(self) -> impl Iterator<Item = (Process, Stat)> {
-        let first = self.first.as_raw_nonzero().get().cast_unsigned();
+        let first = self.first;
         let all = procfs::processes().filter_map(|process| process.stat().map(|stat| (process, stat)));
         // Another user can copy the mark. Only a program of root can have processes of other users.
-        let user = getuid();
+        let user = geteuid();
         let related = all.filter(move |(process, stat)| stat.group == first || process.lock_limit() == Some(self.mark));
         related.filter(move |(process, _)| user.is_root() || process.user() == Some(user.as_raw()))
     }
 
     /// Returns the process groups, each with whether it is a job: one of its processes has its parent in another of them.
-    pub(super) fn groups(self) -> BTreeMap<u32, bool> {
+    fn groups(self) -> BTreeMap<u32, bool> {
         let members: BTreeMap<u32, Stat> = self.members().map(|(process, stat)| (process.id(), stat)).collect();
         let mut groups = BTreeMap::new();
         for stat in members.values() {
@@ -64,6 +100,19 @@ impl Family {
         let sockets = procfs::sockets_at(port.get()).unwrap_or_default();
         self.members().any(|(process, _)| process.has_any(&sockets))
     }
+}
+
+fn send_signal(group: u32, signal: Signal) {
+    // The id 1 would mean all processes.
+    if let Some(group) = Pid::from_raw(group.cast_signed()).filter(|group| !group.is_init()) {
+        let _ = kill_process_group(group, signal);
+    }
+}
+
+/// Kills the process groups of programs whose launcher is lost, as far as this process may. Returns whether a process is left.
+pub(crate) fn kill_orphans(groups: &[u32]) -> bool {
+    groups.iter().for_each(|group| send_signal(*group, Signal::KILL));
+    procfs::processes().filter_map(|process| process.stat()).any(|stat| groups.contains(&stat.group))
 }
 
 /// The `oom_score_adj` of this process, with its value. `None` if it cannot be changed.
@@ -123,7 +172,7 @@ mod tests {
         let mut command = Command::new("setsid");
         command.args(["env", "-i", "cat"]).process_group(0).stdout(Stdio::null());
         let family = Family::begin(|| command.stdin(input).stderr(OwnedFd::from(listener)).spawn()).unwrap();
-        let first = family.first.as_raw_nonzero().get().cast_unsigned();
+        let first = family.first;
         until("only the orphan is left", || family.groups().keys().map(|group| *group == first).eq([false]));
         assert!(family.has_socket(port));
         assert!(!Family { mark: 1, ..family }.has_socket(port), "another program has the socket");

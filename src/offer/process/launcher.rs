@@ -7,15 +7,15 @@
 //!
 //! After an upgrade, a newer node speaks to this launcher. So requests may be added, but not changed.
 //!
-//! A hostile program can stall an answer. It has the user of the launcher's thread that acts for it, and of the next
-//! program before `exec`, so it can send SIGSTOP to both. Its files can be on a file system that hangs. The node then ends
-//! after 20 s, which resumes the launcher. The launcher waits for the end of the node on a thread that gives no answers.
-//! After an upgrade, the node is not its parent any more. Then only the service manager ends a suspended launcher.
+//! A [helper](super::helper) does all work for another user. If the launcher hangs all the same, the node ends after 20 s.
+//! The launcher waits for the end of the node on a thread that gives no answers.
 
 mod server;
 
-use std::io;
-use std::os::fd::OwnedFd;
+use std::collections::BTreeSet;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,25 +23,30 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rustix::io::retry_on_intr;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, socketpair};
+use rustix::net::{
+    AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
+    SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
+};
 use rustix::process::{DumpableBehavior, geteuid, set_dumpable_behavior};
 use scrimp_config::{ProcessConfig, ProgramConfig};
 use scrimp_model::name::{Port, ProgramName, Release};
+use scrimp_model::tunnel::USES_MAX;
 use scrimp_sys::inherited::{self, PassedSocket};
 use scrimp_sys::users;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 pub use server::{ReadProcesses, serve};
 use tokio::process::Command;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{CommandError, watched};
+use super::{CommandError, Outcome, watched};
 
 /// Maximum size of a packet. A command of 16 KiB fits, and so do the variables of 256 applications.
 const PACKET_BYTES: usize = 96 * 1024;
+/// Room for the sockets in one packet. Each `[[use]]` has at most two.
+const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(2 * USES_MAX));
 /// Timeout for an answer. It takes milliseconds, unless a file system hangs. The node waits meanwhile.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for the end of a program's output. A program that still runs keeps the pipe open.
@@ -77,6 +82,8 @@ pub(super) enum Request {
     Kill(u32),
     /// Kills the program, and forgets it.
     Release(u32),
+    /// Keeps the sockets that come with the packet open, in place of the earlier ones.
+    Hold,
 }
 
 /// The processes that are left of a program.
@@ -89,8 +96,8 @@ pub(super) enum Remaining {
     Spared,
 }
 
-/// The number of the request, and its result. An error has an exit status and a text.
-type Answer = (u64, Result<Value, (u8, String)>);
+/// The number of the request, and its result.
+type Answer = (u64, Outcome);
 
 /// The node's connection to its launcher. When it closes, the launcher kills its programs and ends.
 #[derive(Debug)]
@@ -101,6 +108,8 @@ pub struct Launcher {
     lost: CancellationToken,
     /// The task that notices its end. It has a copy of the socket.
     watcher: AbortHandle,
+    /// The process ids of the programs that it has not released.
+    pub(crate) programs: Mutex<BTreeSet<u32>>,
 }
 
 impl Launcher {
@@ -154,7 +163,12 @@ impl Launcher {
             }
             ended.cancel();
         });
-        Ok(Arc::new(Self { socket: Mutex::new(Some(socket)), lost, watcher: watcher.abort_handle() }))
+        Ok(Arc::new(Self {
+            socket: Mutex::new(Some(socket)),
+            lost,
+            watcher: watcher.abort_handle(),
+            programs: Mutex::default(),
+        }))
     }
 
     /// Returns a copy of the connection, for the process that replaces this one.
@@ -220,18 +234,27 @@ impl Launcher {
         }
     }
 
+    /// Makes the launcher keep the ports of `[[use]]` until it has killed the programs, in case this process dies.
+    pub fn hold(&self, sockets: &[BorrowedFd<'_>]) {
+        let _ = self.ask_with::<()>(&Request::Hold, sockets);
+    }
+
     pub(super) fn ask<T: DeserializeOwned>(&self, request: &Request) -> Result<T, CommandError> {
+        self.ask_with(request, &[])
+    }
+
+    fn ask_with<T: DeserializeOwned>(&self, request: &Request, sockets: &[BorrowedFd<'_>]) -> Result<T, CommandError> {
         let number = fastrand::u64(..);
         let packet = serde_json::to_vec(&(number, request)).ok().filter(|packet| packet.len() <= PACKET_BYTES);
         let packet = packet.ok_or_else(|| CommandError::Config("the command is too long: use a script".to_owned()))?;
         let socket = self.socket.lock();
         let exchange = |socket: &OwnedFd| {
-            send(socket, &packet).ok()?;
+            send(socket, &packet, sockets).ok()?;
             // A new node that has failed to take over may have left an answer behind.
-            let mut answers = std::iter::from_fn(|| serde_json::from_slice::<Answer>(&receive(socket)?).ok());
+            let mut answers = std::iter::from_fn(|| serde_json::from_slice::<Answer>(&receive(socket)?.0).ok());
             match answers.find(|(of, _)| *of == number)?.1 {
                 Ok(value) => serde_json::from_value(value).ok().map(Ok),
-                Err((status, text)) => Some(Err(CommandError::FromLauncher(status, text))),
+                Err(error) => Some(Err(error.into())),
             }
         };
         socket.as_ref().filter(|_| !self.lost.is_cancelled()).and_then(exchange).unwrap_or_else(|| {
@@ -241,14 +264,24 @@ impl Launcher {
     }
 }
 
-fn send(socket: &OwnedFd, packet: &[u8]) -> io::Result<usize> {
-    Ok(retry_on_intr(|| rustix::net::send(socket, packet, SendFlags::NOSIGNAL))?)
+fn send(socket: &OwnedFd, packet: &[u8], sockets: &[BorrowedFd<'_>]) -> io::Result<usize> {
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(sockets));
+    Ok(retry_on_intr(|| sendmsg(socket, &[IoSlice::new(packet)], &mut control, SendFlags::NOSIGNAL))?)
 }
 
-/// Receives a packet. Returns `None` at the end of the connection, and after any error.
-fn receive(socket: &OwnedFd) -> Option<Vec<u8>> {
-    let mut packet = Vec::with_capacity(PACKET_BYTES);
-    retry_on_intr(|| rustix::net::recv(socket, rustix::buffer::spare_capacity(&mut packet), RecvFlags::empty()))
-        .ok()?;
-    (!packet.is_empty()).then_some(packet)
+/// Receives a packet with its sockets. Returns `None` at the end of the connection, and after any error.
+fn receive(socket: &OwnedFd) -> Option<(Vec<u8>, Vec<OwnedFd>)> {
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut packet = vec![0; PACKET_BYTES];
+    let read = || recvmsg(socket, &mut [IoSliceMut::new(&mut packet)], &mut control, RecvFlags::CMSG_CLOEXEC);
+    let length = retry_on_intr(read).ok()?.bytes;
+    packet.truncate(length);
+    let sockets = match control.drain().next() {
+        Some(RecvAncillaryMessage::ScmRights(sockets)) => sockets.collect(),
+        _ => Vec::new(),
+    };
+    (length > 0).then_some((packet, sockets))
 }

@@ -2,17 +2,17 @@
 
 use std::ffi::{OsStr, OsString};
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use rustix::fs::{Access, access};
 use scrimp_config::ProcessConfig;
 use scrimp_model::name::Port;
 use scrimp_sys::users;
+use serde::{Deserialize, Serialize};
 
 use super::account::Account;
+use super::helper::Task;
 use super::{CommandError, environment, explain};
 
 /// The program's `PATH` if it inherits none. A service of systemd has the same: see systemd.exec(5).
@@ -48,11 +48,11 @@ pub fn find_program(name: &Path, directory: &Path, path: &OsStr) -> io::Result<P
 }
 
 /// The checked settings of a program, with the variables and the release that it had at that time.
-#[derive(Debug)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct ProcessSpec {
     config: ProcessConfig,
     /// The directory without links. With it, a start after a crash does not run a release that a deploy has refused.
-    release: Option<PathBuf>,
+    release: Option<OsString>,
     /// `None` for the user of this process.
     pub(super) account: Option<Account>,
     /// The environment without the ports. Of two variables with the same name, the later one counts.
@@ -76,21 +76,16 @@ impl ProcessSpec {
             variables.push(("LOGNAME".into(), name.into()));
         }
         if let Some(file) = &config.environment_file {
-            let read = environment::read(file, account.as_ref()).map_err(CommandError::Variables)?;
+            let read = environment::read(file, account.as_ref())?;
             variables.extend(read.into_iter().map(|(name, value)| (name.into(), value.into())));
         }
         let spec = Self { config, release: None, account, variables };
-        let verify = || spec.verify().and_then(|()| spec.directory());
-        let release = match &spec.account {
-            Some(account) => account.run(verify).map_err(|_| CommandError::cannot_become(&account.name))??,
-            None => verify()?,
-        };
+        let release = Task::Verify(spec.clone()).run(spec.account.as_ref())?;
         Ok(Self { release, ..spec })
     }
 
-    /// Returns the command, with its own process group. `streams` are its standard output and standard error. Call this
-    /// with the permissions of the program's user.
-    pub(super) fn command(&self, ports: &[(String, Port)], streams: [OwnedFd; 2]) -> Result<Command, CommandError> {
+    /// Returns the command. Call this with the permissions of the program's user.
+    pub(super) fn command(&self, ports: &[(String, Port)]) -> Result<Command, CommandError> {
         let (executable, directory) = (self.config.executable(), self.directory()?);
         // An absolute path through the link must lead to the same release.
         let in_release =
@@ -101,8 +96,7 @@ impl ProcessSpec {
         if let Some(directory) = directory {
             command.env("PWD", &directory).current_dir(directory);
         }
-        let [output, errors] = streams;
-        command.stdout(output).stderr(errors).process_group(0);
+        command.stdin(Stdio::null());
         Ok(command)
     }
 
@@ -119,8 +113,8 @@ impl ProcessSpec {
     /// Returns the working directory without links, so that a running program stays in its release. Follows the
     /// links again only if that release was deleted. Call this with the permissions of the program's user.
     pub(super) fn directory(&self) -> Result<Option<PathBuf>, CommandError> {
-        let release = self.release.as_ref().filter(|release| release.exists());
-        let Some(directory) = release.or(self.config.directory.as_ref()) else { return Ok(None) };
+        let release = self.release.as_ref().map(Path::new).filter(|release| release.exists());
+        let Some(directory) = release.or(self.config.directory.as_deref()) else { return Ok(None) };
         // The dot needs a directory, and the permission to enter it.
         let real = access(directory.join("."), Access::EXEC_OK).map_err(io::Error::from);
         real.and_then(|()| directory.canonicalize()).map(Some).map_err(|error| {
@@ -136,11 +130,13 @@ impl ProcessSpec {
         })
     }
 
-    /// Checks that this thread can enter the directory and execute the program.
-    fn verify(&self) -> Result<(), CommandError> {
-        let (name, directory) = (self.config.executable(), self.directory()?.unwrap_or_default());
+    /// Checks that this thread can enter the directory and execute the program. Returns that directory.
+    pub(super) fn verify(&self) -> Result<Option<PathBuf>, CommandError> {
+        let name = self.config.executable();
+        let directory = self.directory()?;
         let path = self.variables.iter().rfind(|(name, _)| name == "PATH").map(|(_, path)| path.as_os_str());
-        find_program(name, &directory, path.unwrap_or_default()).map(drop).map_err(|error| match error.kind() {
+        let found = find_program(name, &directory.clone().unwrap_or_default(), path.unwrap_or_default());
+        found.map(|_| directory).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => CommandError::NotFound(name.display().to_string()),
             _ => self.explain(error),
         })
@@ -173,7 +169,7 @@ mod tests {
         };
         let spec = ProcessSpec::new(config, None, Vec::new()).unwrap();
         let assert_starts = |release: &Path| {
-            let command = spec.command(&[], [(); 2].map(|()| tempfile::tempfile().unwrap().into())).unwrap();
+            let command = spec.command(&[]).unwrap();
             assert_eq!(command.get_current_dir(), Some(release));
             assert_eq!(command.get_program(), release.join("run"));
         };

@@ -383,7 +383,7 @@ impl ProgramSupervisor {
         }
         self.program = None;
         let program =
-            self.start_new(apps, restart).inspect_err(|error| self.fail(&format!("does not run: {error}")))?;
+            self.start_new(apps, restart).inspect_err(|error| self.fail(&format!("does not run: {error}").into()))?;
         let pid = program.id().unwrap_or_default();
         self.set_program(program);
         self.forget_failures();

@@ -414,7 +414,8 @@ impl<'a> Attempt<'a> {
     #[cold]
     fn with_cookies<T>(&self, head: &ResponseHead<'_, '_>, send: impl FnOnce(&ResponseHead<'_, '_>) -> T) -> T {
         let is_https = self.client.is_tls() || self.request.is_from_https;
-        let sticky = sticky::set_cookie(self.lease.backend(), is_https).filter(|_| self.request.needs_cookie);
+        let is_sticky = self.request.needs_cookie && !challenge::is_for_all(head);
+        let sticky = sticky::set_cookie(self.lease.backend(), is_https).filter(|_| is_sticky);
         let visitor = self.request.visitor_cookie.as_deref();
         let private = visitor.and_then(|_| challenge::private_cache_control(self.request, head));
         let visitor = visitor.filter(|_| private.is_some() || !challenge::is_public(head));

@@ -14,6 +14,7 @@ use crate::forward::client::Client;
 use crate::forward::stream::is_type;
 use crate::http::answer::Answer;
 use crate::http::head::ResponseHead;
+use crate::http::headers::Header;
 use crate::http::request::Request;
 
 /// The waiting page for browsers. It has no script, and nothing from the request.
@@ -80,6 +81,13 @@ pub(super) fn is_public(head: &ResponseHead<'_, '_>) -> bool {
     !has(&["private", "no-store"]) && (has_lifetime || has(&["public", "s-maxage"]))
 }
 
+/// Whether a response is public, and neither begins a session nor has to be fetched again for each client.
+pub(super) fn is_for_all(head: &ResponseHead<'_, '_>) -> bool {
+    is_public(head)
+        && values(head, "set-cookie").next().is_none()
+        && !cache_directives(head).iter().any(|one| one == b"no-cache")
+}
+
 /// Returns the value of `Cache-Control` with which an HTML page can set the cookie, which its assets need. Returns `None`
 /// for other responses.
 pub(super) fn private_cache_control(request: &Request, head: &ResponseHead<'_, '_>) -> Option<Vec<u8>> {
@@ -112,6 +120,8 @@ fn cache_directives(head: &ResponseHead<'_, '_>) -> Vec<Vec<u8>> {
     directives.map(|one| one.trim_ascii().to_ascii_lowercase()).collect()
 }
 
-fn values<'b>(head: &ResponseHead<'_, 'b>, name: &'static str) -> impl Iterator<Item = &'b [u8]> {
-    head.fields.iter().filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
+/// Returns the values of a header, with those that rules have set.
+fn values<'h>(head: &'h ResponseHead<'_, '_>, name: &'static str) -> impl Iterator<Item = &'h [u8]> {
+    let all = head.fields.iter().copied().chain(head.added.iter().map(Header::as_field));
+    all.filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
 }

@@ -71,7 +71,11 @@ pub(super) fn find(client: &Client, target: &Target<'_>) -> Result<Route, Page> 
                 Err(Page::NoBackend)
             }
             found => found,
-        }?;
+        };
+        let pool = pool.map_err(|page| match page {
+            Page::NoRoute if pools.may_lack_routes => Page::NoBackend,
+            other => other,
+        })?;
         Ok(Route { pool: Arc::clone(pool), changes_seen })
     })
 }

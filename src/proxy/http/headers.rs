@@ -10,18 +10,18 @@ use crate::http::head::Field;
 #[derive(Debug)]
 pub(crate) struct Header<'a> {
     pub(crate) name: Cow<'a, str>,
-    pub(crate) value: Cow<'a, str>,
+    pub(crate) value: Cow<'a, [u8]>,
     /// Whether it replaces the backend's headers with this name. Otherwise it is added to them.
     pub(crate) replaces: bool,
 }
 
 impl Header<'_> {
     fn is_one_line(&self) -> bool {
-        [&self.name, &self.value].iter().all(|text| memchr3(b'\r', b'\n', 0, text.as_bytes()).is_none())
+        [self.name.as_bytes(), &self.value].iter().all(|text| memchr3(b'\r', b'\n', 0, text).is_none())
     }
 
     pub(crate) fn as_field(&self) -> Field<'_> {
-        Field { name: &self.name, value: self.value.as_bytes() }
+        Field { name: &self.name, value: &self.value }
     }
 }
 
@@ -33,19 +33,28 @@ impl<'a> Headers<'a> {
     /// Sets a header, in place of an earlier one with that name. The name must be a token, and must not concern the
     /// message's length or its connection. A header with CR, LF or NUL is left out, since it could split the response.
     pub(crate) fn set(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
-        let header = Header { name: name.into(), value: value.into(), replaces: true };
-        if header.is_one_line() {
-            self.remove(&header.name);
-            self.0.push(header);
-        }
+        self.push(Header { name: name.into(), value: into_bytes(value.into()), replaces: true });
     }
 
     /// Like [`Self::set`], but other headers with that name stay. An empty value adds nothing.
     pub(crate) fn add(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
-        let header = Header { name: name.into(), value: value.into(), replaces: false };
-        if header.is_one_line() && !header.value.is_empty() {
-            self.0.push(header);
+        self.add_bytes(name, into_bytes(value.into()));
+    }
+
+    /// Like [`Self::add`], for a value that need not be UTF-8.
+    pub(crate) fn add_bytes(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, [u8]>>) {
+        self.push(Header { name: name.into(), value: value.into(), replaces: false });
+    }
+
+    /// Sets or adds a header.
+    pub(crate) fn push(&mut self, header: Header<'a>) {
+        if !header.is_one_line() || !header.replaces && header.value.is_empty() {
+            return;
         }
+        if header.replaces {
+            self.remove(&header.name);
+        }
+        self.0.push(header);
     }
 
     pub(crate) fn remove(&mut self, name: &str) {
@@ -68,6 +77,13 @@ impl<'a> Headers<'a> {
     }
 }
 
+fn into_bytes(text: Cow<'_, str>) -> Cow<'_, [u8]> {
+    match text {
+        Cow::Borrowed(text) => text.as_bytes().into(),
+        Cow::Owned(text) => text.into_bytes().into(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -78,7 +94,8 @@ mod tests {
         for (name, value) in [("a", "1"), ("b", "2"), ("A", "3"), ("b", "4\r\nc: 5"), ("d\n", "6"), ("e", "\0")] {
             headers.set(name, value);
         }
-        let set: Vec<_> = headers.as_slice().iter().map(|header| (&*header.name, &*header.value)).collect();
+        let set: Vec<_> =
+            headers.as_slice().iter().map(|header| (&*header.name, str::from_utf8(&header.value).unwrap())).collect();
         assert_eq!(set, [("b", "2"), ("A", "3")]);
     }
 }

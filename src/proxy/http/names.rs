@@ -3,6 +3,7 @@
 //! This module does no I/O.
 
 use memchr::memchr;
+use scrimp_model::app::is_identity_header;
 
 /// How a proxy treats a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +27,8 @@ pub(crate) enum FieldKind {
     XRequestId,
     /// Concerns a single connection and is never forwarded, even if `Connection` does not name it (RFC 9110, 7.6.1).
     HopByHop,
-    /// Another header from which some programs read the address of the original client. A client could forge it.
+    /// Another header from which some programs read the address of the original client, or its identity. A
+    /// client could forge it.
     Forwarded,
     /// Some backends take it for a header that the proxy sets or removes, for example `Content_Length` or `X.Real.IP`
     /// behind CGI.
@@ -125,8 +127,9 @@ pub(crate) fn field_kind(name: &str) -> FieldKind {
             return other.kind;
         }
     }
-    // No header that the proxy sets or removes has punctuation and begins with one of these letters.
     match name.first().map_or(0, u8::to_ascii_lowercase) {
+        b'r' if name.get(2).is_some_and(|third| third.eq_ignore_ascii_case(&b'm')) => kind_by_likeness(name),
+        // No other header that the proxy sets or removes has punctuation and begins with one of these letters.
         b'a' | b'b' | b'd'..=b'j' | b'l'..=b'o' | b'q'..=b's' | b'u'..=b'w' | b'y' | b'z' => FieldKind::Other,
         _ => kind_by_likeness(name),
     }
@@ -135,7 +138,7 @@ pub(crate) fn field_kind(name: &str) -> FieldKind {
 /// Classifies a name that is not in [`NAMES`], but may resemble one. Inlined, it would slow down the search for all names.
 #[inline(never)]
 fn kind_by_likeness(name: &[u8]) -> FieldKind {
-    if is_forwarded(name) {
+    if is_forwarded(name) || is_identity_header(name) {
         FieldKind::Forwarded
     } else if is_respelled(name) || name.len() > 12 && is_lookalike(name) {
         FieldKind::Lookalike

@@ -334,6 +334,11 @@ impl Request {
         self.written.authenticates_connection
     }
 
+    /// Whether a trusted proxy has sent an identity header.
+    pub(crate) fn has_identity(&self) -> bool {
+        self.written.has_identity
+    }
+
     /// Whether the client asks for a stream, whose head may come only with its first message.
     pub(crate) fn awaits_stream(&self) -> bool {
         self.written.awaits_stream

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 use std::ops::Range;
 use std::ptr;
 
+use scrimp_model::app::is_identity_header;
+
 use crate::http::forwarded;
 use crate::http::head::{Field, Length, RequestHead, ResponseHead};
 use crate::http::header_index::IndexWriter;
@@ -66,7 +68,7 @@ fn count_passes(value: &[u8]) -> usize {
 /// punctuation equal would take `X_Forwarded_For` or `X.Forwarded.For` for the proxy's own field.
 fn is_extra_of_proxy(name: &str) -> bool {
     let beginning = name.get(..12).unwrap_or_default();
-    beginning.eq_ignore_ascii_case("x-forwarded-")
+    (beginning.eq_ignore_ascii_case("x-forwarded-") || is_identity_header(name.as_bytes()))
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
@@ -128,6 +130,8 @@ pub(crate) struct Written {
     pub(crate) authenticates_connection: bool,
     /// Whether the client asks for a stream: a gRPC call, or Server-Sent Events.
     pub(crate) awaits_stream: bool,
+    /// Whether a trusted proxy has sent an identity header.
+    pub(crate) has_identity: bool,
 }
 
 /// Writes a request head for a backend into an empty buffer. `id` is a new id. The backend gets it only if the
@@ -156,6 +160,7 @@ pub(crate) fn write_request(
     let options = ConnectionOptions::of(head.fields, head.has_connection_options);
     let (mut accepts_trailers, mut has_cdn_loop, mut has_id, mut passes) = (false, false, false, 0);
     let (mut authenticates_connection, mut awaits_stream) = (false, false);
+    let mut has_identity = false;
     let mut lines = FieldWriter::new(head.text, out);
     for field in head.fields {
         let is_forwarded = match field_kind(field.name) {
@@ -172,7 +177,11 @@ pub(crate) fn write_request(
                 true
             }
             FieldKind::Protected | FieldKind::Date => true,
-            FieldKind::Forwarded => client.is_trusted && is_extra_of_proxy(field.name),
+            FieldKind::Forwarded if client.is_trusted => {
+                has_identity |= is_identity_header(field.name.as_bytes());
+                is_extra_of_proxy(field.name)
+            }
+            FieldKind::Forwarded => false,
             FieldKind::XRequestId if !field.value.is_empty() => {
                 if !std::mem::replace(&mut has_id, true) {
                     id.adopt(field.value);
@@ -249,6 +258,7 @@ pub(crate) fn write_request(
         passes,
         authenticates_connection,
         awaits_stream,
+        has_identity,
     }
 }
 

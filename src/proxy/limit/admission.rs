@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_report::ProxyCounters;
 use scrimp_sys::descriptors;
 use tokio::sync::Notify;
@@ -147,14 +148,16 @@ impl Admission {
     ///
     /// # Errors
     /// The reason and a remedy, as a message for users.
-    pub(crate) fn check_listening(&self, descriptors: usize) -> Result<(), String> {
+    pub(crate) fn check_listening(&self, descriptors: usize) -> Result<(), Failure> {
         if descriptors <= self.descriptors - self.descriptors / SHARE_OF_CLIENTS {
             return Ok(());
         }
-        Err(format!(
-            "listening sockets would take {descriptors} of {} file descriptors, which leaves too few for clients. What to do: \
-             raise the limit (LimitNOFILE= in a systemd unit), or lower lb.workers",
-            self.descriptors_max
+        Err(Failure::new(
+            format!(
+                "listening sockets would take {descriptors} of {} file descriptors, which leaves too few for clients",
+                self.descriptors_max
+            ),
+            "raise the limit (LimitNOFILE= in a systemd unit), or lower lb.workers",
         ))
     }
 
@@ -448,7 +451,7 @@ mod tests {
         assert_eq!(admission.check_listening(300), Ok(()));
         admission.set_listening(300);
         assert_eq!(enter_all(&admission), (0, 44));
-        assert!(admission.check_listening(301).unwrap_err().contains("LimitNOFILE"));
+        assert!(admission.check_listening(301).unwrap_err().to_string().contains("LimitNOFILE"));
     }
 
     #[test]

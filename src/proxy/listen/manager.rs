@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::app::{IpProtocol, Transport};
 use scrimp_model::backoff::Backoff;
 use scrimp_model::certificate::Managed;
@@ -61,7 +62,7 @@ enum PortState {
     /// This machine does not support IPv4 or IPv6.
     Skipped,
     Failed {
-        reason: String,
+        reason: Failure,
         /// Whether another socket has the port.
         is_taken: bool,
         retry_at: Instant,
@@ -72,10 +73,10 @@ enum PortState {
 impl PortState {
     /// A port that is opened at the next opportunity.
     fn new() -> Self {
-        Self::Failed { reason: String::new(), is_taken: false, retry_at: Instant::now(), wait: BACKOFF.initial }
+        Self::Failed { reason: String::new().into(), is_taken: false, retry_at: Instant::now(), wait: BACKOFF.initial }
     }
 
-    fn failed(reason: String, is_taken: bool, now: Instant, wait: Duration) -> Self {
+    fn failed(reason: Failure, is_taken: bool, now: Instant, wait: Duration) -> Self {
         Self::Failed { reason, is_taken, retry_at: now + wait, wait: BACKOFF.after(wait) }
     }
 
@@ -220,7 +221,7 @@ impl Manager {
             let wait = if let PortState::Failed { wait, .. } = state { *wait } else { BACKOFF.initial };
             let more = listen::descriptors(*protocol, self.worker_count);
             let opened = if let Err(reason) = self.shared.admission.check_listening(descriptors + more) {
-                Err(ListenError::Failed(format!("port {port} is not opened at {}: {reason}", address.ip())))
+                Err(ListenError::Failed(format!("port {port} is not opened at {}: {reason}", address.ip()).into()))
             } else {
                 listen::open(*port, *address, *protocol, self.worker_count)
             };
@@ -311,18 +312,20 @@ impl Manager {
             match state {
                 PortState::Open(_) => addresses.push(*address),
                 PortState::Failed { reason, is_taken: true, .. } => {
-                    reasons.push(format!("{reason}, or {}", self.alternative(port, transport)));
+                    let remedy =
+                        format!("{}, or {}", reason.remedy().unwrap_or_default(), self.alternative(port, transport));
+                    reasons.push(reason.clone().with_remedy(remedy));
                 }
                 PortState::Failed { reason, .. } => reasons.push(reason.clone()),
                 PortState::Skipped => {}
             }
         }
         if addresses.is_empty() && reasons.is_empty() {
-            reasons.push("this machine supports none of the addresses in lb.bind".to_owned());
+            reasons.push("this machine supports none of the addresses in lb.bind".into());
         }
         // IPv4 and IPv6 mostly fail for the same reason.
         let error = reasons.into_iter().next();
-        ListenReport { port, transport: transport.as_str().to_owned(), addresses, error }
+        ListenReport { port, transport, addresses, error }
     }
 }
 

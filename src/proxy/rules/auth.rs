@@ -8,24 +8,26 @@
 //!
 //! Nothing is cached, so a logout counts at once.
 
+mod queue;
 mod reply;
 
-use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use queue::Turns;
 use reply::Reply;
-use scrimp_model::app::{IDENTITY_HEADERS, LoginServer};
+use scrimp_model::app::{LoginServer, is_identity_header};
 use scrimp_model::backend::Lease;
 use scrimp_model::name::Hostname;
 use scrimp_report::RuleStep;
 use tokio::time::{Instant, timeout};
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttempt};
+use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::incidents;
-use crate::forward::route::Route;
+
 use crate::http::answer::Answer;
 use crate::http::head::{Field, Host, Length, RequestHead};
 use crate::http::headers::Headers;
@@ -49,10 +51,16 @@ pub(super) struct Login {
     reply: Reply,
 }
 
-/// Removes the identity headers that a client has sent. The application believes them on all of its paths.
-pub(super) fn remove_identity(route: &RouteContext<'_>, request: &mut Request) {
-    if route.table.has_auth {
-        request.remove_headers(&IDENTITY_HEADERS);
+/// Removes the identity headers of a trusted proxy if the host or its machine has `auth`. The proxy may pass on those
+/// of its client, and a program believes them on all of its routes. Other peers can send none.
+pub(super) fn remove_identity(client: &Client, request: &mut Request) {
+    if !request.has_identity() {
+        return;
+    }
+    if request.host().is_some_and(|host| client.worker.with_pools(|pools| pools.has_auth(&host))) {
+        let names = request.headers().map(|(name, _)| name).filter(|name| is_identity_header(name));
+        let names: Vec<String> = names.map(|name| String::from_utf8_lossy(name).into_owned()).collect();
+        request.remove_headers(&Vec::from_iter(names.iter().map(String::as_str)));
     }
 }
 
@@ -74,8 +82,8 @@ pub(super) async fn apply(
             Err(reason) => return unavailable(route, request, &format!("the login server {server} {reason}")),
         },
     };
-    let values = |name: &'static str| login.reply.values(name).map(move |value| (name, value));
-    let added: Vec<(&str, &[u8])> = IDENTITY_HEADERS.into_iter().flat_map(values).collect();
+    let added: Vec<(&str, &[u8])> =
+        login.reply.fields().filter(|(name, _)| is_identity_header(name.as_bytes())).collect();
     if !added.is_empty() {
         request.edit_head(&HeadEdit { added: &added, ..HeadEdit::default() });
     }
@@ -97,18 +105,12 @@ fn unavailable(route: &RouteContext<'_>, request: &Request, reason: &str) -> Ver
 async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> Result<Reply, String> {
     let (client, mut tried, mut failure) = (route.client, Vec::new(), None);
     for _ in 0..ATTEMPTS_MAX {
-        let changes_seen = client.worker.changes.notifications();
-        let Some(pool) = client.worker.with_pools(|pools| pools.login_server(server).cloned()) else { break };
-        // A backend without `auth-path` may answer 200 to everything.
-        let others = pool.all_backends().filter(|backend| backend.settings.auth_path.is_none());
-        let skipped: Vec<SocketAddr> = others.map(|backend| backend.address).chain(tried.iter().copied()).collect();
-        let Some(lease) = pool.pick(request.client, &skipped) else { break };
+        let Some((lease, server_route)) = queue::pick(route, server, request.client, &tried).await? else { break };
         let Some(mut check) = check_request(route, server, &lease, request) else { break };
         // This loop does not ask the other program of a watch, so no response may be dropped for that.
         check.has_fallen_back = true;
         let (mut reply, connect) = (Reply::new(&client.account), client.config.timeouts.connect);
-        let mut attempt =
-            Attempt::new(client, route.others, &mut check, &lease, &tried, Route { pool, changes_seen }, connect);
+        let mut attempt = Attempt::new(client, route.others, &mut check, &lease, &tried, server_route, connect);
         let result = timeout(TIMEOUT, attempt.run(&mut reply as &mut dyn Downstream)).await;
         let connect_error = attempt.connect_error.take();
         drop(attempt);
@@ -193,6 +195,6 @@ pub(super) fn add_cookies(login: &Login, fields: &[Field<'_>], headers: &mut Hea
         headers.set(name, "");
     }
     for cookie in login.reply.values("set-cookie") {
-        headers.add("set-cookie", String::from_utf8_lossy(cookie).into_owned());
+        headers.add_bytes("set-cookie", cookie.to_vec());
     }
 }

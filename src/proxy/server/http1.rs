@@ -600,7 +600,7 @@ impl Downstream for Connection {
 fn write_answer(answer: &Answer, connection: ConnectionField, out: &mut Vec<u8>) {
     out.extend_from_slice(format!("HTTP/1.1 {} {}\r\n", answer.status, answer.reason()).as_bytes());
     for header in answer.headers.as_slice() {
-        put_field(out, header.name.as_bytes(), header.value.as_bytes());
+        put_field(out, header.name.as_bytes(), &header.value);
     }
     if let Some(length) = answer.length() {
         out.extend_from_slice(b"content-length: ");

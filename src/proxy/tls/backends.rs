@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use scrimp_model::Failure;
 use scrimp_model::app::Transport;
 use scrimp_model::backend::Backend;
 use scrimp_model::certificate::{BackendTls, public_key_info};
@@ -150,12 +151,12 @@ fn node_ip(backend: &Backend) -> IpAddr {
 
 /// Loads a CA bundle.
 fn load_ca_bundle(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let wrong = |error| TlsError(vec![format!("lb.backend-tls.ca: {error}")]);
+    let wrong = |error: Failure| TlsError(vec![error.context("lb.backend-tls.ca")]);
     let all = scrimp_sys::pem_file::read_chain(file).map_err(wrong)?;
     let mut roots = RootCertStore::empty();
     for (at, certificate) in all.iter().enumerate() {
         roots.add(certificate.clone()).map_err(|error| {
-            wrong(format!("certificate {} of {} cannot be used: {error}: remove it", at + 1, file.display()))
+            wrong(format!("certificate {} of {} cannot be used: {error}: remove it", at + 1, file.display()).into())
         })?;
     }
     Ok(all)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustls_pki_types::CertificateDer;
+use scrimp_model::Failure;
 use scrimp_model::certificate;
 use scrimp_model::certificate::Certificate;
 use scrimp_sys::pem_file::{no_certificate, read_chain, read_key};
@@ -21,7 +22,7 @@ pub(super) struct Loaded {
 }
 
 /// Loads a certificate and its key, and checks them.
-pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTime) -> Result<Loaded, String> {
+pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTime) -> Result<Loaded, Failure> {
     let mut chain = read_chain(&files.chain)?;
     let key = read_key(&files.key)?;
     let key = provider.key_provider.load_private_key(key).map_err(|_| {

@@ -92,7 +92,7 @@ impl Server {
     pub(super) fn new(files: Files) -> Result<Self, TlsError> {
         let sources = Sources { files, own: Own::default() };
         let certificates = Arc::new(Certificates(ArcSwap::from_pointee(sources.table())));
-        let config = config(Arc::clone(&certificates)).map_err(|error| TlsError(vec![error.to_string()]))?;
+        let config = config(Arc::clone(&certificates)).map_err(|error| TlsError(vec![error.to_string().into()]))?;
         let (config, sources) = (Arc::new(config), Mutex::new(sources));
         Ok(Self { config, certificates, sources, handshakes: Handshakes::default() })
     }

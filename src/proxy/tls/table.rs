@@ -41,7 +41,7 @@ impl Files {
         let is_present = |one: &Loaded| self.0.iter().any(|mine| mine.key.cert == one.key.cert);
         let new = next.0.iter().filter(|one| !is_present(one));
         let errors: Vec<String> = new.filter_map(|one| one.validity_error.clone()).collect();
-        if errors.is_empty() { Ok(()) } else { Err(TlsError(errors)) }
+        if errors.is_empty() { Ok(()) } else { Err(TlsError(errors.into_iter().map(Into::into).collect())) }
     }
 }
 

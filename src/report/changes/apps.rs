@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::name::{AppName, Port};
 use scrimp_model::tunnel::SOCKET_PORT;
@@ -63,8 +64,8 @@ struct AppLog {
 }
 
 struct Reason {
-    logged: String,
-    newest: String,
+    logged: Failure,
+    newest: Failure,
     /// When `newest` was first seen.
     since: Instant,
 }
@@ -121,7 +122,7 @@ fn update_app_states(
     let checked = || apps.iter().filter(|report| is_ready(report) || report.reason.is_some());
     log.update(checked().map(|report| (app_key(report), is_ready(report))).collect(), now, |at, change| {
         let report = checked().find(|report| app_key(report) == *at)?;
-        let reason = report.reason.as_deref().unwrap_or_default();
+        let reason = report.reason.clone().unwrap_or_default();
         let (name, port) = at;
         let note = report.app.tls_note().map_or_else(String::new, |note| format!("; {note}"));
         let place = if *port == SOCKET_PORT { "its socket".to_owned() } else { format!("port {port}") };
@@ -152,8 +153,15 @@ mod tests {
     fn application_at_a_socket_logs_no_port() {
         let mut app = app("web");
         app.port = SOCKET_PORT;
-        let reports =
-            [LocalAppReport { app, address: None, location: None, state: AppState::Ready, reason: None, since: None }];
+        let reports = [LocalAppReport {
+            has_wrong_status: false,
+            app,
+            address: None,
+            location: None,
+            state: AppState::Ready,
+            reason: None,
+            since: None,
+        }];
         let (mut log, start) = (AppLog::default(), Instant::now());
         let lines = [start, start + START_TIMEOUT].map(|now| texts(&update_apps(&mut log, &reports, now).0));
         assert_eq!(lines.concat(), ["web on its socket is ready"]);
@@ -164,11 +172,12 @@ mod tests {
         let (mut log, start) = (AppLog::default(), Instant::now());
         let step = |(second, reason): (u64, Option<&str>)| {
             let report = LocalAppReport {
+                has_wrong_status: false,
                 app: app("web"),
                 address: None,
                 location: None,
                 state: if reason.is_some() { AppState::Starting } else { AppState::Ready },
-                reason: reason.map(str::to_owned),
+                reason: reason.map(str::to_owned).map(Into::into),
                 since: None,
             };
             texts(&update_apps(&mut log, &[report], start + Duration::from_secs(second)).0)

@@ -80,8 +80,7 @@ fn update_routes(
     let key = |route: &Route| (route.listen, route.transport, route.domain.clone(), route.path.clone());
     let is_open = |route: &Route| {
         let is_port = |one: &ListenReport| {
-            one.port == route.listen
-                && (one.transport == Transport::Udp.as_str()) == (route.transport == Transport::Udp)
+            one.port == route.listen && (one.transport == Transport::Udp) == (route.transport == Transport::Udp)
         };
         listeners.is_none_or(|all| all.iter().any(|one| is_port(one) && one.error.is_none()))
     };
@@ -175,7 +174,7 @@ mod tests {
         let mut update = |error: Option<&str>| {
             let addresses = vec!["[::]:80".parse().unwrap()];
             let (port, error) = (Port::new(80).unwrap(), error.map(str::to_owned));
-            let report = ListenReport { port, transport: "http".into(), addresses, error };
+            let report = ListenReport { port, transport: Transport::Http, addresses, error: error.map(Into::into) };
             texts(&update_routes(&mut log, &pools.routes, Some(&[report]), Instant::now()).0)
         };
         assert_eq!(update(Some("port 80 is taken at 0.0.0.0")), [""; 0]);

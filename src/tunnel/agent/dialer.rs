@@ -19,7 +19,6 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
@@ -85,8 +84,6 @@ pub(super) struct Dialer {
     /// The number of failures since the last spare that worked.
     failures: u32,
     paused_until: Option<Instant>,
-    /// Cancelled when the balancer is down, and a dial fails too. The gossip alone may be wrong.
-    lost: CancellationToken,
 }
 
 impl Dialer {
@@ -97,19 +94,7 @@ impl Dialer {
         relays: TaskTracker,
     ) -> Self {
         let (orders, spares, dials) = (Orders::default(), VecDeque::new(), JoinSet::new());
-        Self {
-            balancer,
-            credentials,
-            apps,
-            relays,
-            orders,
-            spares,
-            dials,
-            target: 1,
-            failures: 0,
-            paused_until: None,
-            lost: CancellationToken::new(),
-        }
+        Self { balancer, credentials, apps, relays, orders, spares, dials, target: 1, failures: 0, paused_until: None }
     }
 
     /// Runs until the channel is closed, and then closes the spares.
@@ -184,7 +169,7 @@ impl Dialer {
             Err(error) => {
                 debug!("cannot dial a tunnel connection to {}: {error}", self.balancer);
                 if self.orders.is_down {
-                    std::mem::take(&mut self.lost).cancel();
+                    crate::losses::declare(self.balancer);
                 }
                 self.pause();
             }
@@ -200,7 +185,7 @@ impl Dialer {
         self.paused_until = None;
         if is_used {
             self.target = SPARES;
-            self.relays.spawn(relay::serve(spare.stream, self.apps.get(), self.lost.clone()));
+            self.relays.spawn(relay::serve(spare.stream, self.apps.get()));
         }
     }
 

@@ -8,12 +8,12 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use scrimp_model::pass::Pass;
-use socket2::SockRef;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::AsyncBufRead as _;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
-use crate::socket::{Socket, Source};
+use crate::socket::{KEEPALIVE, Socket, Source};
 use crate::tls::Accepted;
 use crate::wire::{self, Open, Status};
 
@@ -23,6 +23,10 @@ const ACK_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The limit while other connections of the backend deliver data. The acknowledgement may wait in a queue behind it.
 const ACK_TIMEOUT_BEHIND_DATA: Duration = Duration::from_secs(4);
+
+/// A spare is given up after 15 s of silence, so that a blocked tunnel is noticed without a visitor. That costs no request.
+const SPARE_KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(1)).with_retries(5);
 
 /// A connection that waits for its use.
 #[derive(Debug)]
@@ -50,6 +54,7 @@ impl Spare {
     pub(super) fn new(accepted: Accepted) -> io::Result<Self> {
         let Accepted { stream, pass, key, round_trip, .. } = accepted;
         let source = Source { ip: stream.get_ref().0.tcp.peer_addr()?.ip().to_canonical(), key };
+        let _ = SockRef::from(&stream.get_ref().0.tcp).set_tcp_keepalive(&SPARE_KEEPALIVE);
         Ok(Self { stream: Box::new(stream), pass, source, arrived: Instant::now(), round_trip })
     }
 
@@ -83,6 +88,7 @@ impl Spare {
         }
         poll_fn(|cx| self.poll_input(cx)).await?;
         self.set_ack_timeout(None);
+        let _ = SockRef::from(&self.stream.get_ref().0.tcp).set_tcp_keepalive(&KEEPALIVE);
         wire::receive_answer(&mut self.stream).await.map_err(|_| Loss::Broken)
     }
 

@@ -2,11 +2,13 @@
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr};
+use std::os::fd::{AsFd as _, BorrowedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_model::tunnel::{LocalAddress, Use};
 use scrimp_report::problem::Problem;
 use scrimp_sys::inherited::{self, PassedSocket};
@@ -27,16 +29,7 @@ pub(super) enum Listener {
     Unix(UnixListener, Option<(u64, u64)>),
 }
 
-/// Why a `[[use]]` has no socket.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Closed {
-    /// The reason and the remedy.
-    text: String,
-    /// Whether another program has the address.
-    is_taken: bool,
-}
-
-type Sockets = Result<Vec<Arc<Listener>>, Closed>;
+type Sockets = Result<Vec<Arc<Listener>>, Failure>;
 
 /// The listeners of all `[[use]]` of a node. A socket closes when the last copy is dropped.
 #[derive(Debug, Clone, Default)]
@@ -85,24 +78,26 @@ impl UseListeners {
         self.0.iter().map(|(one, _)| one.clone()).collect()
     }
 
-    fn closed(&self) -> impl Iterator<Item = (&Use, &Closed)> {
+    fn closed(&self) -> impl Iterator<Item = (&Use, &Failure)> {
         self.0.iter().filter_map(|(one, sockets)| Some((one, sockets.as_ref().err()?)))
     }
 
     /// Returns the first `[[use]]` that has no socket, except those in `known`, with the reason and the remedy.
     #[must_use]
-    pub fn error(&self, known: &[Use]) -> Option<String> {
-        self.closed().find(|(one, _)| !known.contains(one)).map(|(_, closed)| closed.text.clone())
+    pub fn error(&self, known: &[Use]) -> Option<Failure> {
+        self.closed().find(|(one, _)| !known.contains(one)).map(|(_, closed)| closed.clone())
     }
 
-    /// Like [`UseListeners::error`], for an address that another program has.
+    /// Returns the TCP sockets. Only these can be opened by another user.
     #[must_use]
-    pub fn taken(&self) -> Option<String> {
-        self.closed().find(|(_, closed)| closed.is_taken).map(|(_, closed)| closed.text.clone())
+    pub fn ports(&self) -> Vec<BorrowedFd<'_>> {
+        let all = self.0.iter().flat_map(|(_, sockets)| sockets.iter().flatten());
+        all.filter_map(|listener| if let Listener::Tcp(socket) = &**listener { Some(socket.as_fd()) } else { None })
+            .collect()
     }
 
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
-        self.closed().map(|(one, closed)| Problem::new(&one.address, &closed.text))
+        self.closed().map(|(one, closed)| Problem::new(&one.address, closed.clone()))
     }
 
     /// Returns copies of the sockets, for the process that replaces this one.
@@ -151,16 +146,17 @@ fn inherit<T: Into<Socket>>(address: &SockAddr, bind: impl FnOnce() -> io::Resul
     Ok(socket)
 }
 
-fn explain(Use { app, address }: &Use, error: &io::Error) -> Closed {
+fn explain(Use { app, address }: &Use, error: &io::Error) -> Failure {
     const STOP: &str = "find that program with `ss -lnp` and stop it, or change this [[use]]";
-    let (is_taken, error) = (error.kind() == io::ErrorKind::AddrInUse, error.to_string());
-    let (reason, remedy) = match address {
-        LocalAddress::Ip(_) if is_taken => ("another program has taken that port, there or at ::1", STOP),
-        LocalAddress::Ip(_) => (&*error, "choose a port from 1024 on"),
-        LocalAddress::Unix(_) if is_taken => ("another file or program has taken that path", "remove the file"),
-        LocalAddress::Unix(_) => {
-            (&*error, "let scrimp's user write to its directory; in /run, tmpfiles.d must create that at each boot")
+    let is_taken = error.kind() == io::ErrorKind::AddrInUse;
+    let failure = match address {
+        LocalAddress::Ip(_) if is_taken => Failure::new("another program has taken that port, there or at ::1", STOP),
+        LocalAddress::Ip(_) => Failure::of(error).or_remedy("choose a port from 1024 on"),
+        LocalAddress::Unix(_) if is_taken => {
+            Failure::new("another file or program has taken that path", "remove the file")
         }
+        LocalAddress::Unix(_) => Failure::of(error)
+            .or_remedy("let scrimp's user write to its directory; in /run, tmpfiles.d must create that at each boot"),
     };
-    Closed { text: format!("cannot listen at {address} for {app}: {reason}. What to do: {remedy}"), is_taken }
+    failure.context(format!("cannot listen at {address} for {app}"))
 }

@@ -19,9 +19,20 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(5);
 const STALL_MAX: Duration = Duration::from_secs(3);
 /// The longest wait for a turn. Most programs have given up by then.
 const QUEUED_MAX: Duration = Duration::from_secs(30);
-/// Maximum wait for a turn if the program has closed the connection. A half-close, as by `nc -N`, looks the same, and must
-/// still pass a short queue.
+/// Maximum wait for a turn if the program has closed the connection without data. A half-close, as by `nc -N`, looks the
+/// same, and must still pass a short queue.
 const CLOSED_MAX: Duration = Duration::from_secs(1);
+
+/// The state of the program's end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Program {
+    /// The connection is open, so the program would see a reset.
+    Waits,
+    /// The connection is closed, and all data was read.
+    LeftNothing,
+    /// The connection is closed, and the program takes its unread data for delivered.
+    LeftData,
+}
 
 /// The connections of one `[[use]]` that are not open yet, in the order of their arrival.
 #[derive(Debug)]
@@ -36,13 +47,14 @@ impl Queue {
     }
 
     /// Waits for a turn, and calls `open` with the deadline for new attempts. Returns `None` if that fails, or after
-    /// [`QUEUED_MAX`] without a turn, or after [`CLOSED_MAX`] if `is_closed`.
+    /// [`QUEUED_MAX`] without a turn, or after [`CLOSED_MAX`] if the program has left nothing.
     ///
-    /// The deadline is [`WAIT_MAX`] after the arrival or after the queue's last success, whichever is later.
+    /// The deadline is [`WAIT_MAX`] after the arrival or after the queue's last success, whichever is later. If the program
+    /// has left data, it is [`QUEUED_MAX`] after that, and the connection keeps its place for as long as the queue moves.
     pub(super) async fn run<T, F: Future<Output = Option<T>>>(
         &self,
-        is_closed: impl Fn() -> bool,
-        open: impl FnOnce(Instant) -> F,
+        state: impl Fn() -> Program,
+        open: impl Fn(Instant) -> F,
     ) -> Option<T> {
         let arrived = Instant::now();
         let last_progress = || self.last_success.get().map_or(arrived, |last| arrived.max(last.into()));
@@ -53,7 +65,7 @@ impl Queue {
         };
         let abandoned = async {
             sleep(CLOSED_MAX).await;
-            while !is_closed() {
+            while state() != Program::LeftNothing && (arrived.elapsed() < QUEUED_MAX || state() == Program::LeftData) {
                 sleep(LOOK_INTERVAL).await;
             }
         };
@@ -62,9 +74,11 @@ impl Queue {
             () = abandoned => return None,
             turn = self.turns.acquire() => turn.ok(),
             () = stall => None,
-            () = sleep(QUEUED_MAX) => return None,
         };
-        let opened = open(last_progress() + WAIT_MAX).await?;
+        let opened = match open(last_progress() + WAIT_MAX).await {
+            None if state() == Program::LeftData => open(last_progress() + QUEUED_MAX).await?,
+            opened => opened?,
+        };
         self.last_success.set(Instant::now().into());
         Some(opened)
     }
@@ -77,7 +91,7 @@ mod tests {
     use super::*;
 
     /// Queues one connection for each entry, which opens after that many seconds. Returns after how many seconds each began.
-    async fn begins(seconds: &[u64], is_closed: bool) -> Vec<Option<u64>> {
+    async fn begins(seconds: &[u64], state: Program) -> Vec<Option<u64>> {
         let (queue, start) = (Arc::new(Queue::new()), Instant::now());
         let spawn = |&seconds: &u64| {
             let queue = Arc::clone(&queue);
@@ -87,7 +101,7 @@ mod tests {
                 sleep(Duration::from_secs(seconds)).await;
                 Some((began - start).as_secs())
             };
-            tokio::spawn(async move { queue.run(|| is_closed, open).await })
+            tokio::spawn(async move { queue.run(|| state, open).await })
         };
         let mut all = Vec::new();
         for task in Vec::from_iter(seconds.iter().map(spawn)) {
@@ -98,18 +112,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn moving_queue_opens_sixteen_at_once_for_thirty_seconds() {
-        let began = begins(&[2; 300], false).await;
+        let began = begins(&[2; 300], Program::Waits).await;
         assert_eq!([15, 16, 32, 239, 299].map(|at| began[at]), [Some(0), Some(2), Some(4), Some(28), None]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn hanging_attempts_delay_others_for_three_seconds() {
-        assert_eq!(begins(&[10; 40], false).await[16..], [Some(3); 24]);
+        assert_eq!(begins(&[10; 40], Program::Waits).await[16..], [Some(3); 24]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn closed_connections_pass_only_a_short_queue() {
-        assert_eq!(begins(&[0; 40], true).await, [Some(0); 40]);
-        assert_eq!(begins(&[2; 40], true).await[15..17], [Some(0), None]);
+        assert_eq!(begins(&[0; 40], Program::LeftNothing).await, [Some(0); 40]);
+        assert_eq!(begins(&[2; 40], Program::LeftNothing).await[15..17], [Some(0), None]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closed_connections_with_data_keep_their_places() {
+        assert!(begins(&[2; 300], Program::LeftData).await.iter().all(Option::is_some));
     }
 }

@@ -4,7 +4,8 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
@@ -65,7 +66,11 @@ struct Trio {
 
 impl Trio {
     fn start(lb: &str) -> Self {
-        let (cluster, origin, port) = (Cluster::new(), Origin::greeting("one"), free_port());
+        Self::with_origin(lb, Origin::greeting("one"))
+    }
+
+    fn with_origin(lb: &str, origin: Origin) -> Self {
+        let (cluster, port) = (Cluster::new(), free_port());
         let lb = cluster.balancer_at(cluster.ip, "lb", lb, &["--bind", &bind()]);
         let db = start(&cluster, "db", "--offer db", &offer("db", &origin));
         let web = start(&cluster, "web", "--use db", &use_at("db", port));
@@ -184,7 +189,7 @@ fn closed_connection_leaves_the_queue() {
     trio.web.wait_problem(&["db is not ready"]);
     let streams = [(); 40].map(|()| TcpStream::connect((Ipv4Addr::LOCALHOST, trio.port)).unwrap());
     let [first, .., last] = &streams;
-    (&*last).write_all(b"SET a 1\r\n").unwrap();
+
     last.shutdown(Shutdown::Write).unwrap();
     last.set_read_timeout(Some(PATIENCE)).unwrap();
     assert_reset(last);
@@ -450,6 +455,7 @@ fn check_refuses_bad_input() {
         (use_at("cache", 1234).repeat(2), "leads to cache already"),
         (use_at("cache", 1234) + "socket = '/run/a'", "either a port or a socket"),
         ("[[use]]\napp = 'cache'".to_owned(), "port is missing"),
+        ("[[use]]\napp = 'cache'\nsocket = '/tmp/.s.PGSQL.5432'".to_owned(), "another user can change /tmp"),
         ((0..17).map(|at| use_at("cache", 2000 + at)).collect(), "at most 16"),
         (app("") + &use_at("cache", 8000), "belongs to this machine's application db"),
         ("[[app]]\nname = 'db'\nport = 737\nprotocol = 'tcp'".to_owned(), "reserved"),
@@ -460,4 +466,137 @@ fn check_refuses_bad_input() {
     }
     let (status, said) = check(&(app("") + &use_at("cache", 6379)));
     assert!(status.success() && said.contains("127.0.0.1:6379 leads to the internal application cache"), "{said}");
+}
+
+fn write_and_close(port: u16, count: usize) {
+    for _ in 0..count {
+        TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap().write_all(b"line\n").unwrap();
+    }
+}
+
+#[test]
+fn short_writes_outlast_a_pause_of_the_balancer_and_a_stop() {
+    let lines = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&lines);
+    let origin = Origin::start(move |stream| {
+        counted.fetch_add(support::read_all(&stream).is_ok_and(|all| all == b"line\n").into(), Ordering::SeqCst);
+    });
+    let mut trio = Trio::with_origin("", origin);
+    trio.lb.signal(Signal::STOP);
+    write_and_close(trio.port, 60);
+    thread::sleep(Duration::from_millis(1500));
+    trio.lb.signal(Signal::CONT);
+    eventually("all lines have arrived", || lines.load(Ordering::SeqCst) == 60);
+    write_and_close(trio.port, 20);
+    trio.web.end();
+    eventually("the last lines have arrived", || lines.load(Ordering::SeqCst) == 80);
+}
+
+#[test]
+fn dropped_writes_are_counted_and_logged() {
+    let trio = Trio::start("");
+    trio.origin.stop_listening();
+    trio.web.wait_problem(&["db is not ready"]);
+    write_and_close(trio.port, 3);
+    let text = "the data of 3 connections to db was dropped";
+    support::until_within("the drops are reported", 4 * PATIENCE, || {
+        trio.web.log().contains(text) && trio.web.problems().contains(text)
+    });
+}
+
+#[test]
+fn connection_leaves_a_former_primary_when_another_is_ready() {
+    let (cluster, port) = (Cluster::new(), free_port());
+    let lb = cluster.balancer("lb", "");
+    let primary = Arc::new(AtomicUsize::new(1));
+    let _databases = [(1, "one"), (2, "two")].map(|(number, name)| {
+        let primary = Arc::clone(&primary);
+        let role = Origin::http(move |_| {
+            let status = if primary.load(Ordering::SeqCst) == number { 200 } else { 503 };
+            Some(format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\n\r\n").into_bytes())
+        });
+        let origin = Origin::greeting(name);
+        let app = format!("db:{}/tcp,internal=true,health=/primary,health-port={}", origin.port(), role.port());
+        (cluster.backend(name, &[&app]), origin, role)
+    });
+    let web = start(&cluster, "web", "--use db", &use_at("db", port));
+    lb.wait_ready_backends("db", 1);
+    web.wait_ready().wait_no_problem();
+    let (_, stream) = greet(port).unwrap();
+
+    primary.store(0, Ordering::SeqCst);
+    web.wait_problem(&["db is not ready"]);
+    assert!(echoes(&stream), "a failure of the only database has cut a query");
+    primary.store(2, Ordering::SeqCst);
+    eventually("the connection has ended", || !echoes(&stream));
+    assert_eq!(greet(port).unwrap().0, "two");
+}
+
+#[test]
+fn old_process_learns_that_the_other_end_is_dead() {
+    thread::scope(|scope| {
+        for is_balancer_dead in [false, true] {
+            scope.spawn(move || {
+                let trio = Trio::start("");
+                let (upgraded, dead) = if is_balancer_dead { (&trio.web, &trio.lb) } else { (&trio.lb, &trio.db) };
+                let (_, stream) = greet(trio.port).unwrap();
+                let _successor = Successor::beside(upgraded);
+                eventually("the new run knows all", || upgraded.alive() == ["db", "lb", "web"]);
+                trio.web.wait_no_problem();
+                dead.signal(Signal::STOP);
+                stream.set_read_timeout(Some(2 * PATIENCE)).unwrap();
+                let end = (&stream).read(&mut [0]).map_err(|error| error.kind());
+                assert!(matches!(end, Ok(0) | Err(ErrorKind::ConnectionReset)), "{}: {end:?}", dead.name);
+            });
+        }
+    });
+}
+
+#[test]
+fn balancer_with_only_internal_applications_is_ready() {
+    let trio = Trio::start("");
+    trio.lb.wait_json("/v1/status", "it is ready", |status| status["balancers"][0]["ready"] == true);
+}
+
+#[test]
+fn program_waits_for_a_socket_that_cannot_be_created() {
+    let trio = Trio::start("");
+    let (socket, started) = (trio.cluster.path("later/db.sock"), trio.cluster.path("started"));
+    let config = format!(
+        "[program]\nname = 'jobs'\ncommand = ['sh', '-c', ': > {}; exec sleep 1000']\n[[use]]\napp = 'db'\nsocket = {socket:?}",
+        started.display()
+    );
+    let node = start(&trio.cluster, "jobs", "--use db", &config);
+    node.wait_problem(&["program jobs", "does not run", "db.sock"]);
+    assert!(!started.exists());
+    fs::create_dir(socket.parent().unwrap()).unwrap();
+    eventually("the program starts", || started.exists());
+}
+
+#[test]
+#[ignore = "needs namespaces"]
+fn database_at_all_addresses_sees_its_clients_at_127_0_0_2() {
+    let mut lab = support::hosts::Lab::new(&["lb", "db"], false);
+    let database = lab.inside("db", || TcpListener::bind("0.0.0.0:5432").unwrap());
+    database.set_nonblocking(true).unwrap();
+    lab.start("lb", "lb", &[]);
+    lab.start_with("db", "backend", &use_at("db", 6000), &["--app", "db:5432/tcp,internal=true"]);
+    lab.node("lb").wait_ready_backends("db", 1);
+    lab.inside("db", || write_and_close(6000, 1));
+    eventually("a client from 127.0.0.2", || {
+        database.accept().is_ok_and(|(_, client)| client.ip() == Ipv4Addr::new(127, 0, 0, 2))
+    });
+}
+
+#[test]
+fn write_that_dies_with_its_balancer_is_counted() {
+    let mut trio = Trio::with_origin("", Origin::start(|stream| drop(support::read_all(&stream))));
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, trio.port)).unwrap();
+    eventually("it is open", || trio.lb.metric("scrimp_internal_connections{app=\"db\"}") == Some(1.0));
+    trio.lb.signal(Signal::STOP);
+    stream.write_all(b"line\n").unwrap();
+    drop(stream);
+    trio.web.wait_alive(&["db", "web"]);
+    trio.lb.kill();
+    trio.web.wait_problem(&["connections to db was dropped"]);
 }

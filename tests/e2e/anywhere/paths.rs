@@ -4,6 +4,7 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use support::hosts::{APP_PORT, GOSSIP_PORT, Lab};
@@ -232,7 +233,7 @@ fn firewall_on_a_private_network_moves_requests_to_the_tunnel() {
         let restart = scope.spawn(|| command(lab.node("web"), &["restart"]));
         while !restart.is_finished() {
             assert!(ask(&lab).contains("web"));
-            std::thread::sleep(std::time::Duration::from_millis(20));
+            std::thread::sleep(Duration::from_millis(20));
         }
     });
     lb.wait_no_problem();
@@ -334,4 +335,19 @@ fn alias_stays_after_a_restart_with_a_new_cluster_key() {
         eventually_within(PATIENCE, "the file has an alias", read, alias)
     });
     assert_eq!(aliases[0], aliases[1]);
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn cut_of_an_idle_tunnel_is_found_without_a_visitor() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    let _origin = origin(&lab, "web", "127.0.0.1", "web");
+    start(&mut lab, "lb", "lb", &[]);
+    start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT}")]);
+    wait_paths(lab.node("lb"), &["web tunnel ready"]);
+    lab.node("lb").wait_no_problem();
+    lab.filter("lb", &[format!("tcp dport {GOSSIP_PORT} drop")]);
+    let began = Instant::now();
+    lab.node("lb").wait_problem(&["web", "tunnel"]);
+    support::promise::time("the cut of an idle tunnel is a problem", began.elapsed(), Duration::from_secs(20));
 }

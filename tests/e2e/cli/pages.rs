@@ -178,7 +178,11 @@ fn wait_for_page(lab: &Lab, url: &str, text: &str) {
 #[ignore = "interop: needs root for systemd"]
 fn several_programs_of_the_guide_leave_each_other_alone() {
     require::file("/usr/bin/rq", "python3-rq");
-    let (lab, web, guide) = (machines_with_the_package(&["blog", "staging", "extra"]), BACKENDS[0].1, blocks(SEVERAL));
+    let (lab, web, mut guide) =
+        (machines_with_the_package(&["blog", "staging", "extra"]), BACKENDS[0].1, blocks(SEVERAL));
+    for block in &mut guide {
+        block.script = block.script.replace("scrimp invite", "scrimp invite --use db");
+    }
     lab.copy(web, &require::tool("express"), "/srv/blog/v1");
     let (removal, rest) = guide.split_last().unwrap();
     let output = paste(&lab, rest);

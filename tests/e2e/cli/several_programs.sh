@@ -34,10 +34,14 @@ rm /etc/scrimp/programs.d/other.toml
 scrimp reload
 
 echo "== the blog's user reads no secret"
-for file in /etc/shop.env /etc/scrimp/cluster.key "/proc/$(field shop pid)/environ" "/proc/$(field jobs pid)/environ"; do
+for file in /etc/shop.env /srv/shop/current/shop.py /etc/redis/redis.conf /etc/scrimp/cluster.key "/proc/$(field shop pid)/environ" "/proc/$(field jobs pid)/environ"; do
     ends_with 1 'Permission denied' runuser -u blog -- cat "$file"
 done
 if tr '\0' '\n' < "/proc/$(field blog pid)/environ" | grep -E 'QUEUE|PORT_SHOP'; then false; fi
+
+echo "== the blog's user gives the shop's worker no job"
+ends_with 1 AuthenticationError runuser -u blog -- /usr/bin/python3 -c \
+    'import redis, rq; rq.Queue("live", connection=redis.Redis()).enqueue("os.getenv", "QUEUE")'
 
 echo "== restart, roll back, add and remove, with load on both sites"
 shop=$(field shop pid)
@@ -97,3 +101,43 @@ scrimp status | grep 'launcher .*from before the upgrade'
 stops=$(journalctl -t blog | grep -c 'The blog has stopped')
 scrimp restart blog
 wait_for '[ "$(journalctl -t blog | grep -c "The blog has stopped")" -gt "$stops" ]'
+
+echo "== a program cannot kill the launcher through one of its threads"
+# The program exits, and leaves a process that shoots at the launcher's threads until that stops it.
+cat > /srv/blog/shoot.py <<'END'
+import contextlib, os, signal, time
+launcher, end = os.getppid(), time.time() + 3
+if os.fork():
+    print("The attack begins", flush=True)
+    time.sleep(0.2)
+    raise SystemExit(1)
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+while time.time() < end:
+    for thread in os.listdir(f"/proc/{launcher}/task"):
+        with contextlib.suppress(OSError):
+            os.kill(int(thread), signal.SIGKILL)
+END
+shop=$(field shop pid)
+ends_with 1 'does not stay up' scrimp add shooter --user blog --directory / -- python3 /srv/blog/shoot.py
+wait_for '[ "$(journalctl -t shooter | grep -c "The attack begins")" -ge 4 ]'
+[ "$(field shop pid)" = "$shop" ]
+rm /etc/scrimp/programs.d/shooter.toml
+
+echo "== the port of a [[use]] stays taken when the launcher or the node dies"
+printf '\n[[use]]\napp = "db"\nport = 5999\n' >> /etc/scrimp/scrimp.toml
+scrimp reload
+runuser -u blog -- python3 -c 'import contextlib, os, socket, time
+while not os.path.exists("/tmp/over"):
+    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", 5999)):
+        raise SystemExit("the blog has the port")
+    time.sleep(0.005)' &
+for victim in launcher node; do
+    shop=$(field shop pid)
+    node=$(systemctl show --property MainPID --value scrimp-backend)
+    launcher=$(ps -o ppid= -p "$shop")
+    kill -9 ${!victim}
+    wait_for '[ ! -e "/proc/$shop" ] && get ""'
+done
+touch /tmp/over
+wait $!
+sed -i '/^\[\[use/,$d' /etc/scrimp/scrimp.toml

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use support::hosts::{GOSSIP_PORT, Lab};
+use support::hosts::{GOSSIP_PORT, Lab, MemberView};
 use support::{PATIENCE, eventually, eventually_within, promise, short_or_full};
 
 /// Time in which all nodes must know each other, after the last one can reach the others.
@@ -118,4 +118,26 @@ fn backend_finds_the_new_address_of_the_only_balancer() {
     wait_joined(&lab, &[("lb", "10.77.0.1"), ("web", "10.77.0.2")]);
     lab.ip("lb", "address flush dev eth0\naddress add 10.77.0.99/24 dev eth0\n");
     wait_joined(&lab, &[("lb", "10.77.0.99"), ("web", "10.77.0.2")]);
+}
+
+/// A balancer answers over both networks. The choice must not depend on which answer comes first.
+#[test]
+#[ignore = "needs namespaces"]
+fn private_network_is_used_at_each_start() {
+    let mut lab = Lab::new(&["lb", "web"], false);
+    for (host, last) in [("lb", 1), ("web", 2)] {
+        lab.ip(host, &format!("address add 203.0.113.{last}/24 dev eth0\nroute replace default via 203.0.113.254\n"));
+    }
+    let [lb, web] = ["lb", "web"].map(|host| lab.address(host).to_string());
+    lab.start("lb", "lb", &["--advertise", &lb]);
+    for start in 0..8 {
+        lab.start("web", "backend", &["--name", &format!("web-{start}"), "--app", "web:8000"]);
+        let is_private =
+            |one: &MemberView| one.name == format!("web-{start}") && one.address == format!("{web}:{GOSSIP_PORT}");
+        let context = || format!("{:?}\n{}", lab.members("lb"), lab.node("web").log());
+        eventually_within(PATIENCE, "the backend has its private address", context, || {
+            lab.members("lb").into_iter().find(is_private)
+        });
+        lab.nodes.get_mut("web").unwrap().end();
+    }
 }

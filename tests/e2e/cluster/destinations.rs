@@ -208,7 +208,8 @@ fn forbidden_destinations_are_never_connected_to() {
     for lb in [lab.node("lb"), &nginx] {
         lb.wait_json("/v1/apps", "all three offers", |apps| {
             let apps = apps["apps"].as_array().cloned().unwrap_or_default();
-            apps.len() == 3 && apps.iter().all(|app| app["backends"][0]["state"] == "ready")
+            apps.len() == 3
+                && apps.iter().all(|app| matches!(app["backends"][0]["state"].as_str(), Some("ready" | "refused")))
         });
     }
     let (good, ports) = (lab.at("lb", 8081), [5000, 5001].map(|port| lab.at("lb", port)));

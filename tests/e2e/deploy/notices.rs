@@ -208,7 +208,8 @@ fn balancer_with_a_notice_is_not_ready_and_no_seed() {
     let settings = format!("[node]\nnotices = \"file:{}\"\n", file.display());
     let (leaving, other) = (cluster.start("lb", "lb1", &settings, &[]), cluster.balancer("lb2", ""));
     leaving.wait_alive(&["lb1", "lb2"]);
-    let seeds = || walk(&cluster.path("seeds")).iter().filter(|file| file.contains("lb1")).count();
+    let seeds =
+        || walk(&cluster.path("seeds/clusters/default/seeds")).iter().filter(|file| file.contains("lb1")).count();
     let is_ready = |node: &Node| node.get("/readyz").is_some_and(|(status, _)| status == 200);
     eventually("both are ready", || is_ready(&leaving) && is_ready(&other) && seeds() == 1);
     fs::write(&file, "").unwrap();

@@ -1,6 +1,7 @@
 //! Several programs on one backend, workers, the stop of all processes, and the upgrade of a backend.
 
 use std::fs;
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -356,4 +357,105 @@ fn watch_is_the_length_of_a_workers_trial() {
     let backend = site.cluster.start("backend", "a", &format!("[program]\n{}", keys(&site, "jobs", script)), &[]);
     eventually("the worker runs", || site.cluster.path("work/ran").exists());
     backend.wait_ready().expect("restart --watch 1m", 1, &["exited with status 3"]);
+}
+
+/// Returns the number in a file of the programs, as soon as it is written.
+fn number_in(site: &Site, file: &str) -> i32 {
+    support::until_ok(file, || {
+        fs::read_to_string(site.cluster.path("work").join(file)).unwrap_or_default().trim().parse()
+    })
+}
+
+fn kill(pid: i32) {
+    rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), Signal::KILL).unwrap();
+}
+
+/// Starts a server of another user, and waits until it listens.
+fn thief_at(site: &Site, ip: &str, port: u16) -> support::Running {
+    let mut command = require::command("node");
+    command.args(["-e", &SERVER.replace("127.0.0.1", ip)]).current_dir(site.cluster.path("work")).uid(1).gid(1);
+    let thief = support::Running(command.env("PORT", port.to_string()).env("NAME", "thief").spawn().unwrap());
+    eventually("the thief listens", || TcpStream::connect((ip, port)).is_ok());
+    thief
+}
+
+#[test]
+#[ignore = "interop: needs root and Node.js"]
+fn owner_of_a_port_is_checked_at_each_connection_and_only_at_its_address() {
+    require::root();
+    let site = site("");
+    let wrapper =
+        "echo $PORT > port; until [ -e go ]; do sleep 0.1; done; node server.js & echo $! > pid; wait; exec sleep 1000";
+    let blog = worker(&site, "blog", "exec sleep 1000").replace("nobody", "daemon");
+    let config =
+        blog + &worker(&site, "shop", wrapper) + &app(&site, "shop", "program = 'shop'\nhealth.interval = '1m'");
+    let _backend = site.cluster.start("backend", "a", &config, &[]);
+    let port = u16::try_from(number_in(&site, "port")).unwrap();
+    let _neighbour = thief_at(&site, "127.0.0.9", port);
+    fs::write(site.cluster.path("work/go"), "").unwrap();
+    wait_until_served(&site, "shop");
+    kill(number_in(&site, "pid"));
+    eventually("the port is free", || TcpStream::connect(("127.0.0.1", port)).is_err());
+    let _thief = thief_at(&site, "127.0.0.1", port);
+    assert_ne!(get(&site, "shop", "/"), Some((200, "thief".to_owned())));
+}
+
+#[test]
+#[ignore = "interop: needs root and Node.js"]
+fn removed_program_finishes_the_requests_of_an_application_that_stays() {
+    require::root();
+    let (site, port) = (site(""), support::free_port());
+    let blog = |keys| app(&site, "blog", keys).replace("'auto'", &port.to_string());
+    let others = server(&site, "shop") + &worker(&site, "jobs", "exec sleep 1000");
+    let removed = worker(&site, "blog", &format!("PORT={port} exec node server.js"));
+    let backend = site.cluster.start("backend", "a", &format!("{others}{removed}{}", blog("program = 'blog'")), &[]);
+    wait_until_served(&site, "blog");
+    thread::scope(|scope| {
+        let slow = scope.spawn(|| get(&site, "blog", "/slow"));
+        eventually("the request is open", || exists(&site, "slow"));
+        fs::write(&backend.config, others + &blog("")).unwrap();
+        backend.expect("reload", 0, &["stopping the program blog"]);
+        site.lb.wait_json("/v1/apps", "the blog drains", |apps| apps.to_string().contains("\"draining\""));
+        fs::write(site.cluster.path("work/go"), "").unwrap();
+        assert_eq!(slow.join().unwrap(), Some((200, "blog".to_owned())));
+    });
+}
+
+#[test]
+#[ignore = "interop: needs root"]
+fn port_of_a_use_outlives_the_programs_of_a_dead_node_or_launcher() {
+    require::root();
+    for is_launcher_dead in [true, false] {
+        let (site, port) = (site(""), support::free_port());
+        let jobs = worker(&site, "jobs", "echo $PPID > launcher; echo $$ > pid; exec sleep 1000");
+        let mut backend =
+            site.cluster.start("backend", "a", &format!("{jobs}[[use]]\napp = 'db'\nport = {port}\n"), &[]);
+        let pid = number_in(&site, "pid");
+        eventually("the node knows the program", || program(&backend, "jobs")["pid"] == pid);
+        let runs = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|words| !words.is_empty());
+        let is_free = || TcpListener::bind(("127.0.0.1", port)).is_ok();
+        if is_launcher_dead {
+            kill(number_in(&site, "launcher"));
+            eventually("the node waits", || backend.log().contains("the ports of [[use]] stay open"));
+            assert!(!is_free());
+            kill(pid);
+        } else {
+            backend.kill();
+        }
+        eventually("the port is free", is_free);
+        assert!(!runs());
+    }
+}
+
+#[test]
+#[ignore = "interop: needs root and Node.js"]
+fn fixed_port_of_another_service_is_no_theft() {
+    require::root();
+    let (site, port) = (site(""), support::free_port());
+    let _service = thief_at(&site, "127.0.0.1", port);
+    let programs =
+        worker(&site, "a", "exec sleep 1000") + &worker(&site, "b", "exec sleep 1000").replace("nobody", "bin");
+    let service = app(&site, "thief", "program = 'a'").replace("'auto'", &port.to_string());
+    let _backend = site.cluster.start("backend", "a", &(programs + &service), &[]);
+    wait_until_served(&site, "thief");
 }

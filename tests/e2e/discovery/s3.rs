@@ -1,11 +1,12 @@
 //! Tests of discovery through S3. Real `scrimp` processes find each other only through a bucket on a real S3 server.
 
-use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::io::{self, Read as _, Write as _};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
+use std::{fs, thread};
 
 use scrimp_seed::SeedObject;
 use support::node::{Cluster, Node, ready, receive, scrimp};
@@ -83,6 +84,43 @@ fn killed_balancers_object_does_not_prevent_joining() {
 
     assert!(second.end().success());
     assert_eq!(bucket.keys("p"), [dead], "a balancer that ends normally removes its own object and no other");
+}
+
+/// Counts on the wire, so that the listings of all collections count.
+#[test]
+#[ignore = "benchmark: needs SeaweedFS, and waits for 15 minutes"]
+fn idle_balancers_rarely_list_their_bucket() {
+    const COUNTED: Duration = Duration::from_secs(720);
+    let (server, origin) = (S3::start(), Origin::named("page"));
+    let address = server.endpoint().replace("http://", "");
+    let listings = Arc::new(AtomicUsize::new(0));
+    let (counted, upstream) = (Arc::clone(&listings), address.clone());
+    let relay = Origin::start(move |mut client| {
+        let mut server = TcpStream::connect(&upstream).unwrap();
+        let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+        thread::spawn(move || io::copy(&mut from, &mut to).and_then(|_| to.shutdown(Shutdown::Both)));
+        let mut bytes = [0; 8192];
+        while let Ok(length @ 1..) = client.read(&mut bytes) {
+            counted
+                .fetch_add(String::from_utf8_lossy(&bytes[..length]).matches("list-type=").count(), Ordering::SeqCst);
+            let _ = server.write_all(&bytes[..length]);
+        }
+        let _ = server.shutdown(Shutdown::Both);
+    });
+    let cluster = cluster_at(&server.url("p").replace(&address, &relay.address.to_string()));
+    let balancers = [cluster.balancer("lb-1", ""), second_balancer(&cluster)];
+    let _web = cluster.backend("web", &[&format!("web:{},listen={}", origin.port(), cluster.listen().port())]);
+    balancers[0].wait_alive(&["lb-1", "lb-2", "web"]);
+    thread::sleep(Duration::from_secs(180));
+    assert!(listings.swap(0, Ordering::SeqCst) > 0);
+    thread::sleep(COUNTED);
+    let a_day = listings.load(Ordering::SeqCst) as f64 * 86_400.0 / COUNTED.as_secs_f64();
+    promise::at_most("two idle balancers and a backend list their bucket", a_day, 2499.0, "times a day");
+
+    let late = cluster.balancer_at(Cluster::new().ip, "lb-3", "", &[]);
+    late.wait_alive(&["lb-1", "lb-2", "lb-3", "web"]);
+    late.wait_ready_backends("web", 1);
+    promise::time("a new balancer finds a settled cluster", late.started.elapsed(), Duration::from_secs(5));
 }
 
 // ---- without the S3 server
@@ -215,7 +253,7 @@ fn refused_access_is_logged_once_and_fixed_without_restart() {
         assert!(balancer.end().success());
     };
     // Both cases mostly wait for the backoff of their balancer.
-    std::thread::scope(|scope| {
+    thread::scope(|scope| {
         scope.spawn(|| check("wrong", "w", "refused the credentials in"));
         check("reader", "r", "refused to write: AccessDenied");
     });
@@ -399,7 +437,13 @@ impl Bucket {
     fn keys(&self, prefix: &str) -> Vec<String> {
         let list = self.client.list_objects_v2().bucket(BUCKET).prefix(format!("{prefix}/"));
         let answer = self.runtime.block_on(list.send()).unwrap();
-        answer.contents().iter().filter_map(|object| object.key().map(str::to_owned)).collect()
+        answer
+            .contents()
+            .iter()
+            .filter_map(|object| object.key())
+            .filter(|key| !key.contains("/routes/"))
+            .map(str::to_owned)
+            .collect()
     }
 
     fn put(&self, key: &str, bytes: &[u8]) {
@@ -412,14 +456,14 @@ impl Bucket {
 struct Client {
     stop: Arc<AtomicBool>,
     connections: Arc<AtomicUsize>,
-    thread: std::thread::JoinHandle<Vec<String>>,
+    thread: thread::JoinHandle<Vec<String>>,
 }
 
 impl Client {
     fn start(address: SocketAddr) -> Self {
         let (stop, connections) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let (stopped, count) = (Arc::clone(&stop), Arc::clone(&connections));
-        let thread = std::thread::spawn(move || {
+        let thread = thread::spawn(move || {
             let mut failures = Vec::new();
             while !stopped.load(Ordering::Relaxed) {
                 match receive(address) {
@@ -427,7 +471,7 @@ impl Client {
                     other => failures.push(format!("{other:?}")),
                 }
                 count.fetch_add(1, Ordering::Relaxed);
-                std::thread::sleep(Duration::from_millis(5));
+                thread::sleep(Duration::from_millis(5));
             }
             failures
         });

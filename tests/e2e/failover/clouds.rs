@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use support::cloud::{Cloud, Provider};
 use support::hosts::Lab;
 use support::moto::{self, Moto};
 use support::node::http_get;
@@ -82,4 +83,23 @@ fn floating_address_on_an_interface_is_not_advertised() {
         lab.start_with("lb1", "lb", &settings, &["--advertise", advertise]);
         eventually("the start is logged", || lab.node("lb1").log().contains(&format!("and advertises {own}:7377")));
     }
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn backend_finds_out_that_the_provider_has_not_moved_the_address() {
+    let mut lab = Lab::new(&["api", "web", "lb1"], false);
+    let floating = IpAddr::from([10, 77, 0, 100]);
+    let cloud = lab.inside("api", || Cloud::start_at(Provider::Hetzner, floating, lab.at("api", 5000)));
+    cloud.add_server("lb1", lab.address("lb1"));
+    lab.ip("lb1", &format!("address add {floating}/32 dev lo\n"));
+    lab.filter("lb1", &[format!("ip daddr {floating} meta l4proto tcp reject with tcp reset")]);
+    let config = format!("[lb]\npublic-addresses = ['{}']\nhttps.mode = 'off'\n{}", lab.address("lb1"), cloud.config());
+    lab.start_with("lb1", "lb", &config, &[]);
+    lab.start_backend("web", &["web"], &[]);
+    let problems = || lab.node("lb1").problems();
+    let is_named = || problems().contains(&format!("the floating IP {floating} does not answer web"));
+    poll_slowly(DEADLINE, "the problem", problems, || is_named().then_some(()));
+    lab.filter("lb1", &[]);
+    eventually("the problem ends", || !is_named());
 }

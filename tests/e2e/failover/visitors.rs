@@ -25,7 +25,10 @@ fn balancer_without_port_443_is_not_published() {
     ["lb2", "lb3"].iter().for_each(|host| site.start_balancer_with(host, &certificate));
     let remedy = format!("open TCP port 443 of {}", site.lab.address("lb2"));
     wait_readiness(site.lab.node("lb2"), &format!("the other balancers cannot reach it. What to do: {remedy}"));
-    wait_readiness(site.lab.node("lb3"), "it cannot listen at port 443");
+    wait_readiness(
+        site.lab.node("lb3"),
+        "it cannot listen at port 443. What to do: find the program that has it with `ss -ltnp`, and stop it",
+    );
     site.lab.node("lb1").wait_problem(&["balancer lb2 does not answer on port 443", &remedy]);
     assert_eq!(site.history().len(), 1, "{:?}", site.history());
     site.lab.filter("lb2", &[]);

@@ -9,7 +9,7 @@ use serde_json::Value;
 use support::resolver::look_up;
 
 use super::clients::{Answer, App, Clients, Exchange, Protocol, SHOP, USER};
-use super::history::Host;
+use super::history::{Action, Fault, Host, Step};
 use super::world::{Machine, World};
 
 /// Time in which a new cluster must serve, with its certificates.
@@ -25,9 +25,11 @@ const EXAMPLES_MAX: usize = 3;
 pub(super) enum Invariant {
     /// No POST runs twice.
     PostRunsOnce,
+    /// The line of a client that closes at once arrives, unless a fault cuts a machine or a line.
+    WritesArrive,
     /// No answer comes from another application.
     RightApplication,
-    /// A site that the balancer has known gets no 404.
+    /// A site that any balancer has known gets no 404.
     KnownSiteIsFound,
     /// A response for an unknown host is 404.
     UnknownHostIsNotFound,
@@ -47,8 +49,9 @@ pub(super) enum Invariant {
 }
 
 impl Invariant {
-    pub(super) const ALL: [Self; 11] = [
+    pub(super) const ALL: [Self; 12] = [
         Self::PostRunsOnce,
+        Self::WritesArrive,
         Self::RightApplication,
         Self::KnownSiteIsFound,
         Self::UnknownHostIsNotFound,
@@ -136,6 +139,9 @@ fn check_served(world: &World, exchanges: &[Exchange], since: Instant) -> Vec<Vi
 
 fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violation> {
     let problems = status["problems"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    // A program may have written during an outage. The status truly says so for some minutes.
+    let problems =
+        problems.filter(|problem| world.history.is_planned() || !problem.contains("after their programs had closed"));
     // Backends do not learn of a removal. They truly say that the old node is gone.
     let is_about_removed = |problem: &&str| {
         let name = problem.strip_prefix("backend ").and_then(|rest| rest.split(' ').next());
@@ -206,9 +212,26 @@ pub(super) fn wait_recoveries(world: &World) -> Vec<Violation> {
 /// Checks all answers, and the POSTs that the programs have run. The first step could begin at `began`.
 pub(super) fn check_traffic(world: &World, exchanges: &[Exchange], began: Instant) -> Vec<Violation> {
     let mut examples = BTreeMap::<_, Vec<String>>::new();
+    let is_harmless = |step: &Step| match step.action {
+        Action::Fault(fault) => {
+            matches!(fault, Fault::Delay { .. } | Fault::FullDisk | Fault::StoreDown | Fault::SlowRequests)
+        }
+        Action::Planned(_) => true,
+    };
+    let must_arrive = world.history.steps.iter().all(is_harmless) && world.machine(USER).name() == USER.name();
+    // The last writes may still be on their way.
+    let deadline = Instant::now() + HEALING_TIME;
+    let has_arrived = |line: &str| {
+        let find = || fs::read_to_string(world.posts()).unwrap().lines().find(|one| *one == line).map(drop).ok_or(());
+        retry(deadline.saturating_duration_since(Instant::now()), find).is_ok()
+    };
     for exchange @ Exchange { balancer, protocol, app, answer, .. } in exchanges.iter().filter(|one| !one.is_served()) {
         let is_known = || was_known(world, exchange, exchanges);
         let invariant = match answer {
+            Answer::Written(line) if must_arrive && exchange.began >= began && !has_arrived(line) => {
+                Invariant::WritesArrive
+            }
+            Answer::Written(_) => continue,
             // A balancer that knows no site yet asks all clients to try again.
             Answer::Status(503) if *app == App::Unknown && !is_known() => continue,
             Answer::From { .. } | Answer::Status(_) if *app == App::Unknown => Invariant::UnknownHostIsNotFound,
@@ -234,10 +257,13 @@ pub(super) fn check_traffic(world: &World, exchanges: &[Exchange], began: Instan
     examples.iter().map(|(invariant, all)| invariant.broken(describe(all))).collect()
 }
 
-/// Whether the balancer had served the application before this exchange, and has kept its state since.
+/// Whether the balancer had served the application before this exchange. A lost state excuses nothing, because the store and
+/// the other balancers know the route. Only `scrimp remove` ends it, and an unknown host has none.
 fn was_known(world: &World, exchange: &Exchange, all: &[Exchange]) -> bool {
     let amnesias = world.machine(exchange.balancer).amnesias.lock().unwrap();
     let amnesia = amnesias.iter().copied().filter(|at| *at <= exchange.ended).max();
+    let may_be_gone = exchange.app.hosts(false).iter().all(|host| world.machine(*host).name() != host.name());
+    let amnesia = amnesia.filter(|_| may_be_gone);
     let mut alike = all.iter().filter(|one| (one.balancer, one.app) == (exchange.balancer, exchange.app));
     alike.any(|one| one.is_served() && Some(one.began) > amnesia && one.ended < exchange.began)
 }

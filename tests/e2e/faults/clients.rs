@@ -126,6 +126,8 @@ pub(super) enum Protocol {
     Http2Post,
     WebSocket,
     Tcp,
+    /// Writes one line, and closes at once.
+    Write,
     Udp,
 }
 
@@ -157,6 +159,8 @@ pub(super) enum Answer {
     },
     /// The balancer has answered itself.
     Status(u16),
+    /// The client takes this line for delivered.
+    Written(String),
     Failed(String),
 }
 
@@ -206,7 +210,7 @@ impl Clients {
         let (exchanges, stop) = (Arc::<Mutex<Vec<Exchange>>>::default(), CancellationToken::new());
         let balancers = world.balancers().map(|one| (one.host, Arc::clone(&one.address), connector(world))).collect();
         let loopback = vec![(USER, Arc::new(Mutex::new([127, 0, 0, 1].into())), connector(world))];
-        let queries = App::INTERNAL.map(|(app, _)| (Protocol::Tcp, app));
+        let queries = [(Protocol::Tcp, App::Database), (Protocol::Tcp, App::Cache), (Protocol::Write, App::Cache)];
         let threads =
             [("client", balancers, &ROUND[..]), (USER.name(), loopback, &queries)].map(|(host, targets, round)| {
                 let work = Self::send(world, targets, round.to_vec(), Arc::clone(&exchanges), stop.clone());
@@ -298,6 +302,7 @@ impl Client {
             Protocol::Http2Post => self.http2("POST").await,
             Protocol::WebSocket => self.websocket().await,
             Protocol::Tcp => self.tcp().await,
+            Protocol::Write => self.write().await,
             Protocol::Udp => self.udp().await,
         }
     }
@@ -379,6 +384,12 @@ impl Client {
             }
         }
         Ok(Answer::of_program(&name))
+    }
+
+    async fn write(&self) -> Result<Answer> {
+        let mut stream = self.connect(self.app.use_port().unwrap()).await?;
+        stream.write_all(format!("write {}\n", self.target).as_bytes()).await?;
+        Ok(Answer::Written(self.target.clone()))
     }
 
     async fn udp(&self) -> Result<Answer> {

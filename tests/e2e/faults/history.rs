@@ -58,6 +58,8 @@ pub(super) enum Fault {
     RebootWithoutState,
     /// Each state file loses its second half in the power failure.
     RebootWithCutState,
+    /// A balancer leaves before the other faults. A new machine joins in its place, with another address and no state.
+    LateJoin,
     /// The machine reaches nothing.
     Isolation,
     Partition {
@@ -166,6 +168,15 @@ impl History {
             let [at, lasts] = [rng.u64(..SPAN), rng.u64(6000..12_000)].map(Duration::from_millis);
             history.steps.push(Step { at, lasts, host: Host::Lb2, action: Action::Fault(Fault::SlowRequests) });
         }
+        if faults > 0 && history.balancers == 3 {
+            let lasts = Duration::from_millis(rng.u64(2000..SPAN));
+            history.steps.push(Step {
+                at: Duration::ZERO,
+                lasts,
+                host: Host::Lb3,
+                action: Action::Fault(Fault::LateJoin),
+            });
+        }
         history.steps.sort_by_key(|step| step.at);
         history
     }
@@ -257,7 +268,7 @@ fn shrinking_keeps_only_the_steps_that_cause_a_failure() {
 }
 
 #[test]
-fn fifty_seeds_have_all_23_kinds_of_steps() {
+fn fifty_seeds_have_all_24_kinds_of_steps() {
     let kinds: BTreeSet<_> = (1..=50).flat_map(|seed| History::random(seed).steps).map(|step| step.kind()).collect();
-    assert_eq!(kinds.len(), 23, "{kinds:?}");
+    assert_eq!(kinds.len(), 24, "{kinds:?}");
 }

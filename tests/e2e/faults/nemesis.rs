@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use support::{PATIENCE, Wire, eventually, require};
 
 use super::checks::{Invariant, Violation, retry};
-use super::clients::{App, SHOP};
+use super::clients::{App, SHOP, USER};
 use super::history::{Action, Fault, Host, Step, Work};
 use super::program::HOLD;
 use super::services::{self, S3_PORT};
@@ -83,6 +83,14 @@ fn cause(world: &World, machine: &Machine, fault: Fault, wait: &dyn Fn()) {
             if let Some(nginx) = &machine.nginx {
                 lab.inside(host.name(), || nginx.lock().unwrap().launch());
             }
+            world.start_node(machine);
+        }
+        Fault::LateJoin => {
+            let _power = machine.power.lock().unwrap();
+            world.signal(machine, Signal::TERM, |name| name == "scrimp");
+            wait();
+            cut_power(world, machine, Fault::RebootWithoutState);
+            cause(world, machine, Fault::NewAddress, wait);
             world.start_node(machine);
         }
         Fault::Isolation => drop_packets(world, &both_ways(""), wait),
@@ -302,6 +310,9 @@ fn rotate_key(world: &World, inviter: &Machine) -> Result<(), String> {
 
 /// Breaks each invariant, in a history without steps.
 pub(super) fn sabotage(world: &World) {
+    let writes = || fs::read_to_string(world.posts()).unwrap().matches(USER.name()).count();
+    let before = writes();
+    eventually("more writes have arrived", || writes() > before + 3);
     let [lb1, lb2, firewall, home] = [Host::Lb1, Host::Lb2, Host::Firewall, Host::Home].map(|host| world.machine(host));
     for _ in 0..2 {
         let stream = world.lab.inside("client", || TcpStream::connect(world.lab.at("lb1", 80)).unwrap());
@@ -309,12 +320,19 @@ pub(super) fn sabotage(world: &World) {
         wire.send(format!("POST /?twice HTTP/1.1\r\nhost: {SHOP}\r\ncontent-length: 0\r\n\r\n"));
         wire.response();
     }
-    // The only backends of two sites die for good, and a balancer forgets their routes without an excuse.
+    // The only backends of two sites die for good. A new balancer learns their routes.
     for machine in [firewall, home, lb2] {
         kill(world, machine, |_| true);
     }
     each_file(&lb2.state(), |path| fs::remove_file(path).unwrap());
     world.start_node(lb2);
+    for machine in [firewall, home] {
+        eventually("the route is known", || lb2.node().problems().contains(&format!("--force {}", machine.name())));
+        // The operator ends the routes behind the back of the checks.
+        let _ = world.command(lb2, &format!("remove --force {}", machine.name()));
+    }
+    let posts = fs::read_to_string(world.posts()).unwrap();
+    fs::write(world.posts(), posts.replace(USER.name(), "lost")).unwrap();
     world.services.knot.add(SHOP, "A", "203.0.113.250");
     fs::write(lb1.files.path("sabotage.log"), "thread 'main' panicked at sabotage\n").unwrap();
     // A backend without a program takes the unknown host.

@@ -1,8 +1,9 @@
 //! The user's program. Each answer begins with the names of its application and its machine, as in `shop home`.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::{Mutex, Once};
 use std::{env, thread};
@@ -43,10 +44,16 @@ pub(super) fn config(host: Host, posts: &Path) -> String {
     });
     let uses = App::INTERNAL.into_iter().filter(|_| host == USER);
     let uses: String = uses.map(|(app, port)| format!("[[use]]\napp = '{}'\nport = {port}\n", app.name())).collect();
+    // A machine whose programs have several users has no direct path.
+    let user = if host == Host::Direct { "user = 'nobody'\n" } else { "" };
+    File::options().create(true).append(true).open(posts).unwrap();
+    for (path, mode) in [(posts, 0o666), (posts.parent().unwrap(), 0o755)] {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
     let (host, posts) = (format!("{HOST}={host}"), format!("{POSTS}={}", posts.display()));
     let command = ["env", &host, &posts, BINARY, "faults::program::serve", "--exact", "--ignored"];
     let program = |name: &str| format!("[[program]]\nname = '{name}'\ncommand = {command:?}\n");
-    format!("{}{}user = 'nobody'\n{uses}", program("sites"), program("streams"))
+    format!("{}{user}{}user = 'nobody'\n{uses}", program("sites"), program("streams"))
 }
 
 #[test]
@@ -87,10 +94,20 @@ fn listen(app: App, address: &str, name: &str) -> io::Result<()> {
     Ok(())
 }
 
+/// A first line such as `write x` is stored like a POST. Its client has closed, so the greeting may fail.
 fn greet_and_echo(mut stream: TcpStream, name: &str) -> io::Result<()> {
-    stream.write_all(format!("{name}\n").as_bytes())?;
+    let _ = stream.write_all(format!("{name}\n").as_bytes());
+    let mut first = [0; 256];
+    let length = stream.peek(&mut first)?;
+    if let Some(line) = first[..length].strip_prefix(b"write ") {
+        store(line)?;
+    }
     echo(&stream);
     Ok(())
+}
+
+fn store(line: &[u8]) -> io::Result<()> {
+    File::options().create(true).append(true).open(env::var(POSTS).unwrap())?.write_all(line)
 }
 
 fn answer_all(stream: TcpStream, name: &str) -> io::Result<()> {
@@ -106,8 +123,7 @@ fn answer_all(stream: TcpStream, name: &str) -> io::Result<()> {
             return answer_messages(wire.stream, name);
         }
         if request.line.starts_with("POST ") {
-            let mut posts = File::options().create(true).append(true).open(env::var(POSTS).unwrap())?;
-            posts.write_all(format!("{}\n", request.line.split(' ').nth(1).unwrap()).as_bytes())?;
+            store(format!("{}\n", request.line.split(' ').nth(1).unwrap()).as_bytes())?;
             // A fault should often find a POST that has run but is not answered yet.
             thread::sleep(std::time::Duration::from_millis(300));
         }

@@ -3,7 +3,8 @@
 use std::io::Write as _;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use support::node::{Cluster, Node};
 use support::{Message, Origin, PATIENCE, Wire, connect_from, eventually, ok};
@@ -36,6 +37,7 @@ fn decide(request: &Message) -> Option<Vec<u8>> {
     let (status, fields, body) = match request.field("cookie").unwrap_or_default() {
         "session=ann" => (200, "remote-user: ann\r\nremote-groups: a,b\r\nx-other: 1\r\n", String::new()),
         "session=old" => (204, "set-cookie: session=new\r\nset-cookie: csrf=1\r\n", String::new()),
+        "session=authentik" => (200, "x-authentik-entitlements: read\r\n", String::new()),
         "session=long" => (403, "", "x".repeat(100_000)),
         "session=error" => (500, "", String::new()),
         "session=garbage" => return Some(b"200 OK\r\n\r\n".to_vec()),
@@ -281,4 +283,47 @@ fn checks_count_for_the_memory_of_their_clients() {
         .for_each(|client| write!(client, "GET /page HTTP/1.1\r\nHost: wiki.example.com\r\n\r\n").unwrap());
     eventually("all checks wait", || checks.lock().unwrap().len() == clients.len());
     eventually("their heads are counted", || site.lb.metric("scrimp_client_memory_bytes").unwrap() > 5e6);
+}
+
+#[test]
+fn client_chooses_no_identity_under_any_name_or_route() {
+    let site = Site::new();
+    let feed = site.offer("feed", ("feed", site.wiki.0.port(), 1), "domain=wiki.example.com,path=/feed");
+    let _nodes = (site.offer_wiki("web", 1, AUTH), site.offer_login(), feed);
+    let forged = "X-Auth-Request-Email: boss\r\nX-Authentik-Entitlements: admin\r\nX_Authentik_Jwt: a\r\nRemote-Role: admin\r\n\
+                  Cookie: session=authentik\r\n";
+    for client in [1, PROXY] {
+        for (path, expected) in [("/page", &["x-authentik-entitlements: read"][..]), ("/feed", &[])] {
+            assert_eq!(site.ask_from(client, &format!("GET {path}"), forged).status(), 200);
+            assert_eq!(lines(&take(&site.wiki.1)[0], &["auth", "remote"]), expected, "{client} {path}");
+        }
+    }
+}
+
+#[test]
+fn checks_wait_for_a_busy_login_server() {
+    let site = Site::new();
+    let (slow, _) = recording(|request| {
+        thread::sleep(Duration::from_millis(100));
+        decide(request)
+    });
+    let _login = site.offer("sso", ("sso", slow.port(), 1), "domain=auth.example.com,auth-path=/check,connections=2");
+    let _wiki = site.offer_wiki("web", 1, AUTH);
+    thread::scope(|scope| {
+        for _ in 0..10 {
+            scope.spawn(|| assert_eq!(site.get("/page", SESSION).status(), 200));
+        }
+    });
+}
+
+#[test]
+fn trusted_proxy_chooses_no_identity_through_another_host_of_the_program() {
+    let site = Site::new();
+    let app = |name: &str, keys: &str| {
+        format!("{name}:{},listen={},domain={name}.example.com{keys}", site.wiki.0.port(), site.at.port())
+    };
+    let _web = site.cluster.backend("web", &[&app("wiki", ""), &app("admin", &format!(",{AUTH}"))]);
+    ["wiki", "admin"].iter().for_each(|name| site.lb.wait_ready_backends(name, 1));
+    assert_eq!(site.ask_from(PROXY, "GET /page", "Remote-User: boss\r\n").status(), 200);
+    assert_eq!(take(&site.wiki.1)[0].field("remote-user"), None);
 }

@@ -7,6 +7,7 @@ mod eavesdropper;
 mod limits;
 mod links;
 mod offers;
+mod processor;
 mod promises;
 mod removals;
 mod renewal;

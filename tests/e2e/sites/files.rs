@@ -407,3 +407,18 @@ fn files_cost_a_few_times_the_processor_time_of_nginx() {
         promise::at_most(&format!("processor time for a file of {kib} KiB"), ratios[1], limit, "× nginx");
     }
 }
+
+#[test]
+fn browser_gets_the_page_for_404() {
+    let cluster = Cluster::new();
+    let (at, lb) = (cluster.listen(), cluster.balancer("lb", ""));
+    write(&cluster.path("site"), &["index.html", "404.html"]);
+    let _backend = cluster.start("backend", "web", &app(&cluster, at, "site", "site", ""), &[]);
+    lb.wait_ready_backends("site", 1);
+    let browser = "Accept: text/html\r\nRange: bytes=0-1\r\n";
+    for (line, fields, body) in [("GET /gone", browser, "404.html"), ("HEAD /gone", browser, ""), ("GET /a.js", "", "")]
+    {
+        let response = ask(at, "site", line, fields);
+        assert_eq!((response.status(), response.text()), (404, body), "{line}");
+    }
+}

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use support::node::Cluster;
-use support::{Running, eventually, free_port, repository, require, short_or_full};
+use support::{Origin, Running, Site, eventually, free_port, repository, require, short_or_full};
 
 /// The state of one client of `tests/tools/sticky.cjs`.
 #[derive(Debug, PartialEq)]
@@ -111,4 +111,19 @@ fn socket_io_clients_keep_their_machine() {
         }
     }
     assert!(moved_kinds.contains("node"), "the default client of Node.js now keeps cookies: update settings.md");
+}
+
+#[test]
+fn response_for_all_clients_gets_no_cookie() {
+    let origins = [(); 2].map(|()| {
+        Origin::http(|request| {
+            let cache = if request.line.contains(".js") { "public, max-age=31536000, immutable" } else { "no-cache" };
+            Some(format!("HTTP/1.1 200 OK\r\ncache-control: {cache}\r\ncontent-length: 0\r\n\r\n").into_bytes())
+        })
+    });
+    let [one, two] = origins.each_ref().map(|origin| format!("{},policy=cookie", origin.port()));
+    let site = Site::new("").with_backend("a", one).with_backend("b", two);
+    let has_cookie =
+        |path| site.send(format!("GET {path} HTTP/1.1\r\nhost: a\r\n\r\n")).response().field("set-cookie").is_some();
+    assert_eq!(["/app.js", "/"].map(has_cookie), [false, true]);
 }

@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use super::cases::{Cases, count_cases};
 use super::conditions::{RuleInput, is_among};
 use super::redirect::host_and_port;
-use super::{FixedHeaders, IDENTITY_HEADERS, Rate, Rule, Switch};
+use super::{FixedHeaders, Rate, Rule, Switch, is_identity_header};
 use crate::app::{App, AppLimits, Protocol};
 use crate::name::{DomainPattern, PathPrefix};
 
@@ -265,7 +265,9 @@ impl App {
                 _ if !header.fits_requests() => "scrimp writes this header itself",
                 own if own.strip_path && header.is_like(&["x-forwarded-prefix"]) => "strip-path writes this header",
                 own if header.is_like(&["x-forwarded-user"]) && own.has_users() => "users writes this header",
-                own if header.is_like(&IDENTITY_HEADERS) && own.has_auth() => "only the login server names the user",
+                own if is_identity_header(header.name().as_bytes()) && own.has_auth() => {
+                    "only the login server names the user"
+                }
                 _ => continue,
             };
             note(

@@ -28,23 +28,15 @@ const OWN: [&str; 8] = [
     "x-request-id",
 ];
 
-/// The headers in which a login server names the user. They are those of Authelia, oauth2-proxy and authentik.
-pub const IDENTITY_HEADERS: [&str; 14] = [
-    "remote-user",
-    "remote-groups",
-    "remote-email",
-    "remote-name",
-    "x-auth-request-user",
-    "x-auth-request-email",
-    "x-auth-request-groups",
-    "x-auth-request-preferred-username",
-    "x-authentik-username",
-    "x-authentik-groups",
-    "x-authentik-email",
-    "x-authentik-name",
-    "x-authentik-uid",
-    "x-forwarded-user",
-];
+/// The beginnings of the names that login servers own: those of Authelia, oauth2-proxy and authentik.
+const IDENTITY_PREFIXES: [&str; 3] = ["remote-", "x-auth-request-", "x-authentik-"];
+
+/// Whether an application may take a header for one in which a login server describes the user.
+#[must_use]
+pub fn is_identity_header(name: &[u8]) -> bool {
+    let has_prefix = |prefix: &&str| name.get(..prefix.len()).is_some_and(|own| is_same_header(own, prefix.as_bytes()));
+    IDENTITY_PREFIXES.iter().any(has_prefix) || is_same_header(name, b"x-forwarded-user")
+}
 
 /// Whether an application may take two names for the same header. CGI, WSGI and PHP turn all punctuation into `_`.
 #[must_use]

@@ -12,7 +12,7 @@
 //! The order of the backends does not matter, so all balancers decide alike.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::num::{NonZeroU32, NonZeroU64};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cases::{Case, Cases, Place, count_cases};
 use super::check::CASES_MAX;
-use super::conditions::{Chain, RuleInput, extension, is_among};
+use super::conditions::{Chain, RuleInput, extension};
 use super::{FixedHeaders, FixedResponse, RULES_MAX, Rate, Redirect, Rule, Users};
 use crate::app::{AppSettings, Clients};
 use crate::name::{Hostname, PathPrefix};
@@ -253,8 +253,7 @@ impl RuleTable {
 
     /// Returns the first entry for a request. Without `fixed_extension`, that of the path's loose reading counts.
     fn entry(&self, path: &RequestPath<'_>, method: &str, fixed_extension: Option<&str>) -> &PathValues {
-        let loose = (!path.is_plain()).then(|| path.loose_reading());
-        let read = loose.as_deref().unwrap_or_else(|| path.resolved());
+        let read = if path.is_plain() { path.resolved() } else { path.loose_reading() };
         let extension = fixed_extension.unwrap_or_else(|| extension(read));
         let request =
             RuleInput { path: read, has_slash: path.has_last_slash(), written: path.written(), extension, method };
@@ -267,8 +266,9 @@ impl RuleTable {
     #[must_use]
     pub fn hides(&self, target: &str) -> bool {
         self.denies_dotfiles && {
-            let path = RequestPath::read(target).fully_decoded();
-            let mut names = path.split(['/', '\\']).filter(|name| !matches!(*name, "" | "." | "..")).enumerate();
+            let path = RequestPath::read(target);
+            let mut names =
+                path.fully_decoded().split(['/', '\\']).filter(|name| !matches!(*name, "" | "." | "..")).enumerate();
             names.any(|(at, name)| name.starts_with('.') && (at, name) != (0, ".well-known"))
         }
     }
@@ -290,25 +290,31 @@ impl RuleTable {
         }
         let resolved = &self.first(|rule| rule.covers_any_case(path.resolved())).path;
         let loose = path.loose_reading();
-        let folded = fold_letters(&loose);
-        // If it is unknown which segments a server drops, any of them may be the last of a rule's path.
-        let may_reach = |rule: &PathPrefix| {
-            let has = |last: &str| folded.split('/').any(|name| first_line(name).eq_ignore_ascii_case(last));
-            !rule.covers_any_case(path.resolved()) && rule.segments().last().is_some_and(has)
-        };
+        let folded = fold_letters(loose);
+        let line = first_line(&folded);
+        let ends_with_dots = matches!(path.fully_decoded().rsplit('/').next(), Some("." | ".."));
         *resolved != self.first(|rule| rule.covers_any_case(path.written())).path
             || *resolved != self.first(|rule| path.rest(rule).is_some()).path
-            || *resolved != self.first(|rule| rule.covers_any_case(&loose)).path
-            || *resolved != self.first(|rule| rule.covers_any_case(first_line(&folded))).path
-            || (path.has_slash_in_parameter() && self.below.iter().any(|values| may_reach(&values.path)))
-            || self.may_hide_case(path, &loose, &folded)
-            || (!path.is_plain() && self.below.iter().any(|values| values.has_unclear_end(path)))
+            || *resolved != self.first(|rule| rule.covers_any_case(loose)).path
+            || *resolved != self.first(|rule| rule.covers_any_case(line)).path
+            || (path.has_slash_in_parameter() && self.may_reach_other(path, &folded))
+            || self.may_hide_case(path, loose, &folded)
+            || (!path.is_plain() && self.below.iter().any(|values| values.has_unclear_end(path, ends_with_dots)))
+    }
+
+    /// If it is unknown which segments a server drops, any of them may be the last of a rule's path.
+    fn may_reach_other(&self, path: &RequestPath<'_>, folded: &str) -> bool {
+        let lower = folded.to_ascii_lowercase();
+        let names: HashSet<&str> = lower.split('/').map(first_line).collect();
+        let mut others =
+            self.below.iter().map(|values| &values.path).filter(|rule| !rule.covers_any_case(path.resolved()));
+        others.any(|rule| rule.segments().last().is_some_and(|last| names.contains(last)))
     }
 
     /// Whether a server could find another extension or exact path, with a protection that the request lacks. Tomcat
     /// reads `/a%3b.sql;b` as `/a;.sql`. A regular expression can find `.sql` in `/a.sql%0ab` and in `/a.ſql`.
     fn may_hide_case(&self, path: &RequestPath<'_>, loose: &str, folded: &str) -> bool {
-        let decoded = fold_letters(&path.fully_decoded());
+        let decoded = fold_letters(path.fully_decoded());
         let readings: Vec<&str> = if decoded.contains([';', '\\']) {
             decoded.split(['/', '\\', ';', '\n']).collect()
         } else if folded != loose || folded.contains('\n') {
@@ -316,27 +322,29 @@ impl RuleTable {
         } else {
             return false;
         };
+        let found: HashSet<String> = readings.into_iter().map(|name| extension(name).to_ascii_lowercase()).collect();
         let own = self.entry(path, "", None);
         let may_be_exact = path.has_slash_in_parameter()
             || folded.split_once('\n').is_some_and(|(line, _)| own.path.is_any_case(line));
         let may_be_meant = |other: &&PathValues| {
             let Case { place, extensions, methods } = &other.case;
-            let is_named = |name: &str| is_among(extensions.iter().map(String::as_str), extension(name));
+            let is_named = || extensions.is_empty() || extensions.iter().any(|one| found.contains(one));
             let has_place = *place == Place::Any && !extensions.is_empty() || may_be_exact;
-            other.path == own.path && methods.is_empty() && has_place && readings.iter().copied().any(is_named)
+            other.path == own.path && methods.is_empty() && has_place && is_named()
         };
         self.entries().filter(may_be_meant).any(|other| other.is_stricter_than(own))
     }
 
     fn first(&self, is_for: impl Fn(&PathPrefix) -> bool) -> &PathValues {
-        self.below.iter().find(|values| is_for(&values.path)).unwrap_or(&self.base)
+        let mut firsts = self.below.chunk_by(|one, next| one.path == next.path).filter_map(<[_]>::first);
+        firsts.find(|values| is_for(&values.path)).unwrap_or(&self.base)
     }
 }
 
 /// Replaces each of the [`FOLDED_LETTERS`] with its ASCII letter.
 fn fold_letters(text: &str) -> String {
     let fold = |letter| FOLDED_LETTERS.iter().find(|(other, _)| *other == letter).map_or(letter, |(_, to)| *to);
-    text.chars().map(fold).collect()
+    if text.is_ascii() { text.to_owned() } else { text.chars().map(fold).collect() }
 }
 
 /// Returns the text before the first line feed. In an application's regular expression, `$` can match there.
@@ -365,10 +373,9 @@ impl PathValues {
 
     /// Whether the end of a path that is not plain decides if these values are for it. nginx reads `/a/.` as `/a/`, and Caddy
     /// as `/a`.
-    fn has_unclear_end(&self, path: &RequestPath<'_>) -> bool {
-        let ends_with_dots = || matches!(path.fully_decoded().rsplit('/').next(), Some("." | ".."));
+    fn has_unclear_end(&self, path: &RequestPath<'_>, ends_with_dots: bool) -> bool {
         self.case.place != Place::Any && self.path.is_any_case(path.resolved())
-            || !self.case.extensions.is_empty() && self.path.covers_any_case(path.resolved()) && ends_with_dots()
+            || !self.case.extensions.is_empty() && self.path.covers_any_case(path.resolved()) && ends_with_dots
     }
 
     /// Whether it has a protection, a rate limit or a refusal that `other` lacks.

@@ -142,7 +142,7 @@ fn backend_that_accepts_no_connection_is_the_last_resort() {
     let first = next_at(&Pools::default(), &nodes, &PoolInputs::default(), start);
     let one = next_at(&first, &nodes, &inputs(&[1]), start);
     assert_eq!((served(&one, "h.com", "/"), one.unreachable().len()), ("a 2".to_owned(), 1));
-    let sentence = one.unreachable()[0].to_string();
+    let sentence = crate::Failure::from(&one.unreachable()[0]).to_string();
     assert!(sentence.starts_with("cannot connect to a of n1 at 10.0.0.1:8080: connection refused. "), "{sentence}");
     let both = next_at(&one, &nodes, &inputs(&[1, 2]), start);
     assert_eq!(served(&both, "h.com", "/"), "a 1 2");

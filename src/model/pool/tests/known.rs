@@ -6,7 +6,10 @@ const MINUTE: Duration = Duration::from_secs(60);
 
 /// Returns the pools with which a process begins that starts `after` the Unix epoch.
 fn restart(text: &str, now: Instant, after: Duration) -> Pools {
-    Pools::with_known_routes(text, (now, SystemTime::UNIX_EPOCH + after))
+    Pools {
+        routes: read_known_routes(text, &roster(&[]), (now, SystemTime::UNIX_EPOCH + after), now),
+        ..Pools::default()
+    }
 }
 
 /// Returns the text of a process that has known `shop` on node 1, and an application for any host on node 2.
@@ -61,4 +64,19 @@ fn cut_text_gives_no_other_route() {
         let routes = restart(&text[..length], now, Duration::ZERO).routes;
         assert!(routes.iter().all(|route| keys.contains(&route.key())), "{length}");
     }
+}
+
+#[test]
+fn restart_keeps_the_start_of_a_maintenance() {
+    let (began, inputs) = (Instant::now(), PoolInputs::default());
+    let mut drained = node(1, &[app("shop", &["shop.example"], "/")]);
+    drained.apps[0].0.settings_mut().stays_drained = true;
+    drained.apps[0].1 = AppState::Draining;
+    let nodes = [drained];
+    let text = next_at(&Pools::default(), &nodes, &inputs, began).known_routes((began, SystemTime::UNIX_EPOCH));
+    let now = began + 50 * MINUTE;
+    assert_eq!(
+        next_at(&restart(&text, now, 50 * MINUTE), &nodes, &inputs, now).routes[0].pool.drained_since,
+        Some(began)
+    );
 }

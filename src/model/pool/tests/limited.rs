@@ -140,3 +140,21 @@ fn limited_backend_is_no_member_for_clients() {
     let admits = |ip: &str| pools.admits(&pools.routes[0].pool, ip.parse().unwrap());
     assert!(admits("203.0.113.2") && !admits("203.0.113.9"));
 }
+
+#[test]
+fn costly_changes_of_one_key_wait_and_those_of_another_do_not() {
+    let (mut pace, began) = (OfferPace::default(), Instant::now());
+    let mut passed = 0;
+    for tick in 0..600 {
+        let now = began + tick * Duration::from_millis(100);
+        let offer = |id, version: u32| node(id, &[app(&format!("a{version}"), &[], "/")]);
+        let sent = Arc::new(roster(&[offer(1, tick), offer(2, tick / 10)]));
+        let mut admitted = Arc::clone(&sent);
+        let has_passed = pace.admit(&mut admitted, now).is_none();
+        assert_eq!(admitted.members[1].offer, sent.members[1].offer);
+        passed += u32::from(has_passed);
+        pace.charge(Duration::from_millis(if has_passed && tick > 0 { 300 } else { 1 }), now);
+    }
+    // A twentieth of the minute and of the burst.
+    assert!((11..=14).contains(&passed), "{passed}");
+}

@@ -143,7 +143,7 @@ fn own_application_needs_no_tunnel() {
     ] {
         let local_apps = Arc::new(HashMap::from([(
             (app.name.clone(), app.port),
-            crate::tunnel::LocalTarget { protocol: app.protocol, address: at.clone(), is_internal: false },
+            crate::tunnel::LocalTarget { protocol: app.protocol, location: at.clone().into(), is_internal: false },
         )]));
         let me = Node { apps: vec![(app, AppState::Ready)], ..balancer(0, "203.0.113.9") };
         let pools = next_with(&Pools::default(), &[me], &PoolInputs { local_apps, ..PoolInputs::default() });

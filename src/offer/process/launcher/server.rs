@@ -1,10 +1,10 @@
 //! The launcher's process. It may be able to change users, and does not trust the node.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
-use std::process::Stdio;
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::retry_on_intr;
 use rustix::net::{Shutdown, shutdown};
 use rustix::process::{
-    DumpableBehavior, Pid, Signal, WaitId, WaitIdOptions, geteuid, kill_process_group, set_dumpable_behavior,
+    DumpableBehavior, Pid, Signal, WaitId, WaitIdOptions, geteuid, set_dumpable_behavior,
     set_parent_process_death_signal, setsid, waitid,
 };
 use scrimp_config::{ConfigErrors, PROGRAMS_MAX, ProcessConfig, WrittenProcess};
@@ -25,11 +25,12 @@ use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{Answer, Remaining, Request, receive, send};
-use crate::process::account::{Account, run_for};
+use crate::process::account::Account;
 use crate::process::family::{Family, OomScore};
+use crate::process::helper::{self, Task};
 use crate::process::output::Output;
 use crate::process::spec::ProcessSpec;
-use crate::process::{CommandError, status_number, with_huge_pages};
+use crate::process::{CommandError, status_number};
 
 /// Maximum number of runs of one program. Each restart adds one, until the old one has finished its requests.
 const RUNS_MAX: usize = 16;
@@ -37,6 +38,9 @@ const RUNS_MAX: usize = 16;
 const NAMES_MAX: usize = 2 * PROGRAMS_MAX;
 /// How long to wait for the last answer after the node has ended. A start takes milliseconds, unless it hangs.
 const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Maximum number of searches for the processes of a program at the end. They may fork meanwhile.
+const KILLS_MAX: usize = 20;
 
 /// Reads the programs in the configuration: see [`scrimp_config::processes`].
 pub type ReadProcesses = Box<dyn Fn() -> Result<Vec<WrittenProcess>, ConfigErrors> + Send>;
@@ -54,7 +58,7 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
     set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     // Without a controlling terminal, the program cannot type into that of root.
     setsid()?;
-    // A program may have suspended this process.
+    // A program with the same user may have suspended this process.
     set_parent_process_death_signal(Some(Signal::CONT))?;
     // `pkill scrimp` must leave it to the node to stop the programs.
     let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()];
@@ -62,6 +66,7 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
     let _ignored = kinds.map(signal).collect::<io::Result<Vec<_>>>()?;
     let (server, requests) = (Server::new(read, oom_score), socket.try_clone()?);
     let runs = server.runs.clone();
+    let _ports = Arc::clone(&server.ports);
     // An answer can hang, so another thread gives them. This one only waits until the connection closes.
     let (done, answered) = mpsc::channel();
     thread::Builder::new().spawn(move || {
@@ -70,8 +75,9 @@ pub fn serve(read: ReadProcesses) -> io::Result<()> {
     })?;
     let _ = retry_on_intr(|| poll(&mut [PollFd::new(&socket, PollFlags::RDHUP)], None));
     let _ = answered.recv_timeout(LAST_ANSWER_TIMEOUT);
-    for run in runs.lock().values() {
-        run.kill();
+    let mut left: Vec<Run> = runs.lock().values().cloned().collect();
+    for _ in 0..KILLS_MAX {
+        left.retain(Run::kill);
     }
     Ok(())
 }
@@ -83,6 +89,8 @@ struct Server {
     runs: Runs,
     /// The released programs that may still have a process.
     dying: Vec<Run>,
+    /// The sockets of the last [`Request::Hold`]. They close after the programs were killed.
+    ports: Arc<Mutex<Vec<OwnedFd>>>,
 }
 
 /// The settings of a program.
@@ -109,55 +117,37 @@ struct Run {
 }
 
 impl Run {
-    fn status(&self) -> Option<u8> {
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT | WaitIdOptions::NOHANG;
-        let ended = retry_on_intr(|| waitid(WaitId::Pid(self.family.first), options)).ok()??;
+    /// Returns the exit status of the first process. With `NOWAIT`, its id stays reserved.
+    fn status(&self, options: WaitIdOptions) -> Option<u8> {
+        let first = Pid::from_raw(self.family.first.cast_signed())?;
+        let options = options | WaitIdOptions::EXITED | WaitIdOptions::NOHANG;
+        let ended = retry_on_intr(|| waitid(WaitId::Pid(first), options)).ok()??;
         Some(status_number(ended.exit_status(), ended.terminating_signal()))
     }
 
     fn terminate(&mut self, spares_jobs: bool) -> Remaining {
-        let Self { family, account, terminated, .. } = self;
-        let terminate = || {
-            let groups = family.groups();
-            for (group, _) in groups.iter().filter(|(_, is_job)| !(spares_jobs && **is_job)) {
-                if terminated.insert(*group) {
-                    send_signal(*group, Signal::TERM);
-                    // A suspended program handles SIGTERM only after it is resumed.
-                    send_signal(*group, Signal::CONT);
-                }
-            }
-            terminated.retain(|group| groups.contains_key(group));
-            match groups.len() {
-                0 => Remaining::None,
-                count if count == terminated.len() => Remaining::Terminated,
-                _ => Remaining::Spared,
-            }
-        };
-        run_for(account.as_ref(), terminate).unwrap_or(Remaining::Spared)
+        let task = Task::Terminate { family: self.family, terminated: self.terminated.clone(), spares_jobs };
+        let Ok((terminated, remaining)) = task.run(self.account.as_ref()) else { return Remaining::Spared };
+        self.terminated = terminated;
+        remaining
     }
 
     /// Returns whether there was a process.
     fn kill(&self) -> bool {
-        let kill = || {
-            let _ = kill_process_group(self.family.first, Signal::KILL);
-            let groups = self.family.groups();
-            groups.keys().for_each(|group| send_signal(*group, Signal::KILL));
-            !groups.is_empty()
-        };
-        run_for(self.account.as_ref(), kill).unwrap_or(true)
-    }
-}
-
-fn send_signal(group: u32, signal: Signal) {
-    // The id 1 would mean all processes.
-    if let Some(group) = Pid::from_raw(group.cast_signed()).filter(|group| !group.is_init()) {
-        let _ = kill_process_group(group, signal);
+        Task::Kill(self.family).run(self.account.as_ref()).unwrap_or(true)
     }
 }
 
 impl Server {
     fn new(read: ReadProcesses, oom_score: OomScore) -> Self {
-        Self { read, oom_score, programs: BTreeMap::new(), runs: Runs::default(), dying: Vec::new() }
+        Self {
+            read,
+            oom_score,
+            programs: BTreeMap::new(),
+            runs: Runs::default(),
+            dying: Vec::new(),
+            ports: Arc::default(),
+        }
     }
 
     /// Returns a copy, so that the lock is not held while the run is used.
@@ -166,14 +156,22 @@ impl Server {
     }
 
     fn run(mut self, socket: &OwnedFd) {
-        while let Some((number, request)) = receive(socket).and_then(|packet| serde_json::from_slice(&packet).ok()) {
-            // A kill fails while no thread can start. So it is repeated before anything else.
+        while let Some((packet, sockets)) = receive(socket)
+            && let Ok((number, request)) = serde_json::from_slice(&packet)
+        {
+            // A kill fails while no process can start. So it is repeated before anything else.
             self.reap();
-            let answer: Answer = match serde_json::from_value(request).ok().and_then(|request| self.answer(request)) {
-                Some(result) => (number, result.map_err(|error| (error.exit_status(), error.to_string()))),
-                None => (number, Err((1, "the launcher has refused a request".to_owned()))),
+            let request = serde_json::from_value(request).ok();
+            if matches!(request, Some(Request::Hold)) {
+                *self.ports.lock() = sockets;
+            }
+            let answer: Answer = match request.and_then(|request| self.answer(request)) {
+                Some(result) => (number, result.map_err(Into::into)),
+                None => {
+                    (number, Err(CommandError::FromLauncher(1, "the launcher has refused a request".into()).into()))
+                }
             };
-            if send(socket, &serde_json::to_vec(&answer).unwrap_or_default()).is_err() {
+            if send(socket, &serde_json::to_vec(&answer).unwrap_or_default(), &[]).is_err() {
                 break;
             }
         }
@@ -182,13 +180,13 @@ impl Server {
 
     /// Kills what is left of the released programs, and forgets those that have ended.
     fn reap(&mut self) {
-        let wait = |run: &Run| waitid(WaitId::Pid(run.family.first), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
-        self.dying.retain(|run| run.kill() || matches!(wait(run), Ok(None)));
+        self.dying.retain(|run| run.kill() || run.status(WaitIdOptions::empty()).is_none());
     }
 
     /// Returns `None` for a request that is not allowed.
     fn answer(&mut self, request: Request) -> Option<Result<Value, CommandError>> {
         Some(Ok(match request {
+            Request::Hold => Value::Null,
             Request::Version => json!(env!("CARGO_PKG_VERSION")),
             Request::Read(name, config) => {
                 let has_room = self.programs.contains_key(&name) || self.programs.len() < NAMES_MAX;
@@ -214,16 +212,16 @@ impl Server {
             Request::DirectoryName { name, is_next } => {
                 let program = self.programs.get(&name)?;
                 let spec = if is_next { &program.next } else { &program.current }.as_ref()?;
-                let directory = run_for(spec.account.as_ref(), || spec.directory()).ok()?.ok()?;
-                json!(directory.as_deref().and_then(|directory| directory.file_name()?.to_str()))
+                let directory: Option<OsString> = Task::Directory(spec.clone()).run(spec.account.as_ref()).ok()?;
+                json!(directory.as_ref().and_then(|directory| Path::new(directory).file_name()?.to_str()))
             }
             Request::Output(name) => {
                 self.programs.get(&name).map(|known| json!((known.output.is_open(), known.output.last_lines())))?
             }
-            Request::Status(id) => json!(self.find(id)?.status()),
+            Request::Status(id) => json!(self.find(id)?.status(WaitIdOptions::NOWAIT)),
             Request::HasPort(id, port) => {
                 let run = self.find(id)?;
-                json!(run_for(run.account.as_ref(), || run.family.has_socket(port)).ok()?)
+                Task::HasSocket(run.family, port).run(run.account.as_ref()).ok()?
             }
             Request::Terminate { id, spares_jobs } => {
                 let mut run = self.find(id)?;
@@ -265,13 +263,8 @@ impl Server {
         let spec = if is_next { &program.next } else { &program.current }.as_ref().ok_or(CommandError::Empty)?;
         let output = Output::default();
         let streams = output.streams(name.as_str(), is_next).map_err(|error| spec.explain(error))?;
-        let spawn = || {
-            let mut command = spec.command(ports, streams)?;
-            with_huge_pages(|| command.stdin(Stdio::null()).spawn()).map_err(|error| spec.explain(error))
-        };
-        let spawn = || run_for(spec.account.as_ref(), spawn).map_err(|error| spec.explain(error))?;
-        let family = self.oom_score.raised(|| Family::begin(spawn))?;
-        let id = family.first.as_raw_nonzero().get().cast_unsigned();
+        let family = self.oom_score.raised(|| Family::begin(|| helper::start(spec, ports, streams)))?;
+        let id = family.first;
         self.runs.lock().insert(id, Run { name, family, account: spec.account.clone(), terminated: BTreeSet::new() });
         if is_next {
             program.output = output;

@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use scrimp_model::Failure;
 use scrimp_report::ProxyCounters;
 use scrimp_report::problem::{Alerting, Kind, Problem};
-use scrimp_sys::paths::{self, Refused};
+use scrimp_sys::paths::{self, is_refusal};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -109,8 +110,9 @@ impl Open {
     fn new(path: &Path) -> io::Result<Self> {
         // The log has addresses of clients.
         let file = paths::append(path, 0o640).inspect_err(|error| {
-            if Refused::is_in(error) {
-                REFUSED.note("file", || Problem::new("file", format!("cannot write the request log: {error}")));
+            if is_refusal(error) {
+                REFUSED
+                    .note("file", || Problem::new("file", Failure::of(error).context("cannot write the request log")));
             }
         })?;
         let now = file.metadata()?;

@@ -43,6 +43,11 @@ impl Reply {
         self.received == BODY_BYTES_MAX
     }
 
+    /// Returns the names and values of the headers.
+    pub(super) fn fields(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        self.fields.iter().map(|(name, value)| (&**name, &**value))
+    }
+
     /// Returns the values of the headers with this name.
     pub(super) fn values(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.fields.iter().filter(move |(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| &**value)
@@ -54,7 +59,7 @@ impl Reply {
         answer.headers.remove("content-type");
         // The server adds the date.
         for (name, value) in self.fields.into_iter().filter(|(name, _)| !name.eq_ignore_ascii_case("date")) {
-            answer.headers.add(name.into_string(), String::from_utf8_lossy(&value).into_owned());
+            answer.headers.add_bytes(name.into_string(), value.into_vec());
         }
         answer
     }

@@ -27,6 +27,7 @@ const PROMISES: &[(&str, &[&str])] = &[
         "pass `auth` or choose its identity headers, also while the login server is missing or broken",
         &[
             "login_server_decides_and_only_it_names_the_user",
+            "client_chooses_no_identity_under_any_name_or_route",
             "check_describes_the_routed_request_and_nothing_forged",
             "broken_login_server_gives_503_after_one_retry",
             "no_other_application_stands_in_for_the_login_server",
@@ -117,7 +118,11 @@ const PROMISES: &[(&str, &[&str])] = &[
     ),
     (
         "take the local port of an internal application, to collect the password of a program that scrimp starts",
-        &["program_waits_while_its_port_is_taken"],
+        &[
+            "program_waits_while_its_port_is_taken",
+            "port_of_a_use_outlives_the_programs_of_a_dead_node_or_launcher",
+            "several_programs_of_the_guide_leave_each_other_alone",
+        ],
     ),
     // A backend
     (

@@ -139,3 +139,11 @@ fn first_domains_that_cost_a_port_fail_the_renewal() {
     let text = renew(&site, &invite(&site, "--domain shop.example"), 1);
     assert!(text.contains("lb.allow does not list port") && text.contains("--renew web --domain '*'"), "{text}");
 }
+
+#[test]
+fn renewal_with_the_same_rights_says_that_it_ends_no_leak() {
+    let site = start(&[]);
+    renew(&site, &invite(&site, "--renew web"), 0);
+    let said = renew(&site, &invite(&site, "--renew web"), 0);
+    assert!(said.contains("the key is unchanged") && said.contains("scrimp remove web"), "{said}");
+}

@@ -1,0 +1,85 @@
+//! Lets backends probe a floating address that the balancers have on an interface, so that their own probes stay local.
+//!
+//! A provider may report a move, and not make it. A failure counts only if the holder answers at its own address: the
+//! backend may have no way to the internet. It causes a problem, but moves nothing, because a backend may lie.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_model::member::Roster;
+use scrimp_model::name::ClusterName;
+use scrimp_model::pool::forbidden;
+use scrimp_model::ready_path::PORT;
+use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_report::{JoinReport, list_names};
+use scrimp_sys::local_address::is_local;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::{Answer, Outcome, probe};
+use crate::{HeldBy, Holders};
+
+/// Maximum number of backends that a balancer asks.
+pub const WITNESSES_MAX: usize = 8;
+const INTERVAL: Duration = Duration::from_secs(4);
+/// Number of failed rounds in a row that a backend reports. A move takes some seconds.
+const FAILURES_MIN: u32 = 3;
+
+const MISSED: Kind = Kind::new("missed-floating-ip", Alerting::Shared("floating IP"));
+
+/// Returns the floating addresses that backends should probe for this balancer, each with one of its `own` addresses. Sets the
+/// problem if backends in `roster` miss one.
+pub fn update(holders: &Holders, own: &[IpAddr], roster: &Roster) -> Vec<(IpAddr, IpAddr)> {
+    let held = holders.iter().filter(|(address, holder)| **holder == HeldBy::This && is_local(**address));
+    let pair = |address: IpAddr| Some((address, *own.iter().find(|own| own.is_ipv4() == address.is_ipv4())?));
+    let pairs: Vec<_> = held.filter_map(|(address, _)| pair(*address)).take(2).collect();
+    let witnesses = roster.members.iter().filter(|member| member.state.is_active() && member.deploys.misses_floating);
+    let names = list_names(witnesses.filter_map(|member| member.name.as_ref()));
+    MISSED.set(pairs.first().filter(|_| !names.is_empty()).map(|(first, _)| {
+        let addresses = Vec::from_iter(pairs.iter().map(|(address, _)| address.to_string())).join(" or ");
+        Problem::new(
+            first,
+            format!("the floating IP {addresses} does not answer {names}, although this balancer holds it"),
+        )
+        .with_remedy("assign it again at the provider, and check the firewall for that address")
+    }));
+    pairs
+}
+
+/// The probes of a backend.
+#[derive(Debug)]
+pub struct Witness {
+    cluster: ClusterName,
+    join: watch::Receiver<Arc<JoinReport>>,
+    failures: u32,
+}
+
+impl Witness {
+    /// Follows the requests in the balancers' feedback.
+    #[must_use]
+    pub fn new(cluster: ClusterName, join: watch::Receiver<Arc<JoinReport>>) -> Self {
+        Self { cluster, join, failures: 0 }
+    }
+
+    /// Waits for the next round of probes, and returns whether this node misses a floating address.
+    pub async fn next(&mut self) -> bool {
+        sleep(INTERVAL).await;
+        let pairs: Vec<_> = self.join.get().feedback.values().flat_map(|one| one.floating.clone()).collect();
+        let mut has_failed = false;
+        for (floating, own) in pairs {
+            has_failed |= !is_local(floating) && !self.is_ready(floating).await && self.is_ready(own).await;
+        }
+        self.failures = if has_failed { self.failures.saturating_add(1) } else { 0 };
+        self.failures >= FAILURES_MIN
+    }
+
+    async fn is_ready(&self, address: IpAddr) -> bool {
+        forbidden(address).is_none()
+            && matches!(
+                probe((address, PORT.get()).into(), &self.cluster, false).await,
+                Outcome::Http(Answer::Ready(_), _)
+            )
+    }
+}

@@ -1,0 +1,115 @@
+//! An error as data: a text, a cause and a remedy.
+
+use std::error::Error;
+use std::{fmt, io};
+
+use serde::{Deserialize, Serialize};
+
+/// An error for the user. It is displayed as `TEXT: CAUSE. What to do: REMEDY`.
+///
+/// Only `Display` joins the parts, and nothing splits them again. So a quotation of foreign text cannot become the remedy. In JSON
+/// it is the displayed sentence. Another node or process gets its [parts](Failure::into_parts).
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(from = "String", into = "Box<str>")]
+pub struct Failure {
+    text: String,
+    /// The description of the error behind this one.
+    cause: Option<String>,
+    remedy: Option<String>,
+}
+
+impl Failure {
+    /// Creates a failure with what the user should do. `From` creates one without.
+    #[must_use]
+    pub fn new(text: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self::from(text.into()).with_remedy(remedy)
+    }
+
+    /// Returns the failure inside an error of the system, or else one with its text.
+    #[must_use]
+    pub fn of(error: &io::Error) -> Self {
+        let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Self>());
+        inner.cloned().unwrap_or_else(|| error.to_string().into())
+    }
+
+    /// Returns a failure with this one as its cause, and with the same remedy.
+    #[must_use]
+    pub fn context(&self, text: impl Into<String>) -> Self {
+        Self { text: text.into(), cause: Some(self.description()), remedy: self.remedy.clone() }
+    }
+
+    /// Changes the description, for example to put its subject before it, or to hide secrets.
+    #[must_use]
+    pub fn reword(&self, change: impl FnOnce(String) -> String) -> Self {
+        Self { text: change(self.description()), cause: None, remedy: self.remedy.clone() }
+    }
+
+    /// Replaces the remedy.
+    #[must_use]
+    pub fn with_remedy(self, remedy: impl Into<String>) -> Self {
+        Self { remedy: Some(remedy.into()), ..self }
+    }
+
+    /// Adds a remedy, unless the cause has brought one.
+    #[must_use]
+    pub fn or_remedy(self, remedy: impl Into<String>) -> Self {
+        if self.remedy.is_some() { self } else { self.with_remedy(remedy) }
+    }
+
+    /// Returns the description and the remedy. `From` joins them again.
+    #[must_use]
+    pub fn into_parts(self) -> (String, Option<String>) {
+        (self.description(), self.remedy)
+    }
+
+    /// Returns the text with the cause.
+    #[must_use]
+    pub fn description(&self) -> String {
+        self.cause.as_ref().map_or_else(|| self.text.clone(), |cause| format!("{}: {cause}", self.text))
+    }
+
+    /// Returns what the user should do, if that is known.
+    #[must_use]
+    pub fn remedy(&self) -> Option<&str> {
+        self.remedy.as_deref()
+    }
+}
+
+impl From<String> for Failure {
+    fn from(text: String) -> Self {
+        Self { text, cause: None, remedy: None }
+    }
+}
+
+impl From<(String, Option<String>)> for Failure {
+    fn from((text, remedy): (String, Option<String>)) -> Self {
+        Self { text, cause: None, remedy }
+    }
+}
+
+impl From<Failure> for Box<str> {
+    fn from(failure: Failure) -> Self {
+        failure.to_string().into()
+    }
+}
+
+impl From<&str> for Failure {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+impl From<&String> for Failure {
+    fn from(text: &String) -> Self {
+        text.clone().into()
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.description())?;
+        self.remedy.iter().try_for_each(|remedy| write!(f, ". What to do: {remedy}"))
+    }
+}
+
+impl Error for Failure {}

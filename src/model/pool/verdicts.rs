@@ -1,0 +1,110 @@
+//! Prices and checks the offers of each key once, when they change. That can take a large part of a second.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use super::budget::{self, Prices};
+use super::destination::Refusal;
+use crate::app::{App, Offer, Users};
+use crate::member::{Member, NodeId, Owner};
+use crate::name::{AppName, Port};
+use crate::tunnel::SOCKET_PORT;
+
+/// Remedy for an application with an unknown required setting.
+const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
+/// Remedy for an application whose keys do not fit together.
+const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
+
+/// The highest bcrypt cost for a limited backend in generate mode. A worker serves no other site while it verifies a
+/// password, and this cost takes about 60 ms.
+const WORKER_COST_MAX: u32 = 10;
+const HASH_AGAIN: &str = "make the lines of `users` again with `scrimp password`";
+
+/// Why an application is not served.
+#[derive(Debug, Clone)]
+pub(super) enum Verdict {
+    /// The application claims no route.
+    Excluded(Refusal),
+    /// Its routes stay, without this backend.
+    Unusable(Refusal),
+}
+
+/// The offers of one key's runs.
+type Offers = BTreeMap<NodeId, Arc<Offer>>;
+type Refusals = HashMap<(NodeId, AppName, Port), Verdict>;
+
+/// The verdicts about all keys, each with its prices and offers.
+#[derive(Debug, Default)]
+pub struct Verdicts(HashMap<Owner, (Prices, Offers, Arc<Refusals>)>);
+
+impl Verdicts {
+    /// Returns the verdicts about `members`. Only keys whose applications have changed are judged; states do not matter.
+    pub(super) fn next(&self, members: &[&Member], prices: Prices) -> Self {
+        let mut keys: HashMap<(Owner, bool), Offers> = HashMap::new();
+        for member in members {
+            let offer = member.offer.clone().map(|offer| (member.id, offer));
+            keys.entry((member.owner(), member.is_limited())).or_default().extend(offer);
+        }
+        let judged = keys.into_iter().map(|((key, is_limited), offers)| {
+            let refusals = match self.0.get(&key) {
+                Some((last_prices, last, same)) if *last_prices == prices && apps(last).eq(apps(&offers)) => {
+                    Arc::clone(same)
+                }
+                _ => Arc::new(judge(&offers, prices, is_limited)),
+            };
+            (key, (prices, offers, refusals))
+        });
+        Self(judged.collect())
+    }
+
+    /// Returns a function that finds the verdict about an application of `member`.
+    pub(super) fn of(&self, member: &Member) -> impl Fn(&App) -> Option<Verdict> {
+        let refusals = self.0.get(&member.owner()).map(|(.., refusals)| refusals);
+        move |app| refusals?.get(&(member.id, app.name.clone(), app.port)).cloned()
+    }
+}
+
+fn apps(offers: &Offers) -> impl Iterator<Item = (NodeId, &App)> {
+    offers.iter().flat_map(|(node, offer)| offer.apps.iter().map(|(app, _)| (*node, app)))
+}
+
+fn judge(offers: &Offers, prices: Prices, is_limited: bool) -> Refusals {
+    let excess = prices.excess(apps(offers));
+    let generated = || apps(offers).filter(|_| prices != Prices::PROXY);
+    let slow: Vec<_> = generated().filter(|(_, app)| is_limited && has_slow_hash(app)).collect();
+    let with_auth: Vec<_> = generated().filter(|(_, app)| app.settings.has_auth()).collect();
+    let verdict = |node: NodeId, app: &App| {
+        let has_port = |(owner, other): &(NodeId, &App)| *owner == node && other.port == app.port;
+        // All Unix sockets have the same port in an offer.
+        let is_same_program = |one: &(NodeId, &App)| {
+            has_port(one) && (app.port != SOCKET_PORT || app.domains.iter().any(|own| one.1.domains.contains(own)))
+        };
+        if slow.iter().any(has_port) {
+            let reason = format!("a bcrypt cost above {WORKER_COST_MAX} at its port would stall nginx or HAProxy");
+            Some(Verdict::Excluded(Refusal { reason, remedy: HASH_AGAIN }))
+        } else if excess.contains(&(node, &app.name, app.port)) {
+            Some(Verdict::Excluded(budget::refusal()))
+        } else if !app.settings.has_auth() && !app.is_internal() && with_auth.iter().any(is_same_program) {
+            let reason = "its program has auth elsewhere, and a template passes on forged identity headers".to_owned();
+            Some(Verdict::Unusable(Refusal { reason, remedy: "use lb.mode = \"proxy\"" }))
+        } else {
+            unusable(&app.as_balanced()).map(Verdict::Unusable)
+        }
+    };
+    apps(offers).filter_map(|(node, app)| Some(((node, app.name.clone(), app.port), verdict(node, app)?))).collect()
+}
+
+fn has_slow_hash(app: &App) -> bool {
+    app.settings.user_lists().flat_map(Users::as_slice).any(|user| user.hash.cost() > WORKER_COST_MAX)
+}
+
+/// Returns the reason why this balancer cannot apply all that an application requires.
+pub(super) fn unusable(app: &App) -> Option<Refusal> {
+    if let Some(tag) = app.settings.unknown_tags(true).next() {
+        let reason = format!("it requires a setting that this balancer's version does not know (tag {tag})");
+        return Some(Refusal { reason, remedy: UPGRADE });
+    }
+    app.check()
+        .first()
+        .map(|error| Refusal { reason: format!("its settings are not valid ({error})"), remedy: CORRECT })
+}

@@ -1,0 +1,37 @@
+//! Keeps the ports of `[[use]]` open for as long as a program runs. Otherwise another user could open one, and collect a
+//! password.
+//!
+//! | who dies | who has the ports until the programs have ended |
+//! |---|---|
+//! | any process, under systemd | systemd, in its file descriptor store |
+//! | the node | the launcher |
+//! | the launcher | the node |
+
+use std::os::fd::RawFd;
+
+use scrimp_offer::process::Launcher;
+use scrimp_sys::inherited;
+use scrimp_tunnel::UseListeners;
+use sd_notify::NotifyState::{FdName, FdStore, FdStoreRemove};
+use tracing::warn;
+
+/// The name of the sockets in systemd's store.
+const NAME: &str = "use";
+
+/// Takes the sockets that systemd has kept since the last process.
+pub(super) fn take_stored() -> std::io::Result<()> {
+    let numbers: Vec<RawFd> = sd_notify::listen_fds()?.collect();
+    inherited::add(inherited::own(&numbers)?, false)
+}
+
+/// Gives copies of the sockets to the launcher and to systemd, in place of the earlier ones.
+pub(super) fn share(listeners: &UseListeners, launcher: Option<&Launcher>) {
+    let ports = listeners.ports();
+    launcher.iter().for_each(|launcher| launcher.hold(&ports));
+    crate::notify_systemd(&[FdStoreRemove, FdName(NAME)]);
+    if !ports.is_empty()
+        && let Err(error) = sd_notify::notify_with_fds(&[FdStore, FdName(NAME)], &ports)
+    {
+        warn!("cannot give the ports of [[use]] to systemd: {error}");
+    }
+}

@@ -1,0 +1,182 @@
+//! Does one task with the permissions of a program's user, in a child process: `scrimp helper`.
+//!
+//! A user can kill or suspend a whole process through one thread that has its id. So no thread of the launcher changes its
+//! user. A program that attacks a helper only makes its own task fail.
+//!
+//! The helper reads an [`Order`] from the socket at its standard input, and writes the result there, both as JSON. It is the
+//! same binary as its parent, also after an upgrade.
+
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::net::Shutdown;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, WaitId, WaitIdOptions, setsid, waitid};
+use scrimp_model::name::Port;
+use scrimp_sys::users;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::account::Account;
+use super::family::Family;
+use super::spec::ProcessSpec;
+use super::{CommandError, Outcome, environment, with_huge_pages};
+
+/// Timeout of a task. It takes milliseconds, unless a file system hangs. The node waits twice as long for the launcher.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of the checks whether a program has suspended the helper.
+const CHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Work that needs the permissions of a program's user.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Task {
+    /// See [`environment::read_text`].
+    ReadText(PathBuf),
+    /// See [`environment::read_protected_text`].
+    ReadProtectedText(PathBuf),
+    /// See [`ProcessSpec::verify`].
+    Verify(ProcessSpec),
+    /// See [`ProcessSpec::directory`].
+    Directory(ProcessSpec),
+    /// Replaces the helper by the program, with these ports. Only a failure has a result.
+    Start(ProcessSpec, Vec<(String, Port)>),
+    /// See [`Family::has_socket`].
+    HasSocket(Family, Port),
+    /// See [`Family::terminate`].
+    Terminate { family: Family, terminated: BTreeSet<u32>, spares_jobs: bool },
+    /// See [`Family::kill`].
+    Kill(Family),
+}
+
+type Order = (Account, Task);
+
+impl Task {
+    /// Whether the helper needs the user as its real one. Otherwise no program can send it a signal, and so escape its stop.
+    fn needs_real_user(&self) -> bool {
+        matches!(self, Self::Verify(_) | Self::Directory(_) | Self::Start(..))
+    }
+
+    fn perform(self) -> Result<Value, CommandError> {
+        Ok(match self {
+            Self::ReadText(path) => json!(environment::read_text(&path)?),
+            Self::ReadProtectedText(path) => json!(environment::read_protected_text(&path)?),
+            Self::Verify(spec) => json!(spec.verify()?.map(PathBuf::into_os_string)),
+            Self::Directory(spec) => json!(spec.directory()?.map(PathBuf::into_os_string)),
+            Self::Start(spec, ports) => {
+                let mut command = spec.command(&ports)?;
+                return Err(spec.explain(with_huge_pages(|| command.exec())));
+            }
+            Self::HasSocket(family, port) => json!(family.has_socket(port)),
+            Self::Terminate { family, terminated, spares_jobs } => json!(family.terminate(terminated, spares_jobs)),
+            Self::Kill(family) => json!(family.kill()),
+        })
+    }
+
+    /// Does the task as `account`. Without one, a thread of this process does it.
+    pub(super) fn run<T: DeserializeOwned>(self, account: Option<&Account>) -> Result<T, CommandError> {
+        let value = match account {
+            Some(account) => {
+                let (child, result) = ask(account, &self, [Stdio::null(), Stdio::null()])?;
+                dismiss(child, account, &self);
+                result.unwrap_or_else(|| Err(failed(io::Error::other("it was killed"))))?
+            }
+            None => users::run_unprivileged(|| self.perform()).map_err(failed)??,
+        };
+        serde_json::from_value(value).map_err(failed)
+    }
+}
+
+/// Starts a program in a process group of its own. `streams` are its standard output and standard error.
+pub(super) fn start(
+    spec: &ProcessSpec,
+    ports: &[(String, Port)],
+    streams: [OwnedFd; 2],
+) -> Result<Child, CommandError> {
+    let Some(account) = &spec.account else {
+        let [output, errors] = streams;
+        let mut command = spec.command(ports)?;
+        command.stdout(output).stderr(errors).process_group(0);
+        let spawned = users::run_unprivileged(|| with_huge_pages(|| command.spawn()));
+        return spawned.and_then(|child| child).map_err(|error| spec.explain(error));
+    };
+    let task = Task::Start(spec.clone(), ports.to_vec());
+    match ask(account, &task, streams.map(Stdio::from))? {
+        (child, Some(Err(error))) => {
+            dismiss(child, account, &task);
+            Err(error)
+        }
+        (child, _) => Ok(child),
+    }
+}
+
+/// `None` if the helper has closed its socket without a result.
+type Reply = Option<Result<Value, CommandError>>;
+
+fn ask(account: &Account, task: &Task, [output, errors]: [Stdio; 2]) -> Result<(Child, Reply), CommandError> {
+    let order = serde_json::to_vec(&(account, task)).map_err(failed)?;
+    let (socket, other) = UnixStream::pair().map_err(failed)?;
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("scrimp").arg("helper").env_clear().stdin(OwnedFd::from(other)).stdout(output).stderr(errors);
+    let child = command.spawn().map_err(failed)?;
+    // The command has a copy of the helper's end of the socket.
+    drop(command);
+    let reply = match exchange(socket, &order, &child) {
+        Ok(bytes) => serde_json::from_slice::<Outcome>(&bytes).ok().map(|outcome| outcome.map_err(CommandError::from)),
+        Err(error) => Some(Err(failed(error))),
+    };
+    Ok((child, reply))
+}
+
+fn exchange(mut socket: UnixStream, order: &[u8], child: &Child) -> io::Result<Vec<u8>> {
+    let deadline = Instant::now() + TIMEOUT;
+    socket.write_all(order)?;
+    socket.shutdown(Shutdown::Write)?;
+    socket.set_read_timeout(Some(CHECK_INTERVAL))?;
+    let mut bytes = Vec::new();
+    loop {
+        match socket.read_to_end(&mut bytes) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            outcome => return outcome.map(|_| bytes),
+        }
+        let signalled = WaitIdOptions::STOPPED | WaitIdOptions::CONTINUED | WaitIdOptions::NOHANG;
+        if let Ok(Some(_)) = waitid(WaitId::Pid(Pid::from_child(child)), signalled) {
+            return Err(io::Error::other("a process of that user has suspended it"));
+        }
+        if Instant::now() >= deadline {
+            return Err(ErrorKind::TimedOut.into());
+        }
+    }
+}
+
+/// Ends a helper, and reaps it in the background: it may hang in the kernel.
+fn dismiss(mut child: Child, account: &Account, task: &Task) {
+    if child.kill().is_err() && task.needs_real_user() {
+        let _ = Task::Kill(Family::of_group(child.id())).run::<bool>(Some(account));
+    }
+    let _ = std::thread::Builder::new().spawn(move || child.wait());
+}
+
+fn failed(error: impl Into<io::Error>) -> CommandError {
+    CommandError::Other("a helper process with the program's user".to_owned(), error.into())
+}
+
+/// Runs `scrimp helper`. The process must have no other thread.
+///
+/// # Errors
+/// If it was not started by scrimp.
+pub fn serve() -> io::Result<()> {
+    let mut socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let (account, task): Order = serde_json::from_reader(io::BufReader::new(&socket))?;
+    // In a session of its own, a program cannot join the process group of the launcher or of another program.
+    setsid()?;
+    let changed = users::change_to(&account.user, &account.groups, task.needs_real_user());
+    let result = changed.map_err(|_| CommandError::cannot_become(&account.name)).and_then(|()| task.perform());
+    let outcome: Outcome = result.map_err(Into::into);
+    socket.write_all(&serde_json::to_vec(&outcome)?)
+}

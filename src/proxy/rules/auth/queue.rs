@@ -1,0 +1,97 @@
+//! Queues the checks for a login server that has as many open as its `connections` allow.
+//!
+//! A check passes three locks, each of which serves in the order of arrival: that of its client, of its application and of
+//! the server. So the applications take turns, and so do the clients of each.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use scrimp_model::backend::{Lease, Rank};
+use scrimp_model::name::{AppName, DomainPattern, Hostname, NodeName};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::timeout;
+
+use crate::forward::route::Route;
+use crate::rules::RouteContext;
+
+/// How often the first check of the queue looks for a new backend.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The checks that share one lock.
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Group {
+    Client(Hostname, IpAddr, AppName, Option<DomainPattern>),
+    App(Hostname, AppName),
+    /// All applications of a backend with `--domain`. It must not gain turns by offering more.
+    Limited(Hostname, Option<NodeName>),
+    Server(Hostname),
+}
+
+/// The locks of the checks that wait. Each belongs to a request, so the memory budget limits their number.
+#[derive(Debug, Default)]
+pub(crate) struct Turns(parking_lot::Mutex<HashMap<Group, Weak<Mutex<()>>>>);
+
+impl Turns {
+    fn take(&self, group: Group) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
+        let mut locks = self.0.lock();
+        if locks.len() == locks.capacity() {
+            locks.retain(|_, lock| lock.strong_count() > 0);
+        }
+        let entry = locks.entry(group).or_default();
+        let lock = entry.upgrade().unwrap_or_default();
+        *entry = Arc::downgrade(&lock);
+        lock.lock_owned()
+    }
+}
+
+/// Chooses a backend of the login server that is not in `tried`. Returns `None` if there is none.
+///
+/// # Errors
+/// If all are full for the time `lb.hold`. The text ends a sentence about the server.
+pub(super) async fn pick(
+    route: &RouteContext<'_>,
+    server: &Hostname,
+    address: IpAddr,
+    tried: &[SocketAddr],
+) -> Result<Option<(Lease, Route)>, String> {
+    let worker = &route.client.worker;
+    let find = || {
+        let changes_seen = worker.changes.notifications();
+        let pool = worker.with_pools(|pools| pools.login_server(server).cloned())?;
+        // A backend without `auth-path` may answer 200 to everything.
+        let others = pool.all_backends().filter(|backend| backend.settings.auth_path.is_none());
+        let skipped: Vec<SocketAddr> = others.map(|backend| backend.address).chain(tried.iter().copied()).collect();
+        Some((Route { pool, changes_seen }, skipped))
+    };
+    let Some((first, skipped)) = find() else { return Ok(None) };
+    let Some(load) = first.pool.limited_app(&skipped) else {
+        return Ok(first.pool.pick(address, &skipped).map(|lease| (lease, first)));
+    };
+    let wait = async {
+        let turns = &worker.shared.login_turns;
+        let (app, site) = route.pool.scope();
+        let _client = turns.take(Group::Client(server.clone(), address, app.clone(), site.cloned())).await;
+        let owner = match site {
+            Some(_) => {
+                Group::Limited(server.clone(), route.pool.backends.first().map(|backend| backend.node_name.clone()))
+            }
+            None => Group::App(server.clone(), app.clone()),
+        };
+        let _owner = turns.take(owner).await;
+        let _server = turns.take(Group::Server(server.clone())).await;
+        loop {
+            let (next, skipped) = find()?;
+            if let Some(lease) = next.pool.pick(address, &skipped) {
+                return Some((lease, next));
+            }
+            let (_place, room) = next.pool.limited_app(&skipped)?.join_queue(Rank::First);
+            let _ = timeout(PAUSE, room).await;
+        }
+    };
+    timeout(route.client.config.hold, wait).await.map_err(|_| {
+        load.record_turned_away(Instant::now());
+        "has all its connections in use".to_owned()
+    })
+}

@@ -1,0 +1,73 @@
+//! Counts the connections of programs that did not reach their internal application, and reports them.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use scrimp_model::name::AppName;
+use scrimp_report::log::Limiter;
+use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use super::queue::Program;
+
+/// Pause after a report, so that many drops cause one.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How long the status shows lost data after the last drop.
+const SHOWN: Duration = Duration::from_secs(600);
+
+/// Programs have written data that did not arrive, and have seen no error.
+const LOST: Kind = Kind::new("use-data-lost", Alerting::Never);
+
+/// The dropped connections to one application.
+#[derive(Debug, Clone, Copy, Default)]
+struct Counts {
+    all: u64,
+    /// The connections that their program had closed with unread data.
+    with_data: u64,
+}
+
+/// The counts since the last 10 minutes without a drop.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Drops(watch::Sender<BTreeMap<AppName, Counts>>);
+
+impl Drops {
+    pub(super) fn record(&self, app: &AppName, program: Program) {
+        self.0.send_modify(|apps| {
+            let counts = apps.entry(app.clone()).or_default();
+            counts.all += 1;
+            counts.with_data += u64::from(program == Program::LeftData);
+        });
+    }
+
+    /// Returns the task that sets the problem, and warns at most once a minute. It never ends.
+    pub(super) fn report(&self) -> impl Future<Output = ()> + use<> {
+        let counts = self.0.clone();
+        async move {
+            let mut changes = counts.subscribe();
+            let mut warnings = Limiter::default();
+            loop {
+                if timeout(SHOWN, changes.changed()).await.is_err() {
+                    counts.send_replace(BTreeMap::new());
+                }
+                let apps = changes.get_and_update();
+                LOST
+                    .set(apps.iter().filter(|(_, counts)| counts.with_data > 0).map(|(app, Counts { with_data, .. })| {
+                    let text = format!(
+                        "the data of {with_data} connections to {app} was dropped after their programs had closed them"
+                    );
+                    let remedy = "check the balancers and that application, and let the programs wait for an answer";
+                    Problem::new(app, text).with_remedy(remedy).logged_again_with_text()
+                }));
+                if !apps.is_empty() && warnings.pass("reset", Instant::now()).is_some() {
+                    for (app, Counts { all, .. }) in apps {
+                        warn!("connections to {app} were reset because no balancer carried them: {all} so far");
+                    }
+                }
+                sleep(PAUSE).await;
+            }
+        }
+    }
+}

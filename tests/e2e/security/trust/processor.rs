@@ -1,0 +1,133 @@
+//! One key cannot spend a balancer's processor, neither with its offers nor with the requests for them.
+
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use fastrand::Rng;
+use support::node::http_get;
+use support::{Origin, Site, eventually, free_port, promise, test_seed};
+
+const LENGTH: Duration = Duration::from_secs(40);
+/// Number of clients that send the worst paths.
+const ATTACKERS: usize = 32;
+
+/// Returns rules that tell 484 kinds of requests apart.
+fn many_cases() -> String {
+    let words = |bit: usize, stem: &str| -> Vec<String> {
+        (1..=21_u8)
+            .filter(|word| word >> bit & 1 == 1)
+            .map(|word| format!("{stem}{}", char::from(b'A' + word)))
+            .collect()
+    };
+    let pair = |bit| {
+        let extensions = format!("{:?}", words(bit, "e")).to_lowercase();
+        format!(
+            "[[app.rule]]\npath = '/'\nextensions = {extensions}\nheaders = {{ e{bit} = '1' }}\n\
+             [[app.rule]]\npath = '/'\nmethods = {:?}\nheaders = {{ m{bit} = '1' }}\n",
+            words(bit, "M")
+        )
+    };
+    (0..5).map(pair).collect()
+}
+
+/// Returns the keys of an application whose paths differ only in case, so that each rule is in the table of each path.
+fn many_paths(rng: &mut Rng) -> String {
+    let mut count = || if rng.bool() { 32 } else { rng.u8(1..=32) };
+    let (paths, rules) = (count(), count());
+    let spelling = |bits: u8| -> String { (0..5).map(|bit| if bits >> bit & 1 == 0 { 'a' } else { 'A' }).collect() };
+    let paths: Vec<String> = (0..paths).map(|bits| format!("/{}", spelling(bits))).collect();
+    let is_exact = rng.u8(..4) > 0;
+    let rule =
+        |at| format!("[[app.rule]]\npath = '/aaaaa/{at}'\nexact = {is_exact}\nrespond = {}\n", rng.u16(400..405));
+    format!("path = {paths:?}\n{}", (0..rules).map(rule).collect::<String>())
+}
+
+/// Returns the 99th percentile of `ask`. A call begins every 20 ms, also if earlier ones still wait.
+fn p99(ask: impl Fn() + Sync) -> Duration {
+    let (began, ask) = (Instant::now(), &ask);
+    let mut times: Vec<Duration> = thread::scope(|scope| {
+        let start = |due: Duration| {
+            thread::sleep(due.saturating_sub(began.elapsed()));
+            scope.spawn(move || {
+                ask();
+                began.elapsed() - due
+            })
+        };
+        let calls: Vec<_> =
+            (0..).map(|at| at * Duration::from_millis(20)).take_while(|due| *due < LENGTH).map(start).collect();
+        calls.into_iter().map(|call| call.join().unwrap()).collect()
+    });
+    times.sort();
+    times[times.len() * 99 / 100]
+}
+
+#[test]
+#[ignore = "benchmark"]
+fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
+    let (page, database, port) = (Origin::named("page"), Origin::echo(), free_port());
+    let site =
+        Site::new("allow = [{ ports = [{port}] }]").with_backend("shop", format!("{},domain=shop.test", page.port()));
+    let internal = format!("db:{}/tcp,internal=true", database.port());
+    let _db =
+        site.cluster.start("backend", "db", &format!("[[use]]\napp = 'db'\nport = {port}"), &["--app", &internal]);
+    site.lb.wait_ready_backends("db", 1);
+
+    let origins: Vec<_> = (0..32).map(|_| Origin::named("evil")).collect();
+    let mut rng = Rng::with_seed(test_seed());
+    let mut offer = || -> String {
+        let app = |(at, origin): (usize, &Origin)| {
+            let rules = if rng.u8(..8) == 0 { many_cases() } else { many_paths(&mut rng) };
+            let keys = format!("domains = ['a{at}.evil.test']\n{rules}");
+            support::site::app(&format!("a{at}"), "http", origin.port(), site.listen.port(), &keys)
+        };
+        origins.iter().enumerate().map(app).collect()
+    };
+    let evil = site.cluster.start(
+        "backend",
+        "evil",
+        &offer(),
+        &["--key", &site.cluster.invited_key("evil", &["*.evil.test"])],
+    );
+    evil.wait_ready();
+    // The budget could refuse the application of the worst paths beside these, so it gets a key of its own.
+    let rules = format!("domains = ['paths.test']\n{}", many_cases());
+    let paths = support::site::app("paths", "http", origins[0].port(), site.listen.port(), &rules);
+    let _paths =
+        site.cluster.start("backend", "paths", &paths, &["--key", &site.cluster.invited_key("paths", &["paths.test"])]);
+    eventually("the rules are in use", || {
+        http_get(site.listen, "paths.test", "/").is_ok_and(|(status, _)| status == 200)
+    });
+
+    let began = Instant::now();
+    let rounds = || (0..1_000_000).take_while(|_| began.elapsed() < LENGTH);
+    let (requests, queries) = thread::scope(|scope| {
+        scope.spawn(|| {
+            let reload = |_| {
+                fs::write(&evil.config, offer()).unwrap();
+                evil.expect("reload", 0, &[]);
+            };
+            println!("{} new offers", rounds().map(reload).count());
+        });
+        // A change of state costs its sender much less than a new offer.
+        scope.spawn(|| {
+            println!(
+                "{} drains and undrains",
+                rounds().filter(|at| evil.command(["drain a1 --deadline 1s", "undrain a1"][at % 2]).0 < 2).count()
+            );
+        });
+        for piece in ["%20", "a/b", "%2F", "a.e", "a;/", "%25"].iter().cycle().take(ATTACKERS) {
+            scope.spawn(|| {
+                rounds().for_each(|_| drop(http_get(site.listen, "paths.test", &format!("/{}", piece.repeat(2700)))));
+            });
+        }
+        let requests = scope.spawn(|| p99(|| assert_eq!(http_get(site.listen, "shop.test", "/").unwrap().0, 200)));
+        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+        stream.set_read_timeout(Some(2 * LENGTH)).unwrap();
+        let queries = p99(|| (&stream).write_all(b"?").and_then(|()| (&stream).read_exact(&mut [0])).unwrap());
+        (requests.join().unwrap(), queries)
+    });
+    promise::time("p99 of another site's requests", requests, Duration::from_millis(50));
+    promise::time("p99 of another site's queries", queries, Duration::from_millis(50));
+}
