@@ -149,9 +149,10 @@ impl Publisher {
         let saved = Arc::new(Aliases::parse(&aliases.read()));
         let routes = state.file("routes");
         let file = routes.read();
-        // Without a state directory, only the last process can tell.
-        let has_routes =
-            file.ends_with(LAST_LINE) || file.is_empty() && inherited.as_ref().is_some_and(|text| !text.is_empty());
+        // The last process may have heard the others only after it has begun the upgrade.
+        let inherited = inherited.filter(|text| !text.is_empty());
+        // Without a state directory, only that process can tell.
+        let has_routes = file.ends_with(LAST_LINE) || file.is_empty() && inherited.is_some();
         let saved_routes = inherited.unwrap_or(file);
         let empty = Pools {
             aliases: saved,
