@@ -191,6 +191,8 @@ fn queue_command(authority: &Authority, site: &TestCertificate, listen: &str, se
     let config = format!(
         "global
             maxconn 400
+            # With several threads, a request can enter the queue just after the last one has left, and stay there.
+            nbthread 1
         listen queue
             mode http
             timeout connect 1h

@@ -24,9 +24,9 @@ const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The limit while other connections of the backend deliver data. The acknowledgement may wait in a queue behind it.
 const ACK_TIMEOUT_BEHIND_DATA: Duration = Duration::from_secs(4);
 
-/// A spare is given up after 15 s of silence, so that a blocked tunnel is noticed without a visitor. That costs no request.
+/// A spare is given up after 11 s of silence, so that a blocked tunnel is noticed without a visitor. That costs no request.
 const SPARE_KEEPALIVE: TcpKeepalive =
-    TcpKeepalive::new().with_time(Duration::from_secs(10)).with_interval(Duration::from_secs(1)).with_retries(5);
+    TcpKeepalive::new().with_time(Duration::from_secs(6)).with_interval(Duration::from_secs(1)).with_retries(5);
 
 /// A connection that waits for its use.
 #[derive(Debug)]

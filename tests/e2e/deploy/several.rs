@@ -428,22 +428,27 @@ fn port_of_a_use_outlives_the_programs_of_a_dead_node_or_launcher() {
     for is_launcher_dead in [true, false] {
         let (site, port) = (site(""), support::free_port());
         let jobs = worker(&site, "jobs", "echo $PPID > launcher; echo $$ > pid; exec sleep 1000");
-        let mut backend =
-            site.cluster.start("backend", "a", &format!("{jobs}[[use]]\napp = 'db'\nport = {port}\n"), &[]);
+        let backend = site.cluster.start("backend", "a", &format!("{jobs}[[use]]\napp = 'db'\nport = {port}\n"), &[]);
         let pid = number_in(&site, "pid");
         eventually("the node knows the program", || program(&backend, "jobs")["pid"] == pid);
         let runs = || fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|words| !words.is_empty());
         let is_free = || TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if is_launcher_dead {
-            kill(number_in(&site, "launcher"));
-            eventually("the node waits", || backend.log().contains("the ports of [[use]] stay open"));
-            assert!(!is_free());
-            kill(pid);
-        } else {
-            backend.kill();
-        }
+        // The survivor must hold the port for as long as it has not killed the program.
+        let (node, launcher) = (backend.child.id().cast_signed(), number_in(&site, "launcher"));
+        let (victim, survivor) = if is_launcher_dead { (launcher, node) } else { (node, launcher) };
+        let files = |process| {
+            fs::read_dir(format!("/proc/{process}/fd"))
+                .unwrap()
+                .flatten()
+                .filter_map(|fd| fs::read_link(fd.path()).ok())
+                .collect::<Vec<_>>()
+        };
+        let listener = scrimp_sys::procfs::tcp_listeners(port).unwrap()[0].inode;
+        assert!(files(survivor).contains(&format!("socket:[{listener}]").into()));
+        kill(victim);
         eventually("the port is free", is_free);
-        assert!(!runs());
+        // A process that was killed runs no more code, but may wait for a processor to exit.
+        eventually("the program has ended", || !runs());
     }
 }
 

@@ -31,7 +31,8 @@ fn slow_health_check_is_named() {
     });
     let site = Site::new("").with_backend("a", format!("{},health=/up", origin.port()));
     is_slow.store(true, Ordering::SeqCst);
-    site.lb.wait_problem(&["the health check of", "timeout"]);
+    // A busy application is no problem in its first half minute.
+    support::until_within("a problem", 5 * support::PATIENCE, || site.lb.problems().contains("the health check of"));
     site.ask(1, "/", 200);
 }
 
