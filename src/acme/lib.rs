@@ -73,7 +73,7 @@ use scrimp_provider::dns::DnsSettings;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{CertificateReport, HttpsCounters};
 use scrimp_sys::state_file::StateDirectory;
-use scrimp_sys::time::sleep_until;
+use scrimp_sys::time::{processor_time, rest, sleep_until};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 pub use settings::{Authority, Mode, Settings};
 use tokio::sync::{OnceCell, watch};
@@ -224,6 +224,7 @@ impl Https {
         // Exists only while there are orders, because the root certificates take memory.
         let mut session: Option<Arc<Session>> = None;
         loop {
+            let began = processor_time();
             let now = self.now();
             let pools = sources.pools.get_and_update();
             let has_conflict = https_port::conflict(&pools).is_some();
@@ -258,6 +259,8 @@ impl Https {
             self.publish_report(&core, &redirects, &rotation, &sources);
             let due = core.due(self.now()).into_iter().chain(redirects.due());
             let due = due.chain(rotation.due(now.instant)).chain([now.instant + UPDATE_INTERVAL]).min();
+            // Each round looks at all names, and one key can offer a thousand. The results of their checks gather meanwhile.
+            rest(processor_time().saturating_sub(began), Instant::now(), UPDATE_INTERVAL).await;
             tokio::select! {
                 Some(done) = tasks.join_next() => {
                     let more = std::iter::from_fn(|| tasks.try_join_next());

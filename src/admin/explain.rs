@@ -102,13 +102,16 @@ pub enum Verdict {
 #[must_use]
 pub fn decide(pools: &Pools, target: &Target, serves_tls: bool) -> Verdict {
     let Some(PortRoutes::Http(routes)) = pools.stream(target.port) else { return Verdict::NoHttp };
-    if serves_tls && target.port == HTTP_PORT && pools.redirects(HTTP_PORT, HTTPS_PORT, &target.host, &target.path) {
+    if serves_tls
+        && target.port == HTTP_PORT
+        && pools.redirects(HTTP_PORT, HTTPS_PORT, &target.host, &RequestPath::read(&target.path))
+    {
         return Verdict::Redirect;
     }
     // The proxy does this before it looks for the application.
     let has_rules = target.path.starts_with("//") && routes.has_path_rules(&target.host);
     let path = if has_rules { merge_first_slashes(&target.path) } else { &target.path };
-    match routes.route(&target.host, path) {
+    match routes.route(&target.host, &RequestPath::read(path)) {
         Ok(Some(pool)) => Verdict::Pool(Arc::clone(pool)),
         Ok(None) => Verdict::NoRoute,
         Err(_) => Verdict::UnclearPath,
@@ -132,7 +135,8 @@ pub(super) fn explain(sources: &Sources, method: &str, target: &Target) -> Optio
                 Some(table) => rules::notes(&pools, table, method, target, merge_first_slashes(&target.path), next),
                 None => vec![next],
             });
-            if pool.all_backends().any(|backend| backend.settings.challenges(method, &target.path)) {
+            if pool.all_backends().any(|backend| backend.settings.challenges(method, &RequestPath::read(&target.path)))
+            {
                 view.notes.push(
                     "the setting `challenge` lets clients with a cookie go first while all backends are full"
                         .to_owned(),
@@ -244,7 +248,9 @@ fn next_backend(pool: &Pool) -> String {
 fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport], serves_tls: bool) -> String {
     let Target { host, port, path, .. } = target;
     let at_tls = match pools.stream(HTTPS_PORT) {
-        Some(PortRoutes::Http(routes)) if *port == HTTP_PORT => matches!(routes.route(host, path), Ok(Some(_))),
+        Some(PortRoutes::Http(routes)) if *port == HTTP_PORT => {
+            matches!(routes.route(host, &RequestPath::read(path)), Ok(Some(_)))
+        }
         _ => false,
     };
     let is_redirected = |one: &CertificateReport| one.state.why_missing().is_none() && one.no_redirect.is_none();

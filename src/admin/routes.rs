@@ -282,7 +282,7 @@ async fn revision(State(shared): Node) -> Json<Option<RevisionView>> {
     let sources = &shared.sources;
     let Some(pools) = &sources.pools else { return Json(None) };
     let pools = pools.get();
-    // The next pools may be in the making from an older roster. Those after them follow this one or a newer one.
+    // A running computation may use an older roster. The next computation uses this one or a newer one.
     let is_behind = pools.roster.as_ptr() != Arc::as_ptr(&sources.roster.get());
     let of_proxy = sources.proxy_counters.as_ref().map(|counters| counters.revision.get());
     let of_file = sources.generate_counters.as_ref().map(|counters| counters.revision.get());

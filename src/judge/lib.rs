@@ -37,6 +37,7 @@ use scrimp_model::backend::{Backend, BackendHealth};
 use scrimp_model::deploy::{CheckState, REPORTED_SECTIONS_MAX, TakeoverTraffic};
 use scrimp_model::member::NodeId;
 use scrimp_model::outlier::Findings;
+use scrimp_model::path::RequestPath;
 use scrimp_model::pool::{Endpoint, EndpointKey, Pools, PortRoutes};
 use scrimp_model::smoke::{Answer, Page};
 use suspect::Suspect;
@@ -226,7 +227,7 @@ fn is_judged(pools: &Pools, endpoint: &Endpoint, suspect: &Suspect) -> bool {
 fn find_peer(pools: &Pools, suspect: &Endpoint, page: &Page, random: &mut Rng, now: Instant) -> Option<EndpointKey> {
     let Some(PortRoutes::Http(routes)) = pools.stream(suspect.listen) else { return None };
     let host = page.host.as_deref().or(suspect.smoke_test.as_ref()?.host.as_deref());
-    let pool = routes.route(host.unwrap_or_default(), &page.path).ok()??;
+    let pool = routes.route(host.unwrap_or_default(), &RequestPath::read(&page.path)).ok()??;
     let is_peer = |other: &&Arc<Backend>| {
         let may_be_asked = other.settings.smoke_test.as_ref().is_none_or(|pages| !pages.is_empty());
         may_be_asked && !is_same(other, suspect) && Arc::ptr_eq(other.load.app(), suspect.load.app())

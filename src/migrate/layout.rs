@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use scrimp_model::app::{App, AppSettings, Clients, FixedResponse, Protocol, Rule, RuleTable, Switch};
 use scrimp_model::name::{DomainPattern, HTTP_PORT, PathPrefix};
+use scrimp_model::path::RequestPath;
 
 use crate::handling::{ABORT, Action, Handling, Target};
 use crate::keys::Keys;
@@ -60,15 +61,15 @@ impl Draft {
 
     /// Returns scrimp's handling of a request that this application gets. It follows `proxy/rules.rs`.
     pub(super) fn handle(&self, probe: &Probe) -> Handling {
-        let found = self.table.as_ref().map(|table| table.find(&probe.method, &probe.path, false));
+        let path = RequestPath::read(&probe.path);
+        let found = self.table.as_ref().map(|table| table.find(&probe.method, &path, false));
         let (line, keys) = (self.line.clone(), Keys::of(&self.settings, found));
-        if self.table.as_ref().is_some_and(|table| table.hides(&probe.path)) {
+        if self.table.as_ref().is_some_and(|table| table.hides(&path)) {
             return Handling::respond(line, 404, "", keys);
         }
         let lacks_slash = self.settings.strip_path && probe.path == self.target.stripped;
         let action =
-            match (found.and_then(|found| found.respond()), found.and_then(|found| found.values.redirect(&probe.path)))
-            {
+            match (found.and_then(|found| found.respond()), found.and_then(|found| found.values.redirect(&path))) {
                 (Some(response), _) => Action::Respond(response.clone()),
                 (_, Some(to)) => Action::Redirect(301, to),
                 // Of these two, only the redirect is compared. `Self::is_open` considers both.
@@ -123,7 +124,8 @@ impl Draft {
             return;
         }
         let is_own = old.target() == Some(&self.target);
-        let has_answer = self.table.as_ref().map(|table| table.find(&probe.method, &probe.path, false));
+        let has_answer =
+            self.table.as_ref().map(|table| table.find(&probe.method, &RequestPath::read(&probe.path), false));
         let has_answer = has_answer.is_some_and(|found| found.respond().is_some() || found.values.redirect.is_some());
         self.try_rule(selector, sample, domains, |rule| {
             old.keys.write(&current.keys, is_own, rule);

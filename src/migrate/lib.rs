@@ -115,7 +115,7 @@ fn other_format(files: &[Input]) -> Option<&'static str> {
     let lines = || files.iter().flat_map(|(_, text)| text.lines()).filter(|line| !line.trim_end().ends_with(';'));
     let has =
         |names: &[&str]| lines().any(|line| line.split_whitespace().next().is_some_and(|name| names.contains(&name)));
-    if has(&["reverse_proxy", "php_fastcgi", "file_server", "respond", "redir"]) {
+    if has(&["reverse_proxy", "php_fastcgi", "file_server", "respond", "redir", "import"]) {
         Some(
             "this is a Caddyfile, which Caddy must translate first: run `caddy adapt --config /etc/caddy/Caddyfile | scrimp \
              migrate - > scrimp.toml`, with the path of your file",

@@ -107,6 +107,9 @@ pub struct Load {
 /// Latency up to which a response counts as quick: such a backend would also answer a probe in time.
 pub const QUICK: Duration = Duration::from_secs(1);
 
+/// The stored health of an expelled backend. It is down for good: another thread may still apply older pools.
+const EXPELLED: u8 = u8::MAX;
+
 impl Load {
     /// Creates a load that also counts into `app`, the load of the whole application.
     #[must_use]
@@ -122,7 +125,8 @@ impl Load {
 
     /// Publishes a new condition of the backend to its open requests.
     pub fn set_condition(&self, condition: &Condition) {
-        self.health.store(condition.health_for_open_requests() as u8, Ordering::SeqCst);
+        let new = condition.health_for_open_requests() as u8;
+        let _ = self.health.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |old| (old != EXPELLED).then_some(new));
         self.is_unready.store(condition.app_state != AppState::Ready, Ordering::Relaxed);
     }
 
@@ -207,7 +211,7 @@ impl Load {
     /// Removes the backend and cuts its connections, whatever `lb.on-removal` says. Requests that can be retried go to
     /// another backend.
     pub fn expel(&self) {
-        self.health.store(BackendHealth::Down as u8, Ordering::SeqCst);
+        self.health.store(EXPELLED, Ordering::SeqCst);
         self.expelled.cancel();
         self.mark_removed();
     }

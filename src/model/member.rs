@@ -142,7 +142,7 @@ pub struct Member {
     pub offer: Option<Arc<Offer>>,
 }
 
-/// The one whose limits a member uses. All runs with one key share them.
+/// The owner of a budget and of a rate limit. All runs with one key share them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Owner {
     /// The member's key.
@@ -152,7 +152,7 @@ pub enum Owner {
 }
 
 impl Member {
-    /// Returns the one whose limits it uses.
+    /// Returns the owner of its limits.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.pass.as_ref().map_or(Owner::Run(self.id), |pass| Owner::Key(pass.digest()))

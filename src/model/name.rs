@@ -138,6 +138,9 @@ checked_word!(
     "use 1 to 64 of A-Z, a-z, 0-9, dot, _ and -, not starting with a dot"
 );
 
+/// Maximum length of a [`PathPrefix`].
+pub(crate) const PATH_BYTES_MAX: usize = 256;
+
 checked_word!(
     /// The path prefix of a route: `/`, or `/` and plain segments, at most 256 bytes. Has no `//`, no `.` or `..`
     /// segment, and nothing percent-encoded. Matches whole segments: see [`PathPrefix::covers`].
@@ -215,7 +218,7 @@ fn is_path_prefix(text: &str) -> bool {
         return false;
     };
     let rest = rest.strip_suffix('/').unwrap_or(rest);
-    text.len() <= 256
+    text.len() <= PATH_BYTES_MAX
         && (text == "/"
             || rest.split('/').all(|segment| is_word(segment, 256, b"_-.~") && !matches!(segment, "." | "..")))
 }

@@ -11,7 +11,7 @@
 use std::borrow::Cow;
 use std::cell::OnceCell;
 
-use crate::name::PathPrefix;
+use crate::name::{PATH_BYTES_MAX, PathPrefix};
 
 /// The letters that Go, Java or Python turn into ASCII when they ignore case, each with its ASCII letter.
 pub const FOLDED_LETTERS: [(char, char); 4] = [('\u{130}', 'i'), ('\u{131}', 'i'), ('\u{17f}', 's'), ('\u{212a}', 'k')];
@@ -24,16 +24,16 @@ pub fn merge_first_slashes(target: &str) -> &str {
     &target[(target.len() - rest.len()).saturating_sub(1)..]
 }
 
-/// The path of a request's target.
+/// The path of a request's target, with all its readings. Read it once for each request: routes and rules take only this type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestPath<'t> {
-    /// The path as the client wrote it, without the query.
-    written: &'t str,
-    /// The path that the request is routed by. Empty if the path is malformed: a `%` begins no escape, or `..` leads
-    /// above the root.
-    resolved: Cow<'t, str>,
-    /// Whether every server reads the path as it is written.
-    is_plain: bool,
+    /// The path and the query, as the client wrote them.
+    target: Cow<'t, str>,
+    /// The position of the `?`, or else the length of `target`.
+    end: usize,
+    /// The path that the request is routed by, unless it is plain. Empty if the path is malformed: a `%` begins no escape, or
+    /// `..` leads above the root.
+    resolved: Option<Box<str>>,
     /// Whether a `..` segment was resolved.
     climbs: bool,
     /// Made at the first use, which a plain path seldom has.
@@ -46,8 +46,9 @@ pub struct RequestPath<'t> {
 struct Readings {
     decoded: String,
     loose: String,
-    /// The position of each written segment behind the first one. Empty segments do not count.
+    /// The position of each written segment behind the first one, as far as a prefix can reach. Empty segments do not count.
     starts: Vec<usize>,
+    has_slash_in_parameter: bool,
 }
 
 /// The error for a request path that is malformed, or that another server could read as the path of another
@@ -64,34 +65,60 @@ impl UnclearPath {
 
 impl<'t> RequestPath<'t> {
     /// Reads the path of a request's target. A target without one (`*`, `?query`) has the path `/`.
+    #[inline]
     #[must_use]
-    pub fn read(target: &'t str) -> Self {
+    pub fn read(target: impl Into<Cow<'t, str>>) -> Self {
+        let target = target.into();
         // For short paths, a simple loop is faster than `split`.
         let end = target.bytes().position(|byte| byte == b'?').unwrap_or(target.len());
-        let written = target.get(..end).filter(|path| path.starts_with('/')).unwrap_or("/");
-        if is_plain(written) {
-            return Self {
-                written,
-                resolved: Cow::Borrowed(written),
-                is_plain: true,
-                climbs: false,
-                readings: OnceCell::new(),
-            };
+        let mut path = Self { target, end, resolved: None, climbs: false, readings: OnceCell::new() };
+        if !is_plain(path.written()) {
+            let (resolved, climbs) = resolve(path.written()).unwrap_or_default();
+            path.resolved = Some(resolved.into());
+            path.climbs = climbs;
         }
-        let (resolved, climbs) = resolve(written).unwrap_or_default();
-        Self { written, resolved: Cow::Owned(resolved), is_plain: false, climbs, readings: OnceCell::new() }
+        path
+    }
+
+    /// Copies the target, and keeps the readings.
+    #[must_use]
+    pub fn into_owned(self) -> RequestPath<'static> {
+        let Self { target, end, resolved, climbs, readings } = self;
+        RequestPath { target: target.into_owned().into(), end, resolved, climbs, readings }
+    }
+
+    /// Returns about how many bytes the target and its three readings take.
+    #[must_use]
+    pub fn memory(&self) -> usize {
+        self.target.len() + 3 * self.end
+    }
+
+    /// Returns the path with its query, as the client wrote it.
+    #[must_use]
+    pub fn target(&self) -> &str {
+        &self.target
+    }
+
+    /// Returns the query without its `?`.
+    #[must_use]
+    pub fn query(&self) -> Option<&str> {
+        self.target.get(self.end + 1..)
     }
 
     fn readings(&self) -> &Readings {
         self.readings.get_or_init(|| {
-            let decoded = decode_fully(self.resolved.as_bytes());
+            let decoded = decode_fully(self.resolved().as_bytes());
             let decoded = String::from_utf8_lossy(&decoded);
             let names = decoded.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
-            let bytes = self.written.as_bytes();
+            let bytes = self.written().as_bytes();
             Box::new(Readings {
-                decoded: fully_decoded(self.written),
+                decoded: fully_decoded(self.written()),
                 loose: names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect(),
-                starts: (2..bytes.len()).filter(|at| bytes[at - 1] == b'/' && bytes[*at] != b'/').collect(),
+                starts: (2..bytes.len())
+                    .filter(|at| bytes[at - 1] == b'/' && bytes[*at] != b'/')
+                    .take(PATH_BYTES_MAX / 2)
+                    .collect(),
+                has_slash_in_parameter: self.written().split('/').any(has_slash_in_parameter),
             })
         })
     }
@@ -99,18 +126,18 @@ impl<'t> RequestPath<'t> {
     /// Returns the path that the request is routed by.
     #[must_use]
     pub fn resolved(&self) -> &str {
-        &self.resolved
+        self.resolved.as_deref().unwrap_or_else(|| self.written())
     }
 
     /// Returns the path as the client wrote it, without the query.
     pub(crate) fn written(&self) -> &str {
-        self.written
+        self.target.get(..self.end).filter(|path| path.starts_with('/')).unwrap_or("/")
     }
 
     /// Whether every server reads the path as it is written.
     #[must_use]
     pub fn is_plain(&self) -> bool {
-        self.is_plain
+        self.resolved.is_none()
     }
 
     /// Whether it has a `..` segment.
@@ -120,8 +147,8 @@ impl<'t> RequestPath<'t> {
 
     /// Whether it ends with a slash after parameters are cut off and dot segments are resolved: `/a/.` does.
     pub(crate) fn has_last_slash(&self) -> bool {
-        if self.is_plain {
-            return self.written.ends_with('/');
+        if self.is_plain() {
+            return self.written().ends_with('/');
         }
         let decoded = self.fully_decoded();
         let last = decoded.rsplit(['/', '\\']).next().and_then(|last| last.split(';').next());
@@ -130,7 +157,7 @@ impl<'t> RequestPath<'t> {
 
     /// Returns the written path without any escapes.
     pub(crate) fn fully_decoded(&self) -> &str {
-        if self.is_plain { self.written } else { &self.readings().decoded }
+        if self.is_plain() { self.written() } else { &self.readings().decoded }
     }
 
     /// Whether other servers may find other segments in the path, where its first `depth` segments choose the
@@ -138,18 +165,18 @@ impl<'t> RequestPath<'t> {
     /// `@scope%2fname`.
     #[must_use]
     pub fn is_unclear(&self, depth: usize) -> bool {
-        let is_joined = self.written.contains("//") || self.written.contains(['%', ';']);
-        self.resolved.is_empty()
+        let is_joined = self.written().contains("//") || self.written().contains(['%', ';']);
+        self.resolved().is_empty()
             // See [`merge_first_slashes`].
-            || self.written.starts_with("//")
+            || self.written().starts_with("//")
             // A backslash is a slash for some servers, and may not stand in a URL.
-            || self.written.contains('\\')
+            || self.written().contains('\\')
             // `/a%2fb/..` is `/a` or `/`, and so is `/a//..`.
             || (self.climbs && is_joined)
             // `%252e%252e`, `..;x`, `..%5c`: `..` for a server that decodes once more, or cuts parameters away.
-            || has_hidden_dot_dot(self.resolved.as_bytes())
+            || has_hidden_dot_dot(self.resolved().as_bytes())
             // `%2561dmin`: `admin` for a server that decodes once more.
-            || self.resolved.split('/').skip(1).take(depth).any(has_escaped_word_byte)
+            || self.resolved().split('/').skip(1).take(depth).any(has_escaped_word_byte)
     }
 
     /// Whether the undecoded path begins with `prefix`, also for servers that cut off the part behind a `;`.
@@ -161,21 +188,21 @@ impl<'t> RequestPath<'t> {
     /// Returns what follows `prefix` in the undecoded path, without the query. Matches like [`RequestPath::names`], but in
     /// any case. The result is empty or begins with `/`, `;` or an escape.
     #[must_use]
-    pub fn rest(&self, prefix: &PathPrefix) -> Option<&'t str> {
+    pub fn rest(&self, prefix: &PathPrefix) -> Option<&str> {
         self.behind(prefix, str::eq_ignore_ascii_case)
     }
 
-    fn behind(&self, prefix: &PathPrefix, is_same: fn(&str, &str) -> bool) -> Option<&'t str> {
-        let strip = |text: &'t str, segment: &str| {
+    fn behind<'s>(&'s self, prefix: &PathPrefix, is_same: fn(&str, &str) -> bool) -> Option<&'s str> {
+        let strip = |text: &'s str, segment: &str| {
             text.split_at_checked(segment.len()).filter(|(head, _)| is_same(head, segment)).map(|(_, rest)| rest)
         };
         let mut segments = prefix.segments();
-        let Some(first) = segments.next() else { return Some(self.written) };
-        let mut rest = strip(self.written.get(1..)?, first)?;
+        let Some(first) = segments.next() else { return Some(self.written()) };
+        let mut rest = strip(self.written().get(1..)?, first)?;
         for (index, segment) in segments.enumerate() {
             // Parameters end at the next slash.
             rest.strip_prefix(['/', ';'])?;
-            rest = strip(&self.written[*self.readings().starts.get(index)?..], segment)?;
+            rest = strip(&self.written()[*self.readings().starts.get(index)?..], segment)?;
         }
         let is_whole = matches!(rest.as_bytes(), [] | [b'/' | b';', ..])
             || matches!(escape(rest.as_bytes()), Some((b'/' | b';' | b'\\', _)));
@@ -191,10 +218,14 @@ impl<'t> RequestPath<'t> {
     /// Whether a parameter has an escaped slash. Servers then disagree on where it ends: `/;%2fx/admin` is `/admin` or
     /// `/x/admin`.
     pub(crate) fn has_slash_in_parameter(&self) -> bool {
-        self.written.split('/').any(|segment| {
-            let decoded = decode_fully(decode(segment.as_bytes()).as_deref().unwrap_or_default());
-            decoded.iter().skip_while(|byte| **byte != b';').any(|byte| matches!(byte, b'/' | b'\\'))
-        })
+        self.readings().has_slash_in_parameter
+    }
+}
+
+fn has_slash_in_parameter(segment: &str) -> bool {
+    segment.contains(['%', '\\']) && {
+        let decoded = decode_fully(decode(segment.as_bytes()).as_deref().unwrap_or_default());
+        decoded.iter().skip_while(|byte| **byte != b';').any(|byte| matches!(byte, b'/' | b'\\'))
     }
 }
 
@@ -340,7 +371,7 @@ mod tests {
     fn ordinary_paths_are_not_copied() {
         for target in ["/", "/a/b.c/...?%20", "/.well-known/x", "/@a:b,c=d&e"] {
             let path = RequestPath::read(target);
-            assert!(path.is_plain() && matches!(path.resolved, Cow::Borrowed(_)), "{target}");
+            assert!(path.is_plain() && matches!(path.target, Cow::Borrowed(_)), "{target}");
         }
         for target in ["/a%20b", "/a;b", "/a\\b", "/a//b", "//", "/.", "/a/../b", "/a/.."] {
             assert!(!RequestPath::read(target).is_plain(), "{target}");
@@ -361,5 +392,12 @@ mod tests {
         ] {
             assert_eq!(escape(text.as_bytes()), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn deepest_prefix_is_found_in_a_longer_path() {
+        let prefix: PathPrefix = "/a".repeat(PATH_BYTES_MAX / 2).parse().unwrap();
+        let path = RequestPath::read(format!("{prefix}/b/%20?q")).into_owned();
+        assert_eq!((path.rest(&prefix), path.query()), (Some("/b/%20"), Some("q")));
     }
 }

@@ -105,6 +105,7 @@ use crate::member::{Member, NodeId, Role, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, Port};
 use crate::outlier::Findings;
 use crate::pass::{Pass, PassDigest};
+use crate::path::RequestPath;
 use crate::ready_path::Identity;
 use crate::tunnel::{INTERNAL_LISTEN, LocalApps, is_internal};
 
@@ -419,11 +420,11 @@ impl Pools {
     /// Whether clients of the HTTP port `clear` must use HTTPS for this host and request target: they are served at
     /// `tls`, with a certificate that every balancer has.
     #[must_use]
-    pub fn redirects(&self, clear: Port, tls: Port, host: &str, target: &str) -> bool {
+    pub fn redirects(&self, clear: Port, tls: Port, host: &str, path: &RequestPath<'_>) -> bool {
         let (Some(PortRoutes::Http(from)), Some(PortRoutes::Http(to))) = (self.stream(clear), self.stream(tls)) else {
             return false;
         };
-        (from.redirects(host) || to.redirects(host)) && matches!(to.route(host, target), Ok(Some(_)))
+        (from.redirects(host) || to.redirects(host)) && matches!(to.route(host, path), Ok(Some(_)))
     }
 
     /// Returns the address in the key of the endpoint at which `member` offers `app`. It may be an alias.

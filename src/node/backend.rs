@@ -65,10 +65,13 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read_config: R
     let executable = Executable::current();
     let mut backend = Backend::start(config, launcher, read_config).await?;
     let mut uses = backend.uses.subscribe();
+    ports::share(&uses.get_and_update(), backend.programs.launcher());
     let (status, failure) = loop {
-        ports::share(&uses.get_and_update(), backend.programs.launcher());
         let event = tokio::select! {
-            Ok(()) = uses.changed() => continue,
+            Ok(()) = uses.changed() => {
+                ports::share(&uses.get_and_update(), backend.programs.launcher());
+                continue;
+            }
             event = backend.node.next_event() => event,
             event = backend.programs.next() => match event {
                 ProgramEvent::Restarted => {

@@ -205,10 +205,10 @@ impl Balancer {
         let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
         let aliases = AliasListeners::new(Arc::clone(&node.gossip.tunnels), node.relays.clone(), udp_idle);
         aliases.set_external_proxy(external_proxy(&node.config.lb));
-        node.spawn_until_closed(aliases.clone().run(pools.clone(), taken_aliases));
+        node.spawn_relay(aliases.clone().run(pools.clone(), taken_aliases));
         let broker = Broker::new(Arc::clone(&node.gossip.tunnels), pools.clone(), node.stopping.clone());
         sources.uses = Some(broker.reports());
-        node.spawn_until_closed(broker.clone().run());
+        node.spawn_relay(broker.clone().run());
         let listeners = sources.listeners.clone();
         node.spawn(changes::routes::run(pools.clone(), listeners, Arc::clone(&events), node.stopping.clone()));
         node.spawn(changes::deploys::run(node.gossip.roster.clone(), Arc::clone(&events), node.closed.clone()));
@@ -294,7 +294,7 @@ impl Balancer {
         Ok((format!("rules and limits are in use{keys}{note}"), report))
     }
 
-    /// Waits until the pools follow the present inputs. The first new ones may have been in the making before.
+    /// Waits until the pools follow the present inputs. That takes two updates: one may be running already.
     async fn wait_for_pools(&mut self) {
         /// A balancer that waits for the removals computes none.
         const TIMEOUT: Duration = Duration::from_secs(2);

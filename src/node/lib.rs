@@ -48,6 +48,7 @@ use scrimp_shared::store::Locations;
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
 use supervisor::Supervisor;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -76,6 +77,8 @@ struct Node {
     first_address: SocketAddr,
     /// One task for each tunnel connection to an application of this node, and for each connection to an alias.
     relays: TaskTracker,
+    /// The thread of the tunnel. On a balancer it does nothing else, so that no work for an offer delays a query.
+    relay_thread: Handle,
     /// The address at which the gossip listens.
     bind: SocketAddr,
     /// The floating addresses, which this node never advertises. A reload can change them.
@@ -175,6 +178,10 @@ impl Node {
         let own_sockets = own_sockets(bind, admin.as_ref());
         let (reload, reload_requests) = mpsc::channel(RELOADS_MAX);
         let (seeds_tx, seeds) = watch::channel(Arc::default());
+        let relay_thread = match role {
+            Role::Balancer => supervisor::start_thread("relay").context("cannot start the thread of the tunnel")?,
+            Role::Backend => Handle::current(),
+        };
         let mut node = Self {
             files: watch::Sender::new(Arc::new(files_in_use(&config, role))),
             notices: watch::Sender::default(),
@@ -183,6 +190,7 @@ impl Node {
             first_address: advertise,
             gossip,
             relays: TaskTracker::new(),
+            relay_thread,
             bind,
             floating: watch::Sender::new(floating),
             balancers,
@@ -232,11 +240,12 @@ impl Node {
 
     /// Starts a task that ends with the node, or before.
     fn spawn_until_closed(&mut self, task: impl Future<Output = ()> + Send + 'static) {
-        let closed = self.closed.clone();
-        self.spawn(async move {
-            closed.run_until_cancelled(task).await;
-            closed.cancelled().await;
-        });
+        self.parts.spawn_named(supervisor::name_of(&task), until_closed(self.closed.clone(), task));
+    }
+
+    /// Like [`Node::spawn_until_closed`], for a part of the tunnel. The tasks of its connections stay on its thread.
+    fn spawn_relay(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.parts.spawn_on(&self.relay_thread, "tunnel", until_closed(self.closed.clone(), task));
     }
 
     /// Like [`Node::spawn`], for a part that has its own threads. `stopped` completes when the part has stopped.
@@ -380,6 +389,11 @@ impl Node {
         self.parts.join().await;
         info!("left the cluster, exiting");
     }
+}
+
+async fn until_closed(closed: CancellationToken, task: impl Future<Output = ()>) {
+    closed.run_until_cancelled(task).await;
+    closed.cancelled().await;
 }
 
 /// Sends a state to systemd. Does nothing if this process is not a systemd service.

@@ -6,8 +6,10 @@
 
 use std::any::type_name;
 use std::collections::HashMap;
-use std::iter;
+use std::{io, iter, thread};
 
+use scrimp_sys::heartbeat;
+use tokio::runtime::{Builder, Handle};
 use tokio::task::{Id, JoinSet};
 
 /// The tasks that a node needs.
@@ -20,17 +22,26 @@ pub(super) struct Supervisor {
 impl Supervisor {
     /// Starts a task. Its name is that of its function.
     pub(super) fn spawn<T: Future<Output = ()> + Send + 'static>(&mut self, task: T) {
-        let function = type_name::<T>().trim_end_matches("::{{closure}}");
-        self.spawn_named(function.trim_start_matches("scrimp_"), task);
+        self.spawn_named(name_of(&task), task);
     }
 
     /// Starts a task with this name.
     pub(super) fn spawn_named(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_on(&Handle::current(), name, task);
+    }
+
+    /// Like [`Supervisor::spawn_named`], on another thread.
+    pub(super) fn spawn_on(
+        &mut self,
+        thread: &Handle,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         let started = async move {
             tracing::trace!("started: {name}");
             task.await;
         };
-        self.names.insert(self.tasks.spawn(started).id(), name);
+        self.names.insert(self.tasks.spawn_on(started, thread).id(), name);
     }
 
     /// Waits until a task has ended. The error names it, and all others that have ended too. This is cancellation safe.
@@ -49,6 +60,19 @@ impl Supervisor {
     pub(super) async fn join(mut self) {
         while self.tasks.join_next().await.is_some() {}
     }
+}
+
+/// Starts a thread for tasks. It runs until the process exits.
+pub(super) fn start_thread(name: &str) -> io::Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let handle = runtime.handle().clone();
+    thread::Builder::new().name(name.to_owned()).spawn(move || runtime.block_on(heartbeat::beat()))?;
+    Ok(handle)
+}
+
+/// Returns the name of the function that has made a task.
+pub(super) fn name_of<T>(_task: &T) -> &'static str {
+    type_name::<T>().trim_end_matches("::{{closure}}").trim_start_matches("scrimp_")
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ impl Node {
     /// Starts the balancer's side: asks backends for spares, and cuts those that lose their right to a tunnel.
     pub(super) fn start_tunnels(&mut self) {
         let (tunnels, gossip) = (Arc::clone(&self.gossip.tunnels), Arc::clone(&self.gossip));
-        self.spawn_until_closed(tunnels.run(gossip.roster.clone(), move |requests| gossip.request_spares(requests)));
+        self.spawn_relay(tunnels.run(gossip.roster.clone(), move |requests| gossip.request_spares(requests)));
         let (credentials, removals) = (self.gossip.credentials.subscribe(), self.gossip.removals.subscribe());
         // A replaced process still has connections to cut.
         tokio::spawn(restrict(Arc::clone(&self.gossip.tunnels), credentials, removals));
@@ -30,7 +30,7 @@ impl Node {
             bind: self.bind,
             relays: self.relays.clone(),
         };
-        self.spawn_until_closed(agent.run());
+        self.spawn_relay(agent.run());
     }
 }
 

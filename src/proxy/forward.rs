@@ -119,7 +119,7 @@ pub(super) fn run_phases<S: Server>(
 ) -> impl LaterPhases<S> + use<S> {
     // 2. Route.
     let target = Target::read(client, &mut head);
-    let route = route::find(client, &target);
+    let route = route::find(client, &target.host, &target.path, target.is_from_https);
 
     // 3. The rules of the balancer.
     let pool = route.as_ref().map(|route| &*route.pool);
@@ -127,6 +127,7 @@ pub(super) fn run_phases<S: Server>(
 
     // 4. Write the head. A request that a rule has answered needs it too, for its id and its line in the log.
     let mut request = Request::new(&head, &client.info(target.client), target.is_from_https, &client.account);
+    request.keep_path(target.path);
     if !matches!(&verdict, ControlFlow::Break(answer) if answer.is_unrecorded) {
         client.count_request();
         if let Some(config) = &client.worker.shared.config.load().request_log {

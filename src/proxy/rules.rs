@@ -81,14 +81,13 @@ pub(crate) struct AppRules {
 impl AppRules {
     /// Finds the values for a request. Returns `None` if its application has none, or if its head was freed.
     pub(crate) fn find(pool: &Pool, request: &Request) -> Option<Self> {
-        let (table, target) = (pool.rules.as_ref()?, request.path()?);
+        let (table, path) = (pool.rules.as_ref()?, request.read_path()?);
         let method = if table.has_conditions { str::from_utf8(request.method()?).ok()? } else { "" };
         let is_override = |name: &[u8]| OVERRIDES.iter().any(|one| is_same_header(one, name));
         let found =
-            table.find(method, &target, table.has_conditions && request.headers().any(|(name, _)| is_override(name)));
+            table.find(method, &path, table.has_conditions && request.headers().any(|(name, _)| is_override(name)));
         let position = |values: &PathValues| table.entries().position(|other| std::ptr::eq(other, values));
-        let of_html =
-            (table.has_conditions && pool.settings.serves_files).then(|| table.find_for_html(method, &target));
+        let of_html = (table.has_conditions && pool.settings.serves_files).then(|| table.find_for_html(method, &path));
         Some(Self {
             table: Arc::clone(table),
             guard: position(found.guard)?,

@@ -17,7 +17,7 @@ use scrimp_model::name::ClusterName;
 use scrimp_model::pass::Credentials;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_seed::Collection;
-use scrimp_sys::watch::{SendIfNew as _, Watched as _};
+use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -80,8 +80,8 @@ impl KnownRoutes {
     pub fn publish(&self, text: &str) {
         if self.own.get().as_deref() != Some(text) {
             self.offer(text);
+            self.own.send_replace(Some(text.into()));
         }
-        self.own.send_if_new(Some(text.into()));
     }
 
     fn offer(&self, text: &str) {

@@ -118,7 +118,7 @@ fn is_descriptor(path: &Path) -> bool {
 /// Checks that only root and `user` can put a socket at `path`. A directory that does not exist yet passes.
 ///
 /// # Errors
-/// a [refusal](is_refusal), with the first directory that another user can change.
+/// A [refusal](is_refusal), with the first directory that another user can change.
 pub fn check_listen(path: &Path, user: u32) -> io::Result<()> {
     let is_open = |&(at, directory): &(usize, &Path)| {
         let Ok(Resolved { last, .. }) = Resolved::new(directory, Purpose::Read) else { return false };

@@ -61,3 +61,11 @@ impl fmt::Display for Time {
 pub fn processor_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
+
+/// Keeps a loop to a fifth of a processor. Its last round took the processor time `cost`, and ended at `ended`. The pause is at
+/// most `limit`, and a round of up to 5 ms has none.
+pub async fn rest(cost: Duration, ended: std::time::Instant, limit: Duration) {
+    if cost > Duration::from_millis(5) {
+        sleep_until(Some(ended + limit.min(cost * 4))).await;
+    }
+}

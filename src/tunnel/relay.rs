@@ -127,15 +127,15 @@ pub(crate) async fn copy<A: AsyncRead + AsyncWrite + AsFd + Unpin>(
         },
         None => copy.await,
     };
-    // The end of the data is a read too.
-    let is_unanswered = relay.download != Flow::Open && relay.reads > 1 && relay.writes == 0;
+    let is_unanswered = relay.download != Flow::Open && relay.has_sent_last;
+    let is_one_way = relay.writes == 0;
     match outcome {
         // Health checks end without `close_notify`. HTTP itself shows whether a request is complete.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && protocol.transport() == Transport::Http => Ok(()),
         outcome => outcome.map_err(|error| {
             reset_on_close(app);
             reset_on_close(tls.get_ref().0);
-            Cut { error, is_unanswered }
+            Cut { error, is_unanswered, is_one_way }
         }),
     }
 }
@@ -198,6 +198,8 @@ pub(crate) struct Relay<'a, T, A> {
     pub(crate) writes: u64,
     /// Whether the application has got bytes, and has sent none since.
     pub(crate) is_answer_due: bool,
+    /// Whether the application has sent bytes, and has got none since.
+    has_sent_last: bool,
     /// Whether bytes of the upload, and of the download, wait for a slow receiver.
     is_stalled: [bool; 2],
 }
@@ -206,7 +208,18 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
     /// The buffer of `tls` must have no limit: each write must take all bytes.
     pub(crate) fn new(tls: &'a mut T, app: &'a mut A) -> Self {
         let (upload, download, is_stalled) = (Flow::Open, Flow::Open, [false; 2]);
-        Self { tls, app, upload, download, write_error: None, reads: 0, writes: 0, is_answer_due: false, is_stalled }
+        Self {
+            tls,
+            app,
+            upload,
+            download,
+            write_error: None,
+            reads: 0,
+            writes: 0,
+            is_answer_due: false,
+            has_sent_last: false,
+            is_stalled,
+        }
     }
 
     /// Whether bytes wait for a slow receiver.
@@ -253,6 +266,7 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
                 Err(error) => (self.upload, self.write_error) = (Flow::Closed, Some(error)),
             }
             (self.writes, self.is_answer_due, self.is_stalled[0]) = (self.writes + 1, true, false);
+            self.has_sent_last = false;
         }
         if self.upload == Flow::Closing {
             // If this fails, reading fails too.
@@ -271,6 +285,7 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
             let mut buffer = ReadBuf::uninit(&mut room);
             ready!(Pin::new(&mut self.app).poll_read(cx, &mut buffer))?;
             (self.reads, self.is_answer_due) = (self.reads + 1, false);
+            self.has_sent_last |= !buffer.filled().is_empty();
             match buffer.filled() {
                 [] => self.download = Flow::Closing,
                 bytes => match Pin::new(&mut *self.tls).poll_write(cx, bytes)? {
@@ -295,6 +310,8 @@ impl<'a, T: AsyncBufRead + AsyncWrite + Unpin, A: AsyncRead + AsyncWrite + Unpin
 /// The failure of a [`copy`].
 pub(crate) struct Cut {
     pub(crate) error: io::Error,
-    /// Whether the local program had sent all its data, and got none. Then nothing shows that the data has arrived.
+    /// Whether the local program had sent all its data, and got no answer to the last. Then nothing shows that it has arrived.
     pub(crate) is_unanswered: bool,
+    /// Whether the local program got no data at all.
+    pub(crate) is_one_way: bool,
 }

@@ -73,6 +73,8 @@ struct Balancer {
     is_down: bool,
     /// Tells the watch to find out whether the balancer still answers.
     doubt: Arc<Notify>,
+    /// When the balancer has last ended a watch, as it does when its process dies.
+    watch_broke_at: Option<Instant>,
 }
 
 type Balancers = BTreeMap<SocketAddr, Balancer>;
@@ -220,6 +222,7 @@ impl User {
                         while let Ok(states) = wire::receive_states(stream, names.0.len()).await {
                             note(states);
                         }
+                        self.change(address, |balancer| balancer.watch_broke_at = Some(Instant::now()));
                     };
                     tokio::select! {
                         _ = timeout(WATCH_LIFE, follow) => {}
@@ -292,18 +295,34 @@ impl User {
         let opening = Box::pin(queue.run(|| state_of(&program), |deadline| self.open(&app, deadline)));
         let Some(mut stream) = opening.await else { return self.drops.record(&app, state_of(&program)) };
         drop(place);
+        let balancer = stream.get_ref().0.peer_addr().ok();
         match relay::copy(&mut stream, Protocol::Tcp, true, &mut program).await {
             Ok(()) => drop(SockRef::from(&program).set_linger(None)),
-            Err(relay::Cut { error, is_unanswered }) => {
+            Err(relay::Cut { error, is_unanswered, is_one_way }) => {
                 debug!("a connection to {app} has failed: {error}");
                 // A reset may be the normal end of either side. The loss of a balancer is not.
                 let is_cut = !matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe);
-                let state = if is_unanswered { Program::LeftData } else { state_of(&program) };
+                let mut state = state_of(&program);
+                drop((program, stream));
+                // A dialogue may end with QUIT and a reset by the server.
+                if is_unanswered && (is_cut || is_one_way || Box::pin(self.has_just_died(balancer)).await) {
+                    state = Program::LeftData;
+                }
                 if is_cut || state == Program::LeftData {
                     self.drops.record(&app, state);
                 }
             }
         }
+    }
+
+    /// Whether the watch at a balancer has broken at about this time. Waits a moment for that.
+    async fn has_just_died(&self, balancer: Option<SocketAddr>) -> bool {
+        /// The kernel closes the sockets of a dead process together. This allows for one lost packet.
+        const SPREAD: Duration = Duration::from_millis(500);
+        let now = Instant::now();
+        sleep(SPREAD).await;
+        let broke_at = balancer.and_then(|address| self.balancers.get().get(&address)?.watch_broke_at);
+        broke_at.is_some_and(|at| now <= at + SPREAD)
     }
 
     /// Connects to an application through any balancer. Begins no attempt after `deadline`, and returns `None` if all

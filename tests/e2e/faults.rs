@@ -32,9 +32,9 @@ use services::Bucket;
 use support::promise;
 use world::World;
 
-/// Number of histories that run at once for each core. Four keep a Xeon with 2 GHz up to 98 % busy. Nodes can then wait
+/// Number of histories that run at once for each core. Three keep a Xeon with 2 GHz up to 98 % busy. Nodes can then wait
 /// for a processor for seconds, and miss their deadlines.
-const HISTORIES_PER_CORE: usize = 3;
+const HISTORIES_PER_CORE: usize = 2;
 
 /// The result of one history.
 #[derive(Default)]

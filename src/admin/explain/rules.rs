@@ -16,6 +16,7 @@ pub(super) fn notes(
     path: &str,
     next_backend: String,
 ) -> Vec<String> {
+    let path = &RequestPath::read(path);
     let found = rules.find(method, path, false);
     let (guard, values, mut notes) = (found.guard, found.values, Vec::new());
     if !std::ptr::eq(values, &raw const rules.base) {
@@ -52,9 +53,9 @@ pub(super) fn notes(
         if let Some(bytes) = values.max_body {
             add("max-body", format!("allows {}; larger bodies get 413", size(bytes.get())));
         }
-        if let Some(rest) = RequestPath::read(path).rest(&rules.prefix).filter(|_| rules.strip_path) {
+        if let Some(rest) = path.rest(&rules.prefix).filter(|_| rules.strip_path) {
             if rest.is_empty() && matches!(method, "GET" | "HEAD") {
-                let query = path.find('?').map_or("", |at| &path[at..]);
+                let query = path.query().map(|query| format!("?{query}")).unwrap_or_default();
                 break 'steps moves("strip-path", &format!("{}/{query}", rules.prefix));
             }
             let rest = rest.trim_start_matches('/');

@@ -1,4 +1,4 @@
-//! Lets backends probe a floating address that the balancers have on an interface, so that their own probes stay local.
+//! Lets backends probe a floating address. A balancer that has it on an interface would only probe itself.
 //!
 //! A provider may report a move, and not make it. A failure counts only if the holder answers at its own address: the
 //! backend may have no way to the internet. It causes a problem, but moves nothing, because a backend may lie.

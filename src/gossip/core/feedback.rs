@@ -34,12 +34,9 @@ struct Feedback {
 
 /// Replaces the problems that do not fit into a message by their number.
 fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback) {
-    let (mut bytes, mut count) = (
-        FRAME_BYTES_MAX
-            + postcard_bytes(traffic).len()
-            + floating.iter().map(|pair| postcard_bytes(pair).len()).sum::<usize>(),
-        0,
-    );
+    let floating_bytes: usize = floating.iter().map(|pair| postcard_bytes(pair).len()).sum();
+    let mut bytes = FRAME_BYTES_MAX + postcard_bytes(traffic).len() + floating_bytes;
+    let mut count = 0;
     for problem in &*problems {
         bytes += postcard_bytes(problem).len();
         if bytes > RECORD_BYTES_MAX {

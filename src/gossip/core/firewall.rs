@@ -46,7 +46,10 @@ impl Core {
             Problem::new(ip, text).with_remedy(allow_udp(port))
         });
         // With only one other member, no third node can confirm that it is alive.
-        let peers = self.peers.values().filter(|_| self.foca.num_members() > 1);
+        let peers = self.peers.iter().filter(|_| self.foca.num_members() > 1);
+        // A member that was frozen can still name a dead node. The balancers do not.
+        let peers =
+            peers.filter(|(node, peer)| peer.record.is_some() || self.may_be_balancer(**node)).map(|(_, peer)| peer);
         // Two backends need no route to each other, because balancers forward their gossip.
         let peers = peers.filter(|peer| !self.is_between_backends(peer) && !peer.trust.is_expelled);
         askers.chain(peers.filter_map(|peer| peer.silence_problem(self.foca.identity().addr)))

@@ -171,6 +171,11 @@ impl Core {
         self.mesh.received.iter().any(names)
     }
 
+    /// Whether `node` may be a balancer. A backend with an announcement knows all of them.
+    pub(super) fn may_be_balancer(&self, node: NodeId) -> bool {
+        self.valid_announcements().next().is_none() || self.is_known_balancer(node)
+    }
+
     /// Shows the pass to each balancer that has not admitted this backend or is not a member, and schedules a retry.
     pub(super) fn greet_balancers(&mut self, now: Instant, attempts: u32) {
         let has_met = |node: &NodeId| {

@@ -406,3 +406,18 @@ fn two_machines_with_one_pass_are_reported() {
     converge(&mut sim, 30 * SECOND);
     assert_eq!(problems(&sim, 0), "[]");
 }
+
+#[test]
+fn rumour_of_a_dead_node_blames_no_firewall() {
+    for seed in 0..10 {
+        let mut sim = cluster(seed);
+        let dead = Identity::new(address_of(9), 0, identity(&cluster(seed + 100), 0).node);
+        let sender = identity(&sim, THIEF);
+        let rumour = packet(sender, identity(&sim, VICTIM), &[(dead, State::Alive)]);
+        forge(&mut sim, sender, VICTIM, Message::Swim(&rumour));
+        for second in 0..60 {
+            sim.run(SECOND);
+            assert!(!problems(&sim, VICTIM).contains("allow UDP"), "seed {seed}, after {second} s");
+        }
+    }
+}

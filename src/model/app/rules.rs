@@ -15,10 +15,10 @@
 //! // A request. `HttpRoutes::route` has refused unclear paths already.
 //! let Some(table) = &pool.rules else { return };
 //! table.canonical;
-//! let found = table.find(method, target, has_override_header);
+//! let found = table.find(method, &path, has_override_header);
 //! found.guard.clients; found.values.rate; found.guard.users; found.guard.auth;
-//! found.respond(); found.values.redirect(target); found.values.max_body;
-//! if backend.settings.strip_path { RequestPath::read(target).rest(&table.prefix) }
+//! found.respond(); found.values.redirect(&path); found.values.max_body;
+//! if backend.settings.strip_path { path.rest(&table.prefix) }
 //! let own = found.values.of_backend(Some(&backend.settings)); // `None` for the balancer's own pages
 //! own.request_headers; own.headers; own.timeout;
 //! ```

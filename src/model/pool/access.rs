@@ -79,17 +79,17 @@ impl Pools {
         let mut routes = self.routes.iter().filter(is_its).filter(covers).peekable();
         let admits = |values: &PathValues| values.clients.as_ref().is_none_or(|list| self.is_listed(list, client));
         routes.peek().is_none()
-            || routes.any(|route| match (&route.pool.rules, target.zip(path.as_ref())) {
+            || routes.any(|route| match (&route.pool.rules, &path) {
                 (None, _) => self.admits(&route.pool, client),
                 (Some(rules), None) => rules.entries().any(admits),
                 // The request may be older than the rules, so that nothing has refused its unclear path.
-                (Some(rules), Some((_, path))) if path.is_unclear(rules.depth) || rules.is_unclear(path) => {
+                (Some(rules), Some(path)) if path.is_unclear(rules.depth) || rules.is_unclear(path) => {
                     rules.entries().all(admits)
                 }
                 // The method is not known any more.
-                (Some(rules), Some((target, _))) => {
+                (Some(rules), Some(path)) => {
                     let named = rules.entries().filter_map(|values| values.case.methods.first());
-                    named.map(String::as_str).chain([""]).any(|method| admits(rules.find(method, target, false).guard))
+                    named.map(String::as_str).chain([""]).any(|method| admits(rules.find(method, path, false).guard))
                 }
             })
     }

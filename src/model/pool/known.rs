@@ -29,9 +29,6 @@ const ROUTES_MAX: usize = 10_000;
 /// Maximum number of nodes in a line.
 const NODES_MAX: usize = 8;
 
-const TRANSPORTS: [(Transport, &str); 3] =
-    [(Transport::Http, "http"), (Transport::Tcp, "tcp"), (Transport::Udp, "udp")];
-
 /// The start of this process, by the monotonic clock and by the wall clock.
 type Start = (Instant, SystemTime);
 
@@ -64,14 +61,15 @@ fn is_outage(learned: &Route) -> bool {
 }
 
 /// Adds the `learned` routes to a balancer's `own` ones. Of two maintenances, the earlier counts. An outage replaces a
-/// maintenance, unless this balancer sees that all of its machines are drained.
+/// maintenance, unless this balancer sees that all of its machines are drained. If they are gone, any other state replaces it:
+/// it may have ended, and must not hide an outage.
 pub(super) fn merge<'a>(own: &'a [Route], learned: &'a [Route]) -> BTreeMap<RouteKey, &'a Route> {
     let mut all: BTreeMap<RouteKey, &Route> = own.iter().map(|route| (route.key(), route)).collect();
     for other in learned {
         let known = all.entry(other.key()).or_insert(other);
         let is_better = match (known.pool.drained_since, other.pool.drained_since) {
             (Some(since), Some(earlier)) => earlier + Duration::from_secs(1) < since,
-            (Some(_), None) => is_outage(other) && (known.ends_at.is_some() || !other.nodes.is_subset(&known.nodes)),
+            (Some(_), None) => known.ends_at.is_some() || is_outage(other) && !other.nodes.is_subset(&known.nodes),
             (None, _) => false,
         };
         if is_better && known.pool.app == other.pool.app {
@@ -95,7 +93,7 @@ fn read_time(word: &str, (start, wall): Start) -> Option<Instant> {
 
 fn write_line(route: &Route, start: Start) -> String {
     let Route { listen, path, pool, .. } = route;
-    let transport = TRANSPORTS.iter().find(|(one, _)| *one == route.transport).map_or("", |(_, word)| word);
+    let transport = route.transport.as_str();
     let host = route.domain.as_ref().map_or_else(|| "*".to_owned(), ToString::to_string);
     let trust = if route.is_limited { "limited" } else { "unlimited" };
     let end = route.ends_at.map_or_else(|| "-".to_owned(), |end| write_time(end, start));
@@ -130,7 +128,9 @@ pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route>
     };
     Some(Route {
         listen: listen.parse().ok()?,
-        transport: TRANSPORTS.iter().find(|(_, word)| *word == transport)?.0,
+        transport: [Transport::Http, Transport::Tcp, Transport::Udp]
+            .into_iter()
+            .find(|one| one.as_str() == transport)?,
         domain,
         path: path.parse().ok()?,
         pool: Arc::new(pool),

@@ -109,8 +109,7 @@ impl HttpRoutes {
     ///
     /// # Errors
     /// The host has path rules, and another server could read the path as one of another application or rule.
-    pub fn route(&self, host: &str, target: &str) -> Result<Option<&Arc<Pool>>, UnclearPath> {
-        let path = RequestPath::read(target);
+    pub fn route(&self, host: &str, path: &RequestPath<'_>) -> Result<Option<&Arc<Pool>>, UnclearPath> {
         if path.is_plain() {
             return Ok(self.find(host, path.resolved()));
         }
@@ -128,7 +127,7 @@ impl HttpRoutes {
         }
         let pool = route.map(|(_, pool)| pool);
         match pool.and_then(|pool| pool.rules.as_ref()) {
-            Some(rules) if rules.is_unclear(&path) => Err(UnclearPath),
+            Some(rules) if rules.is_unclear(path) => Err(UnclearPath),
             _ => Ok(pool),
         }
     }

@@ -1,7 +1,7 @@
 //! Keeps the ports of `[[use]]` open for as long as a program runs. Otherwise another user could open one, and collect a
 //! password.
 //!
-//! | who dies | who has the ports until the programs have ended |
+//! | process that dies | holder of the ports until the programs have ended |
 //! |---|---|
 //! | any process, under systemd | systemd, in its file descriptor store |
 //! | the node | the launcher |

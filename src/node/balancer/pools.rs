@@ -27,7 +27,7 @@ use scrimp_shared::routes::KnownRoutes;
 use scrimp_sys::address;
 use scrimp_sys::local_address::has_low_ports;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
-use scrimp_sys::time::{processor_time, sleep_until};
+use scrimp_sys::time::{processor_time, rest, sleep_until};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::time::{timeout, timeout_at};
@@ -41,8 +41,7 @@ const LAST_LINE: &str = "end\n";
 const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it then answers 503 in place of 404, unless it hears them.
 const DOUBT_MAX: Duration = Duration::from_secs(60);
-/// After pools that took more processor time, the next ones wait for four times as long, up to [`REST_MAX`].
-const CHEAP: Duration = Duration::from_millis(5);
+/// The longest pause after costly pools.
 const REST_MAX: Duration = Duration::from_millis(500);
 
 /// The receiving ends of the channels.
@@ -168,7 +167,7 @@ impl Publisher {
 
     /// Computes and publishes the next pools. Returns them with the processor time that they took.
     ///
-    /// Another thread does the work, because this one relays the connections of internal applications and of the tunnel.
+    /// Another thread does the work, because this one has the probes, the failover and the admin API.
     async fn update(
         &mut self,
         roster: Arc<Roster>,
@@ -217,8 +216,8 @@ impl Publisher {
     }
 }
 
-/// Whether a route would take requests from a broader one. A balancer that has its routes learns no such route: it may come from an old
-/// file, and would close a path that works.
+/// Whether a route would take requests from a broader one. A balancer that has its routes learns no such route:
+/// it may come from an old file, and would close a path that works.
 fn takes_requests(route: &Route, pools: &Pools) -> bool {
     let Some(PortRoutes::Http(routes)) = pools.stream(route.listen) else { return false };
     let host = route.domain.as_ref().map(ToString::to_string).unwrap_or_default();
@@ -293,9 +292,7 @@ pub(super) async fn update_pools(
             }
         }
         // A member can also cause new pools without a new offer, for example with its tunnel.
-        if cost > CHEAP {
-            tokio::time::sleep((cost * 4).min(REST_MAX).saturating_sub(computed.elapsed())).await;
-        }
+        rest(cost, computed, REST_MAX).await;
     }
 }
 

@@ -46,7 +46,7 @@ impl Family {
         Self { first, mark: u64::MAX }
     }
 
-    /// Sends SIGTERM to the groups that are not in `terminated`, and returns those that have got it. With `spares_jobs`, a
+    /// Sends SIGTERM to the groups that are not in `terminated`, and returns all signalled groups. With `spares_jobs`, a
     /// job is left to its parent.
     pub(super) fn terminate(self, mut terminated: BTreeSet<u32>, spares_jobs: bool) -> (BTreeSet<u32>, Remaining) {
         let groups = self.groups();

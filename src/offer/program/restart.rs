@@ -335,9 +335,8 @@ impl ProgramSupervisor {
     }
 
     /// Starts a program with these applications, and keeps the end of its output in `restart`.
-    fn start_new(&self, apps: &[AppConfig], restart: &mut Restart) -> Result<Program, String> {
-        let program = Program::start(&self.launcher, &restart.config.name, variables(apps), true);
-        let program = program.map_err(|error| error.to_string())?;
+    fn start_new(&self, apps: &[AppConfig], restart: &mut Restart) -> Result<Program, CommandError> {
+        let program = Program::start(&self.launcher, &restart.config.name, variables(apps), true)?;
         let (name, pid) = (self.name(), program.id().unwrap_or_default());
         info!("restart: a new {name} is starting as process {pid}");
         show(&self.report, &format!("waiting up to {:?} for the new {name} (process {pid}) to answer", restart.limit));
@@ -354,7 +353,7 @@ impl ProgramSupervisor {
         let mut apps = choose_ports(self.shared.offering.apps(), keep).map_err(|error| error.to_string())?;
         apps.retain(|app| app.has_auto_port && app.program == name);
         self.shared.offering.check_next(apps.clone())?;
-        let mut next = self.start_new(&apps, restart)?;
+        let mut next = self.start_new(&apps, restart).map_err(|error| error.to_string())?;
         let (limit, old_apps) = (restart.limit, if self.program.is_some() { self.apps() } else { Vec::new() });
         let checked = async {
             self.shared.offering.wait_for_next(limit).await?;
@@ -382,8 +381,10 @@ impl ProgramSupervisor {
             program.stop(restart.config.stop_timeout, apps.is_empty()).await;
         }
         self.program = None;
-        let program =
-            self.start_new(apps, restart).inspect_err(|error| self.fail(&format!("does not run: {error}").into()))?;
+        let program = self
+            .start_new(apps, restart)
+            .inspect_err(|error| self.fail_to_start(error))
+            .map_err(|error| error.to_string())?;
         let pid = program.id().unwrap_or_default();
         self.set_program(program);
         self.forget_failures();

@@ -46,8 +46,8 @@ pub(super) fn rank(client: &Client, request: &mut Request, pool: &Pool) -> Rank 
 
 /// Returns a new cookie as the value of `Set-Cookie`, if the request needs one to go first.
 fn missing_cookie(client: &Client, request: &Request, pool: &Pool) -> Option<Box<str>> {
-    let (method, target, host) = (str::from_utf8(request.method()?).ok()?, request.path()?, request.host()?);
-    let challenges = |backend: &Backend| backend.settings.challenges(method, &target);
+    let (method, path, host) = (str::from_utf8(request.method()?).ok()?, request.read_path()?, request.host()?);
+    let challenges = |backend: &Backend| backend.settings.challenges(method, &path);
     if !pool.all_backends().any(|backend| challenges(backend)) {
         return None;
     }
@@ -120,7 +120,7 @@ fn cache_directives(head: &ResponseHead<'_, '_>) -> Vec<Vec<u8>> {
     directives.map(|one| one.trim_ascii().to_ascii_lowercase()).collect()
 }
 
-/// Returns the values of a header, with those that rules have set.
+/// Returns the values of a header, from the backend and from rules.
 fn values<'h>(head: &'h ResponseHead<'_, '_>, name: &'static str) -> impl Iterator<Item = &'h [u8]> {
     let all = head.fields.iter().copied().chain(head.added.iter().map(Header::as_field));
     all.filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use scrimp_model::name::Port;
-use scrimp_model::path::{UnclearPath, merge_first_slashes};
+use scrimp_model::path::{RequestPath, UnclearPath, merge_first_slashes};
 use scrimp_model::pool::{Pool, Pools, PortRoutes};
 
 use crate::forward::client::Client;
@@ -20,7 +20,7 @@ pub(crate) struct Target<'b> {
     /// The host in lower case, without port and final dot.
     pub(crate) host: Cow<'b, str>,
     /// The path with its query, as a backend gets it. Begins with `/`, or is `*`.
-    pub(crate) path: Cow<'b, str>,
+    pub(crate) path: RequestPath<'b>,
     /// The address of the original client, also behind trusted proxies: see [`Client::original_address`].
     pub(crate) client: IpAddr,
     /// Whether a trusted proxy says that its client has used HTTPS.
@@ -36,10 +36,11 @@ impl<'b> Target<'b> {
         if head.path.starts_with("//") && has_path_rules(client, &host) {
             head.path = merge_first_slashes(head.path);
         }
-        let path = if head.path.starts_with('?') { format!("/{}", head.path).into() } else { head.path.into() };
+        let path: Cow<'_, str> =
+            if head.path.starts_with('?') { format!("/{}", head.path).into() } else { head.path.into() };
         Self {
             host,
-            path,
+            path: RequestPath::read(path),
             client: client.original_address(head.fields),
             is_from_https: client.reports_https(head.fields),
         }
@@ -59,15 +60,15 @@ pub(crate) struct Route {
 ///
 /// # Errors
 /// The page that the client gets instead: there is no route, or the path is ambiguous.
-pub(super) fn find(client: &Client, target: &Target<'_>) -> Result<Route, Page> {
+pub(super) fn find(client: &Client, host: &str, path: &RequestPath<'_>, is_from_https: bool) -> Result<Route, Page> {
     let https = &client.config.https;
     let changes_seen = client.worker.changes.notifications();
     client.worker.with_pools(|pools| {
-        let pool = match find_on_port(pools, client.port, target) {
-            Err(Page::NoRoute) if client.port == https.clear_port && target.is_from_https => {
-                find_on_port(pools, https.tls_port, target)
+        let pool = match find_on_port(pools, client.port, host, path) {
+            Err(Page::NoRoute) if client.port == https.clear_port && is_from_https => {
+                find_on_port(pools, https.tls_port, host, path)
             }
-            Err(Page::NoRoute) if client.port == https.tls_port && awaits_copy(client, pools, &target.host) => {
+            Err(Page::NoRoute) if client.port == https.tls_port && awaits_copy(client, pools, host) => {
                 Err(Page::NoBackend)
             }
             found => found,
@@ -83,8 +84,8 @@ pub(super) fn find(client: &Client, target: &Target<'_>) -> Result<Route, Page> 
 /// Like [`find`], for a request whose head is written already. A request whose head was freed has no route. The route
 /// may be that of another application, so apply `rules::on_route` before the request uses it.
 pub(super) fn find_again(client: &Client, request: &Request) -> Result<Route, Page> {
-    let (Some(host), Some(path)) = (request.host(), request.path()) else { return Err(Page::NoRoute) };
-    find(client, &Target { host, path, client: request.client, is_from_https: request.is_from_https })
+    let (Some(host), Some(path)) = (request.host(), request.read_path()) else { return Err(Page::NoRoute) };
+    find(client, &host, &path, request.is_from_https)
 }
 
 /// Returns the newest pool for a request, or `None` if it has no route.
@@ -92,11 +93,11 @@ pub(super) fn current_pool(client: &Client, request: &Request) -> Option<Arc<Poo
     find_again(client, request).ok().map(|route| route.pool)
 }
 
-fn find_on_port<'p>(pools: &'p Pools, port: Port, target: &Target<'_>) -> Result<&'p Arc<Pool>, Page> {
+fn find_on_port<'p>(pools: &'p Pools, port: Port, host: &str, path: &RequestPath<'_>) -> Result<&'p Arc<Pool>, Page> {
     let Some(PortRoutes::Http(routes)) = pools.stream(port) else {
         return Err(if pools.is_provisional { Page::NoBackend } else { Page::NoRoute });
     };
-    let pool = routes.route(&target.host, &target.path).map_err(|_| Page::BadRequest(UnclearPath::REASON))?;
+    let pool = routes.route(host, path).map_err(|_| Page::BadRequest(UnclearPath::REASON))?;
     pool.ok_or(Page::NoRoute)
 }
 

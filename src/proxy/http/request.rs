@@ -13,6 +13,7 @@ use std::time::Duration;
 
 pub(crate) use edit::HeadEdit;
 use scrimp_model::outlier::SplitRequest;
+use scrimp_model::path::RequestPath;
 use tokio::time::Instant;
 
 use crate::http::head::{Length, RequestHead, lower_case, raw_bytes};
@@ -47,6 +48,8 @@ pub(crate) struct Request {
     written: Written,
     /// The head before rules have changed it, if they have.
     original: Option<Box<edit::Head>>,
+    /// The client's path with its readings, unless it is plain.
+    odd_path: Option<Box<RequestPath<'static>>>,
     /// The values of its application's keys, if that has any. Each route replaces them.
     pub(crate) rules: Option<Box<AppRules>>,
     /// Whether the request has counted against a `rate`.
@@ -112,6 +115,7 @@ impl Request {
             bytes,
             written,
             original: None,
+            odd_path: None,
             rules: None,
             has_paid_rate: false,
             is_head: head.method == "HEAD",
@@ -146,7 +150,8 @@ impl Request {
         let upgrade = self.upgrade.as_ref().map_or(0, |protocols| protocols.len());
         let trailers = if self.length == Length::Chunked { TRAILER_BYTES } else { 0 };
         let original = self.original.as_ref().map_or(0, |head| head.bytes.capacity());
-        self.charge.set(STATE_BYTES + self.bytes.capacity() + original + entry + upgrade + trailers);
+        let path = self.odd_path.as_deref().map_or(0, RequestPath::memory);
+        self.charge.set(STATE_BYTES + self.bytes.capacity() + original + path + entry + upgrade + trailers);
     }
 
     /// Begins the line of this request in the request log. `head` is the head that the client has sent.
@@ -220,6 +225,7 @@ impl Request {
     pub(crate) fn release(&mut self) {
         self.bytes = Scratch::default();
         self.original = None;
+        self.odd_path = None;
         self.is_repeatable = false;
         self.has_upload = false;
         self.count_memory();
@@ -385,6 +391,23 @@ impl Request {
     pub(crate) fn path(&self) -> Option<Cow<'_, str>> {
         let Some(head) = &self.original else { return self.backend_path() };
         head.bytes.get(head.written.path.0..head.written.path.1).map(raw_bytes::escape)
+    }
+
+    /// Keeps the readings that the routing has made, for the rules and for later routes.
+    #[inline]
+    pub(crate) fn keep_path(&mut self, path: RequestPath<'_>) {
+        if !path.is_plain() {
+            self.odd_path = Some(Box::new(path.into_owned()));
+            self.count_memory();
+        }
+    }
+
+    /// Like [`Self::path`], for routes and rules. It decodes nothing again: a plain path is its own reading.
+    pub(crate) fn read_path(&self) -> Option<Cow<'_, RequestPath<'_>>> {
+        match &self.odd_path {
+            Some(path) => Some(Cow::Borrowed(path)),
+            None => self.path().map(RequestPath::read).map(Cow::Owned),
+        }
     }
 
     /// Like [`Self::path`], but as the backend gets it, after `strip-path`.

@@ -221,7 +221,7 @@ impl Manager {
             let wait = if let PortState::Failed { wait, .. } = state { *wait } else { BACKOFF.initial };
             let more = listen::descriptors(*protocol, self.worker_count);
             let opened = if let Err(reason) = self.shared.admission.check_listening(descriptors + more) {
-                Err(ListenError::Failed(format!("port {port} is not opened at {}: {reason}", address.ip()).into()))
+                Err(ListenError::Failed(reason.context(format!("port {port} is not opened at {}", address.ip()))))
             } else {
                 listen::open(*port, *address, *protocol, self.worker_count)
             };

@@ -24,7 +24,7 @@ fn token(path: &str) -> Option<&str> {
 /// Answers a request for a CA's file on port 80 or 443, if this balancer gets certificates by ACME.
 #[inline]
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
-    let path = &request.target.path;
+    let path = request.target.path.target();
     if !path.starts_with(DIRECTORY) && !path.starts_with(OTHER_DIRECTORY) {
         return Verdict::Continue(());
     }

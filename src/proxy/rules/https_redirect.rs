@@ -41,6 +41,7 @@ fn location(request: &RequestContext<'_>) -> Option<String> {
         Some(PortRoutes::Http(routes)) => !matches!(routes.route(host, path), Ok(None)),
         _ => false,
     });
+    let path = path.target();
     (has_route && path.starts_with('/') && client.worker.shared.tls.is_secure(host)).then(|| match port.get() {
         443 => format!("https://{host}{path}"),
         other => format!("https://{host}:{other}{path}"),

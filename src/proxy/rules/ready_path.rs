@@ -9,7 +9,7 @@ use crate::rules::{RequestContext, Verdict};
 /// Tells whether this balancer is ready. The request is neither logged nor counted.
 #[inline]
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
-    if !ready_path::matches(&request.target.path) {
+    if !ready_path::matches(request.target.path.target()) {
         return Verdict::Continue(());
     }
     answer(request).map_or(Verdict::Continue(()), Verdict::Break)

@@ -8,8 +8,8 @@ use crate::rules::{RouteContext, Verdict};
 
 /// Answers with status 301 or 308.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
-    let target = request.path().filter(|target| target.starts_with('/'));
-    let Some(location) = target.and_then(|target| route.found.values.redirect(&target)) else {
+    let path = request.read_path().filter(|path| path.target().starts_with('/'));
+    let Some(location) = path.and_then(|path| route.found.values.redirect(&path)) else {
         return Verdict::Continue(());
     };
     let answer = Answer::redirect(request.is_get_or_head(), "this page has moved", location);

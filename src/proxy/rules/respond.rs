@@ -9,7 +9,7 @@ use crate::rules::{RouteContext, Verdict};
 
 /// Answers with status 404 for a hidden name, or with the response of a rule.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
-    if route.table.denies_dotfiles && request.path().is_some_and(|target| route.table.hides(&target)) {
+    if route.table.denies_dotfiles && request.read_path().is_some_and(|path| route.table.hides(&path)) {
         return Verdict::Break(Answer::page(Page::FileNotFound).by_step(RuleStep::Dotfiles));
     }
     let Some(response) = route.found.respond() else { return Verdict::Continue(()) };

@@ -24,15 +24,16 @@ fn prefix(rules: &AppRules) -> Option<&PathPrefix> {
 /// relative links would otherwise lead out of the application. WebSocket clients follow no redirect, so they get none.
 pub(super) fn apply(request: &mut Request) -> Verdict {
     let Some(prefix) = request.rules.as_deref().and_then(prefix).cloned() else { return Verdict::Continue(()) };
-    let target = request.path().unwrap_or_default();
-    if request.is_get_or_head() && !request.is_upgrade() && RequestPath::read(&target).rest(&prefix) == Some("") {
-        let query = target.find('?').map_or("", |at| &target[at..]);
+    let Some(target) = request.read_path() else { return Verdict::Break(Answer::page(Page::BadGateway)) };
+    if request.is_get_or_head() && !request.is_upgrade() && target.rest(&prefix) == Some("") {
+        let query = target.query().map(|query| format!("?{query}")).unwrap_or_default();
         let answer = Answer::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
         return Verdict::Break(answer.by_step(RuleStep::StripPath));
     }
     let Ok(path) = strip(&target, &prefix) else {
         return Verdict::Break(Answer::page(Page::BadRequest(UnclearPath::REASON)).by_step(RuleStep::StripPath));
     };
+    drop(target);
     let authority = request.authority().map(|authority| String::from_utf8_lossy(authority).into());
     if let Some(rules) = &mut request.rules {
         rules.authority = authority;
@@ -47,8 +48,8 @@ pub(super) fn apply(request: &mut Request) -> Verdict {
 /// # Errors
 /// The rest climbs out of the prefix. For `/app/../app/x`, the backend would serve what clients know as `/app/app/x`.
 #[allow(unreachable_pub, reason = "the feature `testing` exports it for the fuzzer")]
-pub fn strip(target: &str, prefix: &PathPrefix) -> Result<String, UnclearPath> {
-    let rest = RequestPath::read(target).rest(prefix).ok_or(UnclearPath)?;
+pub fn strip(target: &RequestPath<'_>, prefix: &PathPrefix) -> Result<String, UnclearPath> {
+    let rest = target.rest(prefix).ok_or(UnclearPath)?;
     let path = format!("/{}", rest.trim_start_matches('/'));
     if RequestPath::read(&path).resolved().is_empty() { Err(UnclearPath) } else { Ok(path) }
 }

@@ -24,9 +24,10 @@ const ACK_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The limit while other connections of the backend deliver data. The acknowledgement may wait in a queue behind it.
 const ACK_TIMEOUT_BEHIND_DATA: Duration = Duration::from_secs(4);
 
-/// A spare is given up after 11 s of silence, so that a blocked tunnel is noticed without a visitor. That costs no request.
+/// A spare is given up after this silence, so that a blocked tunnel is noticed without a visitor. That costs no request.
+const SPARE_SILENCE_MAX: Duration = Duration::from_secs(11);
 const SPARE_KEEPALIVE: TcpKeepalive =
-    TcpKeepalive::new().with_time(Duration::from_secs(6)).with_interval(Duration::from_secs(1)).with_retries(5);
+    TcpKeepalive::new().with_time(Duration::from_secs(6)).with_interval(Duration::from_secs(1));
 
 /// A connection that waits for its use.
 #[derive(Debug)]
@@ -55,7 +56,10 @@ impl Spare {
         let Accepted { stream, pass, key, round_trip, .. } = accepted;
         let source = Source { ip: stream.get_ref().0.tcp.peer_addr()?.ip().to_canonical(), key };
         let _ = SockRef::from(&stream.get_ref().0.tcp).set_tcp_keepalive(&SPARE_KEEPALIVE);
-        Ok(Self { stream: Box::new(stream), pass, source, arrived: Instant::now(), round_trip })
+        let spare = Self { stream: Box::new(stream), pass, source, arrived: Instant::now(), round_trip };
+        // Keepalive alone is not enough. It does not run while the end of the handshake is unacknowledged.
+        spare.set_ack_timeout(Some(SPARE_SILENCE_MAX));
+        Ok(spare)
     }
 
     /// Ready when data has arrived, or when the connection has ended.

@@ -600,3 +600,35 @@ fn write_that_dies_with_its_balancer_is_counted() {
     trio.lb.kill();
     trio.web.wait_problem(&["connections to db was dropped"]);
 }
+
+#[test]
+fn last_write_of_a_dialogue_is_counted_only_if_its_balancer_dies() {
+    // The unread rest makes its close a reset.
+    let origin = Origin::start(|mut stream| {
+        let _ = stream.write_all(b"+").and_then(|()| stream.read(&mut [0]));
+    });
+    let mut trio = Trio::with_origin("", origin);
+    let greeted = || {
+        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, trio.port)).unwrap();
+        stream.read_exact(&mut [0]).unwrap();
+        stream
+    };
+    greeted().write_all(b"QUIT").unwrap();
+    eventually("it is closed", || trio.lb.metric("scrimp_internal_connections{app=\"db\"}") == Some(0.0));
+    // A reset at the time of a death counts.
+    thread::sleep(Duration::from_secs(2));
+    let mut stream = greeted();
+    trio.lb.signal(Signal::STOP);
+    let status = format!("/proc/{}/task", trio.lb.child.id());
+    eventually("all its threads have stopped", || {
+        let mut threads = fs::read_dir(&status).unwrap();
+        threads.all(|one| {
+            fs::read_to_string(one.unwrap().path().join("stat")).is_ok_and(|stat| stat.contains(") T "))
+        })
+    });
+    stream.write_all(b"line\n").unwrap();
+    drop(stream);
+    assert!(!trio.web.problems().contains("was dropped"));
+    trio.lb.kill();
+    trio.web.wait_problem(&["the data of 1 connections to db was dropped"]);
+}

@@ -337,10 +337,9 @@ fn alias_stays_after_a_restart_with_a_new_cluster_key() {
     assert_eq!(aliases[0], aliases[1]);
 }
 
-#[test]
-#[ignore = "needs namespaces and nft"]
-fn cut_of_an_idle_tunnel_is_found_without_a_visitor() {
+fn cut_idle_tunnel(first_rules: &[String]) {
     let mut lab = Lab::new(&["lb", "web"], false);
+    lab.filter("lb", first_rules);
     let _origin = origin(&lab, "web", "127.0.0.1", "web");
     start(&mut lab, "lb", "lb", &[]);
     start(&mut lab, "web", "backend", &["--app", &format!("web:{APP_PORT}")]);
@@ -350,4 +349,16 @@ fn cut_of_an_idle_tunnel_is_found_without_a_visitor() {
     let began = Instant::now();
     lab.node("lb").wait_problem(&["web", "tunnel"]);
     support::promise::time("the cut of an idle tunnel is a problem", began.elapsed(), Duration::from_secs(20));
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn cut_of_an_idle_tunnel_is_found_without_a_visitor() {
+    cut_idle_tunnel(&[]);
+}
+
+#[test]
+#[ignore = "needs namespaces and nft"]
+fn cut_of_an_idle_tunnel_is_found_before_its_last_acknowledgement() {
+    cut_idle_tunnel(&[format!("tcp dport {GOSSIP_PORT} tcp flags == ack drop")]);
 }

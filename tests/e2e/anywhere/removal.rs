@@ -491,3 +491,24 @@ fn key_of_a_backend_gives_no_certificate() {
     assert_eq!(shop.served(2), None);
     assert_eq!(lb.alive(), ["lb-1", "one"]);
 }
+
+#[test]
+fn open_get_of_a_removed_backend_is_retried_and_a_post_is_not() {
+    let (sender, arrivals) = std::sync::mpsc::channel();
+    let stuck = Origin::http(move |request| {
+        let is_held = request.line.contains("/held") && sender.send(()).is_ok();
+        Some(if is_held { Vec::new() } else { support::ok("") })
+    });
+    let (site, other) = (support::Site::new(""), Origin::named("other"));
+    let _removed = site.cluster.invited_backend("a", &[], &[&site.web(stuck.port())]);
+    site.lb.wait_ready_backends("web", 1);
+    let open = ["GET", "POST"].map(|method| {
+        let wire = site.send(format!("{method} /held HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n"));
+        arrivals.recv_timeout(PATIENCE).unwrap();
+        wire
+    });
+    let _other = site.backend("b", other.port());
+    site.lb.wait_ready_backends("web", 2);
+    site.lb.expect("remove a", 0, &[]);
+    assert_eq!(open.map(|mut wire| wire.response().status()), [200, 502]);
+}

@@ -144,6 +144,7 @@ fn panic_in_a_part_ends_the_node() {
         ("lb", proxy, "admin listener"),
         ("lb", proxy, "report::changes::members::run"),
         ("lb", proxy, "node::balancer::start_pools"),
+        ("lb", proxy, "tunnel"),
         ("lb", proxy, "proxy manager"),
         ("lb", proxy, "proxy worker 0"),
         ("lb", proxy, "sweep of UDP flows"),

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use scrimp_model::app::{Clients, Rule};
 use scrimp_model::name::Port;
+use scrimp_model::path::RequestPath;
 use scrimp_model::path::merge_first_slashes;
 use scrimp_model::pool::{HttpRoutes, PoolInputs, Pools, PortRoutes};
 
@@ -103,17 +104,18 @@ pub fn passes(bytes: &[u8]) -> bool {
     }
     let target = if target.starts_with('/') { target } else { format!("/{target}") };
     let target = merge_first_slashes(&target);
-    let Ok(Some(pool)) = ROUTES.route("a.example", target) else { return false };
+    let Ok(Some(pool)) = ROUTES.route("a.example", &RequestPath::read(target)) else { return false };
     let table = pool.rules.as_ref().unwrap();
     let method = ["GET", "OPTIONS", "options"][bytes.len() % 3];
-    if table.find(method, target, false).guard.clients.is_some() {
+    if table.find(method, &RequestPath::read(target), false).guard.clients.is_some() {
         return false;
     }
-    let (prefix, sent) = match table.strip_path.then(|| scrimp_proxy::strip_path(target, &table.prefix)) {
-        Some(Ok(path)) => (table.prefix.as_str(), path),
-        Some(Err(_)) => return false,
-        None => ("", target.split('?').next().unwrap().to_owned()),
-    };
+    let (prefix, sent) =
+        match table.strip_path.then(|| scrimp_proxy::strip_path(&RequestPath::read(target), &table.prefix)) {
+            Some(Ok(path)) => (table.prefix.as_str(), path),
+            Some(Err(_)) => return false,
+            None => ("", target.split('?').next().unwrap().to_owned()),
+        };
     assert!(sent.starts_with('/') && !sent.starts_with("//"), "{target} is sent as {sent}");
     for habits in 0..1 << STEPS.len() {
         let steps = STEPS.iter().enumerate().filter(|(at, _)| habits >> at & 1 == 1);

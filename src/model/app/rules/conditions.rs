@@ -165,9 +165,8 @@ pub(crate) struct Chain<'a>(Vec<(&'a Rule, Fit)>);
 impl AppSettings {
     /// Returns the value of `challenge` for a request.
     #[must_use]
-    pub fn challenges(&self, method: &str, target: &str) -> bool {
+    pub fn challenges(&self, method: &str, path: &RequestPath<'_>) -> bool {
         self.has_challenge() && {
-            let path = RequestPath::read(target);
             let request = RuleInput { method, written: path.written(), ..RuleInput::get(path.resolved()) };
             self.chain(&request).rules().find_map(|rule| rule.challenge) == Some(true)
         }

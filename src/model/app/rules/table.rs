@@ -224,31 +224,31 @@ impl RuleTable {
     /// Returns the values for a request whose target [`HttpRoutes::route`](crate::pool::HttpRoutes::route) has accepted.
     /// `has_override` tells whether a header asks the application for another method.
     #[must_use]
-    pub fn find(&self, method: &str, target: &str, has_override: bool) -> Found<'_> {
+    pub fn find(&self, method: &str, path: &RequestPath<'_>, has_override: bool) -> Found<'_> {
         if self.below.is_empty() {
             return Found { guard: &self.base, values: &self.base };
         }
-        let path = RequestPath::read(target);
         if !self.has_conditions {
-            let values = self.entry(&path, "", Some(""));
+            let values = self.entry(path, "", Some(""));
             return Found { guard: values, values };
         }
-        let is_certain = !has_override && !method.contains(char::is_lowercase) && !query_names_method(target);
-        let guard = self.entry(&path, if is_certain { method } else { "" }, None);
+        let is_certain =
+            !has_override && !method.contains(char::is_lowercase) && !path.query().is_some_and(names_method);
+        let guard = self.entry(path, if is_certain { method } else { "" }, None);
         // An extension ends a refusal only at the very end of the path. Most servers find none in `/a.css;x`.
         let end = || path.resolved().rsplit_once('.').map_or("", |(_, end)| end);
-        let literal = (!path.is_plain()).then(|| self.entry(&path, method, Some(end())));
+        let literal = (!path.is_plain()).then(|| self.entry(path, method, Some(end())));
         let refusal = literal.filter(|values| values.refuses());
         Found {
             guard,
-            values: refusal.unwrap_or_else(|| self.entry(&path, method, path.has_last_slash().then_some(""))),
+            values: refusal.unwrap_or_else(|| self.entry(path, method, path.has_last_slash().then_some(""))),
         }
     }
 
     /// Returns the values for a request that gets an HTML file, as `/a` does for `a.html`.
     #[must_use]
-    pub fn find_for_html(&self, method: &str, target: &str) -> &PathValues {
-        self.entry(&RequestPath::read(target), method, Some("html"))
+    pub fn find_for_html(&self, method: &str, path: &RequestPath<'_>) -> &PathValues {
+        self.entry(path, method, Some("html"))
     }
 
     /// Returns the first entry for a request. Without `fixed_extension`, that of the path's loose reading counts.
@@ -264,9 +264,8 @@ impl RuleTable {
     /// Whether `dotfiles` refuses a target: one of its segments begins with a dot for some server. A first segment
     /// `.well-known` does not count (RFC 8615).
     #[must_use]
-    pub fn hides(&self, target: &str) -> bool {
+    pub fn hides(&self, path: &RequestPath<'_>) -> bool {
         self.denies_dotfiles && {
-            let path = RequestPath::read(target);
             let mut names =
                 path.fully_decoded().split(['/', '\\']).filter(|name| !matches!(*name, "" | "." | "..")).enumerate();
             names.any(|(at, name)| name.starts_with('.') && (at, name) != (0, ".well-known"))
@@ -322,7 +321,8 @@ impl RuleTable {
         } else {
             return false;
         };
-        let found: HashSet<String> = readings.into_iter().map(|name| extension(name).to_ascii_lowercase()).collect();
+        let found: HashSet<String> =
+            readings.into_iter().map(extension).filter(|one| !one.is_empty()).map(str::to_ascii_lowercase).collect();
         let own = self.entry(path, "", None);
         let may_be_exact = path.has_slash_in_parameter()
             || folded.split_once('\n').is_some_and(|(line, _)| own.path.is_any_case(line));
@@ -352,9 +352,8 @@ fn first_line(text: &str) -> &str {
     text.split_once('\n').map_or(text, |(line, _)| line)
 }
 
-/// Whether the query of a target has a key such as `_method`, with which Rails, Laravel and others change the method.
-fn query_names_method(target: &str) -> bool {
-    let query = target.split_once('?').map_or("", |(_, query)| query);
+/// Whether a query has a key such as `_method`, with which Rails, Laravel and others change the method.
+fn names_method(query: &str) -> bool {
     let is_override = |key: &str| {
         let key = crate::path::fully_decoded(key).to_ascii_lowercase();
         key.match_indices("method").any(|(at, _)| key[..at].ends_with(|last: char| !last.is_ascii_alphanumeric()))
@@ -365,10 +364,9 @@ fn query_names_method(target: &str) -> bool {
 impl PathValues {
     /// Returns the `Location` for a request's target, if it is redirected. The query stays, and so do the escapes.
     #[must_use]
-    pub fn redirect(&self, target: &str) -> Option<String> {
+    pub fn redirect(&self, path: &RequestPath<'_>) -> Option<String> {
         let RuleRedirect { rule, to } = self.redirect.as_ref()?;
-        let query = target.split_once('?').map_or("", |(_, query)| query);
-        Some(to.location(RequestPath::read(target).rest(rule).unwrap_or_default(), query))
+        Some(to.location(path.rest(rule).unwrap_or_default(), path.query().unwrap_or_default()))
     }
 
     /// Whether the end of a path that is not plain decides if these values are for it. nginx reads `/a/.` as `/a/`, and Caddy

@@ -64,7 +64,7 @@ fn merge(backends: &[&str], ready: usize) -> RuleTable {
 /// Returns the values for a target as words. Another method than GET stands before it: `POST:/a`.
 fn values(table: &RuleTable, target: &str) -> String {
     let (method, target) = target.split_once(':').unwrap_or(("GET", target));
-    let found @ Found { guard, values } = table.find(method, target, false);
+    let found @ Found { guard, values } = table.find(method, &RequestPath::read(target), false);
     let response = values.of_backend(None);
     let words = [
         guard.clients.as_ref().map(ToString::to_string),
@@ -75,7 +75,7 @@ fn values(table: &RuleTable, target: &str) -> String {
             .as_ref()
             .map(|server| if let LoginServer::At(name) = server { name.to_string() } else { "tie".to_owned() }),
         found.respond().map(|response| response.status().to_string()),
-        values.redirect(target),
+        values.redirect(&RequestPath::read(target)),
         values.max_body.map(|bytes| format!("{bytes}B")),
         response.timeout.map(|timeout| format!("{timeout:?}")),
     ];
@@ -119,11 +119,14 @@ fn path_then_exact_then_extension_then_method_decides() {
         targets.split(' ').for_each(|target| assert_eq!(values(&table, target), expected, "{target}"));
     }
     let table = merge(&["rule=/login exact=1 rate=1/m"], 1);
-    let rates =
-        ["/login", "/login/", "/LOGIN", "/login/a"].map(|path| table.find("POST", path, false).values.rate.clone());
+    let rates = ["/login", "/login/", "/LOGIN", "/login/a"]
+        .map(|path| table.find("POST", &RequestPath::read(path), false).values.rate.clone());
     assert!(rates[0].is_some() && rates[1..] == [rates[0].clone(), rates[0].clone(), None], "{rates:?}");
     let table = merge(&["rule=/ method=GET rate=1/s rule=/ method=PUT rate=1/s"], 1);
-    assert_ne!(table.find("GET", "/", false).values.rate, table.find("PUT", "/", false).values.rate);
+    assert_ne!(
+        table.find("GET", &RequestPath::read("/"), false).values.rate,
+        table.find("PUT", &RequestPath::read("/"), false).values.rate
+    );
 }
 
 #[test]
@@ -214,7 +217,7 @@ fn each_backend_keeps_its_own_response_values() {
     let (most, other) = ("header=A:1", "strip-path=true rule=/x header=A:2 timeout=9");
     let table = merge(&[most, most, other], 3);
     let header = |backend: Option<&AppSettings>| {
-        table.find("GET", "/x", false).values.of_backend(backend).headers.as_slice()[0].to_string()
+        table.find("GET", &RequestPath::read("/x"), false).values.of_backend(backend).headers.as_slice()[0].to_string()
     };
     assert_eq!(
         [header(None), header(Some(&app(most).settings)), header(Some(&app(other).settings))],

@@ -66,3 +66,12 @@ fn unknown_required_setting_keeps_the_route_without_its_backend() {
     assert!(refused(&pools)[0].contains("does not know (tag 900)"), "{:?}", refused(&pools));
     assert_eq!(tcp(&pools, 22), "nobody", "lb.allow still applies");
 }
+
+#[test]
+fn older_pools_do_not_revive_an_expelled_backend() {
+    let older = pools(&[node(1, &[app("a", &[], "/")])]);
+    let load = &older.routes[0].pool.backends[0].load;
+    load.expel();
+    older.update_loads(&older);
+    assert_eq!(load.health(), BackendHealth::Down);
+}

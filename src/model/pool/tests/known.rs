@@ -80,3 +80,12 @@ fn restart_keeps_the_start_of_a_maintenance() {
         Some(began)
     );
 }
+
+#[test]
+fn remembered_maintenance_hides_no_later_outage() {
+    let now = Instant::now();
+    let with = |state| restart(&format!("80 http shop.example / shop unlimited - a {state}\n"), now, MINUTE);
+    let next = |learned: Pools| with("30").next_with(&learned.routes, &roster(&[]), &PoolInputs::default(), now);
+    assert!(next(with("30")).routes[0].pool.is_in_maintenance());
+    assert!(!next(with("served")).routes[0].pool.is_in_maintenance());
+}

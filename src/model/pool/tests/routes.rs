@@ -1,6 +1,7 @@
 //! Routes: which application owns them, and which backends serve them.
 
 use super::*;
+use crate::path::RequestPath;
 
 #[test]
 fn exact_host_wins_over_wildcard_and_any() {
@@ -339,7 +340,7 @@ fn host_with_certificate_is_served_on_443_too() {
     assert_eq!(ports(&pools, "b.com", "/"), "80:web");
     assert_eq!(ports(&pools, "x.files.com", "/"), "80:files 443:files");
     assert_eq!(ports(&pools, "c.com", "/any"), "80:any");
-    let redirects = |host| pools.redirects(port(80), port(443), host, "/x?y");
+    let redirects = |host| pools.redirects(port(80), port(443), host, &RequestPath::read("/x?y"));
     assert!(redirects("a.com") && !redirects("b.com") && !redirects("x.files.com"));
     // The copies end with the certificates.
     assert_eq!(ports(&next(&pools, &[node(1, &apps)]), "a.com", "/"), "80:web 8080:admin");
@@ -357,7 +358,7 @@ fn route_on_443_stays_with_its_first_application() {
     for (first, served, loser) in [(0, "80:web 443:web", "own"), (1, "80:web 443:own", "web")] {
         let pools = next_with(&next_with(&Pools::default(), &both[first..=first], &inputs), &both, &inputs);
         assert_eq!(ports(&pools, "a.com", "/"), served);
-        assert!(pools.redirects(port(80), port(443), "a.com", "/"));
+        assert!(pools.redirects(port(80), port(443), "a.com", &RequestPath::read("/")));
         assert_eq!(refused_apps(&pools), [loser]);
     }
 }
@@ -412,7 +413,7 @@ fn application_for_other_hosts_does_not_end_a_redirect() {
     let site = App { listen: port(443), ..app("web", &["a.com"], "/") };
     for other in [app("other", &[], "/"), app("other", &["*.com"], "/")] {
         let pools = next_with(&Pools::default(), &[node(1, &[site.clone(), other])], &issued());
-        let redirects = |host| pools.redirects(port(80), port(443), host, "/");
+        let redirects = |host| pools.redirects(port(80), port(443), host, &RequestPath::read("/"));
         assert!(redirects("a.com") && !redirects("b.com") && pools.refused.is_empty());
     }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::app::{Clients, RawField, Rule};
+use crate::path::RequestPath;
 
 /// Creates an application with two paths, which refuses all clients at `/a/admin`.
 fn shop() -> App {
@@ -15,7 +16,7 @@ fn is_closed(pools: &Pools, path: &str) -> bool {
         .unwrap()
         .rules
         .as_ref()
-        .is_some_and(|rules| rules.find("GET", path, false).guard.clients.is_some())
+        .is_some_and(|rules| rules.find("GET", &RequestPath::read(path), false).guard.clients.is_some())
 }
 
 #[test]
@@ -33,8 +34,8 @@ fn each_path_is_a_route_and_a_kept_route_keeps_its_rules() {
 fn host_with_rules_refuses_unclear_paths() {
     let pools = pools(&[node(1, &[App { paths: vec![crate::name::PathPrefix::root()], ..shop() }])]);
     let Some(PortRoutes::Http(routes)) = pools.stream(port(80)) else { panic!("port 80 is closed") };
-    let is_refused =
-        ["/a/%61dmin", "/a/x/../admin", "/a\\admin", "/a/x%20y"].map(|path| routes.route("h", path).is_err());
+    let is_refused = ["/a/%61dmin", "/a/x/../admin", "/a\\admin", "/a/x%20y"]
+        .map(|path| routes.route("h", &RequestPath::read(path)).is_err());
     assert_eq!((routes.has_path_rules("h"), is_refused), (true, [true, true, true, false]));
 }
 

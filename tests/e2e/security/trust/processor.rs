@@ -12,6 +12,8 @@ use support::{Origin, Site, eventually, free_port, promise, test_seed};
 const LENGTH: Duration = Duration::from_secs(40);
 /// Number of clients that send the worst paths.
 const ATTACKERS: usize = 32;
+/// No name leads to the balancer, so it never asks this CA.
+const LB: &str = "allow = [{ ports = [80, {port}] }]\n[lb.https]\nmode = 'on'\nauthority = 'https://127.0.0.1:1/'\n";
 
 /// Returns rules that tell 484 kinds of requests apart.
 fn many_cases() -> String {
@@ -44,6 +46,12 @@ fn many_paths(rng: &mut Rng) -> String {
     format!("path = {paths:?}\n{}", (0..rules).map(rule).collect::<String>())
 }
 
+/// Returns an application with new names, each of which needs a certificate.
+fn many_names(at: usize, origin: &Origin, rng: &mut Rng) -> String {
+    let names: Vec<String> = (0..32).map(|_| format!("n{}.evil.test", rng.u64(..))).collect();
+    support::site::app(&format!("a{at}"), "http", origin.port(), 80, &format!("domains = {names:?}\n"))
+}
+
 /// Returns the 99th percentile of `ask`. A call begins every 20 ms, also if earlier ones still wait.
 fn p99(ask: impl Fn() + Sync) -> Duration {
     let (began, ask) = (Instant::now(), &ask);
@@ -66,9 +74,9 @@ fn p99(ask: impl Fn() + Sync) -> Duration {
 #[test]
 #[ignore = "benchmark"]
 fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
+    support::require::sandbox();
     let (page, database, port) = (Origin::named("page"), Origin::echo(), free_port());
-    let site =
-        Site::new("allow = [{ ports = [{port}] }]").with_backend("shop", format!("{},domain=shop.test", page.port()));
+    let site = Site::new(LB).with_backend("shop", format!("{},domain=shop.test", page.port()));
     let internal = format!("db:{}/tcp,internal=true", database.port());
     let _db =
         site.cluster.start("backend", "db", &format!("[[use]]\napp = 'db'\nport = {port}"), &["--app", &internal]);
@@ -77,7 +85,11 @@ fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
     let origins: Vec<_> = (0..32).map(|_| Origin::named("evil")).collect();
     let mut rng = Rng::with_seed(test_seed());
     let mut offer = || -> String {
+        let wants_certificates = rng.bool();
         let app = |(at, origin): (usize, &Origin)| {
+            if wants_certificates {
+                return many_names(at, origin, &mut rng);
+            }
             let rules = if rng.u8(..8) == 0 { many_cases() } else { many_paths(&mut rng) };
             let keys = format!("domains = ['a{at}.evil.test']\n{rules}");
             support::site::app(&format!("a{at}"), "http", origin.port(), site.listen.port(), &keys)
