@@ -634,8 +634,8 @@ pub(crate) mod tests {
         let reaches = |routes: &str| {
             reaches_backend(&Pools::with_known_routes(routes, (Instant::now(), std::time::SystemTime::now())))
         };
-        let wiki = "80 http * / wiki unlimited - web-1 0";
+        let wiki = "80 http * / wiki unlimited - web-1 0 0";
         assert!(reaches(wiki));
-        assert!(!reaches(&format!("{wiki}\n81 http * / shop unlimited - web-2 outage")));
+        assert!(!reaches(&format!("{wiki}\n81 http * / shop unlimited - web-2 outage 0")));
     }
 }

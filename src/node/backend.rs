@@ -313,7 +313,12 @@ impl Backend {
         let parts = node.step_down();
         node.stopping.cancel();
         let relays = node.relays.clone();
-        let finished = async { tokio::join!(parts, file_servers.finish(), timeout(FINISH_TIMEOUT, relays.wait())) };
+        let relayed = async {
+            // Until they have ended, the parts can accept more connections.
+            parts.await;
+            timeout(FINISH_TIMEOUT, relays.wait()).await
+        };
+        let finished = async { tokio::join!(file_servers.finish(), relayed) };
         tokio::select! {
             _ = finished => info!("all connections have ended, exiting"),
             () = node.wait_for_drain_deadline() => {}

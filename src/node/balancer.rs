@@ -351,9 +351,13 @@ impl Balancer {
         tokio::spawn(new.report_open(pools, elsewhere.clone(), output.drain_notifier()));
         // The new process learns about the connections of older ones through this one.
         let older = async { drop(elsewhere.wait_for(|open| open.as_ref().is_some_and(HashMap::is_empty)).await) };
-        let relayed = timeout(FINISH_TIMEOUT, async { tokio::join!(relays.wait(), broker.wait_until_idle()) });
+        let relayed = async {
+            // Until they have ended, the parts can accept more connections.
+            parts.await;
+            timeout(FINISH_TIMEOUT, async { tokio::join!(relays.wait(), broker.wait_until_idle()) }).await
+        };
         tokio::select! {
-            _ = async { tokio::join!(output.finish(), parts, older, relayed) } => info!("all connections have ended, exiting"),
+            _ = async { tokio::join!(output.finish(), older, relayed) } => info!("all connections have ended, exiting"),
             () = node.wait_for_drain_deadline() => {}
         }
         Ok(())

@@ -138,7 +138,7 @@ impl Reader for KnownRoutes {
 
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
         let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
-        // Balancers mostly have the same text.
+        // Balancers may have the same text.
         if digest_of(bytes) != self.documents.get().index {
             let mut text = Vec::new();
             for page in index.pages.into_iter().take(PAGES_MAX) {

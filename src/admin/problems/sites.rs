@@ -218,7 +218,7 @@ mod tests {
     fn maintenance_causes_an_alert_after_an_hour() {
         let (board, began) = (Board::default(), Instant::now());
         let mut pools =
-            Pools::with_known_routes("80 http * / shop unlimited - web-1 0", (began, SystemTime::UNIX_EPOCH));
+            Pools::with_known_routes("80 http * / shop unlimited - web-1 0 0", (began, SystemTime::UNIX_EPOCH));
         pools.internal.insert("db".parse().unwrap(), std::sync::Arc::clone(&pools.routes[0].pool));
         let roster = Roster { cluster: "c".parse().unwrap(), me: Default::default(), members: Vec::new() };
         let alerts = [59, 60].map(|minutes| {

@@ -252,6 +252,8 @@ impl<'a> Assignment<'a> {
             Some(last) => Arc::clone(&last.nodes),
             None => Arc::new(claim.names.clone()),
         };
+        let is_unchanged = |own: &&Route| own.ends_at.is_none() && was_drained == claim.drained_since;
+        let confirmed_at = own.filter(is_unchanged).map_or(Some(now), |own| own.confirmed_at);
         let is_limited = !claim.has_unlimited;
         let (listen, transport, domain, path) = key;
         let rules = if transport == Transport::Http { self.rules(&owner, &path, &claim) } else { None };
@@ -265,6 +267,7 @@ impl<'a> Assignment<'a> {
             nodes,
             is_limited,
             ends_at: None,
+            confirmed_at,
             former,
             https: AutoHttps::None,
         });

@@ -3,12 +3,12 @@
 //! A new process knows no offer of a backend that does not answer. It keeps these routes without backends, so that their
 //! clients wait and then get 503. They would otherwise get 404, or the answer of an application with a broader route.
 //!
-//! Each route is one line: port, transport, host, path, application, trust, end, nodes and state. The end is a Unix time, or `-`
-//! for a route that a member offers. The state is `served`, `outage`, or the Unix time at which a maintenance began. A later
-//! version may add words.
+//! Each route is one line: port, transport, host, path, application, trust, end, nodes, state and [`Route::confirmed_at`].
+//! Times are Unix times. The end is `-` for a route that a member offers. The state is `served`, `outage`, or the time at which
+//! a maintenance began. A later version may add words.
 //!
 //! ```text
-//! 80 http shop.example /api shop unlimited - web-1,web-2 served
+//! 80 http shop.example /api shop unlimited - web-1,web-2 served 1798761600
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -61,22 +61,34 @@ fn is_outage(learned: &Route) -> bool {
 }
 
 /// Adds the `learned` routes to a balancer's `own` ones. Of two maintenances, the earlier counts. An outage replaces a
-/// maintenance, unless this balancer sees that all of its machines are drained. If they are gone, any other state replaces it:
-/// it may have ended, and must not hide an outage.
+/// maintenance, unless this balancer sees that all of its machines are drained. If they are gone, the newer state counts.
 pub(super) fn merge<'a>(own: &'a [Route], learned: &'a [Route]) -> BTreeMap<RouteKey, &'a Route> {
     let mut all: BTreeMap<RouteKey, &Route> = own.iter().map(|route| (route.key(), route)).collect();
     for other in learned {
         let known = all.entry(other.key()).or_insert(other);
+        let is_remembered = known.ends_at.is_some();
         let is_better = match (known.pool.drained_since, other.pool.drained_since) {
-            (Some(since), Some(earlier)) => earlier + Duration::from_secs(1) < since,
-            (Some(_), None) => known.ends_at.is_some() || is_outage(other) && !other.nodes.is_subset(&known.nodes),
-            (None, _) => false,
+            (Some(since), Some(earlier)) => is_before(earlier, since),
+            (Some(since), None) if is_remembered => other.confirmed_at.is_some_and(|at| is_before(since, at)),
+            (Some(_), None) => is_outage(other) && !other.nodes.is_subset(&known.nodes),
+            // A maintenance of fewer machines could hide the outage of the others.
+            (None, Some(since)) => {
+                is_remembered
+                    && known.confirmed_at.is_none_or(|at| is_before(at, since))
+                    && known.nodes.is_subset(&other.nodes)
+            }
+            (None, None) => false,
         };
         if is_better && known.pool.app == other.pool.app {
             *known = other;
         }
     }
     all
+}
+
+/// Compares two times of which the text has kept only whole seconds.
+fn is_before(one: Instant, other: Instant) -> bool {
+    one + Duration::from_secs(1) < other
 }
 
 fn write_time(time: Instant, (start, wall): Start) -> String {
@@ -96,18 +108,20 @@ fn write_line(route: &Route, start: Start) -> String {
     let transport = route.transport.as_str();
     let host = route.domain.as_ref().map_or_else(|| "*".to_owned(), ToString::to_string);
     let trust = if route.is_limited { "limited" } else { "unlimited" };
-    let end = route.ends_at.map_or_else(|| "-".to_owned(), |end| write_time(end, start));
+    let [end, confirmed] =
+        [route.ends_at, route.confirmed_at].map(|time| time.map_or_else(|| "-".to_owned(), |at| write_time(at, start)));
     let nodes: Vec<&str> = route.nodes.iter().take(NODES_MAX).map(NodeName::as_str).collect();
     let state = match pool.drained_since {
         Some(since) => write_time(since, start),
         None => if pool.backends.is_empty() { "outage" } else { "served" }.to_owned(),
     };
-    format!("{listen} {transport} {host} {path} {} {trust} {end} {} {state}\n", pool.app, nodes.join(","))
+
+    format!("{listen} {transport} {host} {path} {} {trust} {end} {} {state} {confirmed}\n", pool.app, nodes.join(","))
 }
 
 pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route> {
     let fields: Vec<&str> = line.split(' ').collect();
-    let [listen, transport, host, path, app, trust, end, nodes, state, ..] = fields[..] else { return None };
+    let [listen, transport, host, path, app, trust, end, nodes, state, confirmed, ..] = fields[..] else { return None };
     let domain: Option<DomainPattern> = if host == "*" { None } else { Some(host.parse().ok()?) };
     let is_limited = trust != "unlimited";
     let drained_since = read_time(state, start).map(|since| since.min(now));
@@ -137,6 +151,7 @@ pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route>
         nodes: Arc::new(nodes),
         is_limited,
         ends_at: Some(end),
+        confirmed_at: read_time(confirmed, start).map(|at| at.min(now)),
         former: None,
         https: AutoHttps::None,
     })

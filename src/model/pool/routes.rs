@@ -33,6 +33,8 @@ pub struct Route {
     pub is_limited: bool,
     /// When the route ends, if no member offers its application any more.
     pub ends_at: Option<Instant>,
+    /// When a balancer last saw a member begin to offer the route, or begin or end its maintenance. A snapshot has `None`.
+    pub confirmed_at: Option<Instant>,
     /// The application that had the route until all of its members were gone, and until when it gets the route back.
     pub former: Option<(AppName, Instant)>,
     /// Whether the route is a copy from port 80 to port 443, or redirects clients there.

@@ -93,7 +93,19 @@ impl Snapshot {
         for SavedRoute { listen, transport, domain, path, https, pool } in self.routes {
             let pool = Arc::clone(pools.get(pool).ok_or(MissingPool(pool))?);
             let (nodes, is_limited, ends_at, former) = Default::default();
-            routes.push(Route { listen, transport, domain, path, pool, nodes, is_limited, ends_at, former, https });
+            routes.push(Route {
+                listen,
+                transport,
+                domain,
+                path,
+                pool,
+                nodes,
+                is_limited,
+                ends_at,
+                confirmed_at: None,
+                former,
+                https,
+            });
         }
         let local_ports = self.local_ports.into_iter().collect();
         let Self { members, identity, keeps_port_80, .. } = self;

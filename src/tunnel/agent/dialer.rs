@@ -102,6 +102,8 @@ impl Dialer {
         loop {
             let due = self.adjust(Instant::now());
             tokio::select! {
+                // No relay may begin after the agent has ended: the process would not wait for it.
+                biased;
                 changed = orders.changed() => match changed {
                     Ok(()) => self.follow(orders.get_and_update()),
                     Err(_) => return self.finish().await,

@@ -622,9 +622,7 @@ fn last_write_of_a_dialogue_is_counted_only_if_its_balancer_dies() {
     let status = format!("/proc/{}/task", trio.lb.child.id());
     eventually("all its threads have stopped", || {
         let mut threads = fs::read_dir(&status).unwrap();
-        threads.all(|one| {
-            fs::read_to_string(one.unwrap().path().join("stat")).is_ok_and(|stat| stat.contains(") T "))
-        })
+        threads.all(|one| fs::read_to_string(one.unwrap().path().join("stat")).is_ok_and(|stat| stat.contains(") T ")))
     });
     stream.write_all(b"line\n").unwrap();
     drop(stream);

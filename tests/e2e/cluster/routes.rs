@@ -112,7 +112,7 @@ fn old_routes_of_another_balancer_close_no_working_path() {
     let file = files
         .find(|path| path.to_str().is_some_and(|path| path.contains("stale") && path.ends_with(".routes")))
         .unwrap();
-    let line = |place| format!("{} http {place} news unlimited - retired served\n", site.listen.port());
+    let line = |place| format!("{} http {place} news unlimited - retired served 0\n", site.listen.port());
     fs::write(file, line("shop.example /news") + &line("news.example /") + "end\n").unwrap();
     let _stale = join_late(&site, "stale", &site.cluster.seed);
     site.lb.wait_problem(&["news.example"]);

@@ -82,10 +82,14 @@ fn restart_keeps_the_start_of_a_maintenance() {
 }
 
 #[test]
-fn remembered_maintenance_hides_no_later_outage() {
+fn newer_of_two_remembered_states_counts() {
     let now = Instant::now();
     let with = |state| restart(&format!("80 http shop.example / shop unlimited - a {state}\n"), now, MINUTE);
-    let next = |learned: Pools| with("30").next_with(&learned.routes, &roster(&[]), &PoolInputs::default(), now);
-    assert!(next(with("30")).routes[0].pool.is_in_maintenance());
-    assert!(!next(with("served")).routes[0].pool.is_in_maintenance());
+    let maintenance = "30 30";
+    for (state, goes_on) in [("served 20", true), ("outage 20", true), ("served 40", false), ("outage 40", false)] {
+        for (own, learned) in [(maintenance, state), (state, maintenance)] {
+            let next = with(own).next_with(&with(learned).routes, &roster(&[]), &PoolInputs::default(), now);
+            assert_eq!(next.routes[0].pool.is_in_maintenance(), goes_on, "{own} learns {learned}");
+        }
+    }
 }
