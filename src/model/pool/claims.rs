@@ -44,6 +44,8 @@ pub(super) struct Claim {
     pub(super) nodes: Vec<NodeId>,
     /// The names of these nodes.
     pub(super) names: BTreeSet<NodeName>,
+    /// Whether the user has not drained one of these nodes.
+    pub(super) is_in_service: bool,
     /// Whether service discovery makes the claim, or a node that is not limited, even if it is down.
     pub(super) has_unlimited: bool,
     /// The first of all domains that the limited nodes offer the application for.
@@ -114,6 +116,8 @@ pub(super) struct Assignment<'a> {
     pub(super) tables: Tables,
     /// The nodes that claim a route for an application, also if that is not ready.
     claimants: HashSet<(AppName, NodeName)>,
+    /// The ports that the balancer needs for HTTP, even without a claim. No TCP route is kept there.
+    pub(super) http_ports: Vec<Port>,
     pub(super) routes: Vec<Route>,
     pub(super) refused: Vec<Refused>,
     /// Time at which the share of a new backend grows next.
@@ -153,6 +157,7 @@ impl<'a> Assignment<'a> {
             pools,
             tables: HashMap::new(),
             claimants,
+            http_ports: Vec::new(),
             routes,
             refused,
             recheck_at: None,
@@ -198,7 +203,7 @@ impl<'a> Assignment<'a> {
     /// it, the port has this transport now, the application has the smallest name.
     fn transports(&self, claims: &BTreeMap<RouteKey, Claims>) -> BTreeMap<Port, Transport> {
         let mut wanted: BTreeMap<Port, (Rank, bool, bool, &AppName, Transport)> = BTreeMap::new();
-        for route in self.orphaned_routes() {
+        for route in self.orphans().into_iter().filter(|route| route.transport == Transport::Http) {
             wanted.insert(route.listen, (Rank::LimitedHttp, true, false, &route.pool.app, Transport::Http));
         }
         for ((listen, transport, _, _), claims) in claims {
@@ -248,7 +253,9 @@ impl<'a> Assignment<'a> {
             && was_drained.is_none()
             && own.is_some_and(|own| own.nodes.difference(&claim.names).any(|gone| !self.removed.contains(gone)));
         claim.drained_since = (is_drained && !is_outage).then(|| was_drained.unwrap_or(now));
-        let nodes = match own.filter(|_| claim.names.is_empty() || is_outage) {
+        // A balancer that never met the lost machines needs their names to tell an outage from a maintenance.
+        let has_lost_nodes = !claim.is_in_service && claim.drained_since.is_none();
+        let nodes = match own.filter(|_| claim.names.is_empty() || has_lost_nodes) {
             Some(last) => Arc::clone(&last.nodes),
             None => Arc::new(claim.names.clone()),
         };
@@ -273,14 +280,10 @@ impl<'a> Assignment<'a> {
         });
     }
 
-    /// Returns the last HTTP routes that have not ended yet, although their members may have left or not be known yet.
-    /// A route ends at once if one of its members is still there without it.
-    pub(super) fn orphaned_routes(&self) -> Vec<&'a Route> {
-        self.orphans().into_iter().filter(|route| route.transport == Transport::Http).collect()
-    }
-
-    /// Like [`Self::orphaned_routes`], with the routes of TCP and UDP that were learned or are in maintenance.
-    fn orphans(&self) -> Vec<&'a Route> {
+    /// Returns the last routes that have not ended yet, although their members may have left or not be known yet.
+    /// A route ends at once if one of its members is still there without it. Those of TCP and UDP count only if they were
+    /// learned or are in maintenance.
+    pub(super) fn orphans(&self) -> Vec<&'a Route> {
         let now = self.now;
         let refused: HashSet<_> = self.refused.iter().map(|refused| (&refused.app, refused.node)).collect();
         let is_withdrawn = |route: &Route| {
@@ -303,6 +306,7 @@ impl<'a> Assignment<'a> {
     pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts, inputs: &PoolInputs) {
         let (now, mut kept) = (self.now, self.orphans());
         kept.retain(|route| !local_ports.contains_key(&(route.listen, route.transport.ip_protocol())));
+        kept.retain(|route| route.transport != Transport::Tcp || !self.http_ports.contains(&route.listen));
         if kept.is_empty() {
             return;
         }

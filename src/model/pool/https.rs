@@ -80,9 +80,12 @@ impl SecureHosts {
                 is_limited: !claim.has_unlimited,
             })
         });
-        let orphaned = assignment.orphaned_routes().into_iter();
-        let orphaned =
-            orphaned.map(|route| Site { key: route.key(), app: route.pool.app.clone(), is_limited: route.is_limited });
+        let orphans = assignment.orphans();
+        let orphaned = orphans.iter().map(|route| Site {
+            key: route.key(),
+            app: route.pool.app.clone(),
+            is_limited: route.is_limited,
+        });
         let is_site = |Site { key: (listen, transport, domain, _), .. }: &Site| {
             let is_web = *transport == Transport::Http && [self.clear_port, self.tls_port].contains(listen);
             is_web && (self.has(domain) || self.is_issued(domain))
@@ -93,10 +96,16 @@ impl SecureHosts {
             let mut rivals = claims.iter().filter(|(key, _)| is_rival(key)).flat_map(|(_, claims)| claims.values());
             let are_limited = rivals.all(|claim| !claim.has_unlimited);
             let wins = |site: &&Site| are_limited || self.beats_unlimited(site, port, last);
-            if let Some(site) = sites.iter().filter(|site| self.uses_port(&site.key, port, may_redirect)).find(wins) {
+            let mut users = sites.iter().filter(|site| self.uses_port(&site.key, port, may_redirect));
+            if let Some(site) = users.clone().find(wins) {
                 let refusal = needed_for_https(port, &site.app, "give the other application another listen port");
                 let rivals = claims.extract_if(.., |key, _| is_rival(key));
                 rivals.for_each(|(_, rivals)| assignment.refuse(&rivals, &refusal));
+            }
+            // A route that no member offers may be stale, so it yields to the certificate of a limited site too.
+            let orphans_are_limited = orphans.iter().all(|route| route.is_limited || !is_rival(&route.key()));
+            if users.any(|site| orphans_are_limited || self.is_issued(&site.key.2)) {
+                assignment.http_ports.push(port);
             }
         }
         let has_copy = |Site { key, .. }: &&Site| key.0 == self.clear_port && self.is_issued(&key.2);
@@ -138,6 +147,12 @@ impl SecureHosts {
         if local_ports.contains_key(&(self.tls_port, IpProtocol::Tcp)) || routes.iter().any(is_tcp) {
             return;
         }
+        // An application that has moved to port 80 must not wait for its kept route on port 443 to end.
+        let offered: HashMap<RouteKey, AppName> = http_routes(routes, self.clear_port)
+            .filter(|route| route.ends_at.is_none() && self.has(&route.domain))
+            .map(|route| (with_port(route, self.tls_port), route.pool.app.clone()))
+            .collect();
+        routes.retain(|route| route.ends_at.is_none() || offered.get(&route.key()) != Some(&route.pool.app));
         let claimed: HashSet<RouteKey> = http_routes(routes, self.tls_port).map(Route::key).collect();
         let mut copies: Vec<Route> = http_routes(routes, self.clear_port)
             .filter(|route| self.has(&route.domain) && !claimed.contains(&with_port(route, self.tls_port)))

@@ -38,7 +38,7 @@ impl Pools {
     pub fn known_routes(&self, start: Start) -> String {
         let listed: HashSet<&AppName> = self.listed.iter().map(|listed| &listed.app.name).collect();
         let is_saved = |route: &&Route| route.https != AutoHttps::Copy && !listed.contains(&route.pool.app);
-        self.routes.iter().filter(is_saved).take(ROUTES_MAX).map(|route| write_line(route, start)).collect()
+        self.routes.iter().filter(is_saved).take(ROUTES_MAX).map(|route| write_line(self, route, start)).collect()
     }
 }
 
@@ -55,7 +55,7 @@ pub fn read_known_routes(text: &str, roster: &Roster, start: Start, now: Instant
         .collect()
 }
 
-/// A route that was read has no backends. It is a last resort if its writer had none either.
+/// A route that was read has no backends. It is a last resort if its writer could reach none.
 fn is_outage(learned: &Route) -> bool {
     learned.pool.is_last_resort
 }
@@ -103,7 +103,7 @@ fn read_time(word: &str, (start, wall): Start) -> Option<Instant> {
     start.checked_add(Duration::from_secs(word.parse().ok()?))?.checked_sub(Duration::from_secs(base))
 }
 
-fn write_line(route: &Route, start: Start) -> String {
+fn write_line(pools: &Pools, route: &Route, start: Start) -> String {
     let Route { listen, path, pool, .. } = route;
     let transport = route.transport.as_str();
     let host = route.domain.as_ref().map_or_else(|| "*".to_owned(), ToString::to_string);
@@ -113,9 +113,9 @@ fn write_line(route: &Route, start: Start) -> String {
     let nodes: Vec<&str> = route.nodes.iter().take(NODES_MAX).map(NodeName::as_str).collect();
     let state = match pool.drained_since {
         Some(since) => write_time(since, start),
-        None => if pool.backends.is_empty() { "outage" } else { "served" }.to_owned(),
+        None if pool.backends.iter().all(|backend| pools.seems_gone(backend)) => "outage".to_owned(),
+        None => "served".to_owned(),
     };
-
     format!("{listen} {transport} {host} {path} {} {trust} {end} {} {state} {confirmed}\n", pool.app, nodes.join(","))
 }
 

@@ -176,6 +176,7 @@ impl Offers<'_> {
             if reason.health() != BackendHealth::Down {
                 claim.nodes.push(member.id);
                 claim.names.insert(node_name.clone());
+                claim.is_in_service |= !offered.stays_drained;
             }
             let backends = if state.is_draining() { &mut claim.draining } else { &mut claim.ready };
             backends.extend(usable.clone().filter(|_| may_serve));

@@ -22,6 +22,7 @@ pub(super) fn refuse_rivals(
     let refusal = Refusal { reason, remedy: "give the application another listen port" };
     let rivals = claims.extract_if(.., |key, _| (key.0, key.1) == (PORT, Transport::Tcp));
     rivals.for_each(|(_, rivals)| assignment.refuse(&rivals, &refusal));
+    assignment.http_ports.push(PORT);
     if let Some(local) = local_ports.remove(&(PORT, IpProtocol::Tcp)) {
         let refusal = Refusal { remedy: "run the application at another port", ..refusal };
         assignment.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));

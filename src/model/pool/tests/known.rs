@@ -93,3 +93,21 @@ fn newer_of_two_remembered_states_counts() {
         }
     }
 }
+
+#[test]
+fn death_beside_a_drained_backend_stays_an_outage() {
+    let (now, inputs) = (Instant::now(), PoolInputs::default());
+    let shop = [app("shop", &["shop.example"], "/")];
+    let mut drained = node(1, &shop).with(AppState::Draining);
+    drained.apps[0].0.settings_mut().stays_drained = true;
+    for end in [MemberState::Left, MemberState::Down] {
+        let before = pools(&[drained.clone(), node(2, &shop)]);
+        let witness = next(&before, &[drained.clone(), node(2, &shop).is(end)]);
+        let saved = restart(&witness.known_routes((now, SystemTime::UNIX_EPOCH)), now, Duration::ZERO);
+        let rest = [drained.clone()];
+        let late = pools(&rest).next_with(&saved.routes, &roster(&rest), &inputs, now);
+        for (balancer, pools) in [("witness", witness), ("restarted", saved), ("late", late)] {
+            assert!(!next(&pools, &rest).routes[0].pool.is_in_maintenance(), "{end:?}, {balancer}");
+        }
+    }
+}

@@ -497,3 +497,27 @@ fn starting_backend_decides_policy_but_not_compression() {
         assert!(Arc::ptr_eq(&pool.backends[0].settings, &old.settings), "a backend shares the settings of its offer");
     }
 }
+
+#[test]
+fn remembered_route_takes_no_port_that_the_balancer_needs() {
+    let (now, site) = (Instant::now(), node(1, &[app("web", &["a.com"], "/")]));
+    let after = |route: &str, nodes: &[Node], inputs: &PoolInputs| {
+        let known = Pools::with_known_routes(&format!("{route} - retired 0 0"), (now, SystemTime::UNIX_EPOCH));
+        next_at(&known, nodes, inputs, now)
+    };
+    let waiting = secure(&["a.com"], &[]);
+    for (route, inputs, has_https) in [
+        ("443 tcp * / mail unlimited", &issued(), true),
+        ("443 http a.com / web unlimited", &issued(), true),
+        ("443 tcp * / mail limited", &waiting, true),
+        ("443 tcp * / mail unlimited", &waiting, false),
+    ] {
+        for site in [site.clone(), Node { domains: Some(&["a.com"]), ..site.clone() }] {
+            let routes = after(route, &[site], inputs).routes;
+            assert_eq!(routes.iter().any(|route| route.https == AutoHttps::Copy), has_https, "{route}");
+        }
+    }
+    let mut failover = PoolInputs::default();
+    failover.settings.keeps_port_80 = true;
+    assert!(after("80 tcp * / mail unlimited", &[], &failover).routes.is_empty());
+}
