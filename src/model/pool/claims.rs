@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
-use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, slow_start};
+use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, known, slow_start};
 use crate::app::{AppSettings, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::{Balancer, CookieKey};
@@ -281,8 +281,8 @@ impl<'a> Assignment<'a> {
     }
 
     /// Returns the last routes that have not ended yet, although their members may have left or not be known yet.
-    /// A route ends at once if one of its members is still there without it. Those of TCP and UDP count only if they were
-    /// learned or are in maintenance.
+    /// A route ends at once if one of its members is still there without it. Those of TCP and UDP count only if they had
+    /// no backend or are in maintenance.
     pub(super) fn orphans(&self) -> Vec<&'a Route> {
         let now = self.now;
         let refused: HashSet<_> = self.refused.iter().map(|refused| (&refused.app, refused.node)).collect();
@@ -294,7 +294,7 @@ impl<'a> Assignment<'a> {
         };
         let mut kept: Vec<&'a Route> = self.known.values().copied().filter(|route| !is_withdrawn(route)).collect();
         kept.retain(|route| {
-            (route.transport == Transport::Http || route.ends_at.is_some() || route.pool.drained_since.is_some())
+            (route.transport == Transport::Http || route.pool.backends.is_empty() || route.pool.drained_since.is_some())
                 && route.https != AutoHttps::Copy
                 && route.ends_at.is_none_or(|ends_at| ends_at > now)
         });
@@ -338,8 +338,13 @@ impl<'a> Assignment<'a> {
             let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
             // A route of an earlier process stays longer while one of its nodes is not heard. A broader route
             // would otherwise get its requests. A maintenance outlasts nodes that have left, too.
-            let (over, kept) =
-                if drained_since.is_some() { (&present, MAINTENANCE_KEPT) } else { (&heard, ROUTE_KEPT) };
+            let (over, kept) = match drained_since {
+                Some(_) => (&present, MAINTENANCE_KEPT),
+                None if route.nodes.iter().any(|node| heard.contains(node)) => (&heard, known::KEPT),
+                // The roster has already kept these nodes for an hour.
+                None if route.ends_at.is_none() && route.transport != Transport::Http => continue,
+                None => (&heard, ROUTE_KEPT),
+            };
             let end = route.ends_at.unwrap_or(now + kept);
             let nodes = match inputs.removed.is_empty() {
                 true => Arc::clone(&route.nodes),

@@ -152,7 +152,8 @@ impl SecureHosts {
             .filter(|route| route.ends_at.is_none() && self.has(&route.domain))
             .map(|route| (with_port(route, self.tls_port), route.pool.app.clone()))
             .collect();
-        routes.retain(|route| route.ends_at.is_none() || offered.get(&route.key()) != Some(&route.pool.app));
+        let is_retired = |route: &Route| route.ends_at.is_some() && route.pool.is_in_maintenance();
+        routes.retain(|route| !is_retired(route) || offered.get(&route.key()) != Some(&route.pool.app));
         let claimed: HashSet<RouteKey> = http_routes(routes, self.tls_port).map(Route::key).collect();
         let mut copies: Vec<Route> = http_routes(routes, self.clear_port)
             .filter(|route| self.has(&route.domain) && !claimed.contains(&with_port(route, self.tls_port)))

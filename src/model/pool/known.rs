@@ -23,7 +23,7 @@ use crate::member::Roster;
 use crate::name::{AppName, DomainPattern, NodeName};
 
 /// Time for which a route stays while its nodes are not heard. The routes of a node that is down stay as long.
-const KEPT: Duration = Duration::from_secs(3600);
+pub(super) const KEPT: Duration = Duration::from_secs(3600);
 /// Maximum number of routes in the text.
 const ROUTES_MAX: usize = 10_000;
 /// Maximum number of nodes in a line.

@@ -111,3 +111,19 @@ fn death_beside_a_drained_backend_stays_an_outage() {
         }
     }
 }
+
+#[test]
+fn outage_outlasts_a_reboot_of_the_drained_backend() {
+    let (now, inputs) = (Instant::now(), PoolInputs::default());
+    for shop in [[app("shop", &["shop.example"], "/")], [stream("shop", Protocol::Tcp, 2222)]] {
+        let mut drained = node(1, &shop).with(AppState::Draining);
+        drained.apps[0].0.settings_mut().stays_drained = true;
+        let text = pools(&[drained.clone(), node(2, &shop)]).known_routes((now, SystemTime::UNIX_EPOCH));
+        let mut pools = restart(&text, now, Duration::ZERO);
+        let (up, off) = (MemberState::Alive, MemberState::Left);
+        for (minute, state) in [(0, up), (1, off), (5, off), (6, up)] {
+            pools = next_at(&pools, &[drained.clone().is(state)], &inputs, now + minute * MINUTE);
+            assert!(pools.routes.iter().any(|route| !route.pool.is_in_maintenance()), "minute {minute}: {text}");
+        }
+    }
+}

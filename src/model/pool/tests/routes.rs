@@ -517,6 +517,9 @@ fn remembered_route_takes_no_port_that_the_balancer_needs() {
             assert_eq!(routes.iter().any(|route| route.https == AutoHttps::Copy), has_https, "{route}");
         }
     }
+    let dead =
+        Pools::with_known_routes("443 http a.com / web unlimited - dead outage 0", (now, SystemTime::UNIX_EPOCH));
+    assert!(next_at(&dead, &[site], &issued(), now).routes.iter().all(|route| route.https != AutoHttps::Copy));
     let mut failover = PoolInputs::default();
     failover.settings.keeps_port_80 = true;
     assert!(after("80 tcp * / mail unlimited", &[], &failover).routes.is_empty());
