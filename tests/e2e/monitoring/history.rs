@@ -211,8 +211,6 @@ fn damaged_or_foreign_file_changes_nothing() {
     wait_event(&site, ") left");
     site.lb.end();
     let state_file = site.cluster.path("default.balancer.lb.history");
-    // A known route would give the application an empty series, as soon as a sample sees it.
-    fs::remove_file(site.cluster.path("default.balancer.lb.routes")).unwrap();
     let good = fs::read_to_string(&state_file).unwrap();
     let foreign = good.replace("default.balancer.lb", "other.balancer.lb");
     let newer = good.replace("\"format\":1", "\"format\":2");
@@ -220,7 +218,8 @@ fn damaged_or_foreign_file_changes_nothing() {
         fs::write(&state_file, text).unwrap();
         start_balancer(&mut site);
         let view = site.lb.json("/v1/overview");
-        assert_eq!(view["traffic"], serde_json::json!([]));
+        // The known route gives the application an empty series, as soon as a sample sees it.
+        assert!(view["traffic"].as_array().unwrap().iter().all(|series| sum(&series["requests"]) == 0), "{view}");
         assert!(!view["events"].to_string().contains(") left"), "{view}");
         site.lb.end();
     }
