@@ -409,15 +409,16 @@ fn two_machines_with_one_pass_are_reported() {
 
 #[test]
 fn rumour_of_a_dead_node_blames_no_firewall() {
-    for seed in 0..10 {
-        let mut sim = cluster(seed);
-        let dead = Identity::new(address_of(9), 0, identity(&cluster(seed + 100), 0).node);
-        let sender = identity(&sim, THIEF);
-        let rumour = packet(sender, identity(&sim, VICTIM), &[(dead, State::Alive)]);
+    let mut sim = cluster(1);
+    let (sender, dead) = (identity(&sim, THIEF), Identity::new(address_of(9), 0, NodeId(999)));
+    // Each incarnation ends the suspicion, so the node seems alive for long enough to be silent.
+    for incarnation in 0..100 {
+        let mut rumour = packet(sender, identity(&sim, VICTIM), &[]);
+        rumour.truncate(rumour.len() - size_of::<u16>());
+        rumour.put_u16(1);
+        Codec.encode_member(&foca::Member::new(dead, incarnation, State::Alive), &mut rumour).unwrap();
         forge(&mut sim, sender, VICTIM, Message::Swim(&rumour));
-        for second in 0..60 {
-            sim.run(SECOND);
-            assert!(!problems(&sim, VICTIM).contains("allow UDP"), "seed {seed}, after {second} s");
-        }
+        sim.run(SECOND / 4);
+        assert!(!problems(&sim, VICTIM).contains("allow UDP"), "incarnation {incarnation}");
     }
 }

@@ -9,7 +9,7 @@ use std::thread::{self, sleep};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
-use support::{PATIENCE, Wire, eventually, require};
+use support::{PATIENCE, Wire, eventually, eventually_within, require};
 
 use super::checks::{Invariant, Violation, retry};
 use super::clients::{App, SHOP, USER};
@@ -331,6 +331,11 @@ pub(super) fn sabotage(world: &World) {
         // The operator ends the routes behind the back of the checks.
         let _ = world.command(lb2, &format!("remove --force {}", machine.name()));
     }
+    // The other balancer keeps them for a minute, and may share them again.
+    let problems = || lb2.node().problems();
+    eventually_within(Duration::from_secs(60) + PATIENCE, "the routes end", problems, || {
+        (!problems().contains(App::Blog.domain())).then_some(())
+    });
     let posts = fs::read_to_string(world.posts()).unwrap();
     fs::write(world.posts(), posts.replace(USER.name(), "lost")).unwrap();
     world.services.knot.add(SHOP, "A", "203.0.113.250");
