@@ -116,8 +116,10 @@ impl Core {
     /// that joined in this way would never choose its private address.
     pub(super) fn must_choose_first(&mut self, now: Instant, member: SocketAddr) -> bool {
         let is_open = self.settings.is_auto && self.settings.role == Role::Backend && !self.joining.has_joined;
+        // At the start, a request can arrive before the list of this machine's addresses.
+        let may_be_private = self.observed.local.is_empty() || self.observed.has_private_address();
         is_open
-            && self.observed.has_private_address()
+            && may_be_private
             && is_hidden(member, self.foca.identity().addr)
             && now < *self.observed.first_asked.get_or_insert(now) + OWN_JOIN_WAIT
     }

@@ -332,6 +332,17 @@ fn address_of_this_machine_is_taken_again_when_it_returns() {
     }
 }
 
+#[test]
+fn backend_is_not_joined_before_it_knows_its_addresses() {
+    let (now, public) = (Instant::now(), SocketAddr::from(([203, 0, 113, 2], 7377)));
+    let (mut core, member) = (balancer(now), identity(1, 1).addr);
+    core.change_address(now, public);
+    core.settings.role = Role::Backend;
+    assert!(core.must_choose_first(now, member));
+    core.handle(now, Input::LocalAddresses(vec![public.ip()])).unwrap();
+    assert!(!core.must_choose_first(now, member));
+}
+
 /// Returns the versions that the core acknowledges to `by` since the last call.
 fn acknowledged(core: &mut Core, by: Identity) -> Vec<u32> {
     let sent = sent_messages(core).into_iter().filter(|(to, _)| *to == by.addr);
