@@ -180,14 +180,14 @@ fn offer(shapes: &[Shape], mark: &str) -> Offer {
         // Doubling keeps the number of checks small.
         left.push((shape.app(&format!("{mark}{at}"), number), AppState::Ready));
         if left.len() > offer.apps.len() / 8 {
-            let next = Offer { apps: [offer.apps.clone(), std::mem::take(&mut left)].concat() };
+            let next = Offer::new([offer.apps.clone(), std::mem::take(&mut left)].concat());
             if next.check().is_err() {
                 return offer;
             }
             offer = next;
         }
     }
-    let whole = Offer { apps: [offer.apps.clone(), left].concat() };
+    let whole = Offer::new([offer.apps.clone(), left].concat());
     if whole.check().is_ok() { whole } else { offer }
 }
 
@@ -327,7 +327,7 @@ fn many_short_rules_take_at_most_16_mb() {
 }
 
 fn ready(apps: impl IntoIterator<Item = App>) -> Offer {
-    let offer = Offer { apps: apps.into_iter().map(|app| (app, AppState::Ready)).collect() };
+    let offer = Offer::new(apps.into_iter().map(|app| (app, AppState::Ready)).collect());
     offer.check().unwrap();
     offer
 }

@@ -4,7 +4,8 @@
 # The guide docs/guides/aws-spot.md has the commands that store the cluster key and the reusable invitation, and create the stack.
 #
 # Only the balancers' role can fetch the cluster key. A backend's role can fetch the invitation, with which a machine can join and
-# offer the domain. So on a backend only root and scrimp reach the metadata service, which has the role's credentials. Run
+# offer the domain. It can also read the site's variables.
+# So on a backend only root and scrimp reach the metadata service, which has the role's credentials. Run
 # your application as another user, and not in the group scrimp.
 AWSTemplateFormatVersion: "2010-09-09"
 Description: Two scrimp balancers and their backends, on spot instances
@@ -17,17 +18,6 @@ Parameters:
   Domain:
     Type: String
     Description: The domain of the site
-  Start:
-    Type: String
-    Description: Shell commands that install and start your application on a new machine
-  Port:
-    Type: Number
-    Default: 8080
-    Description: The port at which your application listens
-  Health:
-    Type: String
-    Default: /
-    Description: A path that answers with status 2xx or 3xx while your application is healthy
   Key:
     Type: String
     Default: /scrimp/cluster.key
@@ -61,7 +51,7 @@ Parameters:
     Description: Amazon Linux for arm64, or another image that has the commands aws and nft
 
 Resources:
-  # The balancers leave their addresses here, so that new machines find them.
+  # The balancers leave their addresses here, so that new machines find them. You put the releases here.
   Seeds:
     Type: AWS::S3::Bucket
     DeletionPolicy: Retain
@@ -140,6 +130,7 @@ Resources:
               - Effect: Allow
                 Action: "ssm:GetParameter"
                 Resource: !Sub "arn:${AWS::Partition}:ssm:${AWS::Region}:${AWS::AccountId}:parameter${Invitation}"
+              - { Effect: Allow, Action: "s3:GetObject", Resource: !Sub "${Seeds.Arn}/releases/*" }
 
   BalancerProfile:
     Type: AWS::IAM::InstanceProfile
@@ -166,10 +157,11 @@ Resources:
     Properties:
       { GroupId: !Ref Cluster, SourceSecurityGroupId: !Ref Cluster, IpProtocol: tcp, FromPort: 7377, ToPort: 7377 }
 
+  # The ports that `port = "auto"` chooses.
   Application:
     Type: AWS::EC2::SecurityGroupIngress
     Properties:
-      { GroupId: !Ref Cluster, SourceSecurityGroupId: !Ref Cluster, IpProtocol: tcp, FromPort: !Ref Port, ToPort: !Ref Port }
+      { GroupId: !Ref Cluster, SourceSecurityGroupId: !Ref Cluster, IpProtocol: tcp, FromPort: 20000, ToPort: 32767 }
 
   Web:
     Type: AWS::EC2::SecurityGroup
@@ -277,9 +269,27 @@ Resources:
             systemctl enable --now scrimp-metadata
             # This waits until a balancer answers, and starts the service. After an error the service may still join.
             aws ssm get-parameter --region ${AWS::Region} --name ${Invitation} --with-decryption --query Parameter.Value \
-              --output text | scrimp join - --app 'web:${Port},domain=${Domain},health=${Health}' ||
-              systemctl is-active scrimp-backend
-            ${Start}
+              --output text | scrimp join - || systemctl is-active scrimp-backend
+            cat > /usr/local/bin/deploy-shop << 'END'
+            #!/bin/sh -eu
+            # Usage: deploy-shop [RELEASE [-- MIGRATION...]]. The default is the release that the object `current` names.
+            get() { aws s3 cp --region ${AWS::Region} "s3://${Seeds}/releases/$1" -; }
+            umask 077; exec 9>/run/deploy-shop; flock 9; umask 022
+            if [ $# = 0 ]; then name=$(get current); else name=$1; shift; fi
+            case $name in '' | .* | */*) echo "not a release: $name"; exit 1 ;; esac
+            release=/srv/shop/releases/$name
+            if [ ! -e "$release/.complete" ]; then
+                rm -rf "$release"; mkdir -p "$release"; cd "$release"
+                get "$name.tar.gz" | tar -xzo
+                [ ! -e prepare ] || sh -e prepare 9>&-
+                sync -f .; touch .complete; touch -d @0 . # a release that never passes is deleted first
+            fi
+            variables=$(get "$name.env")
+            printf '%s\n#\n' "$variables" | scrimp deploy shop "$release" --variables - "$@" 9>&-
+            touch "$release"; ls -dt /srv/shop/releases/* | tail -n +6 | xargs -d '\n' rm -rf
+            END
+            chmod +x /usr/local/bin/deploy-shop
+            until /usr/local/bin/deploy-shop; do sleep 30; done
 
   Backends:
     Type: AWS::AutoScaling::AutoScalingGroup

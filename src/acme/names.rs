@@ -181,7 +181,7 @@ mod tests {
             role: Some(Role::Backend),
             reach: Reach::Answers,
             pass,
-            offer: Some(Arc::new(Offer { apps })),
+            offer: Some(Arc::new(Offer::new(apps))),
             ..Member::new(id, ([10, 0, 0, 1], 7377).into())
         };
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: vec![member] };

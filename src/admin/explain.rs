@@ -384,7 +384,7 @@ mod tests {
         let backend = Member {
             name: Some("w1".parse().unwrap()),
             role: Some(Role::Backend),
-            offer: Some(Arc::new(Offer { apps: apps.into_iter().map(|app| (app, AppState::Ready)).collect() })),
+            offer: Some(Arc::new(Offer::new(apps.into_iter().map(|app| (app, AppState::Ready)).collect()))),
             ..Member::new(NodeId(2), ([10, 0, 0, 2], 7377).into())
         };
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(1), members: vec![backend] };

@@ -41,14 +41,17 @@ pub(super) async fn create(State(shared): Node, RawQuery(query): RawQuery, _: By
     }
 }
 
-/// Reads `for=1h`, `lb=true`, `reusable=NAME`, `renew=NAME` and any number of `domain=DOMAIN`, `offer=APP` and `use=APP`.
+/// Reads `for=1h`, `lb=true`, `reusable=NAME`, `renew=NAME`, `only=true` and any number of `domain=DOMAIN`, `offer=APP` and `use=APP`.
 /// Refuses other parameters: with a misspelled `domain`, the invitation would allow all domains.
 fn terms(query: Option<&str>) -> Result<Terms, String> {
     const NAMES: [&str; 6] = ["for=", "reusable=", "renew=", "domain=", "offer=", "use="];
     let parts = query.unwrap_or_default().split('&').filter(|part| !part.is_empty());
-    if parts.clone().any(|part| !NAMES.iter().any(|name| part.starts_with(name)) && part != "lb=true") {
+    if parts
+        .clone()
+        .any(|part| !NAMES.iter().any(|name| part.starts_with(name)) && part != "lb=true" && part != "only=true")
+    {
         return Err(
-            "the parameters are for=DURATION, lb=true, reusable=NAME, renew=NAME, domain=DOMAIN, offer=APP and use=APP"
+            "the parameters are for=DURATION, lb=true, reusable=NAME, renew=NAME, only=true, domain=DOMAIN, offer=APP and use=APP"
                 .to_owned(),
         );
     }
@@ -64,7 +67,10 @@ fn terms(query: Option<&str>) -> Result<Terms, String> {
             return Err("a renewal is for one backend, and is never reusable".to_owned());
         }
         let name = name.parse().map_err(|error| format!("renew: {error}"))?;
-        return Ok(Terms::Renewal(valid_for, name, rights));
+        return Ok(match rights {
+            Some(more) if parameter(query, "only").is_none() => Terms::Extension(valid_for, name, more),
+            rights => Terms::Renewal(valid_for, name, rights),
+        });
     }
     match (lb, reusable, rights) {
         (Some(_), None, None) => Ok(Terms::Balancer(valid_for)),

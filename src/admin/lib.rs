@@ -148,6 +148,8 @@ pub struct Sources {
     pub reload: mpsc::Sender<ReloadAnswer>,
     /// Receives requests to drain the applications of this machine and to restart their program.
     pub backend: Option<mpsc::Sender<BackendRequest>>,
+    /// Receives the steps of deploys. `None` on a balancer.
+    pub deploys: Option<mpsc::Sender<scrimp_report::requests::DeployRequest>>,
     /// Receives requests for invitations, if this node is a balancer.
     pub invitations: Option<mpsc::Sender<InvitationRequest>>,
     /// Receives requests to remove backends, if this node is a balancer.

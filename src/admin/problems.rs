@@ -2,11 +2,13 @@
 //!
 //! A part that knows a problem by itself sets it in its own file instead. See [`scrimp_report::problem`].
 
+mod databases;
 mod paths;
 pub(crate) mod rules;
 mod settings;
 pub(crate) mod sites;
 mod vanished;
+mod workers;
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -126,6 +128,7 @@ fn update(sources: &Sources, now: SystemTime) {
         set_offers(board, &roster, &pools);
         paths::set(board, &roster, &pools, Instant::now());
         rules::set(board, &pools);
+        databases::set(board, &pools);
         let sites = sites::all(&pools);
         named = sites::set(board, &sites, &roster, &pools, Instant::now());
         board.set(FAILING_APP, failing(&pools, &sites, Instant::now()));
@@ -140,11 +143,11 @@ fn update(sources: &Sources, now: SystemTime) {
         board.set(IGNORED_APP, config_files::ignored_apps(&sources.files.get(), &roster));
     }
     set_feedback(board, &join);
-    vanished::set(board, sources.node.role, &roster, &named);
     if let Some(balancers) = &sources.balancers {
         settings::set(board, &sources.node.name, balancers);
-        set_workers(board, &roster);
+        named.extend(workers::set(board, &roster));
     }
+    vanished::set(board, sources.node.role, &roster, &named);
     board.set(DUPLICATE_NAME, duplicate_names(&roster));
 }
 
@@ -163,19 +166,6 @@ fn set_process(board: &Board, sources: &Sources, now: SystemTime) {
         Problem::new("standard error", text).with_remedy("check the file or pipe that gets standard error")
     };
     board.set(LOG, log::last_error().map(lost));
-}
-
-/// Sets a problem for each worker of a backend that keeps exiting.
-fn set_workers(board: &Board, roster: &Roster) {
-    const WORKER: Kind = Kind::new("worker", Alerting::Shared("worker"));
-    let active = roster.members.iter().filter(|member| member.state.is_active());
-    let named = active.filter_map(|member| Some((member.name.as_ref()?, &member.deploys.failing_workers)));
-    let problems =
-        named.flat_map(|(node, workers)| workers.iter().map(move |worker| (node, worker))).map(|(node, worker)| {
-            Problem::new(format_args!("{worker} of {node}"), format!("the worker {worker} on {node} keeps exiting"))
-                .with_remedy(format!("run `scrimp status` and `journalctl -t {worker}` on {node}"))
-        });
-    board.set(WORKER, problems);
 }
 
 /// Not logged: the gossip logs why a seed does not let this node in, and the first balancer of a cluster is alone too.

@@ -19,7 +19,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName};
 use scrimp_model::pool::Refused;
 use scrimp_report::Reaction;
-use scrimp_report::requests::{BackendAction, BackendError, BackendRequest, Scope};
+use scrimp_report::requests::{BackendAction, BackendError, BackendRequest, DeployRequest, DeployStep, Scope};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -40,7 +40,7 @@ const DRAIN_LIMITS: [Duration; 2] = [Duration::from_secs(30), Duration::from_sec
 
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
                      /v1/errors, /v1/explain, /v1/routing, /v1/revision, /v1/invitations; POST /v1/reload, /v1/drain, \
-                     /v1/undrain, /v1/restart, /v1/invite, /v1/invitations/revoke, /v1/remove";
+                     /v1/undrain, /v1/restart, /v1/deploy, /v1/invite, /v1/invitations/revoke, /v1/remove";
 
 /// The kind of address at which a request arrived. It decides whether the request may change something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,6 +136,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/drain", change(BackendAction::Drain))
         .route("/v1/undrain", change(BackendAction::Undrain))
         .route("/v1/restart", change(BackendAction::Restart))
+        .route("/v1/deploy", post(deploy))
         .route("/v1/invite", post(invitations::create))
         .route("/v1/invitations", get(invitations::list))
         .route("/v1/invitations/revoke", post(invitations::revoke))
@@ -315,7 +316,11 @@ async fn events(State(shared): Node, RawQuery(query): RawQuery) -> Response {
 async fn errors(State(shared): Node) -> Response {
     let reason = match (&shared.sources.proxy_counters, shared.sources.node.role) {
         (Some(counters), _) => {
-            let view = ErrorsView { errors: counters.failed_requests.list(), saved: counters.saved_requests.list() };
+            let view = ErrorsView {
+                errors: counters.failed_requests.list(),
+                saved: counters.saved_requests.list(),
+                slow: counters.slow_requests.list(),
+            };
             return Json(view).into_response();
         }
         (None, Role::Backend) => "this node is a backend: ask a balancer for its failed requests",
@@ -371,6 +376,41 @@ async fn reload(State(shared): Node, _: Bytes) -> Response {
     }
 }
 
+/// Reads the parameters `deadline` and `watch`.
+fn times(query: Option<&str>) -> Result<(Duration, Option<Duration>), &'static str> {
+    let [default, max] = DRAIN_LIMITS;
+    let limit = parameter(query, "deadline").map_or(Ok(default), humantime::parse_duration);
+    let limit = limit.map_err(|_| "deadline is not a duration such as 30s or 5m")?.min(max);
+    match parameter(query, "watch").map(humantime::parse_duration) {
+        None => Ok((limit, None)),
+        Some(Ok(watch)) if !watch.is_zero() && watch <= max => Ok((limit, Some(watch))),
+        Some(_) => Err("watch is not a duration above 0 and up to 24h, such as 30s"),
+    }
+}
+
+/// Takes a step of `scrimp deploy`: `site=shop&step=apply`, with the [`times`]. Reads the body only to refuse a long one.
+async fn deploy(State(shared): Node, RawQuery(query): RawQuery, _: Bytes) -> Response {
+    let Some(requests) = &shared.sources.deploys else {
+        return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node is a balancer, and only a backend runs sites");
+    };
+    let (query, (answer, answered)) = (query.as_deref(), oneshot::channel());
+    let request = times(query).and_then(|(limit, watch)| {
+        let site =
+            parameter(query, "site").and_then(|name| name.parse().ok()).ok_or("site is not the name of a site")?;
+        let step = DeployStep::ALL.into_iter().find(|step| parameter(query, "step") == Some(step.as_str()));
+        Ok(DeployRequest { site, step: step.ok_or("step is not prepare, apply or finish")?, limit, watch, answer })
+    });
+    match request {
+        Ok(request) => drop(requests.send(request).await),
+        Err(error) => return failure(StatusCode::BAD_REQUEST, error),
+    }
+    match answered.await {
+        Ok(Ok(message)) => Json(DoneView { message }).into_response(),
+        Ok(Err(error)) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),
+        Err(_) => failure(StatusCode::SERVICE_UNAVAILABLE, "the node is shutting down"),
+    }
+}
+
 /// Drains or restarts this backend, or offers its applications again. Answers when that is done, or after the time in the
 /// query: `deadline=30s`. `apps=web,api` limits a drain and its end to these applications. `watch=30s` makes a restart judge
 /// the responses of the new program, and `program=shop` names it. `for` sets the [`Scope`]. The time in which a balancer's clients move comes on top.
@@ -378,17 +418,9 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
     let Some(requests) = &shared.sources.backend else {
         return failure(StatusCode::UNPROCESSABLE_ENTITY, "this node has no applications");
     };
-    let deadline = parameter(query.as_deref(), "deadline");
-    let [default, max] = DRAIN_LIMITS;
-    let Ok(limit) = deadline.map_or(Ok(default), humantime::parse_duration) else {
-        return failure(StatusCode::BAD_REQUEST, "deadline is not a duration such as 30s or 5m");
-    };
-    let watch = match parameter(query.as_deref(), "watch").map(humantime::parse_duration) {
-        None => None,
-        Some(Ok(watch)) if !watch.is_zero() && watch <= max => Some(watch),
-        Some(_) => {
-            return failure(StatusCode::BAD_REQUEST, "watch is not a duration above 0 and up to 24h, such as 30s");
-        }
+    let (limit, watch) = match times(query.as_deref()) {
+        Ok(times) => times,
+        Err(error) => return failure(StatusCode::BAD_REQUEST, error),
     };
     let names = query.iter().flat_map(|query| query.split('&')).filter_map(|part| part.strip_prefix("apps="));
     let Ok(apps) = names.flat_map(|names| names.split(',')).map(str::parse).collect::<Result<Vec<_>, _>>() else {
@@ -412,8 +444,9 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
         (BackendAction::Undrain, Some("restart")) => BackendAction::Resume,
         _ => action,
     };
+    let is_forced = parameter(query.as_deref(), "force") == Some("true");
     let (answer, answered) = oneshot::channel();
-    let _ = requests.send(BackendRequest { action, scope, apps, program, limit: limit.min(max), watch, answer }).await;
+    let _ = requests.send(BackendRequest { action, scope, apps, program, limit, watch, is_forced, answer }).await;
     match answered.await {
         Ok(Ok(message)) => Json(DoneView { message }).into_response(),
         Ok(Err(BackendError::Failed(error))) => failure(StatusCode::UNPROCESSABLE_ENTITY, error),

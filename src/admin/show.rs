@@ -26,6 +26,7 @@ use super::service::{Service, ready, served};
 use super::view::{
     AppView, AppsView, BackendView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
     MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, StatusView,
+    WorkerNodeView, WorkerView,
 };
 use super::{Lifecycle, Sources, outliers, problems, readiness};
 
@@ -33,6 +34,8 @@ use super::{Lifecycle, Sources, outliers, problems, readiness};
 const FAILS_CHECK: &str = "its application fails its health check: `scrimp status` on its machine says why";
 /// Why an application on a private network uses the tunnel.
 const BLOCKED: &str = "this balancer cannot connect to its port, so requests use the tunnel";
+/// Why an offer of a database is not used.
+const ONE_MACHINE: &str = "a database has one machine, and the balancers have not chosen this one";
 /// Maximum number of refused offers in a status.
 const REFUSED_MAX: usize = 1000;
 
@@ -130,7 +133,9 @@ pub(super) fn overview(sources: &Sources, history: HistoryView, now: SystemTime)
         maintenance,
         errors: sources.proxy_counters.as_ref().map(|counters| counters.failed_requests.list()).unwrap_or_default(),
         saved: sources.proxy_counters.as_ref().map(|counters| counters.saved_requests.list()).unwrap_or_default(),
+        slow: sources.proxy_counters.as_ref().map(|counters| counters.slow_requests.list()).unwrap_or_default(),
         apps: apps(sources).apps,
+        workers: workers(&roster),
         members: members(sources).members,
         machines: active
             .map(|one| (one.address.ip(), one.is_behind_nat.then_some(&one.name)))
@@ -158,6 +163,9 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
     let pools = sources.pools.as_ref().map(Watched::get);
     let local = sources.local_apps.as_ref().map(Watched::get);
     let refused = pools.iter().flat_map(|pools| &pools.refused);
+    let databases = pools.iter().flat_map(|pools| &pools.databases);
+    let waiting =
+        databases.flat_map(|(app, one)| one.waiting.iter().map(move |offer| ((offer.node, app), ONE_MACHINE)));
     let served = pools.as_ref().map(|pools| served(pools)).unwrap_or_default();
     let join = sources.join.get();
     let context = Context {
@@ -165,7 +173,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         pools: pools.as_deref(),
         local: local.as_deref(),
         join: &join,
-        refused: refused.map(|one| ((one.node, &one.app), one.reason.as_str())).collect(),
+        refused: refused.map(|one| ((one.node, &one.app), one.reason.as_str())).chain(waiting).collect(),
         unreachable: pools.as_ref().map(|pools| pools.unreachable()).unwrap_or_default(),
         served,
         vanished: roster.vanished().iter().map(|member| member.id).collect(),
@@ -238,7 +246,19 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         clients: Clients::merge(lists.iter()),
         backends,
     });
-    AppsView { apps: apps.collect() }
+    AppsView { apps: apps.collect(), workers: workers(&roster) }
+}
+
+fn workers(roster: &Roster) -> Vec<WorkerView> {
+    let mut all: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for one in roster.workers() {
+        all.entry(one.worker.name.to_string()).or_default().push(WorkerNodeView {
+            node: one.node.to_string(),
+            state: one.state.as_str().to_owned(),
+            release: one.worker.release.as_ref().map(ToString::to_string),
+        });
+    }
+    all.into_iter().map(|(name, nodes)| WorkerView { name, nodes }).collect()
 }
 
 /// Returns the names of the nodes that use an internal application.

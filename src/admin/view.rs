@@ -292,6 +292,29 @@ pub struct MemberView {
 pub struct AppsView {
     /// Every distinct offer, sorted.
     pub apps: Vec<AppView>,
+    /// The programs without applications, sorted. A backend knows only its own.
+    #[serde(default)]
+    pub workers: Vec<WorkerView>,
+}
+
+/// The workers with one name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerView {
+    /// The name of the program.
+    pub name: String,
+    /// The machines that run it, or did so within the last hour.
+    pub nodes: Vec<WorkerNodeView>,
+}
+
+/// A worker on one machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerNodeView {
+    /// The node's name.
+    pub node: String,
+    /// `running`, `failing`, `down` or `left`.
+    pub state: String,
+    /// The release of its last start.
+    pub release: Option<String>,
 }
 
 /// One application, as one or more backends offer it.
@@ -436,8 +459,14 @@ pub struct OverviewView {
     /// See [`ErrorsView::saved`].
     #[serde(default)]
     pub saved: Vec<FailedRequest>,
+    /// See [`ErrorsView::slow`].
+    #[serde(default)]
+    pub slow: Vec<FailedRequest>,
     /// The applications and their backends.
     pub apps: Vec<AppView>,
+    /// See [`AppsView::workers`].
+    #[serde(default)]
+    pub workers: Vec<WorkerView>,
     /// The members.
     pub members: Vec<MemberView>,
     /// The number of machines with active members. A balancer and a backend can run on one.
@@ -519,6 +548,9 @@ pub struct ErrorsView {
     /// The last 100 requests that failed at one backend, and then got a good response.
     #[serde(default)]
     pub saved: Vec<FailedRequest>,
+    /// The last 100 requests that waited 1 s or more for a response without a server error.
+    #[serde(default)]
+    pub slow: Vec<FailedRequest>,
 }
 
 /// `GET /v1/explain?url=URL`.

@@ -3,7 +3,7 @@
 
 use std::time::SystemTime;
 
-use scrimp_admin::view::{AppView, ErrorsView, RoutingView};
+use scrimp_admin::view::{AppView, ErrorsView, RoutingView, WorkerView};
 use scrimp_config::{Sources, args};
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +37,8 @@ pub(super) async fn members(args: &args::Show) -> Result<(), End> {
 #[derive(Serialize, Deserialize)]
 pub(super) struct AppsWithRouting {
     apps: Vec<AppView>,
+    #[serde(default)]
+    workers: Vec<WorkerView>,
     /// `None` on a backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) routing: Option<RoutingView>,
@@ -48,18 +50,26 @@ pub(super) async fn apps(args: &args::Show) -> Result<(), End> {
     if !args.json {
         return print_table(&table::apps(&view, SystemTime::now(), columns()));
     }
-    let all = AppsWithRouting { apps: view.apps, routing: node.routing().await.map_err(anyhow::Error::new)? };
+    let all = AppsWithRouting {
+        apps: view.apps,
+        workers: view.workers,
+        routing: node.routing().await.map_err(anyhow::Error::new)?,
+    };
     print(&serde_json::to_string_pretty(&all).map_err(anyhow::Error::new)?)
 }
 
 pub(super) async fn errors(args: &args::Errors) -> Result<(), End> {
-    let mut view: ErrorsView = client(&args.show.client).await?.get("/v1/errors").await.map_err(anyhow::Error::new)?;
+    let node = client(&args.show.client).await?;
+    let mut view: ErrorsView = node.get("/v1/errors").await.map_err(anyhow::Error::new)?;
     if let Some(id) = &args.id {
         view.errors.retain(|request| request.id == *id);
         view.saved.retain(|request| request.id == *id);
-        if view.errors.is_empty() && view.saved.is_empty() {
-            let message = "this id is not among the last 100 failed requests of this balancer: ask the other balancers";
-            return Err(anyhow::anyhow!(message).into());
+        view.slow.retain(|request| request.id == *id);
+        if view.errors.is_empty() && view.saved.is_empty() && view.slow.is_empty() {
+            let message = "this id is not among the last 100 failed or slow requests of this balancer";
+            let has_others = node.status().await.is_ok_and(|status| status.balancers.len() > 1);
+            let remedy = if has_others { ": ask the other balancers" } else { "" };
+            return Err(anyhow::anyhow!("{message}{remedy}").into());
         }
     }
     show(&args.show, &view, |view| table::errors(view, columns()))

@@ -32,9 +32,10 @@ pub(super) async fn run(args: &args::Check) -> Result<(), End> {
     }
     let internal =
         Config { apps: config.apps.iter().filter(|one| one.app.is_internal()).cloned().collect(), ..config.clone() };
-    scrimp_config::check_invited(&[], &internal)
-        .and_then(|()| scrimp_config::check_uses(&[], &config))
-        .map_err(End::Invalid)?;
+    if scrimp_config::check_rights(&[], &[], &internal).is_err() {
+        // The invitation must have the missing domains too.
+        scrimp_config::check_rights(&[], &[], &config).map_err(End::Invalid)?;
+    }
     scrimp_offer::files::check_php(&config.apps).map_err(End::Invalid)?;
     check_sockets(&config)?;
     let mut roles: Vec<Role> = config.role.into_iter().collect();
@@ -176,7 +177,7 @@ fn summary(config: &Config, roles: &[Role], generator: Option<&Generator>) -> St
         config.uses.iter().map(|one| format!("{} leads to the internal application {}\n", one.address, one.app)),
     );
     // Not an error, because the backend can start with it.
-    if let Err(reason) = scrimp_config::check_invited(&[], config) {
+    if let Err(reason) = scrimp_config::check_rights(&[], &[], config) {
         text += &format!("note: {reason}\n");
     }
     if let Some(engine) = &config.engine {

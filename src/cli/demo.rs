@@ -97,7 +97,7 @@ async fn show(args: &args::Demo, processes: &mut Processes, signals: &mut Signal
     };
     let (start, load, deployed) = tokio::select! {
         done = work => done?,
-        () = signals.next() => return Err(Interrupted.into()),
+        _ = signals.next() => return Err(Interrupted.into()),
     };
     if args.duration.is_none() {
         printer.print(&format!("the status page shows all of this: {page_url}\npress Ctrl-C to stop"))?;
@@ -242,7 +242,7 @@ impl Tour<'_> {
         if has_nginx {
             return Ok(());
         }
-        let ErrorsView { errors, saved } = self.processes.balancer().get("/v1/errors").await?;
+        let ErrorsView { errors, saved, .. } = self.processes.balancer().get("/v1/errors").await?;
         self.printer.print(&format!(
             "scrimp errors: {} failed requests; it also lists the last {} that a retry or the old version saved",
             errors.len(),

@@ -1,19 +1,21 @@
 //! `scrimp drain`, `undrain` and `restart`: take the applications of this machine out of rotation and back, and restart
 //! its programs gracefully.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use http::StatusCode;
+use rustix::process::Signal;
 use scrimp_admin::LEAVING_NAME;
 use scrimp_config::args;
 use scrimp_model::name::{AppName, ProgramName};
 use scrimp_offer::process;
 use scrimp_report::log;
 use scrimp_sys::procfs;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{self, SignalKind};
 
 use super::ask::nodes;
 use super::{End, print};
@@ -56,7 +58,7 @@ pub(super) async fn drain(args: args::Drain) -> Result<(), End> {
             }
             drained => drained.map(drop).map_err(anyhow::Error::new),
         },
-        () = signals.next() => Err(anyhow::anyhow!("interrupted")),
+        _ = signals.next() => Err(anyhow::anyhow!("interrupted")),
     };
     if let Err(error) = drained {
         // Do not run the command: it may restart the application and cut open requests.
@@ -112,38 +114,51 @@ pub(super) async fn while_paused<T>(node: &Client, work: impl Future<Output = T>
         drained = post(node, "drain?for=restart&", &[], scrimp_offer::DRAIN_TIMEOUT) => {
             drained.err().into_iter().for_each(|error| log::complain(format_args!("scrimp: {error}; going on")));
         }
-        () = signals.next() => {}
+        _ = signals.next() => {}
     }
     let outcome = work.await;
-    post(node, RESUME, &[], UNDRAIN_TIMEOUT).await?;
+    match post(node, RESUME, &[], Duration::ZERO).await {
+        // No application was stopped, so that one was down before.
+        Err(ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message }) => log::complain(message),
+        resumed => drop(resumed?),
+    }
     Ok(outcome)
 }
 
 /// The signals that would end this process. Those that `nohup` ignores stay ignored, for the command too.
-pub(super) struct Signals(Vec<Signal>);
+pub(super) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     pub(super) fn new() -> anyhow::Result<Self> {
         let process = procfs::Process::current();
-        let is_ignored =
-            |kind: &SignalKind| process.as_ref().is_some_and(|own| own.ignores_signal(kind.as_raw_value()));
-        let all = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-        let streams = all.into_iter().filter(|kind| !is_ignored(kind)).map(signal);
+        let is_ignored = |signal: &Signal| process.as_ref().is_some_and(|own| own.ignores_signal(signal.as_raw()));
+        let caught = [Signal::INT, Signal::TERM, Signal::HUP].into_iter().filter(|signal| !is_ignored(signal));
+        let streams = caught.map(|signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?)));
         Ok(Self(streams.collect::<std::io::Result<_>>()?))
     }
 
-    pub(super) async fn next(&mut self) {
-        poll_fn(|cx| match self.0.iter_mut().any(|signal| signal.poll_recv(cx).is_ready()) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+    /// Like [`Signals::new`], but SIGHUP has no effect: tokio never removes a handler.
+    pub(super) fn without_hangup() -> anyhow::Result<Self> {
+        let mut signals = Self::new()?;
+        signals.0.retain(|(signal, _)| *signal != Signal::HUP);
+        Ok(signals)
+    }
+
+    pub(super) async fn next(&mut self) -> Signal {
+        poll_fn(|cx| {
+            let arrived =
+                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
+            arrived.map_or(Poll::Pending, Poll::Ready)
         })
-        .await;
+        .await
     }
 }
 
 pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
     let (balancer, node) = machine(&args.client).await?;
-    let offered = post(&node, "undrain?", &args.apps, UNDRAIN_TIMEOUT).await;
+    let action = with_apps(&format!("undrain?force={}&", args.force), &args.apps);
+    // The balancers may then need time to agree on a database.
+    let offered = post_within(&node, &action, UNDRAIN_TIMEOUT, 2 * UNDRAIN_TIMEOUT).await;
     // The balancer may need the applications to be ready. It returns even if they do not answer.
     if let Some(balancer) = balancer.filter(|_| args.apps.is_empty()) {
         print(&post(&balancer, "undrain?for=failover&", &[], UNDRAIN_TIMEOUT).await.map_err(anyhow::Error::new)?)?;
@@ -153,9 +168,14 @@ pub(super) async fn undrain(args: &args::Undrain) -> Result<(), End> {
 
 /// Restarts programs of the backend, one after the other, until one fails.
 pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
-    let (_, node) = machine(&args.client).await?;
+    let (balancer, node) = machine(&args.client).await?;
     let known: Vec<String> =
         node.status().await.map_err(anyhow::Error::new)?.programs.into_iter().map(|program| program.name).collect();
+    if let Some(name) = args.programs.iter().find(|name| !known.contains(&name.to_string()))
+        && let Some(machines) = other_machines(balancer.as_ref().unwrap_or(&node), name.as_str()).await
+    {
+        log::complain(format_args!("{name} runs on {machines}: run this command there."));
+    }
     let unknown = args.programs.iter().find(|name| !known.is_empty() && !known.contains(&name.to_string()));
     if unknown.is_some() || args.programs.is_empty() && known.len() > 1 {
         let reason = unknown.map_or_else(|| "several programs".to_owned(), |name| format!("no program {name}"));
@@ -179,6 +199,15 @@ pub(super) async fn restart(args: args::Restart) -> Result<(), End> {
     Ok(())
 }
 
+/// Lists the other machines that have an application or a worker with this name. Returns `None` if `node` knows none.
+async fn other_machines(node: &Client, name: &str) -> Option<String> {
+    let (view, own) = (node.apps().await.ok()?, node.status().await.ok()?.node.name);
+    let of_apps = view.apps.iter().filter(|app| app.name == name).flat_map(|app| &app.backends).map(|one| &one.node);
+    let of_workers = view.workers.iter().filter(|one| one.name == name).flat_map(|one| &one.nodes).map(|one| &one.node);
+    let nodes: BTreeSet<&String> = of_apps.chain(of_workers).filter(|node| **node != own).collect();
+    (!nodes.is_empty()).then(|| scrimp_report::list_names(nodes.iter()))
+}
+
 /// Asks a backend to restart a program, or its only one, and returns its answer when the restart has ended.
 pub(super) async fn post_restart(
     node: &Client,
@@ -197,7 +226,7 @@ pub(super) async fn post_restart(
 }
 
 /// Prints each step of the restart in progress to standard error.
-async fn show_progress(node: &Client, name: Option<&ProgramName>) -> Infallible {
+pub(super) async fn show_progress(node: &Client, name: Option<&ProgramName>) -> Infallible {
     let mut shown = String::new();
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;

@@ -32,6 +32,7 @@ pub(super) async fn run(args: &args::Invite) -> Result<(), End> {
         (_, Some(name)) => create_offline(args, name, rights.clone().unwrap_or_default()).await?,
         (Err(error), None) => return Err(error),
     };
+    let rights = invitation.rights().cloned().or(rights);
     // Standard output has only the command, so that scripts can use it.
     log::complain(instructions(&invitation, args, rights.as_ref()));
     let is_new_backend = !args.lb && args.renew.is_none();
@@ -73,6 +74,7 @@ async fn create(node: &Client, args: &args::Invite, rights: Option<&Rights>) -> 
     query.extend(args.lb.then(|| "lb=true".to_owned()));
     query.extend(args.reusable.iter().map(|name| format!("reusable={name}")));
     query.extend(args.renew.iter().map(|name| format!("renew={name}")));
+    query.extend(args.only.then(|| "only=true".to_owned()));
     // Parsed names have only characters that need no escaping.
     query.extend(rights.into_iter().flat_map(Rights::flags).map(|(flag, value)| format!("{flag}={value}")));
     node.post(&format!("/v1/invite?{}", query.join("&"))).await?.parse().map_err(anyhow::Error::msg)

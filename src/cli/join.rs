@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail};
-use scrimp_config::{Config, Machine, Purpose, Sources, args};
+use scrimp_config::{Config, Machine, Purpose, SiteFile, Sources, args};
 use scrimp_gossip::{Applicant, Grant, Invitation, Welcome};
 use scrimp_model::member::Role;
 use scrimp_model::pass::Pass;
@@ -33,18 +33,13 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     // Find all problems of this machine first, because an invitation may work only once.
     check_unconfigured(role)?;
     setup::check_writable(Path::new(scrimp_config::ETC))?;
-    let mut given = setup::load(&args::Common::default(), &args.apps, Purpose::Inspect)?;
-    given.uses = scrimp_config::uses_of_flags(&args.uses)?;
-    let program = program::choose(&args.program, role)?;
-    let machine = Machine {
-        apps: &args.apps,
-        uses: &args.uses,
-        program: program.as_ref(),
-        ..Machine::new(role, &given.cluster.name)
-    };
-    scrimp_config::compose(&machine)?;
+    let site = program::site(None, &args.site, role)?;
+    if let Some(SiteFile { path, .. }) = site.as_ref().filter(|site| site.path.exists()) {
+        return Err(End::Invalid(format!("{} exists: move it away. The invitation was not used", path.display())));
+    }
+    let given = setup::load(&args::Common::default(), site.as_ref(), Purpose::Inspect)?;
     check_internal(&given, &invitation, role)?;
-    let setup = Setup::new(role, &given, program.as_ref().and_then(|_| program::name(&given)));
+    let setup = Setup::new(role, &given);
     setup.check(&given).await?;
     // In generate mode, which the user sets afterwards, nginx or HAProxy has these ports.
     if let Some(taken) = args.lb.then(ports::check_web).and_then(Result::err) {
@@ -58,7 +53,7 @@ pub(super) async fn run(args: &args::Join) -> Result<(), End> {
     if let Some(problem) = clock_problem(welcome.time, SystemTime::now()) {
         log::complain(problem);
     }
-    write(machine, &welcome)?;
+    write(role, site.as_ref(), &welcome)?;
     match &welcome.grant {
         Grant::Balancer { settings, .. } => name_missing_settings(&scrimp_config::not_copied(settings))?,
         Grant::Backend(credentials) => print(&describe(&credentials.pass))?,
@@ -157,8 +152,8 @@ fn clock_problem(theirs: u64, ours: SystemTime) -> Option<String> {
 }
 
 /// Writes the key and the configuration of a machine that the cluster has admitted.
-fn write(machine: Machine<'_>, Welcome { cluster, grant, seeds, .. }: &Welcome) -> Result<(), End> {
-    let mut machine = Machine { cluster, seeds, ..machine };
+fn write(role: Role, site: Option<&SiteFile>, Welcome { cluster, grant, seeds, .. }: &Welcome) -> Result<(), End> {
+    let mut machine = Machine { seeds, ..Machine::new(role, cluster) };
     let keys = match grant {
         Grant::Balancer { name, keys, settings } => {
             machine.name = (*name != scrimp_config::host_name()).then_some(name);
@@ -167,7 +162,7 @@ fn write(machine: Machine<'_>, Welcome { cluster, grant, seeds, .. }: &Welcome) 
         }
         Grant::Backend(credentials) => scrimp_config::backend_key_text(credentials),
     };
-    setup::write(Some(&keys), Some(&scrimp_config::compose(&machine)?))
+    setup::write(Some(&keys), Some(&scrimp_config::compose(&machine)), site)
 }
 
 #[cfg(test)]

@@ -1,10 +1,9 @@
 //! The subcommands of `scrimp` that do not run a node, such as `scrimp check` and `scrimp status`.
 //!
 //! Most commands have a module of their name. `ask` holds `status`, `members`, `apps`, `reload`, `remove` and
-//! `healthcheck`. `setup` has the steps that `init` and `join` share.
+//! `healthcheck`. `site` holds `deploy`, `add` and `delete`. `setup` has the steps that `init` and `join` share.
 //! [`client`] calls the admin API, and [`table`] formats its responses. The flags are defined in `scrimp_config::args`.
 
-mod add;
 mod alert;
 mod ask;
 mod check;
@@ -20,9 +19,11 @@ mod keygen;
 mod migrate;
 mod password;
 mod render;
+mod run;
 mod seeds;
 mod service;
 mod setup;
+mod site;
 pub mod table;
 mod top;
 mod ui;
@@ -88,7 +89,10 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Drain(args) => drain::drain(args).await,
         Command::Undrain(args) => drain::undrain(&args).await,
         Command::Restart(args) => drain::restart(args).await,
-        Command::Add(args) => add::run(&args).await,
+        Command::Add(args) => site::add(&args).await,
+        Command::Deploy(args) => site::deploy(&args).await,
+        Command::Delete(args) => site::delete(&args).await,
+        Command::Run(args) => run::run(&args).await,
         Command::Healthcheck(args) => ask::healthcheck(&args).await,
         Command::Render(args) => render::run(&args).await,
         Command::Migrate(args) => migrate::run(&args),

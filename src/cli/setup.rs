@@ -5,12 +5,12 @@ pub(super) mod program;
 pub(super) mod services;
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow};
 use rustix::fs::{Access, access};
-use scrimp_config::{AppConfig, Config, ConfigErrors, ETC, Purpose, Sources, args};
+use scrimp_config::{AppConfig, Config, ConfigErrors, ETC, Purpose, SITES_D, SiteFile, Sources, args};
 use scrimp_model::member::Role;
 use scrimp_model::name::ProgramName;
 use scrimp_sys::users;
@@ -32,7 +32,8 @@ pub(super) struct Setup {
 impl Setup {
     /// Returns the setup of a machine with the applications of `config`. A balancer gets a backend beside it for a program,
     /// files, containers or a `[[use]]`.
-    pub(super) fn new(role: Role, config: &Config, program: Option<ProgramName>) -> Self {
+    pub(super) fn new(role: Role, config: &Config) -> Self {
+        let program = config.programs.first().map(|program| program.name.clone());
         let needs_backend = program.is_some()
             || !config.uses.is_empty()
             || config.engine.is_some()
@@ -59,8 +60,8 @@ impl Setup {
 }
 
 /// Reads the configuration as a service does, without the variables of this shell.
-pub(super) fn load(flags: &args::Common, apps: &[String], purpose: Purpose) -> Result<Config, ConfigErrors> {
-    scrimp_config::load(&Sources { apps, read_seed, ..Sources::new(flags, &|_| None) }, purpose)
+pub(super) fn load(flags: &args::Common, site: Option<&SiteFile>, purpose: Purpose) -> Result<Config, ConfigErrors> {
+    scrimp_config::load(&Sources { site, read_seed, ..Sources::new(flags, &|_| None) }, purpose)
 }
 
 /// Returns the client for this machine's node with a role.
@@ -85,15 +86,21 @@ pub(super) fn check_writable(directory: &Path) -> anyhow::Result<()> {
         .map_err(|error| anyhow!("cannot write to {}: {error}: run this as root", directory.display()))
 }
 
-/// Writes the key file and the configuration, each only if it is given. Leaves neither file if a write fails.
-pub(super) fn write(keys: Option<&str>, configuration: Option<&str>) -> Result<(), End> {
-    let directory = Path::new(ETC);
-    if !directory.exists() {
-        // The service has another user, who must be able to enter the directory whatever this process's umask is.
-        let created = fs::create_dir_all(directory);
-        let opened = created.and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)));
-        opened.with_context(|| format!("cannot create {ETC}"))?;
+/// Creates a directory if it is missing. The services can enter it, whatever this process's umask is.
+pub(super) fn create_directory(directory: &Path) -> anyhow::Result<()> {
+    if directory.exists() {
+        return Ok(());
     }
+    let created = fs::DirBuilder::new().recursive(true).mode(0o755).create(directory);
+    let opened = created.and_then(|()| fs::set_permissions(directory, fs::Permissions::from_mode(0o755)));
+    opened.with_context(|| format!("cannot create {}", directory.display()))
+}
+
+/// Writes the key file, the main file and a site, each only if it is given. Leaves none of them if a write fails.
+pub(super) fn write(keys: Option<&str>, main: Option<&str>, site: Option<&SiteFile>) -> Result<(), End> {
+    let directory = Path::new(ETC);
+    create_directory(directory)?;
+    create_directory(&directory.join(SITES_D))?;
     let mut written = Vec::new();
     if let Some(keys) = keys {
         let file = directory.join("cluster.key");
@@ -101,8 +108,8 @@ pub(super) fn write(keys: Option<&str>, configuration: Option<&str>) -> Result<(
         users::share_with_group(&file, 0o640);
         written.push(file);
     }
-    if let Some(text) = configuration {
-        let file = directory.join("scrimp.toml");
+    let main = main.map(|text| (directory.join("scrimp.toml"), text));
+    for (file, text) in main.into_iter().chain(site.map(|site| (site.path.clone(), site.text.as_str()))) {
         if let Err(error) = keygen::write(&file, text.trim_end(), 0o644) {
             let _ = written.iter().try_for_each(fs::remove_file);
             return Err(error.into());

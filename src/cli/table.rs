@@ -16,7 +16,7 @@ use comfy_table::CellAlignment;
 use comfy_table::presets::NOTHING;
 pub use overview::{Choice, event, explain, period, top};
 use scrimp_admin::view::{
-    AppView, AppsView, BackendView, BalancerView, ErrorsView, KeyView, MemberView, MembersView, StatusView,
+    AppView, AppsView, BackendView, BalancerView, ErrorsView, KeyView, MemberView, MembersView, StatusView, WorkerView,
 };
 use scrimp_model::name::{NodeName, Release};
 use scrimp_model::tunnel::SOCKET_PORT;
@@ -253,11 +253,21 @@ fn state(member: &MemberView) -> String {
 /// Formats the answer of `scrimp apps`.
 #[must_use]
 pub fn apps(view: &AppsView, now: SystemTime, width: usize) -> String {
-    if view.apps.is_empty() {
+    if view.apps.is_empty() && view.workers.is_empty() {
         return "no applications\n".to_owned();
     }
-    let texts: Vec<String> = view.apps.iter().map(|one| app(one, now, width)).collect();
+    let apps = view.apps.iter().map(|one| app(one, now, width));
+    let texts: Vec<String> = apps.chain(view.workers.iter().map(|one| worker(one, width))).collect();
     clean(&texts.join("\n"))
+}
+
+fn worker(WorkerView { name, nodes }: &WorkerView, width: usize) -> String {
+    let mut table = Table::indented("  ");
+    table.row(["NODE", "STATE", "RELEASE"]);
+    for one in nodes {
+        table.row([&one.node, &one.state, one.release.as_deref().unwrap_or("-")]);
+    }
+    format!("{name}: worker\n{}", table.to_text(&[], width))
 }
 
 fn app(app: &AppView, now: SystemTime, width: usize) -> String {
@@ -336,6 +346,11 @@ fn backends(all: &[BackendView], now: SystemTime, width: usize) -> String {
 pub fn errors(view: &ErrorsView, width: usize) -> String {
     let mut text = String::new();
     // The failed requests come last, where a terminal still shows them.
+    if !view.slow.is_empty() {
+        text += "slow requests, which waited 1 s or more:\n";
+        text += &request_table(&view.slow, width);
+        text += "\n";
+    }
     if !view.saved.is_empty() {
         text += "saved requests, whose visitors saw no server error:\n";
         text += &request_table(&view.saved, width);
@@ -344,7 +359,7 @@ pub fn errors(view: &ErrorsView, width: usize) -> String {
     if view.errors.is_empty() {
         return text + "no failed requests\n";
     }
-    if !view.saved.is_empty() {
+    if !text.is_empty() {
         text += "failed requests:\n";
     }
     text + &request_table(&view.errors, width)
@@ -355,7 +370,7 @@ fn request_table(requests: &[FailedRequest], width: usize) -> String {
     table.row(["TIME", "APP", "STATUS", "BACKEND", "DURATION", "ID", "REQUEST"]);
     for request in requests {
         let note = match request.outcome {
-            RequestOutcome::Failed => "",
+            RequestOutcome::Failed | RequestOutcome::Slow => "",
             RequestOutcome::Incomplete => " (incomplete response)",
             RequestOutcome::SavedByRetry => " (saved by a retry)",
             RequestOutcome::SavedByOldProgram => " (saved by the old program)",
@@ -751,6 +766,7 @@ mod tests {
         let since = Some((now() - Duration::from_secs(7500)).into());
         let draining = BackendView { state: "draining".into(), since, ..backend("d", Some("it gets no new requests")) };
         let view = AppsView {
+            workers: Vec::new(),
             apps: vec![AppView {
                 https: true,
                 maintenance: false,
@@ -803,7 +819,8 @@ mod tests {
             weight: 50,
             ..backend("web.example", "10.0.12.2:8080")
         };
-        let view = AppsView { apps: vec![web(vec![backend(&name(1), "10.0.12.1:8080"), uncounted])] };
+        let view =
+            AppsView { workers: Vec::new(), apps: vec![web(vec![backend(&name(1), "10.0.12.1:8080"), uncounted])] };
         insta::assert_snapshot!(apps(&view, now(), 80), @"
         web: http on port 80 for any host
           NODE          ADDRESS         VIA     STATE  FOR   WEIGHT  ACTIVE  REQUESTS
@@ -813,7 +830,7 @@ mod tests {
           web           10.0.12.2:8080  direct  ready  -         50       -         -
                     -         -
         ");
-        let view = AppsView { apps: vec![web(vec![backend(&name(1), long)])] };
+        let view = AppsView { workers: Vec::new(), apps: vec![web(vec![backend(&name(1), long)])] };
         let text = apps(&view, now(), 80);
         assert!(text.lines().all(|line| line.len() <= 80) && text.contains(long) && text.contains("12034"), "{text}");
     }

@@ -23,6 +23,9 @@ use crate::explain::explain_url;
 use crate::table;
 use crate::table::Choice;
 
+/// The last line of the screen.
+const KEYS: &str = "q quit  / filter  Enter explain  d drain";
+
 /// Interval between updates.
 const PAUSE: Duration = Duration::from_secs(2);
 const CANNOT_WRITE: &str = "cannot write to the terminal";
@@ -126,7 +129,7 @@ impl Screen {
         }
         let last = match (&self.message, self.is_typing) {
             (message, false) if !message.is_empty() => message.clone(),
-            (_, false) if self.choice.filter.is_empty() => return table::top(view, &self.choice, width, height),
+            (_, false) if self.choice.filter.is_empty() => KEYS.to_owned(),
             _ => format!("/{}", self.choice.filter),
         };
         let last: String = last.chars().take(width).collect();

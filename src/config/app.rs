@@ -1,4 +1,4 @@
-//! Reads the applications and their health checks from `[[app]]`, `apps.d/` and `--app SPEC`.
+//! Reads the applications and their health checks from `[[app]]` and `--app SPEC`.
 
 mod files;
 mod health;
@@ -150,6 +150,7 @@ pub(super) fn read(mut section: Section<'_>) -> Option<Positioned> {
     normalize(&mut app);
     let users_files = rule_reader.finish(&app, &section);
     let (health, health_options, health_interval) = health?;
+    app.settings_mut().has_health_port = app.is_database() && health_options.port.is_some();
     let config = AppConfig {
         app,
         has_auto_port,
@@ -456,12 +457,16 @@ fn health_address(node: &Node) -> Result<IpAddr, String> {
 /// Records conflicts between applications that are valid by themselves: exceeded limits, and names, ports or routes
 /// that two of them use.
 pub(super) fn check_conflicts(apps: &[Positioned], config_errors: &ErrorCollector) {
-    let offer = Offer {
-        apps: apps
-            .iter()
-            .map(|(_, app)| (app.app.with_all_labels(app.program.is_some() || app.has_auto_port), AppState::Ready))
+    let offer = Offer::new(
+        apps.iter()
+            .map(|(_, app)| {
+                (
+                    app.app.with_all_labels(app.program.is_some() || app.has_auto_port || app.files.is_some()),
+                    AppState::Ready,
+                )
+            })
             .collect(),
-    };
+    );
     match (offer.check(), apps.first()) {
         // Duplicate names are recorded below, together with their source positions.
         (Ok(()) | Err(OfferError::SameName(..)), _) | (_, None) => {}
@@ -498,6 +503,12 @@ fn route_keys(app: &App) -> Vec<RouteKey<'_>> {
     let domains = app.domains.iter().map(Some).chain(app.domains.is_empty().then_some(None));
     let paths = || app.paths.iter().map(|path| path.as_str().trim_end_matches('/'));
     domains.flat_map(|domain| paths().map(move |path| (app.listen, app.protocol.transport(), domain, path))).collect()
+}
+
+/// Whether two applications claim a common route.
+pub(super) fn share_route(one: &App, other: &App) -> bool {
+    let others = route_keys(other);
+    !one.is_internal() && route_keys(one).iter().any(|key| others.contains(key))
 }
 
 /// Returns a message if another application uses the listen port for another transport. HTTP and TCP cannot share a

@@ -13,7 +13,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, StringValueParser, Type
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueHint};
 use scrimp_model::app::UserName;
 use scrimp_model::member::Role;
-use scrimp_model::name::{AppName, NodeName, ProgramName};
+use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
 
 /// The exit status for a wrong configuration (`EX_CONFIG` in sysexits.h). For wrong usage, clap exits with 2.
 pub const EXIT_CONFIG: u8 = 78;
@@ -34,11 +34,24 @@ pub struct Cli {
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "init", "invite", "join", "migrate"]),
     ("Look at the cluster", &["status", "apps", "members", "ui", "top", "explain", "errors", "events"]),
-    ("Deploy and configure", &["restart", "add", "drain", "undrain", "check", "reload"]),
+    ("Deploy and configure", &["deploy", "run", "add", "delete", "restart", "drain", "undrain", "check", "reload"]),
     ("Manage access", &["remove", "keygen", "password"]),
     ("Run a node in the foreground", &["lb", "backend"]),
     ("Other tools", &["healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
 ];
+
+/// Returns what to do in place of a command that other tools have. clap would suggest one with a similar spelling.
+#[must_use]
+pub fn tip_for(command: &str) -> Option<&'static str> {
+    Some(match command {
+        "logs" | "log" => "run `journalctl -t PROGRAM` on its machine. For all machines, see guides/deploy.md",
+        "rollback" => "deploy the old release again, with `scrimp deploy NAME DIR`",
+        "exec" | "shell" | "console" => "run `scrimp run PROGRAM -- COMMAND`",
+        "stop" => "`scrimp drain APP` takes an application out of service, and `scrimp delete NAME` stops a site",
+        "ps" | "ls" | "list" => "`scrimp apps` on a balancer lists the applications and workers of all machines",
+        _ => return None,
+    })
+}
 
 /// Returns the layout of `scrimp --help`. clap has only one heading for commands, so it renders each group separately.
 fn help_template() -> String {
@@ -93,6 +106,7 @@ Examples:
 
 It needs ports 80, 443 and 7377, and writes /etc/scrimp/cluster.key and /etc/scrimp/scrimp.toml.
 It never changes one of these files: if they exist, it only starts the services that do not run.
+With --app, --use or COMMAND, it also writes a site, as `scrimp add` does.
 SPEC is described in `scrimp backend --help`. Add more machines with `scrimp invite`.
 
 Exit status: 0 if the balancer runs, 1 if not or if the existing file lacks one of the arguments,
@@ -249,10 +263,11 @@ Examples:
   scrimp explain https://example.com/api
   scrimp explain example.com:8080")]
     Explain(Explain),
-    /// List the last 100 failed requests of this balancer
+    /// List the last 100 failed and slow requests of this balancer
     #[command(after_help = "\
 A request has failed if it got a status of 500 or more. Status 499 means that its client gave up
 after 2 s without a response. The id is on the error page, and in the header X-Request-Id.
+A request is slow if it has waited 1 s or more for its response.
 
 Exit status: 1 if this balancer does not have the REQUEST-ID. Another balancer may have it.")]
     Errors(Errors),
@@ -292,7 +307,7 @@ at the latest.
 
 Without a COMMAND, the applications stay drained until `scrimp undrain`, also after a reboot. If all
 backends of an application are drained, it is in maintenance: visitors get the error page at once.
-A balancer's own drain ends at its next start.")]
+A balancer's own drain ends at its next start, except that of a database.")]
     Drain(Drain),
     /// Offer the applications of this machine again, as soon as they answer
     Undrain(Undrain),
@@ -322,18 +337,45 @@ A worker never runs twice. The old one exits first, and the new one must outlast
 
 Exit status: 0 if each new program serves and has passed its trial, 1 if not, 2 if NAME is missing.")]
     Restart(Restart),
-    /// Add a program or an application to this machine
+    /// Apply a release and its site file to this machine, all or nothing
+    #[command(after_help = "\
+Examples:
+  scrimp deploy shop /srv/shop/v2
+  scrimp deploy shop /srv/shop/v2 --variables - --watch 30s -- ./manage.py migrate < shop.env
+  scrimp deploy shop /srv/shop/v1                 a rollback
+
+DIR/scrimp.toml has the site's [[program]], [[app]] and [[use]]. Each release needs a directory of
+its own, which only root can change. scrimp does not notice other changes inside it.
+
+The steps: check, migrate (COMMAND), restart the programs and then the workers, and save the site
+in /etc/scrimp/sites.d. After a failure, a killed command or a power cut, the old site runs.
+A migration is never undone. If nothing has changed, COMMAND does not run.
+
+Exit status: 0 if the site runs or is unchanged, 1 if a step has failed, 78 for bad input.")]
+    Deploy(Deploy),
+    /// Run a command with the user, the directory and the variables of a program
+    #[command(after_help = "\
+Examples:
+  scrimp run shop -- ./manage.py createsuperuser
+  scrimp run shop -- sh -c 'psql $DATABASE_URL'
+
+Exit status: that of COMMAND, or 78 if this machine has no such program.")]
+    Run(Run),
+    /// Drain and stop a site of this machine, and delete its files in /etc/scrimp
+    #[command(after_help = "Its releases and its data stay. `ls /etc/scrimp/sites.d` lists the sites.")]
+    Delete(Delete),
+    /// Add a site to this machine, from flags
     #[command(after_help = "\
 Examples:
   scrimp add blog --app blog:auto,domain=blog.example.com --user blog -- ./server
   scrimp add jobs --user shop --stop-timeout 5m -- rq worker      a worker has no application
   scrimp add docs --app docs:auto,domain=docs.example.com,files=/srv/docs
 
-It checks the new settings, writes files into /etc/scrimp/programs.d and /etc/scrimp/apps.d, and
-reloads. To remove what it has added, delete these files and run `scrimp reload`.
+It starts the site like `scrimp deploy`, and then writes /etc/scrimp/sites.d/NAME.toml.
+`scrimp delete NAME` removes it.
 SPEC is described in `scrimp backend --help`.
 
-Exit status: 0 if it was added, 78 for a wrong setting, 1 for other errors. If it is refused,
+Exit status: 0 if it was added, 78 for a wrong setting, 1 for other errors. After an error,
 nothing has changed.")]
     Add(Add),
     /// Print the configuration that generate mode would write, without writing it
@@ -384,6 +426,7 @@ Examples:
   scrimp invite --lb --for 10m
   scrimp invite --reusable web --domain example.com      for cloud-init and autoscaling
   scrimp invite --renew web-1                            a new key for this backend
+  scrimp invite --renew web-1 --domain www.example.com   the same, with one more domain
   scrimp invite --list
   scrimp invite --revoke all
   ssh root@10.0.0.1 scrimp invite | scrimp join - --app web:8080
@@ -392,6 +435,7 @@ Examples:
     /// Join a cluster with an invitation: get a key, write /etc/scrimp and start
     #[command(after_help = "\
 Examples:
+  scrimp join -                         paste the invitation, then run `scrimp deploy`
   scrimp join scrimp1-... --app web:auto,domain=example.com -- ./server
       scrimp starts ./server in this directory, with its port in the variable PORT
   scrimp join - --app web:8080,domain=example.com,health=/up
@@ -483,9 +527,6 @@ pub struct DemoApp {
 /// Arguments of `init`.
 #[derive(Debug, Clone, Args)]
 pub struct Init {
-    /// An application that runs on this machine; repeatable
-    #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
-    pub apps: Vec<String>,
     /// A store in which machines find the balancers: s3://BUCKET/PREFIX or file:///DIR; repeatable [default: none]
     #[arg(long = "seed", value_name = "URL", value_hint = ValueHint::Other)]
     pub seeds: Vec<String>,
@@ -495,9 +536,9 @@ pub struct Init {
     /// Address at which others reach this machine, such as its public IP address behind NAT [default: auto]
     #[arg(long, value_name = "ADDR", value_parser = Suggest(&["auto", "ipv6", "ec2"]), hide_possible_values = true)]
     pub advertise: Option<String>,
-    /// The program that this machine runs.
+    /// The first site of this machine.
     #[command(flatten)]
-    pub program: ProgramOptions,
+    pub site: SiteOptions,
 }
 
 /// Arguments of `lb`.
@@ -530,24 +571,72 @@ pub struct Backend {
 
 /// Arguments of `add`.
 #[derive(Debug, Clone, Args)]
-#[command(group = ArgGroup::new("what").args(["apps", "command"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("what").args(["apps", "uses", "command"]).required(true).multiple(true))]
 pub struct Add {
-    /// The name of the program. Without COMMAND, a program of this name gets the applications, if there is one
-    pub name: ProgramName,
+    /// The name of the site, and of its program
+    pub name: String,
+    /// The site.
+    #[command(flatten)]
+    pub site: SiteOptions,
+}
+
+/// Arguments of `deploy`.
+#[derive(Debug, Clone, Args)]
+pub struct Deploy {
+    /// The name of the site
+    pub name: String,
+    /// The directory of the release, with the file scrimp.toml
+    #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
+    pub directory: PathBuf,
+    /// Replace the site's variables by these NAME=value lines; - is standard input
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub variables: Option<PathBuf>,
+    /// Watch the responses of each new program with port auto for this long, and roll back if a page is broken
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    pub watch: Option<Duration>,
+    /// How long a new program may take to answer, and then the balancers to finish open requests
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = humantime::parse_duration)]
+    pub deadline: Duration,
+    /// A migration: it runs before the restarts, like the first program in the new release
+    #[arg(last = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
+    pub command: Vec<OsString>,
+}
+
+/// Arguments of `run`.
+#[derive(Debug, Clone, Args)]
+pub struct Run {
+    /// The name of the program
+    pub program: ProgramName,
+    /// Become the command
+    #[arg(long, hide = true)]
+    pub child: bool,
+    /// Take this site from the deploy in progress
+    #[arg(long, hide = true)]
+    pub candidate: Option<SiteName>,
+    /// The command to run
+    #[arg(last = true, required = true, value_name = "COMMAND", value_hint = ValueHint::CommandWithArguments)]
+    pub command: Vec<OsString>,
+}
+
+/// Arguments of `delete`.
+#[derive(Debug, Clone, Args)]
+pub struct Delete {
+    /// The name of the site
+    pub name: String,
+}
+
+/// The flags that describe a site, for `init`, `join` and `add`.
+#[derive(Debug, Clone, Default, Args)]
+pub struct SiteOptions {
     /// An application that runs on this machine; repeatable
     #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
     pub apps: Vec<String>,
+    /// Lead this port of 127.0.0.1 to an internal application, as in db:5432; repeatable
+    #[arg(long = "use", value_name = "APP:PORT", value_hint = ValueHint::Other)]
+    pub uses: Vec<String>,
     /// How long the program may take to exit [default: 30s]
     #[arg(long, value_name = "DURATION", requires = "command", value_hint = ValueHint::Other)]
     pub stop_timeout: Option<String>,
-    /// The program.
-    #[command(flatten)]
-    pub program: ProgramOptions,
-}
-
-/// The flags for the settings of `[program]`.
-#[derive(Debug, Clone, Default, Args)]
-pub struct ProgramOptions {
     /// The user that runs the program [default: scrimp-program]
     #[arg(long, value_name = "NAME", value_hint = ValueHint::Username)]
     pub user: Option<String>,
@@ -585,6 +674,9 @@ pub struct Undrain {
     /// The applications to offer again (default: all of this machine)
     #[arg(value_name = "APP")]
     pub apps: Vec<AppName>,
+    /// Take over a database from a machine that is lost for good
+    #[arg(long, requires = "apps")]
+    pub force: bool,
     /// How to reach the running node.
     #[command(flatten)]
     pub client: Client,
@@ -692,9 +784,12 @@ pub struct Invite {
     /// Print an invitation for any number of backends, which works until `scrimp remove NAME`; needs --domain, --offer or --use
     #[arg(long, value_name = "NAME", requires = "rights", conflicts_with = "valid_for", value_hint = ValueHint::Other)]
     pub reusable: Option<NodeName>,
-    /// Print an invitation that gives only this backend a new key; it keeps its rights, unless --domain, --offer and --use name all new ones
+    /// Print an invitation that gives only this backend a new key; --domain, --offer and --use add to its rights
     #[arg(long, value_name = "NAME", conflicts_with_all = ["lb", "reusable", "list", "revoke"], value_hint = ValueHint::Other)]
     pub renew: Option<NodeName>,
+    /// With --renew: replace the rights of the backend
+    #[arg(long, requires_all = ["renew", "rights"])]
+    pub only: bool,
     /// Make the reusable invitation from this key file, without a balancer
     #[arg(long, value_name = "FILE", requires = "reusable", value_hint = ValueHint::FilePath)]
     pub key: Option<String>,
@@ -726,18 +821,11 @@ impl Invite {
 
 /// Arguments of `join`.
 #[derive(Clone, Args)]
-#[command(group(ArgGroup::new("role").required(true).multiple(true).args(["apps", "uses", "lb", "renew"])))]
 pub struct Join {
     /// The invitation, or - to read it from standard input, which is the default with --renew
     #[arg(value_name = "INVITATION", value_hint = ValueHint::Other)]
     #[arg(required = false, required_unless_present = "renew", default_value_if("renew", "true", "-"))]
     pub invitation: String,
-    /// An application that runs on this machine; repeatable
-    #[arg(long = "app", value_name = "SPEC", value_hint = ValueHint::Other)]
-    pub apps: Vec<String>,
-    /// Lead this port of 127.0.0.1 to an internal application, as in db:5432; repeatable
-    #[arg(long = "use", value_name = "APP:PORT", value_hint = ValueHint::Other)]
-    pub uses: Vec<String>,
     /// Make this machine a balancer
     #[arg(long)]
     pub lb: bool,
@@ -748,23 +836,23 @@ pub struct Join {
     #[arg(long, conflicts_with_all = ["apps", "uses", "lb", "command", "user", "directory", "environment_file"])]
     pub renew: bool,
     /// With --renew: the backend's configuration file [SCRIMP_CONFIG]
-    #[arg(short, long, value_name = "FILE", conflicts_with_all = ["apps", "uses", "lb"], value_hint = ValueHint::FilePath)]
+    #[arg(short, long, value_name = "FILE", requires = "renew", conflicts_with_all = ["apps", "uses", "lb"], value_hint = ValueHint::FilePath)]
     pub config: Option<PathBuf>,
     /// With --renew: the backend's key file [SCRIMP_KEY]
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["apps", "uses", "lb"], value_hint = ValueHint::FilePath)]
+    #[arg(long, value_name = "FILE", requires = "renew", conflicts_with_all = ["apps", "uses", "lb"], value_hint = ValueHint::FilePath)]
     pub key: Option<String>,
     /// With --renew: the backend's admin address [SCRIMP_ADMIN]
-    #[arg(long, value_name = "ADDR", conflicts_with_all = ["apps", "uses", "lb"], value_hint = ValueHint::Other)]
+    #[arg(long, value_name = "ADDR", requires = "renew", conflicts_with_all = ["apps", "uses", "lb"], value_hint = ValueHint::Other)]
     pub admin: Vec<String>,
-    /// The program that this machine runs.
+    /// The first site of this machine.
     #[command(flatten)]
-    pub program: ProgramOptions,
+    pub site: SiteOptions,
 }
 
 impl std::fmt::Debug for Join {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         // The invitation is a secret.
-        f.debug_struct("Join").field("apps", &self.apps).field("lb", &self.lb).finish_non_exhaustive()
+        f.debug_struct("Join").field("apps", &self.site.apps).field("lb", &self.lb).finish_non_exhaustive()
     }
 }
 
@@ -974,7 +1062,7 @@ mod tests {
             ("scrimp lb --config", 2),
             ("scrimp demo --backends 0", 2),
             ("scrimp demo --for 10", 2),
-            ("scrimp join scrimp1-a", 2),
+            ("scrimp add web", 2),
             ("scrimp --help", 0),
             ("scrimp -V", 0),
             ("scrimp --version", 0),
@@ -982,8 +1070,7 @@ mod tests {
         ] {
             assert_eq!(parse(words).unwrap_err().exit_code(), status, "{words}");
         }
-        let error = parse("scrimp join scrimp1-a").unwrap_err().to_string();
-        assert!(error.contains("--app <SPEC>|--use <APP:PORT>|--lb"), "{error}");
+        assert!(parse("scrimp join -").is_ok());
         assert_eq!(parse("scrimp").unwrap_err().kind(), ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand);
     }
 

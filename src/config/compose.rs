@@ -1,19 +1,19 @@
-//! Writes the configuration file of a machine that begins or joins a cluster, and the files of `scrimp add`.
+//! Writes the configuration file of a machine that begins or joins a cluster, and the file of a site that flags describe.
 
 use std::ffi::OsStr;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
-use scrimp_model::name::{ClusterName, NodeName, ProgramName};
+use scrimp_model::name::{ClusterName, NodeName, SiteName};
 use scrimp_model::redact;
 use scrimp_model::shared_settings::SharedSetting;
 
 use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
 use super::section::Section;
 use super::tree::{self, Entry, Node, Value};
-use super::{APPS_D, PROGRAMS_D, ProcessConfig, app, shared, uses};
+use super::{AppConfig, ProcessConfig, SiteFile, app, args, shared, uses};
 
 /// The settings that `scrimp init` and `scrimp join` write.
 #[derive(Clone, Copy)]
@@ -30,39 +30,20 @@ pub struct Machine<'a> {
     pub advertise: Option<&'a str>,
     /// The settings of another balancer. A new balancer gets all but the [excluded ones](crate::not_copied).
     pub settings: &'a [SharedSetting],
-    /// The applications, in the format of `--app`.
-    pub apps: &'a [String],
-    /// The internal applications that it uses, in the format of `--use`.
-    pub uses: &'a [String],
-    /// The program that the backend starts.
-    pub program: Option<&'a ProcessConfig>,
 }
 
 impl<'a> Machine<'a> {
     /// Returns a machine whose other settings have their defaults.
     #[must_use]
     pub fn new(role: Role, cluster: &'a ClusterName) -> Self {
-        Self {
-            role,
-            cluster,
-            seeds: &[],
-            name: None,
-            advertise: None,
-            settings: &[],
-            apps: &[],
-            uses: &[],
-            program: None,
-        }
+        Self { role, cluster, seeds: &[], name: None, advertise: None, settings: &[] }
     }
 }
 
 /// Returns the text of a configuration file. Reading the file gives the settings of `machine`.
-///
-/// # Errors
-/// If an application or the program has errors.
-pub fn compose(machine: &Machine<'_>) -> Result<String, ConfigErrors> {
-    let Machine { role, cluster, seeds, name, advertise, settings, apps, uses, program } = *machine;
-    let config_errors = ErrorCollector::default();
+#[must_use]
+pub fn compose(machine: &Machine<'_>) -> String {
+    let Machine { role, cluster, seeds, name, advertise, settings } = *machine;
     let seeds: Vec<String> = seeds.iter().map(|seed| quote(seed)).collect();
     let mut text = format!(
         "# Every setting that is not here has its default. After a change, run `scrimp check` and `scrimp reload`.\n\n\
@@ -79,91 +60,61 @@ pub fn compose(machine: &Machine<'_>) -> Result<String, ConfigErrors> {
         text += "\n# This section makes the machine a balancer, even without a setting in it.";
         text += &shared::tables(settings);
     }
-    if let Some(program) = program {
-        text += "\n[program]\n";
-        write_program(&mut text, program, &config_errors);
+    text
+}
+
+/// Returns the site that `options` describe, or `None` if they are empty. `process` is the checked program of `options`.
+///
+/// The program has the name of the site. Without `name`, that is the name of its first application.
+///
+/// # Errors
+/// If an application, a `--use` or the program has errors.
+pub fn compose_site(
+    name: Option<&SiteName>,
+    options: &args::SiteOptions,
+    process: Option<&ProcessConfig>,
+) -> Result<Option<SiteFile>, ConfigErrors> {
+    let config_errors = ErrorCollector::default();
+    let (engines, specs): (Vec<&String>, Vec<&String>) =
+        options.apps.iter().partition(|spec| spec.parse::<Engine>().is_ok());
+    let read = |spec: &String| {
+        let table =
+            app::spec_table(&SourcePosition::flag(format!("--app {}", redact::url(spec))), spec, &config_errors)?;
+        Some((table.clone(), read_as_written(table, &config_errors)?))
+    };
+    let (tables, apps): (Vec<Node>, Vec<app::Positioned>) = specs.into_iter().filter_map(read).unzip();
+    let use_tables: Vec<Node> = options.uses.iter().filter_map(|spec| uses::spec_table(spec, &config_errors)).collect();
+    uses::read(use_tables.iter().map(|table| Section::new(table.clone(), &config_errors)), &apps);
+    app::check_auto_ports(&apps, process.is_some(), &config_errors);
+    app::check_conflicts(&apps, &config_errors);
+    let needs_program = |app: &AppConfig| process.is_some() && app.files.is_none() && app.backends.is_empty();
+    let default = match apps.iter().find(|(_, app)| needs_program(app) || process.is_none()) {
+        Some((_, first)) => first.app.name.as_str(),
+        None if process.is_some() => "worker",
+        None if engines.is_empty() => "uses",
+        None => "containers",
+    };
+    let Some(name) = name.cloned().or_else(|| default.parse().ok()) else { return config_errors.into_result(None) };
+    let mut text = String::new();
+    if let Some(process) = process {
+        let _ = write!(text, "[[program]]\nname = {}\n", quote(name.as_str()));
+        write_program(&mut text, process, &config_errors);
+        text.extend(options.stop_timeout.as_ref().map(|timeout| format!("stop-timeout = {}\n", quote(timeout))));
     }
-    let mut read = Vec::new();
-    for spec in apps {
-        if spec.parse::<Engine>().is_ok() {
-            let _ = write!(text, "\n[[app]]\nbackends = {}\n", quote(spec));
-            continue;
-        }
-        let Some(table) =
-            app::spec_table(&SourcePosition::flag(format!("--app {}", redact::url(spec))), spec, &config_errors)
-        else {
-            continue;
-        };
-        text += "\n[[app]]\n";
-        write_keys(&mut text, "app.rule", &table);
-        read.extend(read_as_written(table, &config_errors));
-    }
-    let uses: Vec<Node> = uses.iter().filter_map(|spec| uses::spec_table(spec, &config_errors)).collect();
-    for table in &uses {
+    text.extend(engines.iter().map(|engine| format!("\n[[app]]\nbackends = {}\n", quote(engine))));
+    for table in &use_tables {
         text += "\n[[use]]\n";
         write_keys(&mut text, "", table);
     }
-    uses::read(uses.into_iter().map(|table| Section::new(table, &config_errors)), &read);
-    if program.is_some()
-        && config_errors.is_empty()
-        && read.iter().all(|(_, app)| app.files.is_some() || !app.backends.is_empty())
-    {
-        let message = "the program needs an application that leads to it: add for example --app web:auto";
-        config_errors.add(SourcePosition::nowhere(), message);
-    }
-    app::check_auto_ports(&read, program.is_some(), &config_errors);
-    app::check_conflicts(&read, &config_errors);
-    config_errors.into_result(text)
-}
-
-/// The program and the applications of `scrimp add`.
-#[derive(Clone, Copy)]
-pub struct Addition<'a> {
-    /// The program that serves `apps`: the new one, or one that the machine has.
-    pub program: Option<&'a ProgramName>,
-    /// The process, if the program is new.
-    pub process: Option<&'a ProcessConfig>,
-    /// The value of `stop-timeout`, if it is not the default.
-    pub stop_timeout: Option<&'a str>,
-    /// The applications, in the format of `--app`.
-    pub apps: &'a [String],
-}
-
-/// A configuration file that is not written yet.
-#[derive(Debug, Clone)]
-pub struct NewFile {
-    /// Its path, from the directory of the main file.
-    pub path: PathBuf,
-    /// Its content.
-    pub text: String,
-}
-
-/// Returns a file for the program, and one for each application.
-///
-/// # Errors
-/// If an application or the program has errors.
-pub fn compose_addition(addition: &Addition<'_>) -> Result<Vec<NewFile>, ConfigErrors> {
-    let (config_errors, mut files) = (ErrorCollector::default(), Vec::new());
-    let path = |directory: &str, name: &str| Path::new(directory).join(format!("{name}.toml"));
-    if let Some((name, process)) = addition.program.zip(addition.process) {
-        let mut text = format!("name = {}\n", quote(name.as_str()));
-        write_program(&mut text, process, &config_errors);
-        text.extend(addition.stop_timeout.map(|timeout| format!("stop-timeout = {}\n", quote(timeout))));
-        files.push(NewFile { path: path(PROGRAMS_D, name.as_str()), text });
-    }
-    for spec in addition.apps {
-        let position = SourcePosition::flag(format!("--app {}", redact::url(spec)));
-        let Some(table) = app::spec_table(&position, spec, &config_errors) else { continue };
-        let mut text = String::new();
-        write_keys(&mut text, "rule", &table);
-        let Some((_, app)) = read_as_written(table, &config_errors) else { continue };
-        let needs_program = app.program.is_none() && app.files.is_none() && app.backends.is_empty();
-        if let Some(name) = addition.program.filter(|_| needs_program) {
-            text.insert_str(0, &format!("program = {}\n", quote(name.as_str())));
+    for (table, (_, app)) in tables.iter().zip(&apps) {
+        text += "\n[[app]]\n";
+        if needs_program(app) && app.program.is_none() {
+            let _ = writeln!(text, "program = {}", quote(name.as_str()));
         }
-        files.push(NewFile { path: path(APPS_D, app.app.name.as_str()), text });
+        write_keys(&mut text, "app.rule", table);
     }
-    config_errors.into_result(files)
+    let site = SiteFile { path: SiteFile::installed_path(&name), name, text: text.trim_start().to_owned() };
+    config_errors.into_result((!text.is_empty()).then_some(site))
 }
 
 /// Reads the table of a SPEC, and checks that its form in a file is valid too. So no broken file is written.
@@ -273,27 +224,29 @@ mod tests {
             directory: Some("/srv/a shop".into()),
             environment_file: Some("/etc/shop.env".into()),
             user: Some("shop".to_owned()),
+            site_variables: Vec::new(),
         };
         let text = compose(&Machine {
             seeds: &seeds,
             name: Some(&name),
             advertise: Some("192.0.2.7"),
-            apps: &specs,
-            program: Some(&program),
             ..Machine::new(Role::Balancer, &cluster)
-        })
-        .unwrap();
+        });
+        let options = args::SiteOptions { apps: specs.to_vec(), ..args::SiteOptions::default() };
+        let site = compose_site(None, &options, Some(&program)).unwrap();
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("scrimp.toml"), text).unwrap();
         let none = |_: &str| None;
         let flags = args::Common::default();
         let sources = Sources { etc: directory.path(), ..Sources::new(&flags, &none) };
-        let written = crate::load(&sources, Purpose::Inspect).unwrap();
-        let given = crate::load(&Sources { apps: &specs, ..sources }, Purpose::Inspect).unwrap();
+        let written = crate::load(&Sources { site: site.as_ref(), ..sources }, Purpose::Inspect).unwrap();
+        let given =
+            crate::load(&Sources { apps: &specs, command: &program.command, ..sources }, Purpose::Inspect).unwrap();
         assert_eq!((written.apps.len(), &written.apps), (4, &given.apps));
         assert!(written.engine.is_some() && written.engine == given.engine);
         assert_eq!((&written.cluster.name, &written.node.name), (&cluster, &name));
-        assert_eq!((written.role, &written.programs[0].process), (Some(Role::Balancer), &program));
+        let process = ProcessConfig { site_variables: Vec::new(), ..written.programs[0].process.clone() };
+        assert_eq!((written.role, process), (Some(Role::Balancer), program));
         assert_eq!(written.node.advertise, "192.0.2.7".parse().unwrap());
         assert!(written.cluster.seed_urls().eq(seeds.iter().map(String::as_str)));
     }
@@ -306,9 +259,8 @@ mod tests {
             ("web:auto", "scrimp starts no program here"),
             ("web:80\n80", "port"),
         ] {
-            let (cluster, apps) = ("a".parse().unwrap(), [spec.to_owned()]);
-            let error =
-                compose(&Machine { apps: &apps, ..Machine::new(Role::Backend, &cluster) }).unwrap_err().to_string();
+            let options = args::SiteOptions { apps: vec![spec.to_owned()], ..args::SiteOptions::default() };
+            let error = compose_site(None, &options, None).unwrap_err().to_string();
             assert!(error.contains(config_error), "{spec}: {error}");
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A flag beats an environment variable (`SCRIMP_…`), a variable beats the file, and the file beats the default. Lists
 //! (seeds, admin addresses, applications) are not merged: the first source that gives one replaces all others. The
-//! applications in the main file and in `apps.d/` beside it count as one source.
+//! applications in the main file and in `sites.d/` beside it count as one source.
 //!
 //! Reading goes on after an error. [`ConfigErrors`] lists all of them, each with its source position and a remedy. The
 //! environment is an argument, so that tests can replace it.
@@ -30,6 +30,7 @@ mod program;
 mod reload;
 mod section;
 mod shared;
+mod site;
 mod source;
 mod state;
 mod tree;
@@ -44,7 +45,7 @@ use app::Given;
 pub use app::{AppConfig, FilesConfig, container_app};
 pub use cluster::ClusterConfig;
 use cluster::KeysFor;
-pub use compose::{Addition, Machine, NewFile, compose, compose_addition};
+pub use compose::{Machine, compose, compose_site};
 use error::ErrorCollector;
 pub use error::{ConfigError, ConfigErrors, SourcePosition};
 pub use key::{KeyFile, backend_key_text, key_line, keygen, read_key_file};
@@ -52,23 +53,19 @@ pub use lb::{LbConfig, Mode};
 pub use log::LogConfig;
 pub use node::{GOSSIP_PORT, NodeConfig, RestartPolicy, host_name};
 pub use program::{Form, PROGRAMS_MAX, ProcessConfig, ProgramConfig, WrittenProcess};
-pub use reload::{check_invited, check_moves, check_reload, check_uses, restart_needed};
-use scrimp_discovery::Engine;
+pub use reload::{check_deploy, check_moves, check_reload, check_rights, restart_needed};
+pub use scrimp_discovery::Engine;
 use scrimp_model::member::Role;
 use scrimp_model::tunnel::Use;
 use scrimp_sys::state_file::StateDirectory;
 use section::Section;
 pub use shared::not_copied;
+use site::Site;
+pub use site::{CANDIDATES, SITES_D, SiteFile, VariableFiles};
 use source::specs_from_flag_or_env;
-use tree::Parsed;
-pub use uses::uses_of_flags;
 
 /// The directory of the default configuration files.
 pub const ETC: &str = "/etc/scrimp";
-/// The directory beside the main file that has a file for each further application.
-pub const APPS_D: &str = "apps.d";
-/// The directory beside the main file that has a file for each further program.
-pub const PROGRAMS_D: &str = "programs.d";
 /// Maximum number of elements in lists such as seeds and admin addresses.
 const LIST_MAX: usize = 64;
 
@@ -126,8 +123,8 @@ pub struct Sources<'a> {
     pub command: &'a [OsString],
     /// Whether to assume a program although no source names one: the backend may get it after `--` at its start.
     pub has_program: bool,
-    /// Files that count as if they were written already.
-    pub added: &'a [NewFile],
+    /// A site that counts as if it were saved already.
+    pub site: Option<&'a SiteFile>,
     /// Returns the value of an environment variable. An empty value counts as not set.
     pub env: &'a dyn Fn(&str) -> Option<String>,
     /// The directory of the default files. It is [`ETC`], except in tests.
@@ -146,7 +143,7 @@ impl<'a> Sources<'a> {
             restart: None,
             command: &[],
             has_program: true,
-            added: &[],
+            site: None,
             env,
             etc: Path::new(ETC),
             read_seed,
@@ -171,24 +168,23 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     let named = sources.named();
     let files = source::locate(named.as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
     let parsed = source::read_main(files.main.as_deref(), named.map(|(position, _)| position), &config_errors);
-    let app_files = files.read_parts(APPS_D, sources.added, &config_errors);
-    let program_files = files.read_parts(PROGRAMS_D, sources.added, &config_errors);
-    let mut read: Vec<PathBuf> = files.main.iter().chain(app_files.iter().map(|(file, _)| file)).cloned().collect();
-    if purpose != Purpose::Run(Role::Balancer) {
-        read.extend(program_files.iter().map(|(file, _)| file.clone()));
-    }
+    let mut sites = site::read_all(&files, sources, &config_errors);
+    let mut read: Vec<PathBuf> = files.main.iter().chain(sites.iter().map(|site| &site.path)).cloned().collect();
 
     // If a file could not be parsed to its end, its settings can seem to be missing. Do not report them then.
-    let is_whole = parsed.is_whole && app_files.iter().chain(&program_files).all(|(_, parsed)| parsed.is_whole);
+    let is_whole = parsed.is_whole && sites.iter().all(|site| site.is_whole);
     let mut root = Section::new(parsed.whole(), &config_errors);
     let has_lb = root.has("lb");
+    // A machine that has joined may wait for its first deploy.
+    let takes_sites = !sites.is_empty() || files.directory.join(SITES_D).is_dir();
     let has_apps = root.has("use") && !root.has_empty_list("use")
         || (root.has("app") && !root.has_empty_list("app"))
-        || !app_files.is_empty()
+        || takes_sites
         || !specs_from_flag_or_env(sources.apps, env).is_empty();
-    let (mut apps, engine) = read_apps(sources, &mut root, app_files, &config_errors);
-    let uses = uses::read(root.sections("use"), &apps);
-    let written = program::read(&mut root, program_files, sources, &config_errors);
+    let (mut apps, engine) = read_apps(sources, tables("app", &mut root, &mut sites), &config_errors);
+    let uses = uses::read(tables("use", &mut root, &mut sites), &apps);
+    let written = program::read(&mut root, &mut sites, sources, &config_errors);
+    sites.iter_mut().for_each(|site| site.root.finish_keys());
     let role = match purpose {
         Purpose::Run(role) | Purpose::Check(Some(role)) => Some(role),
         _ if has_lb || apps.iter().any(|(_, app)| !app.backends.is_empty()) => Some(Role::Balancer),
@@ -227,6 +223,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
         && purpose != Purpose::Inspect
         && (!has_apps || has_only_lists)
         && !written.has_named()
+        && !takes_sites
         && is_whole
     {
         let remedy = "use --app NAME:PORT, or [[app]] with name and port in the configuration file";
@@ -236,7 +233,7 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     root.finish();
     app::check_auto_ports(&apps, role != Some(Role::Backend) || sources.has_program, &config_errors);
     app::check_conflicts(&apps, &config_errors);
-    let programs = written.assign(&mut apps, files.main.as_deref(), &config_errors);
+    let programs = written.assign(&mut apps, &sites, &config_errors);
     for file in apps.iter().flat_map(|(_, app)| &app.users_files) {
         if !read.contains(file) {
             read.push(file.clone());
@@ -262,17 +259,32 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
     })
 }
 
-/// Reads only the programs, for the launcher. Errors in other sections do not matter: after an upgrade,
+/// Reads only the programs, for the launcher: those of the saved files, and those that a deploy is trying.
+/// Errors in other sections do not matter: after an upgrade,
 /// they may have keys that the launcher does not know.
 ///
 /// # Errors
 /// If a program has errors, or a file cannot be parsed.
 pub fn processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigErrors> {
+    let candidates = SiteFile::candidates();
+    let of_candidates =
+        candidates.iter().filter_map(|site| read_processes(&Sources { site: Some(site), ..*sources }).ok());
+    let mut all: Vec<WrittenProcess> = of_candidates.flatten().collect();
+    match read_processes(sources) {
+        Ok(saved) => drop(all.splice(..0, saved)),
+        // A deploy may replace a broken site.
+        Err(_) if !all.is_empty() => {}
+        Err(errors) => return Err(errors),
+    }
+    Ok(all)
+}
+
+fn read_processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigErrors> {
     let config_errors = ErrorCollector::default();
     let files = source::locate(sources.named().as_ref().map(|(_, path)| path.as_path()), sources.etc, &config_errors);
     let mut root = Section::new(source::read_main(files.main.as_deref(), None, &config_errors).whole(), &config_errors);
-    let parts = files.read_parts(PROGRAMS_D, &[], &config_errors);
-    let processes = program::read(&mut root, parts, sources, &config_errors).into_processes();
+    let mut sites = site::read_all(&files, sources, &config_errors);
+    let processes = program::read(&mut root, &mut sites, sources, &config_errors).into_processes();
     config_errors.into_result(processes)
 }
 
@@ -329,25 +341,19 @@ impl Config {
     }
 }
 
+/// Takes the tables `[[key]]` of the main file and of all sites.
+fn tables<'n>(key: &'static str, root: &mut Section<'n>, sites: &mut [Site<'n>]) -> Vec<Section<'n>> {
+    root.sections(key).into_iter().chain(sites.iter_mut().flat_map(|site| site.root.sections(key))).collect()
+}
+
 /// Returns the applications from `--app`, or else from `SCRIMP_APP`, or else from the files. Those in the files are
 /// checked in any case. Also returns the engine whose containers name further ones.
 fn read_apps(
     sources: &Sources<'_>,
-    root: &mut Section<'_>,
-    files: Vec<(PathBuf, Parsed)>,
+    tables: Vec<Section<'_>>,
     config_errors: &ErrorCollector,
 ) -> (Vec<app::Positioned>, Option<Engine>) {
-    let mut written: Vec<Given> = root.sections("app").into_iter().filter_map(app::read_given).collect();
-    for (_, parsed) in files.into_iter().filter(|(_, parsed)| parsed.is_whole) {
-        let section = Section::new(parsed.root, config_errors);
-        if section.has("app") {
-            let message =
-                "write one application's settings at the top of its file, without [[app]], and each rule as [[rule]]";
-            config_errors.add(section.own_position().clone(), message);
-            continue;
-        }
-        written.extend(app::read_given(section));
-    }
+    let mut written: Vec<Given> = tables.into_iter().filter_map(app::read_given).collect();
     let specs = specs_from_flag_or_env(sources.apps, sources.env);
     if !specs.is_empty() {
         let read = |(position, spec): &(SourcePosition, String)| match spec.parse::<Engine>() {
@@ -364,6 +370,7 @@ fn read_apps(
             Given::Engine(position, engine) => engines.push((position, engine)),
         }
     }
+    engines.dedup_by(|(_, one), (_, other)| one == other);
     if let [_, (position, second), ..] = engines.as_slice() {
         config_errors.add(position.clone(), format!("{second} is the second source of containers: remove one"));
     }

@@ -107,7 +107,7 @@ pub(super) fn read(
         section.note(section.position("restart"), message);
     }
     if restart.is_some() && programs.has_list() {
-        let message = "programs in [[program]] or programs.d are always started again: remove this setting";
+        let message = "programs in [[program]] are always started again: remove this setting";
         section.note(section.position("restart"), message);
     }
     let default_restart =
@@ -203,8 +203,12 @@ pub fn host_name() -> NodeName {
 
 fn fit_name(host: &str) -> NodeName {
     let is_fine = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
-    let fit: String =
-        host.trim_start_matches('.').chars().take(64).map(|c| if is_fine(&c) { c } else { '-' }).collect();
+    let fit: String = host
+        .trim_start_matches(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+        .chars()
+        .take(64)
+        .map(|c| if is_fine(&c) { c } else { '-' })
+        .collect();
     // Only an empty name is still invalid here.
     fit.parse().or_else(|_| "node".parse()).expect("\"node\" is a node name")
 }
@@ -231,6 +235,7 @@ mod tests {
         assert_eq!(fit_name("web-1.example.com").as_str(), "web-1.example.com");
         assert_eq!(fit_name("..büro pc").as_str(), "b-ro-pc");
         assert_eq!(fit_name("").as_str(), "node");
-        assert_eq!(fit_name(&"ü".repeat(300)).as_str().len(), 64);
+        assert_eq!(fit_name("-Eowned").as_str(), "Eowned");
+        assert_eq!(fit_name(&"aü".repeat(300)).as_str().len(), 64);
     }
 }

@@ -1,17 +1,18 @@
-//! Reads the programs that a backend runs, from `[program]`, `[[program]]` and `programs.d/`. Gives each its applications.
+//! Reads the programs that a backend runs, from `[program]` and `[[program]]`. Gives each its applications.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use scrimp_model::name::ProgramName;
+use scrimp_model::name::{ProgramName, Release, SiteName};
 use serde::{Deserialize, Serialize};
 
 use super::app::Positioned;
 use super::error::{ErrorCollector, SourcePosition};
 use super::section::{Section, unknown};
-use super::tree::{Node, Parsed, Value, quote};
+use super::site::Site;
+use super::tree::{Node, Value, quote};
 use super::{AppConfig, Sources, value};
 
 /// Maximum number of programs of a backend.
@@ -31,6 +32,10 @@ pub struct ProgramConfig {
     pub process: ProcessConfig,
     /// The time from SIGTERM to SIGKILL.
     pub stop_timeout: Duration,
+    /// Its site. `None` in the main file.
+    pub site: Option<SiteName>,
+    /// The release of its site, if that was deployed. Otherwise its directory names the release.
+    pub release: Option<Release>,
 }
 
 /// How a program is written in the configuration.
@@ -40,7 +45,7 @@ pub enum Form {
     Unnamed,
     /// `[program]` with `name`.
     Named,
-    /// `[[program]]`, or a file in `programs.d`.
+    /// `[[program]]`, in the main file or in a site.
     List,
 }
 
@@ -53,6 +58,8 @@ pub struct ProcessConfig {
     pub directory: Option<PathBuf>,
     /// The file with the program's variables.
     pub environment_file: Option<PathBuf>,
+    /// Without that file, the first of these that exists: see [`VariableFiles`](crate::VariableFiles).
+    pub site_variables: Vec<PathBuf>,
     /// The name of the user that runs the program.
     pub user: Option<String>,
 }
@@ -94,12 +101,14 @@ struct Table {
     stop_timeout: Duration,
     /// Whether only `-- COMMAND` names it.
     is_only_flag: bool,
+    site: Option<SiteName>,
+    release: Option<Release>,
 }
 
 /// Reads all programs. The words after `--` replace the command of `[program]`.
 pub(super) fn read(
     root: &mut Section<'_>,
-    files: Vec<(PathBuf, Parsed)>,
+    sites: &mut [Site<'_>],
     sources: &Sources<'_>,
     config_errors: &ErrorCollector,
 ) -> Written {
@@ -117,13 +126,15 @@ pub(super) fn read(
             tables.push(Table { is_only_flag: !has_section, ..table });
         }
     }
-    let whole = files.into_iter().filter(|(_, parsed)| parsed.is_whole);
-    listed.extend(whole.map(|(_, parsed)| Section::new(parsed.root, config_errors)));
-    if let Some(first) = listed.first().filter(|_| !sources.command.is_empty()) {
-        let message = "a list of programs cannot be combined with a command after --: move that command to the list";
-        config_errors.add(first.own_position().clone(), message);
-    }
     tables.extend(listed.into_iter().map(|section| read_table(section, Form::List, true)));
+    for site in sites {
+        let sections = site.root.sections("program");
+        tables.extend(sections.into_iter().map(|section| read_table(section, Form::List, true).in_site(site)));
+    }
+    if let Some(first) = tables.iter().find(|table| table.form == Form::List && !sources.command.is_empty()) {
+        let message = "a list of programs cannot be combined with a command after --: move that command to the list";
+        config_errors.add(first.position.clone(), message);
+    }
     Written { tables, is_complete: config_errors.is_empty() }
 }
 
@@ -140,6 +151,7 @@ fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Tabl
         command: command.unwrap_or_default(),
         directory: section.take("directory", value::path),
         environment_file: section.take("environment-file", value::path),
+        site_variables: Vec::new(),
         user: section.take("user", user),
     };
     let stop_timeout =
@@ -147,7 +159,18 @@ fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Tabl
     let (position, has_user) = (section.own_position().clone(), section.was_given("user"));
     section.finish();
     let stop_timeout = stop_timeout.unwrap_or(STOP_TIMEOUT);
-    Table { position, form, name, process, has_user, stop_timeout, is_only_flag: false }
+    Table { position, form, name, process, has_user, stop_timeout, is_only_flag: false, site: None, release: None }
+}
+
+impl Table {
+    /// Adds the defaults of a site.
+    fn in_site(mut self, site: &Site<'_>) -> Self {
+        self.process.directory = self.process.directory.or_else(|| site.release.clone());
+        if self.process.environment_file.is_none() {
+            self.process.site_variables.clone_from(&site.variables);
+        }
+        Self { site: Some(site.name.clone()), release: site.release_name(), ..self }
+    }
 }
 
 impl Written {
@@ -167,7 +190,7 @@ impl Written {
     /// Records an error for each program without `user`, on the machine of a balancer.
     pub(super) fn require_users(&self, config_errors: &ErrorCollector) {
         let message = "this machine is a balancer and has the cluster key, so the program needs a user of its own: write \
-                       user = \"scrimp-program\" under [program], or name another one";
+                       user = \"scrimp-program\" into its table, or name another one";
         for table in self.tables.iter().filter(|table| !table.has_user && !table.process.command.is_empty()) {
             config_errors.add(table.position.key("user"), message);
         }
@@ -182,14 +205,19 @@ impl Written {
         self.tables.into_iter().map(written).collect()
     }
 
-    /// Gives each application its program, and names a `[program]` after its first one. `main` is the main file.
+    /// Gives each application its program, and names a `[program]` after its first one.
+    /// Both must be in the same site, so that a deploy changes no other one.
     pub(super) fn assign(
         mut self,
         apps: &mut [Positioned],
-        main: Option<&Path>,
+        sites: &[Site<'_>],
         config_errors: &ErrorCollector,
     ) -> Vec<ProgramConfig> {
-        let owners: Vec<Option<usize>> = apps.iter().map(|app| self.default_owner(app, main, config_errors)).collect();
+        let site_of = |position: &SourcePosition| {
+            sites.iter().find(|site| position.path() == Some(&site.path)).map(|site| &site.name)
+        };
+        let owners: Vec<Option<usize>> =
+            apps.iter().map(|app| self.default_owner(app, site_of(&app.0), config_errors)).collect();
         if let Some(table) = self.tables.first_mut().filter(|table| table.form == Form::Unnamed) {
             let first = apps.iter().zip(&owners).find(|(_, owner)| **owner == Some(0));
             table.name = first.map(|((_, app), _)| app.app.name.clone().into());
@@ -202,10 +230,22 @@ impl Written {
             }
         }
         self.check(config_errors);
-        let names: Vec<&str> = self.tables.iter().filter_map(|table| Some(table.name.as_ref()?.as_str())).collect();
+        let are_named = self.tables.iter().all(|table| table.name.is_some());
         for ((position, app), owner) in apps.iter_mut().zip(owners) {
+            if let Some(files) = &mut app.files {
+                files.release =
+                    sites.iter().find(|site| Some(&site.name) == site_of(position)).and_then(Site::release_name);
+            }
+            let beside = self.tables.iter().filter(|table| table.site.as_ref() == site_of(position));
+            let names: Vec<&str> = beside.filter_map(|table| Some(table.name.as_ref()?.as_str())).collect();
             match &app.program {
-                Some(name) if names.len() == self.tables.len() && !names.contains(&name.as_str()) => {
+                Some(name) if are_named && names.is_empty() => {
+                    config_errors.add(
+                        position.key("program"),
+                        format!("this file has no program {name}: add it under [[program]]"),
+                    );
+                }
+                Some(name) if are_named && !names.contains(&name.as_str()) => {
                     config_errors.add(position.key("program"), unknown(name.as_str(), &names));
                 }
                 Some(_) => {}
@@ -214,8 +254,8 @@ impl Written {
         }
         check_ports(apps, config_errors);
         let complete = self.tables.into_iter().filter(|table| !table.process.command.is_empty());
-        let config = |Table { name, form, process, stop_timeout, .. }| {
-            Some(ProgramConfig { name: name?, form, process, stop_timeout })
+        let config = |Table { name, form, process, stop_timeout, site, release, .. }| {
+            Some(ProgramConfig { name: name?, form, process, stop_timeout, site, release })
         };
         complete.filter_map(config).collect()
     }
@@ -224,22 +264,28 @@ impl Written {
     fn default_owner(
         &self,
         (position, app): &Positioned,
-        main: Option<&Path>,
+        site: Option<&SiteName>,
         config_errors: &ErrorCollector,
     ) -> Option<usize> {
         let AppConfig { program, files, backends, has_auto_port, .. } = app;
-        let first = self.tables.first().filter(|_| program.is_none() && files.is_none() && backends.is_empty())?;
-        let is_single = first.form != Form::List;
-        if !has_auto_port {
-            let is_beside = first.is_only_flag || position.path().is_none_or(|file| Some(file) == main);
-            return (is_single && is_beside).then_some(0);
-        }
-        if !is_single && self.tables.len() > 1 {
-            let message = "program is missing: this machine has several programs, so name the one that gets the port";
-            config_errors.add(position.clone(), message);
+        if program.is_some() || files.is_some() || !backends.is_empty() {
             return None;
         }
-        Some(0)
+        let beside: Vec<(usize, &Table)> =
+            self.tables.iter().enumerate().filter(|(_, table)| table.site.as_ref() == site).collect();
+        let name = Some(app.app.name.clone().into());
+        let is_owner =
+            |table: &Table| table.form != Form::List || table.name == name || *has_auto_port && beside.len() == 1;
+        let owner = beside.iter().find(|(_, table)| is_owner(table)).map(|(at, _)| *at);
+        // Outside of a site, a backend may get its program after `--`.
+        if owner.is_none() && *has_auto_port && (site.is_some() || !self.tables.is_empty()) {
+            let message = match beside.is_empty() {
+                true => "port auto needs a program in the same file: add [[program]], or write the port",
+                false => "program is missing: this file has several programs, so name the program that gets the port",
+            };
+            config_errors.add(position.clone(), message);
+        }
+        owner
     }
 
     /// Checks the rules that concern all programs together.
@@ -256,7 +302,8 @@ impl Written {
                 let message = format!("the name {name} is taken by another program ({})", other.position);
                 config_errors.add(table.position.key("name"), message);
             }
-            if let Some(other) = earlier.iter().find(|other| !other.has_user && !table.has_user) {
+            let is_stranger = |other: &&Table| table.site.is_none() || other.site != table.site;
+            if let Some(other) = earlier.iter().filter(is_stranger).find(|other| !other.has_user && !table.has_user) {
                 let message = format!(
                     "user is missing, as in another program ({}). Programs of one user can read each other's variables: \
                      name a user for one of them",

@@ -5,8 +5,8 @@
 use std::collections::BTreeSet;
 
 use scrimp_model::member::Role;
-use scrimp_model::name::{AppName, ProgramName};
-use scrimp_model::tunnel::Use;
+use scrimp_model::name::{AppName, ProgramName, SiteName};
+use scrimp_model::tunnel::{USES_MAX, Use};
 
 use crate::{AppConfig, Config, Form, LbConfig, ProgramConfig};
 
@@ -28,13 +28,14 @@ pub fn check_reload(old: &Config, new: &Config) -> Result<(), &'static str> {
     }
 }
 
-/// Checks that the pass in `new` allows what its applications add to the `running` ones. What they offer already does not
+/// Checks that the pass in `new` allows what it adds to the `running` applications and to the `used` ones. Those do not
 /// count, so that a backend can always take a new key.
 ///
 /// # Errors
-/// The first application that balancers would refuse, its domains that are not allowed, and the remedy.
-pub fn check_invited(running: &[AppConfig], new: &Config) -> Result<(), String> {
+/// The first part that balancers would refuse, and one invitation that allows all of them.
+pub fn check_rights(running: &[AppConfig], used: &[Use], new: &Config) -> Result<(), String> {
     let Some(pass) = new.cluster.invited.as_ref().map(|invited| &invited.pass) else { return Ok(()) };
+    let (mut wanted, mut refusals) = (pass.rights.clone(), Vec::new());
     for AppConfig { app, .. } in &new.apps {
         let old = running.iter().filter(|old| old.app.name == app.name);
         let known: Vec<String> = old.flat_map(|old| pass.forbidden(&old.app)).collect();
@@ -46,36 +47,22 @@ pub fn check_invited(running: &[AppConfig], new: &Config) -> Result<(), String> 
             ));
         }
         if !added.is_empty() {
-            let mut wanted = pass.rights.clone();
             wanted.allow(app);
-            return Err(format!(
+            refusals.push(format!(
                 "{}: this backend was invited only for {}, not for {}, so balancers would refuse the whole \
-                 application: change it, or {}",
+                 application: change it",
                 app.name,
                 pass.rights.offers_text(),
                 added.join(", "),
-                wanted.renewal(&pass.node.name)
             ));
         }
     }
-    Ok(())
-}
-
-/// Checks that the pass in `new` allows each `[[use]]` except the `running` ones.
-///
-/// # Errors
-/// The first that balancers would refuse, and the invitation that allows it.
-pub fn check_uses(running: &[Use], new: &Config) -> Result<(), String> {
-    let Some(pass) = new.cluster.invited.as_ref().map(|invited| &invited.pass) else { return Ok(()) };
-    let is_refused = |app: &&AppName| !pass.may_use(app) && running.iter().all(|old| old.app != **app);
-    let refused: BTreeSet<&AppName> = new.uses.iter().map(|one| &one.app).filter(is_refused).collect();
-    let Some(first) = refused.first() else { return Ok(()) };
-    let mut wanted = pass.rights.clone();
-    wanted.uses.extend(refused.iter().copied().cloned());
-    Err(format!(
-        "[[use]]: this backend is not allowed to use {first}: remove that, or {}",
-        wanted.renewal(&pass.node.name)
-    ))
+    let is_refused = |app: &&AppName| !pass.may_use(app) && used.iter().all(|old| old.app != **app);
+    for app in new.uses.iter().map(|one| &one.app).filter(is_refused).collect::<BTreeSet<_>>() {
+        wanted.uses.push(app.clone());
+        refusals.push(format!("[[use]]: this backend is not allowed to use {app}: remove that"));
+    }
+    refusals.first().map_or(Ok(()), |first| Err(format!("{first}, or {}", wanted.renewal(&pass.node.name))))
 }
 
 /// Checks that `new` moves no application to another of the `running` programs. `owner` returns the present program of
@@ -103,6 +90,49 @@ pub fn check_moves(
     Ok(())
 }
 
+/// Checks that a deploy of `site` can lead from the running `programs`, `apps` and `uses` to `new` without an outage.
+///
+/// # Errors
+/// The first obstacle, and its remedy.
+pub fn check_deploy(
+    site: &SiteName,
+    programs: &[ProgramConfig],
+    apps: &[AppConfig],
+    uses: &[Use],
+    new: &Config,
+) -> Result<(), String> {
+    let is_lost =
+        |old: &&ProgramConfig| old.site.as_ref() != Some(site) && new.programs.iter().all(|new| new.name != old.name);
+    if let Some(lost) = programs.iter().find(is_lost) {
+        return Err(format!("the files no longer have the program {}: run `scrimp reload` first", lost.name));
+    }
+    let remedy = format!("keep that, or run `scrimp delete {site}` first");
+    for AppConfig { app, program, .. } in &new.apps {
+        let name = &app.name;
+        if let Some(old) = apps.iter().find(|old| old.app.name == *name && old.program != *program) {
+            let owner =
+                old.program.as_ref().map_or_else(|| "no program".to_owned(), |name| format!("the program {name}"));
+            return Err(format!("application {name} has {owner} now: {remedy}"));
+        }
+        // Balancers leave a route to the application that has it.
+        if let Some(old) = apps.iter().find(|old| old.app.name != *name && crate::app::share_route(&old.app, app)) {
+            return Err(format!(
+                "application {name} has a route that belongs to the name {} now: {remedy}",
+                old.app.name
+            ));
+        }
+    }
+    let closing: Vec<&Use> = uses.iter().filter(|old| !new.uses.contains(old)).collect();
+    if let Some(Use { app, address }) = closing.iter().find(|old| new.uses.iter().any(|new| new.address == old.address))
+    {
+        return Err(format!("[[use]]: the old programs need {address} for {app} during the deploy: choose another"));
+    }
+    if closing.len() + new.uses.len() > USES_MAX {
+        return Err(format!("[[use]]: the old and the new ones are more than {USES_MAX}: remove the old ones first"));
+    }
+    Ok(())
+}
+
 impl Config {
     /// Lets a `[program]` without `name` keep the name under which it is `running`. Otherwise a change of its first
     /// application would stop it, and start another one.
@@ -125,7 +155,6 @@ pub fn restart_needed(old: &Config, new: &Config) -> Vec<&'static str> {
         ("node.bind", old.node.bind != new.node.bind),
         ("node.advertise", old.node.advertise != new.node.advertise),
         ("node.notices", old.node.notices != new.node.notices),
-        ("app.backends", old.engine != new.engine && is_backend),
         ("node.restart", old.node.restart != new.node.restart && has_single && is_backend),
         ("cluster.name", old.cluster.name != new.cluster.name),
         ("cluster.seeds", old.cluster.seeds != new.cluster.seeds),

@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use scrimp_sys::paths;
 
-use super::compose::NewFile;
 use super::error::{ErrorCollector, SourcePosition};
 use super::tree::{self, Node, Parsed, quote};
 
 /// Maximum size of a configuration file, enough for about 10,000 applications.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
-/// Maximum number of files in `apps.d` or `programs.d`. Each file has one application, and a node offers at most 256.
+/// Maximum number of files in `sites.d`. A node offers at most 256 applications.
 const FILES_MAX: usize = 1024;
 
 /// Returns the value of an environment variable. An empty value counts as not set.
@@ -64,7 +63,7 @@ pub(super) fn specs_from_flag_or_env(flags: &[String], env: Environment<'_>) -> 
 pub(super) struct Files {
     /// The main file, if there is one.
     pub(super) main: Option<PathBuf>,
-    /// Its directory, which may have `apps.d` and `programs.d`.
+    /// Its directory, which may have `sites.d`.
     pub(super) directory: PathBuf,
 }
 
@@ -104,25 +103,8 @@ pub(super) fn read_main(main: Option<&Path>, named: Option<SourcePosition>, conf
     }
 }
 
-impl Files {
-    /// Reads the files in `apps.d` or `programs.d`, and then those of `added` that would be there.
-    pub(super) fn read_parts(
-        &self,
-        name: &str,
-        added: &[NewFile],
-        config_errors: &ErrorCollector,
-    ) -> Vec<(PathBuf, Parsed)> {
-        let added = added.iter().filter(|new| new.path.starts_with(name)).map(|new| {
-            let path = self.directory.join(&new.path);
-            let parsed = tree::parse(&Arc::from(path.as_path()), &new.text, config_errors);
-            (path, parsed)
-        });
-        read_directory(&self.directory.join(name), config_errors).into_iter().chain(added).collect()
-    }
-}
-
-/// Reads the files (`*.toml`, `*.json`) of a directory, sorted by name. Hidden files are ignored.
-fn read_directory(directory: &Path, config_errors: &ErrorCollector) -> Vec<(PathBuf, Parsed)> {
+/// Lists the TOML files of a directory, sorted by name. Hidden files are ignored.
+pub(super) fn list_directory(directory: &Path, config_errors: &ErrorCollector) -> Vec<PathBuf> {
     let position = || SourcePosition::file(&Arc::from(directory));
     let mut files: Vec<PathBuf> = match std::fs::read_dir(directory) {
         Ok(entries) => entries.flatten().map(|entry| entry.path()).filter(|path| is_part(path)).collect(),
@@ -138,16 +120,12 @@ fn read_directory(directory: &Path, config_errors: &ErrorCollector) -> Vec<(Path
         config_errors.add(position(), format!("this directory has {count} files, more than {FILES_MAX}: remove some"));
         files.truncate(FILES_MAX);
     }
-    let read = |file: PathBuf| {
-        let parsed = read_main(Some(&file), None, config_errors);
-        (file, parsed)
-    };
-    files.into_iter().map(read).collect()
+    files
 }
 
 fn is_part(path: &Path) -> bool {
     let is_hidden = path.file_name().is_none_or(|name| name.as_encoded_bytes().starts_with(b"."));
-    !is_hidden && path.extension().is_some_and(|extension| extension == "toml" || extension == "json")
+    !is_hidden && path.extension().is_some_and(|extension| extension == "toml")
 }
 
 /// Returns what to do about a file that cannot be read, to be appended to the error.

@@ -6,7 +6,7 @@ use scrimp_model::name::AppName;
 use scrimp_model::tunnel::{LocalAddress, USES_MAX, Use};
 
 use super::app::{Positioned, socket_path};
-use super::error::{ConfigErrors, ErrorCollector, SourcePosition};
+use super::error::{ErrorCollector, SourcePosition};
 use super::section::Section;
 use super::tree::{Entry, Node, Value, quote};
 use super::value;
@@ -27,22 +27,15 @@ pub(super) fn spec_table(spec: &str, config_errors: &ErrorCollector) -> Option<N
     Some(Node { value: Value::Table(entries.into()), position })
 }
 
-/// Reads the values of `--use`.
-///
-/// # Errors
-/// If one of them has errors.
-pub fn uses_of_flags(specs: &[String]) -> Result<Vec<Use>, ConfigErrors> {
-    let config_errors = ErrorCollector::default();
-    let tables = specs.iter().filter_map(|spec| spec_table(spec, &config_errors));
-    let uses = read(tables.map(|table| Section::new(table, &config_errors)), &[]);
-    config_errors.into_result(uses)
-}
-
 /// Reads the tables, and checks them against each other and against the node's own `apps`.
 pub(super) fn read<'n>(sections: impl IntoIterator<Item = Section<'n>>, apps: &[Positioned]) -> Vec<Use> {
     let mut uses: Vec<Use> = Vec::new();
     for mut section in sections {
         let Some(one) = read_one(&mut section) else { continue };
+        // Several sites may need the same database.
+        if uses.contains(&one) {
+            continue;
+        }
         let is_its = |(_, own): &&Positioned| match &one.address {
             LocalAddress::Ip(address) => {
                 !own.has_auto_port && own.backends.is_empty() && own.app.port.get() == address.port()

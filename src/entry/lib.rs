@@ -8,13 +8,14 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Parser as _;
+use clap::error::{ContextKind, ContextValue};
 use scrimp_cli::demo;
 use scrimp_config::args::{Cli, Command, EXIT_CONFIG};
 use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
 use scrimp_model::member::Role;
 use scrimp_model::redact;
+use scrimp_node::ReadWithSite;
 use scrimp_offer::process::{self, CommandError};
-use scrimp_offer::program::ReadConfig;
 use scrimp_report::log;
 
 /// Runs the program, and returns its exit status.
@@ -30,7 +31,7 @@ pub fn main() -> ExitCode {
         scrimp_node::connect_old_process();
     }
     // A program of another user must not get the files that root's shell has left open.
-    if matches!(cli.command, Command::Launcher(_) | Command::Helper)
+    if matches!(cli.command, Command::Launcher(_) | Command::Helper | Command::Run(_))
         && let Err(error) = scrimp_sys::descriptors::close_inherited()
     {
         return failed(format!("cannot list the open files in /proc: {error}"));
@@ -48,6 +49,12 @@ pub fn main() -> ExitCode {
 
 /// Prints the help, the version or a mistake in the arguments. A mistake may quote a URL, and go to a service's log.
 fn wrong_usage(error: &clap::Error) -> ExitCode {
+    if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand)
+        && let Some(tip) = args::tip_for(word)
+    {
+        log::complain(format_args!("scrimp has no command {word}: {tip}"));
+        return ExitCode::from(2);
+    }
     let message = error.render().to_string();
     let redacted = redact::urls_in(&message);
     if !error.use_stderr() || redacted == message {
@@ -94,9 +101,11 @@ async fn balancer(args: args::Balancer) -> ExitCode {
 }
 
 async fn backend(args: args::Backend) -> ExitCode {
-    let load: ReadConfig = Arc::new(move || scrimp_config::load(&backend_sources(&args), Purpose::Run(Role::Backend)));
+    let load: ReadWithSite = Arc::new(move |site| {
+        scrimp_config::load(&Sources { site, ..backend_sources(&args) }, Purpose::Run(Role::Backend))
+    });
     let start = || {
-        let config = load().map_err(wrong_config)?;
+        let config = load(None).map_err(wrong_config)?;
         // This comes before the first thread, because it drops the capabilities.
         let launcher = scrimp_node::prepare_backend(&config).map_err(|error| cannot_start(&error))?;
         start_log(config).map(|config| (config, launcher))

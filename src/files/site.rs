@@ -24,6 +24,8 @@ pub struct Site {
     pub stripped: Vec<String>,
     /// The settings of the application. Its rules say which files only some clients or users may get.
     pub settings: Arc<AppSettings>,
+    /// The next release, during a deploy. It has the files that the pages of a new program already refer to.
+    pub next: Option<Arc<Self>>,
 }
 
 /// The parts of a request that choose a file.
@@ -93,7 +95,10 @@ impl Site {
             names_file.then_some((path.as_str(), ".html")),
             fallback.map(|fallback| (fallback, "")),
         ];
-        self.open_first(candidates.into_iter().flatten(), &url, wanted)
+        match (self.open_first(candidates.into_iter().flatten(), &url, wanted), &self.next) {
+            (Err(Miss::Absent), Some(next)) => next.find(wanted),
+            (found, _) => found,
+        }
     }
 
     /// Opens `404.html` for a browser, unless a rule keeps that file from this request.

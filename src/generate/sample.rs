@@ -16,7 +16,7 @@ pub(crate) fn pools(app: &App, now: Instant) -> Pools {
     let member = Member {
         name: "sample".parse().ok(),
         role: Some(Role::Backend),
-        offer: Some(Arc::new(Offer { apps: vec![(app.clone(), AppState::Ready)] })),
+        offer: Some(Arc::new(Offer::new(vec![(app.clone(), AppState::Ready)]))),
         ..Member::new(NodeId(1), SocketAddr::from((BACKEND, 1)))
     };
     let Ok(cluster) = "sample".parse() else { return Pools::default() };

@@ -244,7 +244,7 @@ struct Peer {
     addr: SocketAddr,
     record: Option<Record>,
     /// The newest complete list of its applications, with its digest. The digest is zero if the record contained them.
-    apps: Option<(AppsDigest, Vec<App>)>,
+    apps: Option<(AppsDigest, crate::record::Catalog)>,
     offer: Option<Arc<Offer>>,
     /// Its state, and since when.
     state: (MemberState, SystemTime),

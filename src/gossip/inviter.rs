@@ -88,7 +88,9 @@ impl Inviter {
         let allows = match &terms {
             Terms::Balancer(time) => format!("one balancer can use it within {} s", time.as_secs()),
             Terms::Backend(time, _) => format!("one backend can use it within {} s", time.as_secs()),
-            Terms::Renewal(time, name, _) => format!("it can renew the key of {name} within {} s", time.as_secs()),
+            Terms::Renewal(time, name, _) | Terms::Extension(time, name, _) => {
+                format!("it can renew the key of {name} within {} s", time.as_secs())
+            }
             Terms::Reusable(..) => "any number of backends can use it".to_owned(),
         };
         let invitation = self.with_facts(local, |facts| self.lock().create(terms, rand::random(), facts))?;

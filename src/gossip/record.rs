@@ -18,6 +18,7 @@ use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::name::{AppName, NodeName, Port, Release, Weight};
 use scrimp_model::pass::Pass;
+use scrimp_model::worker::{WORKERS_MAX, Worker};
 use serde::{Deserialize, Serialize};
 
 use crate::keyring::{KEYS_MAX, Keyring};
@@ -83,10 +84,26 @@ pub(crate) enum Presence {
     Stopping,
 }
 
+/// Maximum size of an encoded [`Catalog`]. A worker takes at most 172 bytes.
+pub(crate) const CATALOG_BYTES_MAX: usize = OFFER_BYTES_MAX + 173 * WORKERS_MAX;
+
+/// An [`Offer`] without the states of its applications, which change more often.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Catalog {
+    pub(crate) apps: Vec<App>,
+    pub(crate) workers: Vec<Worker>,
+}
+
+impl From<Vec<App>> for Catalog {
+    fn from(apps: Vec<App>) -> Self {
+        Self { apps, workers: Vec::new() }
+    }
+}
+
 /// The applications of a node, or the digest with which they can be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Apps {
-    Inline(Vec<App>),
+    Inline(Catalog),
     Digest(AppsDigest),
     /// The name, the protocol, the port, the listen port and the weight of as many applications as fit.
     Outline(Vec<(AppName, Protocol, Port, Port, Weight)>),
@@ -106,7 +123,7 @@ impl Record {
             holder: None,
             deploys: Deploys::default(),
             states: Vec::new(),
-            apps: Apps::Inline(Vec::new()),
+            apps: Apps::Inline(Catalog::default()),
         }
     }
 
@@ -124,8 +141,9 @@ impl Record {
 
     /// Encodes the record for a backend: without the domains and settings of its applications.
     pub(crate) fn encode_outline(&self) -> Vec<u8> {
-        let apps = if let Apps::Inline(apps) = &self.apps { apps.as_slice() } else { &[] };
-        let empty = Self { apps: Apps::Outline(Vec::new()), states: Vec::new(), ..self.clone() };
+        let apps = if let Apps::Inline(catalog) = &self.apps { catalog.apps.as_slice() } else { &[] };
+        let mut empty = Self { apps: Apps::Outline(Vec::new()), states: Vec::new(), ..self.clone() };
+        empty.deploys.last.iter_mut().for_each(|last| last.reason = None);
         // Each of the two lengths may take one more byte.
         let mut bytes = postcard_bytes(&empty).len() + 2;
         let all = apps.iter().map(|app| (app.name.clone(), app.protocol, app.port, app.listen, app.weight));
@@ -138,12 +156,12 @@ impl Record {
     }
 
     /// Returns the applications that the record contains or outlines.
-    pub(crate) fn contained_apps(&self) -> Option<Vec<App>> {
+    pub(crate) fn contained_apps(&self) -> Option<Catalog> {
         let outlined =
             |(name, protocol, port, listen, weight)| App { weight, ..App::new(name, protocol, port, listen) };
         match &self.apps {
             Apps::Inline(apps) => Some(apps.clone()),
-            Apps::Outline(apps) => Some(apps.iter().cloned().map(outlined).collect()),
+            Apps::Outline(apps) => Some(apps.iter().cloned().map(outlined).collect::<Vec<_>>().into()),
             Apps::Digest(_) => None,
         }
     }
@@ -161,47 +179,53 @@ impl Record {
         {
             return None;
         }
-        if let Apps::Inline(apps) = &mut record.apps {
-            check_apps(apps).ok()?;
-            (apps.len() == record.states.len()).then_some(())?;
+        if let Apps::Inline(catalog) = &mut record.apps {
+            check_apps(catalog).ok()?;
+            (catalog.apps.len() == record.states.len()).then_some(())?;
         }
         Some(record)
     }
 }
 
 /// Encodes applications for a transfer over TCP.
-pub(crate) fn encode_apps(apps: &[App]) -> Vec<u8> {
+pub(crate) fn encode_apps(apps: &Catalog) -> Vec<u8> {
     postcard_bytes(&apps)
 }
 
 /// Decodes applications that arrived over TCP, and checks their digest and all limits.
-pub(crate) fn decode_apps(bytes: &[u8], digest: &AppsDigest) -> Result<Vec<App>, String> {
-    if bytes.len() > OFFER_BYTES_MAX {
-        return Err(format!("the applications take {} bytes, but at most {OFFER_BYTES_MAX} are allowed", bytes.len()));
+pub(crate) fn decode_apps(bytes: &[u8], digest: &AppsDigest) -> Result<Catalog, String> {
+    if bytes.len() > CATALOG_BYTES_MAX {
+        return Err(format!(
+            "the applications take {} bytes, but at most {CATALOG_BYTES_MAX} are allowed",
+            bytes.len()
+        ));
     }
     if digest_of(bytes) != *digest {
         return Err("the applications do not match the digest that the node has announced".to_owned());
     }
-    let mut apps: Vec<App> =
+    let mut apps: Catalog =
         postcard::from_bytes(bytes).map_err(|error| format!("the list of applications is malformed: {error}"))?;
     check_apps(&mut apps)?;
     Ok(apps)
 }
 
 /// Combines applications with their states. Returns `None` if the lengths differ.
-pub(crate) fn build_offer(apps: &[App], states: &[AppState]) -> Option<Arc<Offer>> {
-    (apps.len() == states.len())
-        .then(|| Arc::new(Offer { apps: apps.iter().cloned().zip(states.iter().copied()).collect() }))
+pub(crate) fn build_offer(Catalog { apps, workers }: &Catalog, states: &[AppState]) -> Option<Arc<Offer>> {
+    let offer = || Offer { apps: apps.iter().cloned().zip(states.iter().copied()).collect(), workers: workers.clone() };
+    (apps.len() == states.len()).then(|| Arc::new(offer()))
 }
 
 /// Checks received applications. They must be in the order of [`Offer`], because states refer to them by position.
-fn check_apps(apps: &mut [App]) -> Result<(), String> {
-    let sent = apps.to_vec();
+fn check_apps(Catalog { apps, workers }: &mut Catalog) -> Result<(), String> {
+    if workers.len() > WORKERS_MAX || !workers.is_sorted_by(|one, next| one.name < next.name) {
+        return Err(format!("the workers are not sorted, or more than {WORKERS_MAX}"));
+    }
+    let sent = apps.clone();
     apps.iter_mut().for_each(App::normalize);
-    if sent != apps || !apps.is_sorted() {
+    if sent != *apps || !apps.is_sorted() {
         return Err("the applications are not normalised and sorted".to_owned());
     }
-    let offer = Offer { apps: apps.iter().map(|app| (app.clone(), AppState::Ready)).collect() };
+    let offer = Offer::new(apps.iter().map(|app| (app.clone(), AppState::Ready)).collect());
     offer.check().map_err(|error| error.to_string())
 }
 
@@ -231,7 +255,7 @@ mod tests {
         Record {
             version: 3,
             states: vec![AppState::Ready; apps.len()],
-            apps: Apps::Inline(apps),
+            apps: Apps::Inline(apps.into()),
             ..Record::new(NodeId(7), "web-1".parse().unwrap(), Role::Backend)
         }
     }
@@ -265,6 +289,7 @@ mod tests {
         let encoded = record(apps.clone()).encode();
         assert!(encoded.len() <= RECORD_BYTES_MAX, "{} bytes", encoded.len());
         let decoded = Record::decode(&encoded).unwrap();
+        let apps = Catalog::from(apps);
         let bytes = encode_apps(&apps);
         let Apps::Digest(digest) = decoded.apps else { panic!("the record contains the applications") };
         assert_eq!(decode_apps(&bytes, &digest).unwrap(), apps);
@@ -287,6 +312,7 @@ mod tests {
             apps,
             outcome: DeployOutcome::Failed,
             release: None,
+            reason: None,
             only_check: Some(scrimp_model::deploy::OnlyCheck::SmokeTest),
         });
         assert!(record.encode().len() <= RECORD_BYTES_MAX, "{} bytes", record.encode().len());

@@ -1,11 +1,10 @@
 //! The requests that members send to a balancer over TLS. Each is one byte for its kind, then its content. This module
 //! does no I/O.
 
-use scrimp_model::app::OFFER_BYTES_MAX;
 use scrimp_model::document::{DocumentDigest, Topic};
 
 /// Maximum length of an encoded request.
-pub(super) const REQUEST_BYTES_MAX: usize = 1 + OFFER_BYTES_MAX;
+pub(super) const REQUEST_BYTES_MAX: usize = 1 + crate::record::CATALOG_BYTES_MAX;
 
 /// A request to a balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

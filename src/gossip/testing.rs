@@ -379,11 +379,9 @@ impl Live {
                 return;
             }
             11 => Input::Seeds((0..script.byte() % 24).map(|_| address(script.byte())).collect()),
-            12 => {
-                Input::Offer(Offer { apps: apps(script).into_iter().map(|app| (app, state(script.byte()))).collect() })
-            }
+            12 => Input::Offer(Offer::new(apps(script).into_iter().map(|app| (app, state(script.byte()))).collect())),
             13 => {
-                let _ = self.core.handle(self.now, Input::Apps(&encode_apps(&apps(script))));
+                let _ = self.core.handle(self.now, Input::Apps(&encode_apps(&apps(script).into())));
                 return self.act(bound);
             }
             14 if script.byte() % 4 == 3 => Input::AskedOverTcp(address(script.byte()).ip()),
@@ -486,8 +484,8 @@ impl Live {
             8 | 9 => {
                 let apps = apps(script);
                 let states = apps.iter().map(|_| state(script.byte())).collect();
-                let digest = digest_of(&encode_apps(&apps));
-                let apps = if script.byte() == 1 { Apps::Digest(digest) } else { Apps::Inline(apps) };
+                let digest = digest_of(&encode_apps(&apps.clone().into()));
+                let apps = if script.byte() == 1 { Apps::Digest(digest) } else { Apps::Inline(apps.into()) };
                 let record = Record {
                     node: if script.byte() == 1 { self.node(script.byte()) } else { from.node },
                     version: number as u32,

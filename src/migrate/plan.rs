@@ -506,9 +506,8 @@ impl Plan {
         let rest = self.services.split_off(self.services.len().min(scrimp_model::app::APPS_MAX));
         let invalid_count = invalid.len();
         let mut dropped: Vec<Service> = [invalid, rest].concat();
-        let offer = |services: &[Service]| Offer {
-            apps: services.iter().map(|one| (one.app.clone(), AppState::Ready)).collect(),
-        };
+        let offer =
+            |services: &[Service]| Offer::new(services.iter().map(|one| (one.app.clone(), AppState::Ready)).collect());
         self.make_names_unique();
         while offer(&self.services).check().is_err() {
             dropped.extend(self.services.pop());

@@ -28,6 +28,7 @@ pub use settings::AppSettings;
 
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 use crate::tunnel::INTERNAL_LISTEN;
+use crate::worker::Worker;
 
 /// Maximum number of applications that one node may offer.
 pub const APPS_MAX: usize = 256;
@@ -310,11 +311,26 @@ impl AppState {
     }
 }
 
-/// All applications that one node offers.
+/// The request of `scrimp undrain NAME` to make its machine the primary of a database.
+// Gossip encodes the position in this list.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Promotion {
+    /// No such command runs.
+    #[default]
+    None,
+    /// The machine may replace a primary that runs, but no longer offers the database.
+    Asked,
+    /// With `--force`, it may also replace a primary that is down.
+    Forced,
+}
+
+/// All applications and workers that one node offers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     /// The applications and their states, sorted by application.
     pub apps: Vec<(App, AppState)>,
+    /// The workers, sorted by name. Only balancers learn those of other nodes.
+    pub workers: Vec<Worker>,
 }
 
 /// The limit that an offer exceeds, or the rule that it breaks.
@@ -335,6 +351,12 @@ pub enum OfferError {
 }
 
 impl Offer {
+    /// Creates an offer without workers.
+    #[must_use]
+    pub fn new(apps: Vec<(App, AppState)>) -> Self {
+        Self { apps, workers: Vec::new() }
+    }
+
     /// Checks the limits for one node. Call it before advertising an offer, and for every offer that arrives.
     ///
     /// # Errors
@@ -359,10 +381,10 @@ impl Offer {
         }
     }
 
-    /// Encodes the offer as gossip does, to measure its size.
+    /// Encodes the applications as gossip does, to measure their size.
     fn encode(&self) -> Vec<u8> {
         // An offer holds only vectors, strings and numbers, which postcard always encodes without an error.
-        postcard::to_allocvec(self).unwrap_or_default()
+        postcard::to_allocvec(&self.apps).unwrap_or_default()
     }
 }
 
@@ -383,6 +405,7 @@ impl App {
         settings.is_local_only = true;
         settings.stays_drained = true;
         settings.has_wrong_status = true;
+        settings.promotion = if self.is_internal() { Promotion::Forced } else { Promotion::None };
         settings.release = "x".repeat(crate::name::RELEASE_BYTES_MAX).parse().ok().filter(|_| has_program);
         app
     }
@@ -410,6 +433,12 @@ impl App {
     #[must_use]
     pub fn is_internal(&self) -> bool {
         self.listen == INTERNAL_LISTEN
+    }
+
+    /// Whether only one machine may get its connections: it is internal, has the protocol `tcp`, and names no `policy`.
+    #[must_use]
+    pub fn is_database(&self) -> bool {
+        self.is_internal() && self.protocol == Protocol::Tcp && self.settings.policy.is_none()
     }
 
     /// Returns the paths with commas: `/media, /static`.
@@ -497,20 +526,19 @@ mod tests {
     fn application_is_offered_twice_only_at_two_ports() {
         let offer = |port| {
             let other = App { port: Port::new(port).unwrap(), ..app("web") };
-            Offer { apps: vec![(app("web"), AppState::Draining), (other, AppState::Ready)] }.check()
+            Offer::new(vec![(app("web"), AppState::Draining), (other, AppState::Ready)]).check()
         };
         assert_eq!([offer(8081), offer(8080)], [Ok(()), Err(OfferError::SameName("web".parse().unwrap()))]);
     }
 
     #[test]
     fn offers_beyond_the_limits_are_refused() {
-        let many =
-            |count: usize| Offer { apps: (0..count).map(|i| (app(&format!("a{i}")), AppState::Ready)).collect() };
+        let many = |count: usize| Offer::new((0..count).map(|i| (app(&format!("a{i}")), AppState::Ready)).collect());
         assert_eq!(many(APPS_MAX).check(), Ok(()));
         assert_eq!(many(APPS_MAX + 1).check(), Err(OfferError::Apps(APPS_MAX + 1)));
         let mut wide = app("wide");
         wide.domains = (0..=DOMAINS_MAX).map(|i| format!("d{i}.example.com").parse().unwrap()).collect();
-        let offer = Offer { apps: vec![(wide, AppState::Ready)] };
+        let offer = Offer::new(vec![(wide, AppState::Ready)]);
         assert_eq!(offer.check(), Err(OfferError::Domains(DOMAINS_MAX + 1)));
     }
 }

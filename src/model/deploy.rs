@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::alert::Line;
 use crate::backend::Section;
-use crate::name::{APP_NAME_BYTES_MAX, AppName, Port, ProgramName, Release};
+use crate::name::{APP_NAME_BYTES_MAX, AppName, Port, Release};
 
 /// Maximum number of applications that a deploy watches or names. With more, a record might not fit into a datagram.
 pub const DEPLOY_APPS_MAX: usize = 8;
@@ -14,18 +14,16 @@ pub const DEPLOY_APPS_MAX: usize = 8;
 pub const REPORTED_SECTIONS_MAX: usize = 8;
 /// Length of a new program's trial without `--watch`. A balancer needs up to 3 s to find that it cannot connect to it.
 pub const TRIAL: Duration = Duration::from_secs(4);
-/// Maximum number of workers that a node names as failing.
-const WORKERS_MAX: usize = 4;
+/// Maximum length of the reason for a failed deploy.
+const REASON_BYTES_MAX: usize = 240;
 
-/// The deploys of one node, and its workers that do not stay up.
+/// The deploys of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deploys {
     /// The applications whose traffic the balancers must report. Empty except during `scrimp restart --watch`.
     pub watched: Vec<Takeover>,
     /// The last deploy that has ended.
     pub last: Option<Deploy>,
-    /// The workers that keep exiting. They have no application through which a balancer could notice that.
-    pub failing_workers: Vec<ProgramName>,
     /// Whether a floating address does not answer this node, although its holder does.
     pub misses_floating: bool,
 }
@@ -34,21 +32,19 @@ impl Deploys {
     /// Whether at most [`DEPLOY_APPS_MAX`] applications are watched, and at most as many names are listed.
     #[must_use]
     pub fn is_within_limits(&self) -> bool {
-        let names = self.failing_workers.len() + self.last.as_ref().map_or(0, |last| last.apps.len());
+        let names = self.last.as_ref().map_or(0, |last| last.apps.len());
         self.watched.len() <= DEPLOY_APPS_MAX && names <= DEPLOY_APPS_MAX
     }
 
-    /// Leaves out the names that do not fit into a datagram.
+    /// Leaves out the details that do not fit into a datagram.
     #[must_use]
     pub fn shortened(mut self) -> Self {
-        self.failing_workers.truncate(WORKERS_MAX);
         if let Some(last) = &mut self.last {
-            last.apps.truncate(DEPLOY_APPS_MAX - self.failing_workers.len());
-            let names =
-                last.apps.iter().map(AppName::as_str).chain(self.failing_workers.iter().map(ProgramName::as_str));
+            let names: usize = last.apps.iter().map(|app| app.as_str().len()).sum();
             // A release takes less room than the longest name.
-            let has_room = names.map(str::len).sum::<usize>() <= (DEPLOY_APPS_MAX - 1) * APP_NAME_BYTES_MAX;
-            last.release.take_if(|_| !has_room);
+            let room = ((DEPLOY_APPS_MAX - 1) * APP_NAME_BYTES_MAX).checked_sub(names);
+            last.release.take_if(|_| room.is_none());
+            last.reason.take_if(|_| room.is_none_or(|room| room < REASON_BYTES_MAX));
         }
         self
     }
@@ -78,6 +74,8 @@ pub struct Deploy {
     pub release: Option<Release>,
     /// The only evidence for a watched deploy that has succeeded without a judged request.
     pub only_check: Option<OnlyCheck>,
+    /// Why it has not succeeded. Only balancers learn this.
+    pub reason: Option<Line<REASON_BYTES_MAX>>,
 }
 
 /// The best check of a new program that got no request. Gossip encodes the position in this list.

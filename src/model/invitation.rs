@@ -80,15 +80,44 @@ impl Rights {
             true => None,
             false => Some(list("domain", domains)?),
         };
-        let rights = Self { domains, offers: list("offer", offers)?, uses: list("use", uses)? };
-        if !postcard::to_allocvec(&rights).is_ok_and(|bytes| bytes.len() <= RIGHTS_BYTES_MAX) {
+        Self { domains, offers: list("offer", offers)?, uses: list("use", uses)? }.within_limit().map(Some)
+    }
+
+    /// Returns these rights together with `more`.
+    ///
+    /// # Errors
+    /// If they do not fit into a pass.
+    pub fn and(self, more: Self) -> Result<Self, String> {
+        fn join<T: PartialEq>(mut old: Vec<T>, new: Vec<T>) -> Vec<T> {
+            for one in new {
+                if !old.contains(&one) {
+                    old.push(one);
+                }
+            }
+            old
+        }
+        let domains = self.domains.zip(more.domains).map(|(old, new)| join(old, new));
+        Self { domains, offers: join(self.offers, more.offers), uses: join(self.uses, more.uses) }.within_limit()
+    }
+
+    /// Whether both rights concern a common domain or internal application.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let shares_domain = self.domains.as_ref().zip(other.domains.as_ref()).is_none_or(|(own, theirs)| {
+            own.iter().any(|one| theirs.iter().any(|other| one.covers(other) || other.covers(one)))
+        });
+        shares_domain
+            || self.uses.iter().chain(&self.offers).any(|app| other.uses.contains(app) || other.offers.contains(app))
+    }
+
+    fn within_limit(self) -> Result<Self, String> {
+        if !postcard::to_allocvec(&self).is_ok_and(|bytes| bytes.len() <= RIGHTS_BYTES_MAX) {
             return Err(
                 "the domains and applications have more than 480 characters: name fewer, or use a wildcard, like \
                         *.example.com"
                     .to_owned(),
             );
         }
-        Ok(Some(rights))
+        Ok(self)
     }
 
     /// Returns the arguments of `scrimp invite` that give these rights, as pairs of flag and value.
@@ -183,6 +212,8 @@ pub enum Terms {
     /// The backend with this name can get a new key within this time, if it proves its old one. With `None`, it keeps its
     /// rights.
     Renewal(Duration, NodeName, Option<Rights>),
+    /// Like `Renewal`, with these rights in addition to those that the backend has now.
+    Extension(Duration, NodeName, Rights),
     /// Any number of machines can become backends, until this name is removed.
     Reusable(NodeName, Rights),
 }

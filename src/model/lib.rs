@@ -67,5 +67,6 @@ pub mod testing;
 pub mod timeouts;
 pub mod tunnel;
 pub mod visitor;
+pub mod worker;
 
 pub use failure::Failure;

@@ -179,6 +179,10 @@ impl Member {
         }
     }
 
+    fn is_there(&self) -> bool {
+        self.state.is_active() || self.state == MemberState::Down && self.reach == Reach::Answers
+    }
+
     /// Whether its pass allows only certain domains. Other sites do not trust such a backend.
     #[must_use]
     pub fn is_limited(&self) -> bool {
@@ -226,9 +230,12 @@ impl Roster {
     /// member with its name and role is there or has left since, whatever its id and address are.
     #[must_use]
     pub fn vanished(&self) -> Vec<&Member> {
-        let is_there =
-            |run: &Member| run.state.is_active() || run.state == MemberState::Down && run.reach == Reach::Answers;
-        let rank = |run: &Member| (is_there(run), run.since, run.state);
+        self.last_runs().filter(|run| run.state == MemberState::Down && !run.is_there()).collect()
+    }
+
+    /// Returns one run for each name and role: a live run, or else the newest.
+    pub fn last_runs(&self) -> impl Iterator<Item = &Member> {
+        let rank = |run: &Member| (run.is_there(), run.since, run.state);
         let mut last_runs = BTreeMap::new();
         for run in self.members.iter().filter(|member| member.name.is_some()) {
             let last = last_runs.entry((&run.name, run.role)).or_insert(run);
@@ -236,7 +243,7 @@ impl Roster {
                 *last = run;
             }
         }
-        last_runs.into_values().filter(|run| run.state == MemberState::Down && !is_there(run)).collect()
+        last_runs.into_values()
     }
 }
 
@@ -259,7 +266,7 @@ mod testing {
                 name: Some("n1".parse().unwrap()),
                 role: Some(Role::Backend),
                 reach,
-                offer: Some(Arc::new(Offer { apps: vec![(app, AppState::Ready)] })),
+                offer: Some(Arc::new(Offer::new(vec![(app, AppState::Ready)]))),
                 ..Member::new(NodeId(1), SocketAddr::new(backend.ip(), 7377))
             };
             let beside = if backend.ip().is_loopback() { [127, 0, 0, 99] } else { [10, 0, 0, 99] };

@@ -86,6 +86,14 @@ checked_word!(
     "use 1 to 63 of a-z, 0-9 and -"
 );
 
+checked_word!(
+    /// The name of a site: of one file with programs and applications. It has the form of an [`AppName`].
+    SiteName,
+    "site name",
+    |text| text.parse::<AppName>().is_ok(),
+    "use 1 to 63 of a-z, 0-9 and -"
+);
+
 impl From<AppName> for ProgramName {
     fn from(name: AppName) -> Self {
         Self(name.0)
@@ -123,11 +131,11 @@ fn is_word(text: &str, length_max: usize, signs: &[u8]) -> bool {
 }
 
 checked_word!(
-    /// The name of a node: `[A-Za-z0-9._-]{1,64}`, not starting with a dot.
+    /// The name of a node: `[A-Za-z0-9._-]{1,64}`, not starting with a dot or `-`. A script may pass it to `ssh`.
     NodeName,
     "node name",
-    |text| is_plain_word(text, 64),
-    "use 1 to 64 of A-Z, a-z, 0-9, dot, _ and -, not starting with a dot"
+    |text| is_plain_word(text, 64) && !text.starts_with('-'),
+    "use 1 to 64 of A-Z, a-z, 0-9, dot, _ and -, not starting with a dot or -"
 );
 
 checked_word!(

@@ -32,7 +32,7 @@
 //! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404. Balancers
 //! share and save all routes (`known`). A route in maintenance stays for a week: see [`Pool::is_in_maintenance`].
 //!
-//! An internal application has a pool, but no route ([`Pools::internal`]).
+//! An internal application has a pool, but no route ([`Pools::internal`]). That of a database has one machine (`primary`).
 //!
 //! A backend is reached directly or through the tunnel ([`Path`]). It is suspected while it lacks a tunnel that it needs.
 //!
@@ -62,6 +62,7 @@ mod local_ports;
 mod offers;
 mod pace;
 mod paths;
+mod primary;
 mod ready_port;
 mod routes;
 mod slow_start;
@@ -94,6 +95,7 @@ pub use offers::ProgramPair;
 pub use pace::OfferPace;
 use paths::Paths;
 pub use paths::{Addresses, Path};
+pub use primary::{Database, Elections, Votes, WaitingOffer};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
 use verdicts::Verdicts;
@@ -190,6 +192,8 @@ pub struct PoolInputs {
     pub listed: Arc<Vec<ListedApp>>,
     /// The nodes that `scrimp remove` has removed since the last pools.
     pub removed: BTreeSet<NodeName>,
+    /// The others' states of the databases.
+    pub votes: Votes,
 }
 
 /// An application whose backends run no scrimp. This balancer gets their addresses from a list (service discovery).
@@ -370,6 +374,10 @@ pub struct Pools {
     pub node_addresses: HashMap<NodeId, IpAddr>,
     /// The pool of each internal application. These names are a namespace of their own.
     pub internal: BTreeMap<AppName, Arc<Pool>>,
+    /// The offered internal applications that have only one machine.
+    pub databases: BTreeMap<AppName, Database>,
+    /// The choice of these machines, which balancers share and save.
+    pub elections: Elections,
     /// The members whose connections to this balancer cross a network outside of `lb.direct`, by their address.
     pub remote_members: HashMap<IpAddr, RemoteMember>,
     /// Grows whenever the setting `clients` of a route changes. Open connections must then be checked again.
@@ -504,6 +512,7 @@ impl Pools {
             endpoints,
             claims: BTreeMap::new(),
             internal: BTreeMap::new(),
+            candidates: BTreeMap::new(),
             refused: Vec::new(),
             watched: Vec::new(),
             balancers: roster.active(Role::Balancer),
@@ -521,7 +530,8 @@ impl Pools {
         hosts.refuse_rivals(self, &mut assignment, &mut offers.claims, &mut local_ports, https_redirect);
         assignment.add_routes(offers.claims, &local_ports);
         assignment.keep_routes(roster, &local_ports, inputs);
-        let internal = assignment.internal_pools(offers.internal);
+        let (elections, databases) = self.elections.next(&offers.candidates, roster, &inputs.votes, &inputs.removed);
+        let internal = assignment.internal_pools(offers.internal, &databases);
         let Assignment { mut routes, mut refused, recheck_at: grows_at, tables, .. } = assignment;
         hosts.add_copies(&mut routes, &local_ports);
         if https_redirect {
@@ -545,6 +555,8 @@ impl Pools {
             roster: Weak::new(),
             members: access::member_addresses(roster),
             internal,
+            databases,
+            elections,
             remote_members: access::remote_members(roster, &offers.map, &inputs.settings.direct),
             node_addresses: roster.members.iter().map(|member| (member.id, member.address.ip())).collect(),
             clients_revision: self.clients_revision + u64::from(access::lists_differ(&self.routes, &routes)),
@@ -632,6 +644,9 @@ impl Pools {
     #[must_use]
     pub fn drain_of(&self, endpoint: &Endpoint) -> Option<Drain> {
         let Endpoint { condition, load, protocol, settings, .. } = endpoint;
+        if self.is_deposed(endpoint) {
+            return Some(Drain { state: AppState::Closing, since: condition.since, is_last: false });
+        }
         // A connection pool must leave a database that is no longer the primary, but not the only one.
         if settings.has_wrong_status
             && condition.app_state == AppState::Starting
@@ -650,11 +665,23 @@ impl Pools {
         })
     }
 
+    fn database_of(&self, endpoint: &Endpoint) -> Option<&Database> {
+        self.databases.get(internal_name(endpoint)?)
+    }
+
+    /// Whether `endpoint` is a database whose connections must end. A drain takes its time while no other machine has one.
+    fn is_deposed(&self, endpoint: &Endpoint) -> bool {
+        self.database_of(endpoint).is_some_and(|database| match &database.primary {
+            Some(primary) => *primary != endpoint.node_name,
+            None => !endpoint.condition.app_state.is_draining(),
+        })
+    }
+
     /// Whether a healthy backend gets the new connections that `endpoint` would get.
     fn is_replaced(&self, endpoint: &Endpoint) -> bool {
         let is_served = |pool: &Arc<Pool>| !pool.is_last_resort && !pool.backends.is_empty();
-        if let Some(target) = endpoint.tunnel.as_ref().filter(|_| endpoint.listen == INTERNAL_LISTEN) {
-            return self.internal.get(&target.app).is_some_and(is_served);
+        if let Some(app) = internal_name(endpoint) {
+            return self.internal.get(app).is_some_and(is_served);
         }
         let routes = self.routes.iter().filter(|route| route.listen == endpoint.listen && is_served(&route.pool));
         routes.flat_map(|route| &route.pool.backends).any(|other| Arc::ptr_eq(other.load.app(), endpoint.load.app()))
@@ -699,8 +726,21 @@ impl Pools {
         }
         let has_moved =
             |node| next.node_addresses.get(node).is_some_and(|new| self.node_addresses.get(node) != Some(new));
-        for (key, Endpoint { load, node, .. }) in self.endpoints.iter().filter(|(key, _)| is_meant(key)) {
+        for (key, endpoint @ Endpoint { load, node, .. }) in self.endpoints.iter().filter(|(key, _)| is_meant(key)) {
             let new = next.endpoints.get(key);
+            // A busy connection would go on writing after another machine has taken over.
+            let is_same = |other: &Endpoint| {
+                other.node_name == endpoint.node_name && internal_name(other) == internal_name(endpoint)
+            };
+            if new.is_none() && self.database_of(endpoint).is_some() && !next.endpoints.values().any(is_same) {
+                let closing = Drain { state: AppState::Closing, since: endpoint.condition.since, is_last: false };
+                self.former_loads
+                    .get(key)
+                    .into_iter()
+                    .flatten()
+                    .chain([load])
+                    .for_each(|load| load.set_drain(Some(closing)));
+            }
             if !new.is_some_and(|new| Arc::ptr_eq(&new.load, load)) {
                 // Before the removal: requests that are cut read the health to decide whether they can be retried.
                 if let Some(new) = new.filter(|new| new.condition.health() == BackendHealth::Down) {
@@ -721,6 +761,11 @@ impl Pools {
             }
         }
     }
+}
+
+/// Returns the name of an endpoint's application if that is internal.
+fn internal_name(endpoint: &Endpoint) -> Option<&AppName> {
+    endpoint.tunnel.as_ref().filter(|_| endpoint.listen == INTERNAL_LISTEN).map(|target| &target.app)
 }
 
 #[cfg(any(test, feature = "testing"))]

@@ -1,5 +1,6 @@
 //! Runs a backend: offers its applications while they are healthy, and drains them before it exits.
 
+mod deploy;
 mod ports;
 
 use std::collections::BTreeSet;
@@ -8,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use deploy::Deployment;
 use scrimp_admin::{ReloadAnswer, read_regular, same_except_programs};
-use scrimp_config::{AppConfig, Config, Form, PROGRAMS_D, check_invited, check_uses};
+use scrimp_config::{AppConfig, Config, ConfigErrors, Engine, Form, SiteFile, check_rights};
 use scrimp_failover::probes::witness::Witness;
 use scrimp_model::app::AppState;
 use scrimp_model::member::Role;
@@ -20,8 +22,10 @@ use scrimp_offer::process::{CommandError, Launcher};
 use scrimp_offer::program::Shared;
 use scrimp_offer::programs::{Handover, ProgramEvent, Programs};
 use scrimp_offer::{DRAIN_TIMEOUT, containers, feedback, offering};
+use scrimp_report::requests::DeployRequest;
 use scrimp_report::{ConfigReport, ListReport, changes};
 use scrimp_sys::inherited;
+use scrimp_sys::watch::SendIfNew as _;
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::{UseListeners, User};
 use sd_notify::NotifyState;
@@ -39,6 +43,9 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 const STOP_MARGIN: Duration = Duration::from_secs(15);
 /// Timeout for the first list of containers, in an upgrade.
 const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Reads the configuration again, perhaps with the candidate of a site.
+pub type ReadWithSite = Arc<dyn Fn(Option<&SiteFile>) -> Result<Config, ConfigErrors> + Send + Sync>;
 
 /// Starts the launcher if it is needed now, and drops the capabilities of this process. See
 /// [`Launcher::separate_privileges`].
@@ -61,27 +68,27 @@ pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
 ///
 /// # Errors
 /// If it cannot start, or if a part of it has stopped.
-pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read_config: ReadConfig) -> anyhow::Result<u8> {
+pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWithSite) -> anyhow::Result<u8> {
     let executable = Executable::current();
-    let mut backend = Backend::start(config, launcher, read_config).await?;
-    let mut uses = backend.uses.subscribe();
-    ports::share(&uses.get_and_update(), backend.programs.launcher());
+    let (deploys, mut deploy_requests) = mpsc::channel(offering::REQUESTS_MAX);
+    let mut backend = Backend::start(config, launcher, read, deploys).await?;
+    ports::share(&backend.use_changes.get_and_update(), backend.programs.launcher());
     let (status, failure) = loop {
         let event = tokio::select! {
-            Ok(()) = uses.changed() => {
-                ports::share(&uses.get_and_update(), backend.programs.launcher());
+            biased;
+            event = backend.next_event() => event,
+            Some(request) = deploy_requests.recv() => {
+                backend.deploy(request).await;
                 continue;
             }
-            event = backend.node.next_event() => event,
-            event = backend.programs.next() => match event {
-                ProgramEvent::Restarted => {
-                    backend.offering.note_users(&backend.programs.configs());
-                    backend.offering.publish().await;
-                    backend.accept_program_changes();
-                    continue;
-                }
-                ProgramEvent::Exit(status) => break (Some(status), None),
-            },
+        };
+        let event = match event {
+            Event::Node(event) => event,
+            Event::Exit(status) => break (Some(status), None),
+            Event::Abandoned => {
+                backend.finish_abandoned().await;
+                continue;
+            }
         };
         let answer = match event {
             NodeEvent::Stop => break (None, None),
@@ -89,6 +96,10 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read_config: R
             NodeEvent::PartFailed(error) => {
                 error!("{error}");
                 break (None, Some(error));
+            }
+            NodeEvent::Upgrade | NodeEvent::Reload(_) if backend.deployment.is_some() => {
+                deploy::refuse(event);
+                continue;
             }
             NodeEvent::Upgrade => None,
             NodeEvent::Reload(answer)
@@ -103,12 +114,14 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read_config: R
             }
         };
         if let Some(new) = backend.upgrade(&executable, answer).await {
+            drop(deploy_requests);
             tokio::spawn(new.follow_losses());
             backend.finish_replaced().await;
             return Ok(0);
         }
     };
-    let Backend { mut node, offering, programs, user, file_servers: _serving, .. } = backend;
+    drop(deploy_requests);
+    let Backend { mut node, offering, programs, user, use_changes: uses, file_servers: _serving, .. } = backend;
     node.begin_shutdown();
     let needed = DRAIN_TIMEOUT + programs.stop_timeout() + STOP_MARGIN;
     notify_systemd(&[NotifyState::ExtendTimeoutUsec(u32::try_from(needed.as_micros()).unwrap_or(u32::MAX))]);
@@ -131,6 +144,26 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read_config: R
     failure.map_or(Ok(status), Err)
 }
 
+/// Something that the backend's main loop must act on.
+enum Event {
+    Node(NodeEvent),
+    /// See [`ProgramEvent::Exit`].
+    Exit(u8),
+    /// The command of a deploy has ended before its last step.
+    Abandoned,
+}
+
+/// A new configuration that has passed the checks. Dropping it closes the ports that it has opened.
+struct Change {
+    new: Config,
+    listeners: UseListeners,
+    /// Its applications, all with ports.
+    apps: Vec<AppConfig>,
+    /// The applications that end with their programs.
+    retired: Vec<AppConfig>,
+    servers: FileServers,
+}
+
 /// A running backend.
 struct Backend {
     node: Node,
@@ -140,11 +173,24 @@ struct Backend {
     file_servers: FileServers,
     /// The ports of `[[use]]`. They are open from before the first program until after the last one.
     uses: watch::Sender<UseListeners>,
+    use_changes: watch::Receiver<UseListeners>,
     user: User,
+    engine: watch::Sender<Option<Engine>>,
+    read_with_site: ReadWithSite,
+    deployment: Option<Deployment>,
+    /// The event that has ended a step of a deploy, and ends the node next.
+    postponed: Option<Event>,
 }
 
 impl Backend {
-    async fn start(config: Config, launcher: Option<Arc<Launcher>>, read_config: ReadConfig) -> anyhow::Result<Self> {
+    async fn start(
+        config: Config,
+        launcher: Option<Arc<Launcher>>,
+        read_with_site: ReadWithSite,
+        deploys: mpsc::Sender<DeployRequest>,
+    ) -> anyhow::Result<Self> {
+        let read = Arc::clone(&read_with_site);
+        let read_config: ReadConfig = Arc::new(move || read(None));
         ports::take_stored().context("cannot take the sockets that systemd has kept (LISTEN_FDS)")?;
         let mut node = Node::start(config, Role::Backend).await?;
         let old = node.old.take();
@@ -153,7 +199,7 @@ impl Backend {
         let launcher = Launcher::inherit().context("cannot use the launcher of the old process")?.or(launcher);
         let apps = handover.continue_in(&mut node.config).map_err(anyhow::Error::msg)?;
         let file_servers = FileServers::default().next(&apps).map_err(anyhow::Error::msg)?;
-        let offering = node.start_offering(apps, None).with_saved_drains(node.config.state.file("drained"));
+        let offering = node.start_offering(apps, None);
         offering.note_users(&node.config.programs);
         offering.continue_runs(handover.runs.clone());
         let (events, stopping) = (Arc::clone(&node.events), node.stopping.clone());
@@ -170,7 +216,9 @@ impl Backend {
         let (restarts, restart_requests) = mpsc::channel(offering::REQUESTS_MAX);
         let mut programs = Programs::new(shared, launcher, restart_requests);
         let mut sources = node.sources(Role::Backend);
-        sources.lists = start_containers(&mut node, &offering);
+        let (engine, lists) = (watch::Sender::new(node.config.engine.clone()), watch::Sender::default());
+        (sources.lists, sources.deploys) = (Some(lists.subscribe()), Some(deploys));
+        node.spawn(containers::run(engine.subscribe(), offering.clone(), lists, node.stopping.clone()));
         match old {
             None => {
                 inherited::close_unused();
@@ -178,7 +226,7 @@ impl Backend {
                 programs.start(&node.config)?;
             }
             Some((mut takeover, old)) => {
-                if let Some(lists) = &mut sources.lists {
+                if let Some(lists) = sources.lists.as_mut().filter(|_| node.config.engine.is_some()) {
                     let is_read = |lists: &Arc<Vec<ListReport>>| lists.iter().any(|list| list.read_at.is_some());
                     let _ = timeout(CONTAINERS_TIMEOUT, lists.wait_for(is_read)).await;
                 }
@@ -211,7 +259,44 @@ impl Backend {
         node.spawn(offering.clone().serve(requests, Some(restarts), node.stopping.clone()));
         node.serve_admin(sources);
         node.ready();
-        Ok(Self { node, read_config, offering, programs, file_servers, uses, user })
+        Ok(Self {
+            node,
+            read_config,
+            offering,
+            programs,
+            file_servers,
+            use_changes: uses.subscribe(),
+            uses,
+            user,
+            engine,
+            read_with_site,
+            deployment: None,
+            postponed: None,
+        })
+    }
+
+    /// Runs the supervisors of the programs until the next event. This is cancellation safe.
+    async fn next_event(&mut self) -> Event {
+        if let Some(event) = self.postponed.take() {
+            return event;
+        }
+        loop {
+            tokio::select! {
+                Ok(()) = self.use_changes.changed() => ports::share(&self.use_changes.get_and_update(), self.programs.launcher()),
+                event = self.node.next_event() => return Event::Node(event),
+                () = deploy::wait_until_abandoned(self.deployment.as_ref()) => return Event::Abandoned,
+                event = self.programs.next() => match event {
+                    // The last step of a deploy does this for all its programs.
+                    ProgramEvent::Restarted if self.deployment.is_some() => {}
+                    ProgramEvent::Restarted => {
+                        self.accept_program_changes();
+                        self.offering.note_users(&self.programs.configs());
+                        self.offering.publish().await;
+                    }
+                    ProgramEvent::Exit(status) => return Event::Exit(status),
+                },
+            }
+        }
     }
 
     /// Counts the files as read in which only programs have changed, when restarts have applied all of that.
@@ -223,8 +308,7 @@ impl Backend {
         }
         self.node.files.send_modify(|report| {
             for (file, content) in &mut Arc::make_mut(report).files {
-                let is_program = file.parent().is_some_and(|directory| directory.ends_with(PROGRAMS_D));
-                if let Some(new) = read_regular(file).filter(|new| is_program || same_except_programs(content, new)) {
+                if let Some(new) = read_regular(file).filter(|new| same_except_programs(content, new)) {
                     *content = new;
                 }
             }
@@ -240,20 +324,40 @@ impl Backend {
     }
 
     async fn reload(&mut self) -> Result<(String, ConfigReport), Refusal> {
-        let Self { node, read_config, offering, programs, file_servers, uses, .. } = self;
-        let (mut new, note, report) = read_again(&node.config, Role::Backend, read_config)?;
-        let running = offering.apps();
-        check_invited(&running, &new).map_err(Refusal::only_of_reload)?;
+        let (new, note, report) = read_again(&self.node.config, Role::Backend, &self.read_config)?;
+        let done = self.apply(new).await?;
+        upgrade::FAILED.clear();
+        Ok((done + &note, report))
+    }
+
+    fn check_change(&mut self, mut new: Config) -> Result<Change, Refusal> {
+        let Self { offering, programs, file_servers, uses, .. } = self;
         let used = uses.get().uses();
-        check_uses(&used, &new).map_err(Refusal::only_of_reload)?;
+        check_rights(&offering.apps(), &used, &new).map_err(Refusal::only_of_reload)?;
         let listeners = uses.get().next(&new.uses);
         listeners.error(&used).map_or(Ok(()), |error| Err(Refusal::only_of_reload(error.to_string())))?;
         let apps = programs.state().continue_in(&mut new).map_err(Refusal::only_of_reload)?;
         let retired = programs.check(&new, &apps).map_err(Refusal::only_of_reload)?;
         offering.check_apps(&[&apps[..], &retired[..]].concat())?;
         scrimp_offer::files::check_php(&apps)?;
-        let next_servers = file_servers.next(&apps)?;
-        let keys = node.apply_keys(&new).await?;
+        Ok(Change { new, listeners, servers: file_servers.next(&apps)?, apps, retired })
+    }
+
+    fn set_uses(&self, listeners: UseListeners) {
+        if self.uses.get().uses() != listeners.uses() {
+            ports::share(&listeners, self.programs.launcher());
+            self.uses.send_replace(listeners);
+        }
+    }
+
+    /// Checks and applies a configuration, and describes the result. Programs that run keep their settings.
+    async fn apply(&mut self, new: Config) -> Result<String, Refusal> {
+        let Change { new, listeners, apps, retired, servers } = self.check_change(new)?;
+        let (running, used) = (self.offering.apps(), self.uses.get().uses());
+        let keys = self.node.apply_keys(&new).await?;
+        self.set_uses(listeners);
+        self.engine.send_if_new(new.engine.clone());
+        let Self { node, offering, programs, file_servers, .. } = self;
         let word = if running == apps { "the same" } else { "now" };
         let count = apps.len();
         let is_running = |name: &&ProgramName| programs.configs().iter().any(|program| program.name == **name);
@@ -264,26 +368,17 @@ impl Backend {
             .iter()
             .map(|name| format!("`scrimp restart {name}` gives that program its new port"))
             .collect();
-        if used != new.uses {
-            ports::share(&listeners, programs.launcher());
-            uses.send_replace(listeners);
-            remarks.extend(
-                new.uses
-                    .iter()
-                    .filter(|one| !used.contains(one))
-                    .map(|one| format!("{} leads to {}", one.address, one.app)),
-            );
-        }
+        let opened = new.uses.iter().filter(|one| !used.contains(one));
+        remarks.extend(opened.map(|one| format!("{} leads to {}", one.address, one.app)));
         offering.note_users(&[programs.configs(), new.programs.clone()].concat());
         offering.replace_apps(apps, retired.clone()).await;
         remarks.extend(programs.apply(&new, &running, &retired));
         let remarks = remarks.iter().fold(String::new(), |text, remark| text + "; " + remark);
         let refused = feedback::refusals(&node.gossip).await;
         // Only now do the balancers have the rules that protect a new directory.
-        file_servers.replace(next_servers);
-        upgrade::FAILED.clear();
+        file_servers.replace(servers);
         let plural = if count == 1 { "" } else { "s" };
-        Ok((format!("{word} {count} application{plural} offered{keys}{note}{remarks}{refused}"), report))
+        Ok(format!("{word} {count} application{plural} offered{keys}{remarks}{refused}"))
     }
 
     /// Replaces this process with a new one, started from the same path. Returns `None` if nothing has changed.
@@ -324,13 +419,6 @@ impl Backend {
             () = node.wait_for_drain_deadline() => {}
         }
     }
-}
-
-/// Starts to offer the applications in containers. Returns the state of the engine, or `None` without one.
-fn start_containers(node: &mut Node, offering: &Offering) -> Option<watch::Receiver<Arc<Vec<ListReport>>>> {
-    let (engine, (lists, reports)) = (node.config.engine.clone()?, watch::channel(Arc::default()));
-    node.spawn(containers::run(engine, offering.clone(), lists, node.stopping.clone()));
-    Some(reports)
 }
 
 /// Tells the balancers whether their floating addresses answer. Never returns.

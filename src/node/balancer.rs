@@ -30,7 +30,7 @@ use scrimp_model::pool::{ListedApp, PoolSettings, Pools, SecureHosts};
 use scrimp_model::ready_path::Identity;
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
-use scrimp_offer::offering::{Offering, OpenHere};
+use scrimp_offer::offering::{Offering, OwnFeedback};
 use scrimp_offer::{DRAIN_TIMEOUT, listed};
 use scrimp_report::{ConfigReport, CountOldWorkers, ListReport, changes, problem};
 use scrimp_shared::removals;
@@ -154,7 +154,7 @@ impl Balancer {
         let (listed_backends, listed_pools) = watch::channel(Arc::default());
         let (open, elsewhere) = watch::channel((!is_successor).then(HashMap::new));
         let (listed, lists) = start_lists(&mut node, listed_backends)?;
-        let (offering, open_here) = start_offering(&mut node).await;
+        let (offering, own_feedback) = start_offering(&mut node).await;
         let witnessed = watch::Sender::default();
         let inputs = InputChannels {
             witnessed: witnessed.subscribe(),
@@ -175,7 +175,7 @@ impl Balancer {
         let watch_reports = watch::Sender::default();
         let feedback =
             Feedback::new(old_workers.clone(), elsewhere.clone(), watch_reports.subscribe(), problem::board());
-        let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), open_here);
+        let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), own_feedback);
         let is_generating = node.config.lb.mode == Mode::Generate;
         let tunnels = Arc::clone(&node.gossip.tunnels);
         node.spawn(connect_probes::run(pools.clone(), connect_failures, tunnels, is_generating, node.closed.clone()));
@@ -422,10 +422,10 @@ type ListReports = watch::Receiver<Arc<Vec<ListReport>>>;
 
 /// Starts to offer the applications of this machine. The returned sender takes the number of requests that this
 /// balancer has open to them while they drain.
-async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OpenHere>) {
-    let (open_here, open_here_rx) = watch::channel(None);
+async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OwnFeedback>) {
+    let (own_feedback, own_feedback_rx) = watch::channel(None);
     let apps = of_this_machine(&node.config);
-    let offering = node.start_offering(apps, Some(open_here_rx));
+    let offering = node.start_offering(apps, Some(own_feedback_rx));
     if let Some((_, old)) = &node.old {
         // The other balancers use the applications all the time, so they must not hear that these are starting.
         offering.wait_until_checked().await;
@@ -437,7 +437,7 @@ async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OpenHere>) 
     node.spawn(offering.clone().defer_to_local_backend(node.closed.clone()));
     let (events, closed) = (Arc::clone(&node.events), node.closed.clone());
     node.spawn(changes::apps::run(offering.offered(), false, events, closed));
-    (offering, open_here)
+    (offering, own_feedback)
 }
 
 /// Starts to compute the pools. If clients wait already, the first pools wait until all applications are known.
@@ -447,7 +447,7 @@ fn start_pools(
     feedback: Feedback,
     lists: ListReports,
     offering: Offering,
-    open_here: watch::Sender<OpenHere>,
+    own_feedback: watch::Sender<OwnFeedback>,
 ) -> watch::Receiver<Arc<Pools>> {
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
     let sources = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
@@ -467,7 +467,7 @@ fn start_pools(
             };
             let _ = closed.run_until_cancelled(all).await;
         }
-        update_pools(gossip, inputs, machine, pools_tx, feedback, open_here, closed).await;
+        update_pools(gossip, inputs, machine, pools_tx, feedback, own_feedback, closed).await;
     });
     pools
 }

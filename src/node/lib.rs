@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
-pub use backend::{prepare as prepare_backend, run as run_backend};
+pub use backend::{ReadWithSite, prepare as prepare_backend, run as run_backend};
 pub use balancer::run as run_balancer;
 use scrimp_admin::{Admin, Lifecycle, NodeInfo, Recorder, ReloadAnswer, Sources};
 use scrimp_config::{AppConfig, Config};
@@ -38,7 +38,7 @@ use scrimp_gossip::Gossip;
 use scrimp_model::app::IpProtocol;
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::Role;
-use scrimp_offer::offering::{Offering, OpenHere};
+use scrimp_offer::offering::{Offering, OwnFeedback};
 pub use scrimp_offer::program::ReadConfig;
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
 use scrimp_report::balancers::Balancers;
@@ -267,10 +267,12 @@ impl Node {
     }
 
     /// Starts the health checks of this node's applications. See [`Offering::new`].
-    fn start_offering(&mut self, apps: Vec<AppConfig>, open_here: Option<watch::Receiver<OpenHere>>) -> Offering {
+    fn start_offering(&mut self, apps: Vec<AppConfig>, own_feedback: Option<watch::Receiver<OwnFeedback>>) -> Offering {
         let (offering, checks) =
-            Offering::new(&self.gossip, self.notices.subscribe(), apps, open_here, self.closed.clone());
+            Offering::new(&self.gossip, self.notices.subscribe(), apps, own_feedback, self.closed.clone());
+        let offering = offering.with_saved_drains(self.config.state.file("drained"));
         self.spawn(checks);
+        self.spawn_until_closed(offering.clone().follow_elections());
         self.start_agent(&offering);
         offering
     }
@@ -308,6 +310,7 @@ impl Node {
             generate_counters: None,
             reload: self.reload.clone(),
             backend: None,
+            deploys: None,
             invitations: None,
             removals: None,
         }

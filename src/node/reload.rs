@@ -18,6 +18,7 @@ use crate::{Node, ReadConfig};
 const NOT_RELOADED: &str = "the new configuration was not applied, the old one stays in use";
 
 /// Why a new configuration was not applied.
+#[derive(Clone)]
 pub(super) struct Refusal {
     reason: String,
     /// Whether a restart with this configuration would fail too.
@@ -25,6 +26,10 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
+    pub(super) fn into_reason(self) -> String {
+        self.reason
+    }
+
     /// Refuses a configuration with which the node could start.
     pub(super) fn only_of_reload(reason: String) -> Self {
         Self { reason, blocks_start: false }

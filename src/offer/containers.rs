@@ -16,6 +16,29 @@ use crate::offering::Offering;
 
 /// Offers the applications in the containers of `engine` until `stopping`. Notes the state of the engine in `reports`.
 pub async fn run(
+    mut engine: watch::Receiver<Option<Engine>>,
+    offering: Offering,
+    reports: watch::Sender<Arc<Vec<ListReport>>>,
+    stopping: CancellationToken,
+) {
+    loop {
+        let present = engine.get_and_update();
+        let followed = async {
+            if let Some(engine) = present {
+                return follow(engine, offering.clone(), reports.clone(), stopping.clone()).await;
+            }
+            let _ = offering.set_containers(Vec::new());
+            reports.send_replace(Arc::default());
+            stopping.cancelled().await;
+        };
+        tokio::select! {
+            () = followed => return,
+            Ok(()) = engine.changed() => {}
+        }
+    }
+}
+
+async fn follow(
     engine: Engine,
     offering: Offering,
     reports: watch::Sender<Arc<Vec<ListReport>>>,

@@ -67,6 +67,15 @@ impl Feedback {
     /// drains still has open requests. The board must already have the problems of `pools`.
     pub fn compute(&mut self, roster: &Roster, pools: &Pools, now: Instant) -> (HashMap<NodeId, OfferFeedback>, bool) {
         let mut all: HashMap<NodeId, OfferFeedback> = HashMap::new();
+        // These come first, because a backend acts on them and a datagram has little room.
+        for (app, database) in &pools.databases {
+            for offer in &database.waiting {
+                all.entry(offer.node)
+                    .or_default()
+                    .problems
+                    .push(OfferProblem::Waits(app.clone(), offer.behind.clone()));
+            }
+        }
         for (node, problem) in offer_problems(&self.impacts.get_and_update(), pools) {
             all.entry(node).or_default().problems.push(problem);
         }
@@ -182,8 +191,8 @@ pub async fn refusals(gossip: &Gossip) -> String {
     let Some(report) = gossip.wait_for_feedback(FEEDBACK_TIMEOUT).await else {
         return "; not all balancers have confirmed it yet: `scrimp status` will show what they refuse".to_owned();
     };
-    let refused = report
-        .offer_problems()
-        .filter(|(_, problem)| matches!(problem, OfferProblem::Refused(..) | OfferProblem::More(_)));
+    let refused = report.offer_problems().filter(|(_, problem)| {
+        matches!(problem, OfferProblem::Refused(..) | OfferProblem::Waits(_, Some(_)) | OfferProblem::More(_))
+    });
     refused.take(REFUSALS_MAX).map(|(balancer, problem)| format!("; balancer {balancer} {problem}")).collect()
 }

@@ -40,6 +40,17 @@ impl FileServers {
         Ok(Self { servers })
     }
 
+    /// Lets the servers of the `running` applications also send the files that only their `next` directories have, until
+    /// [`Self::replace`]. An application with other settings does not: they may protect these files.
+    pub fn announce(&self, running: &[AppConfig], next: &[AppConfig]) {
+        for old in running {
+            let Some((server, present)) = address(old).and_then(|address| self.servers.get(&address)) else { continue };
+            let same = next.iter().find(|new| App { port: old.app.port, ..new.app.clone() } == old.app);
+            let next = same.and_then(|new| Some(Arc::new(site(&new.app, new.files.as_ref()?))));
+            server.set_site(Arc::new(Site { next, ..Site::clone(present) }));
+        }
+    }
+
     /// Applies the result of [`Self::next`], and stops the servers that it does not have.
     pub fn replace(&mut self, next: Self) {
         next.servers.values().for_each(|(server, site)| server.set_site(Arc::clone(site)));
@@ -80,6 +91,21 @@ pub(crate) fn address(config: &AppConfig) -> Option<SocketAddr> {
     config.files.is_some().then(|| SocketAddr::new(ip, config.app.port.get()))
 }
 
+/// Checks that this process can enter each directory of a release. Otherwise a deploy would replace good pages by none.
+///
+/// # Errors
+/// The first application with such a directory, and the remedy.
+pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> Result<(), String> {
+    for AppConfig { app, files, .. } in apps {
+        let Some(FilesConfig { directory, release: Some(_), .. }) = files else { continue };
+        directory.join(".").metadata().map_err(|error| {
+            let (name, directory) = (&app.name, directory.display());
+            format!("application {name}: cannot enter {directory}: {error}. Create it, and let the user scrimp-backend read it")
+        })?;
+    }
+    Ok(())
+}
+
 fn site(app: &App, files: &FilesConfig) -> Site {
     let prefix = |path: &PathPrefix| path.as_str().trim_end_matches('/').to_owned();
     Site {
@@ -87,5 +113,6 @@ fn site(app: &App, files: &FilesConfig) -> Site {
         fallback: files.fallback.clone(),
         stripped: app.paths.iter().filter(|_| app.settings.strip_path).map(prefix).collect(),
         settings: Arc::clone(&app.settings),
+        next: None,
     }
 }

@@ -172,7 +172,7 @@ fn member(app: &App, ip: IpAddr, check: Option<&LocalAppReport>) -> Member {
         name: ip.to_string().replace(':', "-").parse().ok(),
         role: Some(Role::Backend),
         reach,
-        offer: Some(Arc::new(Offer { apps: vec![(app.clone(), state)] })),
+        offer: Some(Arc::new(Offer::new(vec![(app.clone(), state)]))),
         ..Member::new(NodeId(hasher.finish()), SocketAddr::new(ip, 0))
     }
 }

@@ -6,6 +6,7 @@
 //! A balancer can offer applications of its own machine too. If a backend runs on the same machine and offers them, the
 //! balancer leaves them to it.
 
+mod database;
 mod deploy;
 mod drain;
 mod overrides;
@@ -14,22 +15,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-pub use drain::OpenHere;
+pub use drain::OwnFeedback;
 use overrides::Overrides;
 use scrimp_config::AppConfig;
 use scrimp_gossip::Gossip;
 use scrimp_health::Target;
-use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::app::{App, AppState, Offer, Promotion, Protocol};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::member::{Member, Role, Roster};
-use scrimp_model::name::{AppName, NodeName, Port, Release};
+use scrimp_model::name::{AppName, NodeName, Port, ProgramName, Release};
 use scrimp_model::tunnel::{LocalApps, LocalTarget};
+use scrimp_model::worker::{WORKERS_MAX, Worker};
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
 use scrimp_report::{LocalAppReport, NoticeReport, OfferProblem, Reaction};
 use scrimp_sys::state_file::StateFile;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -53,7 +55,7 @@ pub struct Offering {
     overrides: watch::Sender<Overrides>,
     /// The part of `overrides` that lasts until `scrimp undrain`.
     lasting: watch::Sender<Overrides>,
-    /// Keeps `lasting` for the next start. `None` on a balancer.
+    /// Keeps `lasting` for the next start.
     saved_drains: Option<StateFile>,
     /// The termination notices for this machine.
     notices: watch::Receiver<Arc<NoticeReport>>,
@@ -64,7 +66,9 @@ pub struct Offering {
     /// The deploys that the cluster is told about.
     deploys: watch::Sender<Deploys>,
     /// This node's own use of its applications. `None` if it serves no clients.
-    open_here: Option<watch::Receiver<OpenHere>>,
+    own_feedback: Option<watch::Receiver<OwnFeedback>>,
+    /// Locked while this node acts on the balancers' choice for a database.
+    election_turn: Arc<Mutex<()>>,
 }
 
 /// The applications of this node. While its program is replaced, two programs serve them, at different ports.
@@ -88,6 +92,10 @@ struct Apps {
     runs: BTreeMap<Port, Run>,
     /// See [`Offering::note_users`].
     has_several_users: bool,
+    /// The programs without applications.
+    workers: BTreeMap<ProgramName, Worker>,
+    /// The applications that a running `scrimp undrain` names.
+    promotions: BTreeMap<AppName, Promotion>,
 }
 
 /// One run of a program. An upgrade passes it to the next version as JSON.
@@ -120,9 +128,11 @@ fn is_listed(list: &[(AppName, Port)], app: &App) -> bool {
 
 /// Fails if the balancers would refuse an offer of these applications.
 fn check_size(apps: &Apps) -> Result<(), String> {
-    let offer = Offer {
-        apps: apps.all().map(|app| (app.app.with_all_labels(app.program.is_some()), AppState::Ready)).collect(),
-    };
+    let offer = Offer::new(
+        apps.all()
+            .map(|app| (app.app.with_all_labels(app.program.is_some() || app.files.is_some()), AppState::Ready))
+            .collect(),
+    );
     offer.check().map_err(|error| error.to_string())
 }
 
@@ -145,13 +155,13 @@ async fn check_health(
 }
 
 impl Offering {
-    /// Returns the offering of `apps`, and the task that runs their health checks until `closed`. `open_here` is a
+    /// Returns the offering of `apps`, and the task that runs their health checks until `closed`. `own_feedback` is a
     /// balancer's own use of them.
     pub fn new(
         gossip: &Arc<Gossip>,
         notices: watch::Receiver<Arc<NoticeReport>>,
         apps: Vec<AppConfig>,
-        open_here: Option<watch::Receiver<OpenHere>>,
+        own_feedback: Option<watch::Receiver<OwnFeedback>>,
         closed: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + use<>) {
         let (reports, reports_rx) = watch::channel(Arc::default());
@@ -167,7 +177,8 @@ impl Offering {
             offered: watch::Sender::default(),
             local_apps: watch::Sender::default(),
             deploys: watch::Sender::default(),
-            open_here,
+            own_feedback,
+            election_turn: Arc::default(),
         };
         offering.set_apps(apps);
         let checks = check_health(offering.targets.subscribe(), gossip.roster.clone(), reports, closed);
@@ -219,6 +230,16 @@ impl Offering {
         let mut roster = self.gossip.roster.clone();
         loop {
             let others = offered_by_backends_here(&roster.get_and_update());
+            // A drained database must stay so while that backend restarts.
+            for database in others.iter().filter(|app| app.is_database()) {
+                let state = database.settings.stays_drained.then_some(AppState::Draining);
+                let names = std::slice::from_ref(&database.name);
+                if self.lasting.get().of(&database.name) != state {
+                    let _ = self.set_lasting(names, state);
+                    self.overrides.send_modify(|overrides| overrides.change(names, |_| state));
+                }
+            }
+            let others: Vec<_> = others.into_iter().map(|app| (app.name, app.port)).collect();
             if self.apps.get().left_to_backend != others {
                 self.change_apps(|all| all.left_to_backend = others);
                 self.publish().await;
@@ -311,6 +332,25 @@ impl Offering {
         drained
     }
 
+    /// Like [`Offering::switch`], but `to` replaces all applications of `program` with port `auto`, and their settings.
+    pub async fn exchange(&self, program: &ProgramName, to: &[AppConfig]) -> Vec<AppConfig> {
+        let is_replaced = |old: &mut AppConfig| {
+            old.has_auto_port && old.program.as_ref() == Some(program)
+                || to.iter().any(|new| new.app.name == old.app.name)
+        };
+        let mut drained = Vec::new();
+        self.change_apps(|all| {
+            all.next.clear();
+            all.old_serves = false;
+            all.old.retain(|app| !has(to, &app.app));
+            drained.extend(all.running.extract_if(.., is_replaced));
+            all.running.extend_from_slice(to);
+            all.old.extend_from_slice(&drained);
+        });
+        self.publish().await;
+        drained
+    }
+
     /// Returns the balancers that cannot connect to an application of this node.
     pub fn cut_off(&self) -> Vec<NodeName> {
         let report = self.gossip.join.get();
@@ -378,17 +418,25 @@ impl Offering {
             (report.state, report.reason) = (state, None);
         }
         let lasting = self.lasting.get();
+        let of_files = |own: &AppConfig| Some((own.app.name.clone(), own.files.as_ref()?.release.clone()?));
+        let file_releases: BTreeMap<_, _> = apps.running.iter().filter_map(of_files).collect();
         for LocalAppReport { app, location, has_wrong_status, .. } in &mut reports {
             let needs_check = apps.has_several_users && app.protocol != Protocol::Udp;
             app.settings_mut().is_local_only =
                 location.as_ref().is_some_and(|at| at.is_local_only || needs_check && at.user.is_some());
-            app.settings_mut().release = apps.runs.get(&app.port).and_then(|run| run.release.clone());
+            app.settings_mut().release = apps
+                .runs
+                .get(&app.port)
+                .and_then(|run| run.release.clone())
+                .or_else(|| file_releases.get(&app.name).cloned());
             app.settings_mut().stays_drained = lasting.of(&app.name).is_some();
             app.settings_mut().has_wrong_status = *has_wrong_status;
+            let promotion = apps.promotions.get(&app.name).filter(|_| app.is_internal());
+            app.settings_mut().promotion = promotion.copied().unwrap_or_default();
         }
         self.local_apps.send_replace(Arc::new(local_apps(&reports)));
         note_changes(&mut reports, &self.offered.get(), SystemTime::now());
-        let offer = offer_of(&reports);
+        let offer = Offer { workers: apps.workers.into_values().take(WORKERS_MAX).collect(), ..offer_of(&reports) };
         self.offered.send_replace(Arc::new(reports));
         self.gossip.offer(offer).await;
     }
@@ -433,7 +481,7 @@ impl Offering {
 
     /// Returns the offering of a balancer that has served its last client, so that only others use the applications.
     pub fn used_by_others(self) -> Self {
-        Self { open_here: None, ..self }
+        Self { own_feedback: None, ..self }
     }
 
     /// Waits until this node's own roster has its applications.
@@ -489,7 +537,7 @@ pub fn target(app: &AppConfig) -> Target {
 }
 
 fn offer_of(reports: &[LocalAppReport]) -> Offer {
-    Offer { apps: reports.iter().map(|report| (report.app.clone(), report.state)).collect() }
+    Offer::new(reports.iter().map(|report| (report.app.clone(), report.state)).collect())
 }
 
 /// Returns the addresses of the applications that were found.
@@ -517,13 +565,13 @@ fn note_changes(reports: &mut [LocalAppReport], last: &[LocalAppReport], now: Sy
 }
 
 /// Returns the applications that backends on this machine offer.
-fn offered_by_backends_here(roster: &Roster) -> Vec<(AppName, Port)> {
+fn offered_by_backends_here(roster: &Roster) -> Vec<App> {
     let here = roster.this_node().map(|me| me.address.ip());
     let is_beside = |member: &&Member| {
         member.role == Some(Role::Backend) && member.state.is_active() && Some(member.address.ip()) == here
     };
     let offers = roster.members.iter().filter(is_beside).flat_map(|member| &member.offer);
-    let mut all: Vec<_> = offers.flat_map(|offer| &offer.apps).map(|(app, _)| (app.name.clone(), app.port)).collect();
+    let mut all: Vec<_> = offers.flat_map(|offer| &offer.apps).map(|(app, _)| app.clone()).collect();
     all.sort();
     all
 }

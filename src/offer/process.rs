@@ -24,7 +24,7 @@ use std::process::ExitStatus;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use environment::parse as parse_variables;
+pub use environment::{BYTES_MAX as VARIABLES_BYTES_MAX, parse as parse_variables};
 pub(crate) use family::kill_orphans;
 pub use helper::serve as serve_helper;
 pub use launcher::{Launcher, ReadProcesses, serve as serve_launcher};
@@ -37,7 +37,7 @@ use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{Port, ProgramName};
 use serde::{Deserialize, Serialize};
-pub use spec::{check, find_program};
+pub use spec::{become_program, check, find_program};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::process::Command;
@@ -326,7 +326,9 @@ fn watched(descriptor: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
     AsyncFd::with_interest(descriptor, Interest::READABLE)
 }
 
-fn exit_status(status: ExitStatus) -> u8 {
+/// Returns the exit status of a process, or 128 plus the number of the signal that ended it.
+#[must_use]
+pub fn exit_status(status: ExitStatus) -> u8 {
     status_number(status.code(), status.signal())
 }
 

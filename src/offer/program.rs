@@ -14,8 +14,9 @@ use scrimp_model::Failure;
 use scrimp_model::app::AppState;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::name::{Port, ProgramName, Release};
+use scrimp_model::worker::Worker;
 use scrimp_report::events::EventLog;
-use scrimp_report::requests::BackendRequest;
+use scrimp_report::requests::BackendAnswer;
 use scrimp_report::{ProgramReport, ProgramState};
 use scrimp_sys::procfs::Process;
 use scrimp_sys::time::sleep_until;
@@ -84,6 +85,28 @@ pub(crate) struct ProgramSupervisor {
     end_old: CancellationToken,
 }
 
+/// A program of a site, as a deploy wants it to run.
+#[derive(Debug, Clone)]
+pub struct Target {
+    /// Its settings.
+    pub config: ProgramConfig,
+    /// Its applications. Ports `auto` are not chosen yet.
+    pub apps: Vec<AppConfig>,
+    /// Whether it is the saved program. That returns without a smoke test or a trial, as it would after a reboot.
+    pub is_rollback: bool,
+}
+
+/// Tells a supervisor to replace its program.
+pub(crate) struct RestartRequest {
+    /// With `None`, the program gets its settings from the files, and keeps its applications.
+    pub(crate) target: Option<Target>,
+    /// How long to wait for the new program, and then for the balancers.
+    pub(crate) limit: Duration,
+    /// The length of the trial, if it judges the responses.
+    pub(crate) watch: Option<Duration>,
+    pub(crate) answer: BackendAnswer,
+}
+
 /// Tells a supervisor to end its program.
 pub(crate) enum End {
     /// The node shuts down, and has drained the program's applications.
@@ -141,6 +164,7 @@ impl ProgramSupervisor {
                 config.name
             );
         }
+        self.report.send_modify(|report| (report.release, report.has_failed_trial) = (release.clone(), false));
         self.offer_release(&apps, release, &program);
         self.set_program(program);
         Ok(())
@@ -150,13 +174,14 @@ impl ProgramSupervisor {
     /// ask for that.
     pub(crate) async fn run(
         mut self,
-        mut requests: mpsc::Receiver<BackendRequest>,
+        mut requests: mpsc::Receiver<RestartRequest>,
         mut end: oneshot::Receiver<End>,
     ) -> u8 {
         let (name, stopping, mut status) = (self.name(), self.shared.stopping.clone(), 0);
+        // A reload can give the program its first application, or take its last.
+        let mut offered = self.shared.offering.offered();
         let end = loop {
-            let is_failing = self.is_worker() && self.report.get().restarts >= FAILING_RESTARTS;
-            self.shared.offering.set_worker_failing(&name, is_failing).await;
+            self.offer_worker().await;
             tokio::select! {
                 biased;
                 end = &mut end => break end.ok(),
@@ -178,6 +203,7 @@ impl ProgramSupervisor {
                 () = sleep_until(self.due), if !stopping.is_cancelled() => self.handle_due(),
                 Some(request) = requests.recv(), if !stopping.is_cancelled() => self.restart(request, &mut requests).await,
                 Some(_) = self.old.join_next() => {}
+                Ok(()) = offered.changed() => {}
             }
         };
         drop(requests);
@@ -190,7 +216,10 @@ impl ProgramSupervisor {
         self.report.send_modify(|report| {
             (report.state, report.failure, report.progress) = (ProgramState::Stopping, None, None);
         });
-        offering.set_worker_failing(&name, false).await;
+        // The balancers must miss the worker of a node that stops.
+        if matches!(end, Some(End::Removed { .. })) {
+            offering.set_worker(&name, None).await;
+        }
         let mut status = None;
         let (retired, kept) = match end {
             Some(End::Removed { retired, kept }) => (retired, Vec::from_iter(kept.into_iter().map(|app| app.app.name))),
@@ -227,6 +256,19 @@ impl ProgramSupervisor {
         self.launcher.last_lines(&name).await;
         self.launcher.forget(&name);
         status
+    }
+
+    /// Tells the cluster about the program if it is a worker.
+    async fn offer_worker(&self) {
+        let ProgramReport { release, restarts, pid, failure, .. } = self.report.get();
+        let was_started = pid.is_some() || failure.is_some();
+        let worker = Worker {
+            name: self.name(),
+            site: self.config.get().site,
+            release,
+            is_failing: restarts >= FAILING_RESTARTS,
+        };
+        self.shared.offering.set_worker(&self.name(), (was_started && self.is_worker()).then_some(worker)).await;
     }
 
     fn check_obstacle(&self) -> Result<(), CommandError> {

@@ -24,7 +24,7 @@ use tracing::{error, info, warn};
 use crate::DRAIN_TIMEOUT;
 use crate::offering::{NO_PROGRAM, Offering, Run};
 use crate::process::{CommandError, Launcher, kill_orphans};
-use crate::program::{End, ProgramSupervisor, Shared};
+use crate::program::{End, ProgramSupervisor, RestartRequest, Shared, Target};
 
 /// Number of restarts that can wait for the one of the same program.
 const WAITING_MAX: usize = 8;
@@ -49,7 +49,7 @@ struct Handle {
     report: watch::Receiver<ProgramReport>,
     /// See [`ProgramSupervisor::busy`].
     busy: watch::Sender<()>,
-    requests: mpsc::Sender<BackendRequest>,
+    requests: mpsc::Sender<RestartRequest>,
     policy: RestartPolicy,
     /// `None` after the program was told to end.
     end: Option<oneshot::Sender<End>>,
@@ -222,7 +222,7 @@ impl Programs {
             let checked = self
                 .start_launcher()
                 .and_then(|launcher| launcher.read(program).map(|_| launcher.forget(&program.name)));
-            checked.map_err(|error| format!("program {}: {error}", program.name))?;
+            checked.map_err(|error| self.refusal(&program.name, &error))?;
         }
         let stays =
             |old: &AppConfig| apps.iter().any(|app| (&app.app.name, app.app.port) == (&old.app.name, old.app.port));
@@ -291,6 +291,72 @@ impl Programs {
         remarks
     }
 
+    /// Whether one of the programs that `is_meant` restarts or stops.
+    pub fn is_busy(&self, is_meant: impl Fn(&ProgramConfig) -> bool) -> bool {
+        self.handles.iter().any(|handle| is_meant(&handle.config.get()) && handle.obstacle().is_some())
+    }
+
+    /// Returns whether a program runs as `target` says. It must not be [busy](Self::is_busy). A rollback leaves a program
+    /// alone that its deploy has not touched.
+    ///
+    /// # Errors
+    /// If the target could not start.
+    pub fn runs(&self, Target { config, apps, is_rollback }: &Target) -> Result<bool, String> {
+        let name = &config.name;
+        let handle = self.handles.iter().find(|handle| handle.name() == *name);
+        let Some((handle, launcher)) = handle.zip(self.launcher.as_ref()) else { return Ok(false) };
+        let ports = |apps: &[AppConfig]| -> Vec<_> {
+            let own = apps.iter().filter(|app| app.program.as_ref() == Some(name));
+            own.map(|app| (app.app.name.clone(), (!app.has_auto_port).then_some(app.app.port), app.socket.clone()))
+                .collect()
+        };
+        let report = handle.report.get();
+        let is_same = handle.config.get() == *config
+            && ports(apps) == ports(&self.shared.offering.apps())
+            && !report.has_failed_trial;
+        if *is_rollback {
+            return Ok(is_same);
+        }
+        launcher.read(config).map_err(|error| self.refusal(name, &error))?;
+        // One restart follows the exit of a worker whose deploy has failed.
+        Ok(is_same && report.pid.is_some() && report.restarts <= 1 && launcher.is_unchanged(name))
+    }
+
+    /// Describes why the launcher does not accept a program.
+    fn refusal(&self, name: &ProgramName, error: &CommandError) -> String {
+        let hint = self.report.get().old_launcher.map(|version| {
+            format!(". The launcher of scrimp {version} has read the files: if they are right, restart the backend")
+        });
+        format!("program {name}: {error}{}", hint.unwrap_or_default())
+    }
+
+    /// Begins to start or to replace a program. The receiver gets the result. Dropping it ends the trial.
+    ///
+    /// # Errors
+    /// If the launcher cannot start, or too many restarts are waiting.
+    pub fn deploy(
+        &mut self,
+        target: Target,
+        limit: Duration,
+        watch: Option<Duration>,
+    ) -> Result<oneshot::Receiver<Result<String, BackendError>>, String> {
+        let name = target.config.name.clone();
+        if self.handles.iter().all(|handle| handle.name() != name) {
+            let launcher = self.start_launcher().map_err(|error| error.to_string())?;
+            self.add(ProgramSupervisor::new(
+                self.shared.clone(),
+                launcher,
+                target.config.clone(),
+                RestartPolicy::Always,
+            ));
+        }
+        let (answer, answered) = oneshot::channel();
+        let request = RestartRequest { target: Some(target), limit, watch, answer };
+        let handle = self.handles.iter().find(|handle| handle.name() == name);
+        let sent = handle.and_then(|handle| handle.requests.try_send(request).ok());
+        sent.map(|()| answered).ok_or_else(|| format!("too many restarts of {name} are waiting"))
+    }
+
     /// Runs the supervisors until something concerns the node. This is cancellation safe.
     pub async fn next(&mut self) -> ProgramEvent {
         loop {
@@ -320,10 +386,10 @@ impl Programs {
     }
 
     /// Gives a request for a restart to the supervisor of its program.
-    fn pass_on(&self, request: BackendRequest) {
+    fn pass_on(&self, BackendRequest { program, limit, watch, answer, .. }: BackendRequest) {
+        let request = RestartRequest { target: None, limit, watch, answer };
         let running: Vec<&Handle> = self.handles.iter().filter(|handle| handle.end.is_some()).collect();
-        let is_meant =
-            |handle: &&&Handle| request.program.as_ref().map_or(running.len() == 1, |name| *name == handle.name());
+        let is_meant = |handle: &&&Handle| program.as_ref().map_or(running.len() == 1, |name| *name == handle.name());
         let (request, text) = match running.iter().find(is_meant) {
             Some(handle) => match handle.requests.try_send(request) {
                 Ok(()) => return,

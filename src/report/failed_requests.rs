@@ -28,9 +28,11 @@ pub enum RequestOutcome {
     SavedByRetry,
     /// The old program gave a good response, during a watched deploy.
     SavedByOldProgram,
+    /// The response had no server error, but began after 1 s or more.
+    Slow,
 }
 
-/// A request that failed, for its client or only at one backend.
+/// A request that was slow or failed, for its client or only at one backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedRequest {
     /// When it failed.

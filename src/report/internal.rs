@@ -63,7 +63,7 @@ impl UseReport {
             ),
             Availability::NotAllowed => (
                 format!("{node} is not allowed to use {app}"),
-                format!("if it shall, run `scrimp invite --renew {node} --use {app}` on a balancer, with all its old rights"),
+                format!("if it shall, run `scrimp invite --renew {node} --use {app}` on a balancer"),
             ),
         };
         let problem = match state {

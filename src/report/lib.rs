@@ -30,7 +30,7 @@ use scrimp_model::deploy::TrafficReport;
 use scrimp_model::document::digest_of;
 use scrimp_model::key::KeyId;
 use scrimp_model::member::NodeId;
-use scrimp_model::name::{AppName, NodeName, Port};
+use scrimp_model::name::{AppName, NodeName, Port, Release};
 use scrimp_model::pass::Pass;
 use scrimp_model::tunnel::Location;
 use scrimp_sys::time::Time;
@@ -213,6 +213,8 @@ pub struct ProxyCounters {
     pub failed_requests: failed_requests::FailedRequests,
     /// The last requests that a later attempt has saved. They have their own list, so that they push out no failed one.
     pub saved_requests: failed_requests::FailedRequests,
+    /// The last slow requests, in a list of their own for the same reason.
+    pub slow_requests: failed_requests::FailedRequests,
     /// Attempts that were repeated on another backend.
     pub retries: Counter,
     /// Failed connects to backends.
@@ -487,6 +489,8 @@ pub enum OfferProblem {
     More(u32),
     /// The application at this address answers nothing. It may only be busy, so this rolls back no restart.
     Silent(AppName, SocketAddr),
+    /// This database gets no connections, because that machine has it. With `None`, the balancers have chosen none.
+    Waits(AppName, Option<NodeName>),
 }
 
 /// A [`Failure`] on its way to another machine: its description and its remedy.
@@ -515,6 +519,15 @@ impl OfferProblem {
             Self::Unreachable(app, address, cause) => {
                 cause.context(format!("cannot connect to application {app} at {address}"))
             }
+            Self::Waits(app, Some(primary)) => Failure::new(
+                format!("uses {primary} for the database {app}, so it gets no connections here"),
+                format!(
+                    "delete it here, or move it: `scrimp drain {app}` there, copy the data, `scrimp undrain {app}` here"
+                ),
+            ),
+            Self::Waits(app, None) => {
+                Failure::new(format!("has chosen no machine for the database {app}"), "run `scrimp status` there")
+            }
             Self::NotFetched(cause) => cause.context("cannot fetch the applications of this node"),
             Self::More(count) => format!("has {count} more problems with the applications of this node").into(),
             Self::Silent(app, address) => Failure::new(
@@ -535,7 +548,9 @@ impl OfferProblem {
     #[must_use]
     pub fn app(&self) -> Option<&AppName> {
         match self {
-            Self::Refused(app, _) | Self::Unreachable(app, ..) | Self::Silent(app, _) => Some(app),
+            Self::Refused(app, _) | Self::Unreachable(app, ..) | Self::Silent(app, _) | Self::Waits(app, _) => {
+                Some(app)
+            }
             Self::NotFetched(_) | Self::More(_) => None,
         }
     }
@@ -904,6 +919,12 @@ pub struct ProgramReport {
     pub next_start: Option<Time>,
     /// The step of `scrimp restart`, as a sentence. `None` if no restart is in progress.
     pub progress: Option<String>,
+    /// The release of its last start. Left out of the JSON if that has no name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub release: Option<Release>,
+    /// Whether its process is that of a failed restart, which had no rollback. Left out of the JSON if not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_failed_trial: bool,
 }
 
 impl ProgramReport {

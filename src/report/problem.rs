@@ -202,10 +202,10 @@ impl Problem {
         &self.subject
     }
 
-    /// Returns the usual log line for the end of the problem: "no longer: TEXT".
+    /// Returns the usual log line for the end of the problem: "resolved: TEXT".
     #[must_use]
     pub fn no_longer(&self) -> String {
-        format!("no longer: {}", self.text)
+        format!("resolved: {}", self.text)
     }
 
     /// Returns how the problem affects backends, or `None` if they are not told about it.
@@ -576,7 +576,7 @@ mod tests {
         assert_eq!((board.summary().sentences.len(), board.summary().counts["disk"]), (0, 0));
         let [began, ended] = <[String; 2]>::try_from(logged(&board)).unwrap();
         assert_eq!(began, "/var is 98 % full. What to do: free some space");
-        assert!(ended.starts_with("no longer: /var is 99 % full, after "), "{ended}");
+        assert!(ended.starts_with("resolved: /var is 99 % full, after "), "{ended}");
     }
 
     #[test]

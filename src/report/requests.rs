@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use scrimp_model::name::{AppName, NodeName, ProgramName};
+use scrimp_model::name::{AppName, NodeName, ProgramName, SiteName};
 use tokio::sync::oneshot;
 
 /// A request that only a backend can fulfil.
@@ -20,6 +20,8 @@ pub struct BackendRequest {
     pub limit: Duration,
     /// For a restart: how long to judge the responses of the new program.
     pub watch: Option<Duration>,
+    /// For the end of a drain: whether a database may replace a machine that is down.
+    pub is_forced: bool,
     /// Receives a sentence about the result.
     pub answer: BackendAnswer,
 }
@@ -73,4 +75,48 @@ pub struct RemovalRequest {
     pub is_forced: bool,
     /// Receives the text for the user. It is an error if the removal was refused or is incomplete.
     pub answer: oneshot::Sender<Result<String, String>>,
+}
+
+/// A request to take one step of a deploy. Only a backend can fulfil it.
+#[derive(Debug)]
+pub struct DeployRequest {
+    /// The site.
+    pub site: SiteName,
+    /// The step.
+    pub step: DeployStep,
+    /// See [`BackendRequest::limit`].
+    pub limit: Duration,
+    /// See [`BackendRequest::watch`].
+    pub watch: Option<Duration>,
+    /// Receives the text for the user.
+    pub answer: oneshot::Sender<Result<String, String>>,
+}
+
+/// The answer to [`DeployStep::Prepare`] if the backend runs the candidate already.
+pub const UNCHANGED: &str = "unchanged";
+
+/// A step of `POST /v1/deploy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeployStep {
+    /// Checks the candidate, and opens its ports of `[[use]]`.
+    Prepare,
+    /// Runs the candidate.
+    Apply,
+    /// Runs the saved site.
+    Finish,
+}
+
+impl DeployStep {
+    /// All steps, in their order.
+    pub const ALL: [Self; 3] = [Self::Prepare, Self::Apply, Self::Finish];
+
+    /// Returns the value of `step` in the query.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Prepare => "prepare",
+            Self::Apply => "apply",
+            Self::Finish => "finish",
+        }
+    }
 }

@@ -12,9 +12,10 @@ use scrimp_gossip::Gossip;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Indexes, Topic, digest_of};
 use scrimp_model::key::derive;
-use scrimp_model::member::{Member, NodeId, Role};
+use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::Credentials;
+use scrimp_model::pool::{Elections, Votes};
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_seed::Collection;
 use scrimp_sys::watch::Watched as _;
@@ -52,6 +53,8 @@ pub struct KnownRoutes {
     unread: watch::Sender<BTreeMap<Source, String>>,
     /// The last index of each other balancer.
     fetched: watch::Sender<Indexes>,
+    /// The databases in the last text of each other balancer.
+    elections: watch::Sender<BTreeMap<NodeId, Elections>>,
     stores: StoreStates<Option<Arc<str>>>,
 }
 
@@ -98,6 +101,35 @@ impl KnownRoutes {
         self.unread.send_replace(BTreeMap::new()).into_values().collect()
     }
 
+    /// Returns what the other running balancers of `roster` say about the databases. Call it before [`KnownRoutes::take`].
+    #[must_use]
+    pub fn votes(&self, roster: &Roster) -> Votes {
+        let is_peer = |one: &&Member| one.id != roster.me && one.state.is_active() && one.role == Some(Role::Balancer);
+        let heard = self.elections.get();
+        let peers: Vec<_> = roster.members.iter().filter(is_peer).map(|peer| heard.get(&peer.id).cloned()).collect();
+        let is_incomplete = peers.contains(&None) || !self.has_tried_stores();
+        Votes { learned: Vec::new(), peers: peers.into_iter().flatten().collect(), is_incomplete }
+    }
+
+    /// Whether the first read of each store has ended.
+    #[must_use]
+    pub fn has_tried_stores(&self) -> bool {
+        self.stores.get().iter().all(|store| store.first_read != FirstRead::Pending)
+    }
+
+    /// Waits for [`KnownRoutes::has_tried_stores`].
+    pub async fn wait_for_stores(&self) {
+        while !self.has_tried_stores() {
+            sleep(LOOK_INTERVAL).await;
+        }
+    }
+
+    /// Whether [`KnownRoutes::take`] has a text.
+    #[must_use]
+    pub fn has_text(&self) -> bool {
+        !self.unread.get().is_empty()
+    }
+
     /// Waits until [`KnownRoutes::take`] has a text.
     pub async fn wait_for_text(&self) {
         let _ = self.unread.subscribe().wait_for(|texts| !texts.is_empty()).await;
@@ -132,21 +164,25 @@ impl Reader for KnownRoutes {
     /// Also forgets the balancers that are not in `announced`.
     fn outdated(&self, announced: &Indexes) -> Vec<(NodeId, DocumentDigest)> {
         self.fetched.send_modify(|fetched| fetched.retain(|node, _| announced.contains_key(node)));
+        self.elections.send_modify(|heard| heard.retain(|node, _| announced.contains_key(node)));
         let fetched = self.fetched.get();
         announced.clone().into_iter().filter(|(node, digest)| fetched.get(node) != Some(digest)).collect()
     }
 
     async fn accept(&self, gossip: &Gossip, node: NodeId, bytes: &[u8]) -> Result<(), String> {
         let index: Index = serde_json::from_slice(bytes).map_err(|error| format!("the index is malformed: {error}"))?;
-        // Balancers may have the same text.
-        if digest_of(bytes) != self.documents.get().index {
+        // Balancers may have the same text. Only its votes are news then.
+        let text = if digest_of(bytes) == self.documents.get().index {
+            Elections::read(&self.own.get().unwrap_or_default()).to_string()
+        } else {
             let mut text = Vec::new();
             for page in index.pages.into_iter().take(PAGES_MAX) {
                 text.extend(gossip.fetch(node, Self::TOPIC, Some(page)).await?);
             }
-            let text = String::from_utf8_lossy(&text).into_owned();
-            self.unread.send_modify(|texts| drop(texts.insert(Source::Balancer(node), text)));
-        }
+            String::from_utf8_lossy(&text).into_owned()
+        };
+        self.elections.send_modify(|heard| drop(heard.insert(node, Elections::read(&text))));
+        self.unread.send_modify(|texts| drop(texts.insert(Source::Balancer(node), text)));
         self.fetched.send_modify(|fetched| fetched.extend([(node, digest_of(bytes))]));
         Ok(())
     }

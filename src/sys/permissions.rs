@@ -20,6 +20,15 @@ pub enum Untrusted {
     /// All users but root. They must not be able to put another file in its place. Any symbolic or hard link counts as
     /// their work.
     AllButRoot,
+    /// All users but root and its group. They must not be able to replace the file or write to it. Root's links are safe.
+    Others,
+}
+
+/// Whether the mode of a file or directory lets all users write, or another group than root's. `git archive` gives that
+/// right to the group.
+#[must_use]
+pub fn is_writable_by_others(metadata: &Metadata) -> bool {
+    metadata.mode() & 0o002 != 0 || metadata.mode() & 0o020 != 0 && metadata.gid() != 0
 }
 
 impl Untrusted {
@@ -30,6 +39,9 @@ impl Untrusted {
             Self::ThisUser => {
                 let is_writable = !is_sticky && !metadata.is_symlink() && access(part, Access::WRITE_OK).is_ok();
                 metadata.uid() == geteuid().as_raw() || is_writable
+            }
+            Self::Others => {
+                metadata.uid() != 0 || !is_sticky && !metadata.is_symlink() && is_writable_by_others(metadata)
             }
             Self::AllButRoot => {
                 let is_shared = !is_sticky && metadata.is_dir() && metadata.mode() & 0o022 != 0;

@@ -72,7 +72,7 @@ fn member(id: u64, role: Role, state: MemberState, apps: Vec<(App, AppState)>) -
         deploys: Default::default(),
         pass: None,
         is_behind_nat: false,
-        offer: (role == Role::Backend).then(|| Arc::new(Offer { apps })),
+        offer: (role == Role::Backend).then(|| Arc::new(Offer::new(apps))),
     }
 }
 
@@ -128,6 +128,7 @@ fn balancer() -> (Sources, Reports) {
     let (local_apps_sender, local_apps) = watch::channel(Arc::default());
     let (reload, reloads) = mpsc::channel(1);
     let sources = Sources {
+        deploys: None,
         node: NodeInfo {
             name: "node-1".parse().unwrap(),
             role: Role::Balancer,
@@ -436,7 +437,7 @@ async fn each_backend_state_has_its_reason() {
     assert_eq!(seen, [last, "node-3 down: its node is down"]);
     assert_eq!(server.number("scrimp_last_resort_routes").await, Some(1.0));
     let problems = server.client().status().await.unwrap().problems;
-    assert!(problems.iter().any(|text| text.contains("web on port 80 has no backend that answers")), "{problems:?}");
+    assert!(problems.iter().any(|text| text.contains("web has no backend that answers")), "{problems:?}");
     let seen = show(&[(Down, Reach::Silent)], false).await;
     assert_eq!(seen, ["node-2 down: its node is down"]);
     let seen = show(&[(Alive, Reach::Silent), (Down, Reach::Silent)], true).await;

@@ -559,10 +559,10 @@ fn json_is_accepted_but_not_two_default_files() {
 #[test]
 fn applications_can_have_their_own_files() {
     let etc = Etc::new();
-    etc.write("apps.d/20-api.json", r#"{"name": "api", "port": 2, "path": "/api"}"#);
-    etc.write("apps.d/10-web.toml", "name = 'web'\nport = 1");
+    etc.write("sites.d/20-api.toml", "[[app]]\nname = 'api'\nport = 2\npath = '/api'");
+    etc.write("sites.d/10-web.toml", "[[app]]\nname = 'web'\nport = 1");
     for other in ["README", ".hidden.toml", "old.toml~", "x.yaml"] {
-        etc.write(&format!("apps.d/{other}"), "not a configuration");
+        etc.write(&format!("sites.d/{other}"), "not a configuration");
     }
     let names = |config: &Config| config.apps.iter().map(|app| app.app.name.to_string()).collect::<Vec<_>>();
     let config = etc.check(&Arguments::default()).unwrap();
@@ -574,20 +574,42 @@ fn applications_can_have_their_own_files() {
     let from_env = Arguments::env(&[("SCRIMP_APP", "one:1,path=/one  two:2,path=/two")]);
     assert_eq!(names(&etc.check(&from_env).unwrap()), ["one", "two"]);
 
-    etc.write("apps.d/30-bad.toml", "[[app]]\nname = 'x'\nport = 1");
-    etc.write("apps.d/40-bad.toml", "name = 'y'\nprot = 'tcp'\nport = 7\nlisten = 81");
-    etc.write("apps.d/50-bad.toml", "name = 'web'\nport = 8\nlisten = 82");
-    etc.write("apps.d/60-bad.toml", "name = ");
-    let text = etc.mistakes(&Arguments::default());
-    for expected in [
-        "30-bad.toml: write one application's settings at the top of its file, without [[app]]",
-        "40-bad.toml:2:1: prot: \"prot\" is not known here: did you mean port?",
-        "50-bad.toml: the name web is taken by another application (",
-        "60-bad.toml:1:8: this is not TOML",
-        "4 errors",
+    for (file, text, expected) in [
+        ("sites.d/x.toml", "[node]\nname = 'x'", "\"node\" is not known here"),
+        ("sites.d/x.toml", "[[app]]\nname = 'y'\nprot = 'tcp'\nport = 7\nlisten = 81", "x.toml:3:1"),
+        (
+            "sites.d/x.toml",
+            "[[app]]\nname = 'web'\nport = 8\nlisten = 82",
+            "the name web is taken by another application",
+        ),
+        ("sites.d/x.toml", "[[app]]\nname = 'y'\nport = 'auto'\nlisten = 82", "needs a program in the same file"),
+        ("sites.d/x.toml", "name = ", "x.toml:1:8: this is not TOML"),
+        ("sites.d/X_.toml", "", "site name"),
+        ("apps.d/old.toml", "", "apps.d is no longer read"),
     ] {
-        assert!(text.contains(expected), "{expected:?} is not in:\n{text}");
+        etc.write(file, text);
+        let errors = etc.mistakes(&Arguments::default());
+        assert!(errors.contains(expected), "{expected:?} is not in:\n{errors}");
     }
+}
+
+#[test]
+fn paths_of_a_site_begin_at_its_release() {
+    let (etc, database) = (Etc::new(), "[[use]]\napp = 'db'\nport = 5432\n");
+    let site = "[[program]]\nname = 'shop'\ncommand = ['true']\n\
+                [[program]]\nname = 'jobs'\ncommand = ['true']\ndirectory = 'jobs'\n\
+                [[app]]\nname = 'shop'\nport = 'auto'\n\
+                [[app]]\nname = 'static'\nport = 'auto'\npath = '/static'\nfiles = 'public'\n\
+                [release]\ndirectory = '/srv/shop/v2'\n";
+    etc.write("sites.d/shop.toml", &format!("{database}{site}"));
+    etc.write("sites.d/other.toml", database);
+    let Config { programs, apps, uses, .. } = etc.load(&Arguments::default(), Purpose::Inspect).unwrap();
+    let directories: Vec<_> = programs.iter().map(|program| program.process.directory.clone().unwrap()).collect();
+    assert_eq!(directories, ["/srv/shop/v2", "/srv/shop/v2/jobs"].map(PathBuf::from));
+    assert_eq!(programs[1].release, "v2".parse().ok());
+    assert_eq!(apps[0].program, "shop".parse().ok());
+    assert_eq!(apps[1].files.as_ref().unwrap().directory.to_str(), Some("/srv/shop/v2/public"));
+    assert_eq!(uses.len(), 1);
 }
 
 #[test]

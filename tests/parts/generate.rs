@@ -1339,7 +1339,7 @@ fn any_roster(ports: Vec<u16>) -> impl Strategy<Value = Vec<Member>> {
             apps.dedup_by(|(a, _), (b, _)| a.name == b.name);
             let mut member = member(number as u64, &ip, Vec::new());
             member.name = name.parse().ok().or(member.name);
-            member.offer = Some(Arc::new(Offer { apps }));
+            member.offer = Some(Arc::new(Offer::new(apps)));
             member
         };
         members.into_iter().enumerate().map(make).collect()

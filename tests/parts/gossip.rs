@@ -59,7 +59,7 @@ fn offer(apps: usize, domains: usize) -> Offer {
             Port::new(80).unwrap(),
         )
     };
-    Offer { apps: (0..apps).map(|i| (app(i), AppState::Ready)).collect() }
+    Offer::new((0..apps).map(|i| (app(i), AppState::Ready)).collect())
 }
 
 async fn wait_for(gossip: &Gossip, what: &str, condition: impl FnMut(&Arc<Roster>) -> bool) -> Arc<Roster> {

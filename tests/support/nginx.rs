@@ -60,14 +60,14 @@ pub fn member(number: u64, ip: &str, apps: Vec<App>) -> Member {
         deploys: Default::default(),
         pass: None,
         is_behind_nat: false,
-        offer: Some(Arc::new(Offer { apps })),
+        offer: Some(Arc::new(Offer::new(apps))),
     }
 }
 
 /// Lets all applications of a backend drain.
 pub fn draining(mut member: Member) -> Member {
     let apps = member.offer.iter().flat_map(|offer| &offer.apps).map(|(app, _)| (app.clone(), AppState::Draining));
-    member.offer = Some(Arc::new(Offer { apps: apps.collect() }));
+    member.offer = Some(Arc::new(Offer::new(apps.collect())));
     member
 }
 

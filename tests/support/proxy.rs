@@ -62,7 +62,7 @@ impl Node {
             deploys: Default::default(),
             pass: None,
             is_behind_nat: false,
-            offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
+            offer: Some(Arc::new(Offer::new(self.apps.clone()))),
         }
     }
 }

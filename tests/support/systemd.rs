@@ -78,6 +78,12 @@ impl Lab {
         self.must(&["power-off", machine]);
     }
 
+    /// Boots a machine that is off.
+    #[track_caller]
+    pub fn power_on(&self, machine: &str) {
+        self.must(&["power-on", machine]);
+    }
+
     /// Runs a bash script as root, and returns its standard output and standard error as one text.
     ///
     /// # Errors

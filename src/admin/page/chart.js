@@ -10,8 +10,8 @@ const AXIS_HEIGHT = 28;
 const LABELS_WIDTH = 54;
 /** The possible distances between two labels of the time axis, in seconds. */
 const TIME_STEPS = [1, 2, 120, 180, 240, 360, 720].map((minutes) => minutes * 60);
-/** Maximum distance in CSS pixels between the cursor and a deploy that the tooltip names. */
-const DEPLOY_REACH = 8;
+/** Maximum distance in CSS pixels between deploys with one mark, and between the cursor and those in the tooltip. */
+const DEPLOY_REACH = 18;
 
 /** Returns the panels, the top one first. `key` names a series of the history, and its colour in style.css. */
 function panelsOf(app) {
@@ -117,7 +117,7 @@ class Chart {
       series: [{}, ...this.#panels.flatMap((panel) => panel.lines.map((line) => seriesOptions(panel, line)))],
       hooks: {
         ready: [(plot) => plot.over.append(...this.#panels.map((panel) => this.#title(panel)))],
-        draw: [(plot) => this.#app.deploys.forEach((deploy) => drawDeploy(plot, deploy))],
+        draw: [(plot) => marksOf(plot, this.#app.deploys).forEach((deploy) => drawDeploy(plot, deploy))],
         setCursor: [(plot) => this.#showValues(plot)],
       },
     };
@@ -185,12 +185,21 @@ function seriesOptions(panel, { key, isArea }) {
 /** Returns the distance of a deploy from the left edge in CSS pixels. A deploy after the last step is at the end. */
 const positionOf = (plot, { time }) => plot.valToPos(Math.min(time, plot.scales.x.max), "x");
 
+/** Returns the deploys that get a mark. Of several near ones, that is the worst, and then the newest. */
+function marksOf(plot, deploys) {
+  const marks = [];
+  for (const deploy of deploys.toSorted((a, b) => URGENCY.indexOf(b.tone) - URGENCY.indexOf(a.tone) || b.time - a.time)) {
+    const isApart = (mark) => Math.abs(positionOf(plot, mark) - positionOf(plot, deploy)) > DEPLOY_REACH;
+    if (positionOf(plot, deploy) >= 0 && marks.every(isApart)) marks.push(deploy);
+  }
+  return marks;
+}
+
 /** Draws a vertical line through all panels, with the icon of the outcome on top. */
 function drawDeploy(plot, deploy) {
   const { tone } = deploy;
   const { ctx: canvas, bbox: box } = plot;
   const x = positionOf(plot, deploy);
-  if (x < 0) return;
   canvas.save();
   canvas.translate(Math.round(box.left + x * uPlot.pxRatio), box.top);
   canvas.scale(uPlot.pxRatio, uPlot.pxRatio);

@@ -15,6 +15,7 @@ const RANGES = { recent: "5 minutes", hour: "hour", day: "24 hours" };
 /** The tones of the states of backends and members. Any other state is bad. */
 const TONES = new Map(Object.entries({
   ready: "good", alive: "good", starting: "warn", busy: "warn", suspect: "warn", draining: "neutral", left: "neutral",
+  running: "good",
 }));
 /** The order of the applications. Those with other tones come last. */
 const URGENCY = ["warn", "bad"];
@@ -43,13 +44,15 @@ function readCluster(overview, range) {
   const urgency = ({ state }) => URGENCY.indexOf(state.tone);
   const apps = sites.flatMap((all) => all.map((routes) => readApp(routes, all, context)));
   apps.sort((a, b) => urgency(b) - urgency(a));
+  const workers = overview.workers.map(readWorker);
   return {
     now,
     apps,
     events,
     isCounting,
     verdict: verdictOf(overview, apps, isCounting),
-    members: lastRuns(overview.members).map(readMember),
+    workers,
+    machines: machinesOf(lastRuns(overview.members).map(readMember), [...apps, ...workers]),
     failover: (overview.failover ?? []).map((report) => readFailover(report, now)),
     certificates: overview.certificates.map((certificate) => readCertificate(certificate, now)),
   };
@@ -57,7 +60,7 @@ function readCluster(overview, range) {
 
 function readEvent({ at, bad, node, text, deploy }) {
   const tone = deploy ? DEPLOY_TONES.get(deploy.outcome) ?? "bad" : bad ? "bad" : "info";
-  return { time: parseTime(at), node, text, tone, deployedApp: deploy?.app };
+  return { time: parseTime(at), node, text: asSentence(text), tone, deployedApp: deploy?.app };
 }
 
 /** Splits the routes with one name into sites, such as production and staging. Routes with a common domain are one. */
@@ -105,11 +108,13 @@ function readApp(routes, sites, context) {
   const app = {
     id: isOnly ? name : `${name}-${site}`,
     name,
-    site: !isOnly && site,
-    releases: [...new Set(present(backends.map((backend) => backend.settings?.release)))],
+    places: distinct(routes.map(placesOf)),
+    nodes: distinct(backends.map((backend) => backend.node)),
+    releases: distinct(backends.map((backend) => backend.settings?.release)),
     problems: context.overview.problem_details.filter(isNamed),
     errors: ownRequests(context.overview.errors),
     saved: ownRequests(context.overview.saved),
+    slow: ownRequests(context.overview.slow),
     isInMaintenance: routes.every((route) => route.maintenance),
     routes: routes.map((route) => ({ ...route, usesTls: usesTls(route, context.overview.certificates) })),
     backends,
@@ -119,6 +124,21 @@ function readApp(routes, sites, context) {
     ...readTraffic(isOnly ? trafficOf({ address: null }) : addTraffic(present(backends.map(trafficOf))), context),
   };
   return { ...app, state: appState(app) };
+}
+
+/** Returns where clients find a route, as "example.com/api" or "port 25". */
+function placesOf({ internal, domains, path, listen }) {
+  if (internal) return "internal";
+  return (domains.length ? domains : [`port ${listen}`]).map((place) => (path === "/" ? place : place + path));
+}
+
+function readWorker({ name, nodes: all }) {
+  const has = (state) => all.some((one) => one.state === state);
+  const nodes = all.filter(({ state }) => state !== "left" || !has("running"));
+  const state = !has("running") ? { tone: "bad", label: has("failing") ? "Keeps exiting" : "No machine runs it" }
+    : has("failing") || has("down") ? { tone: "warn", label: "Degraded" }
+    : stateOf("running");
+  return { name, state, places: [], nodes: nodes.map((one) => one.node), releases: distinct(nodes.map((one) => one.release)) };
 }
 
 /** Returns whether an HTTP route is served with TLS. With a certificate file, every port except 80 is. */
@@ -195,6 +215,17 @@ function readMember(member) {
   return { ...view, state: { tone: "warn", label: "Not ready" }, since: null, reason: member.not_ready_reason };
 }
 
+/** Joins a balancer and the backend beside it. A machine has the worst state of its nodes, and `runs` some of `services`. */
+function machinesOf(members, services) {
+  const ipOf = ({ address }) => address.replace(/:\d+$/, "");
+  const rank = ({ state }) => ["good", ...URGENCY].indexOf(state.tone);
+  return [...groupBy(members, (member) => `${member.name} ${ipOf(member)}`).values()].map((nodes) => {
+    const worst = nodes.reduce((a, b) => (rank(b) > rank(a) ? b : a));
+    const runs = services.filter((service) => service.nodes.includes(worst.name)).map((service) => service.name);
+    return { ...worst, ip: ipOf(worst), nodes, isBalancer: nodes.some(({ role }) => role === "balancer"), runs: distinct(runs) };
+  });
+}
+
 /** Describes the floating address or a DNS name. The problems say whether its destinations answer. */
 function readFailover({ target, is_floating: isFloating, provider, ok, read_at: readAt, destinations }, now) {
   const holder = ({ balancer, machine }) => `Held by ${balancer ?? `machine ${machine}, which is no known balancer`}`;
@@ -220,7 +251,7 @@ function readCertificate({ names, file, expires, state, renews, waits, problem: 
   const label = left > 0 ? `${formatDuration(left)} left` : "Expired";
   const renewal = renews ? `renews ${formatDate(parseTime(renews))}` : file ? `from ${file}` : "is not renewed";
   const detail = problem ?? `Valid until ${formatDate(parseTime(expires))}, ${renewal}`;
-  return { name, state: { tone: problem || left <= 0 ? "bad" : "good", label }, detail };
+  return { name, state: { tone: problem || left <= 0 ? "bad" : "good", label }, detail, left };
 }
 
 /**

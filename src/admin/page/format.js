@@ -8,11 +8,22 @@ const parseTime = (text) => Date.parse(text) / 1000;
 const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 /** Flattens a list, and leaves out all that is `null`, `false`, 0 or an empty string. */
 const present = (items) => items.flat(Infinity).filter(Boolean);
+const distinct = (items) => [...new Set(present(items))];
 const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
+/** The first words of log lines that are no names. A name keeps its spelling. */
+const FIRST_WORD = /^(a|an|the|this|no|all|several|application|backend|balancer|certificate|deploy|node|port|resolved:|cannot|got) /;
+
+/** Makes a sentence of a log line. It leaves out the address after a machine's name. */
+function asSentence(line) {
+  const text = line.replace(/ \(\S+:\d+\)/, "").replace(/( of \S+) at \S+:\d+\b/, "$1").replace(/^(resolved: .*), after (\d+ \w+)$/, "$1. It lasted $2");
+  return text.replace(FIRST_WORD, capitalize) + (/[.?]$/.test(text) ? "" : ".");
+}
+
 /** Formats a list as "a, b, c and 4 more". */
-const formatNames = (names) => names.slice(0, 3).join(", ") + (names.length > 3 ? ` and ${names.length - 3} more` : "");
+const formatNames = (names, most = 3) =>
+  names.slice(0, most).join(", ") + (names.length > most ? ` and ${names.length - most} more` : "");
 
 const COMPACT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 const SMALL = new Intl.NumberFormat("en", { maximumSignificantDigits: 2 });

@@ -65,8 +65,9 @@ function render() {
   update(byId("apps-intro"), appsIntro(overview, cluster));
   showApps(cluster);
   update(byId("side"),
-    programSection(overview), machineSection(overview, cluster), failoverSection(cluster),
-    certificateSection(cluster), eventSection(overview, cluster));
+    programSection(overview), machineSection(overview, cluster), failoverSection(cluster), certificateSection(cluster));
+  update(byId("workers"), workerSection(cluster));
+  update(byId("events"), eventSection(overview, cluster));
 }
 
 function showFailure() {

@@ -13,14 +13,16 @@ const OUTCOMES = new Map(Object.entries({
 /** The names of the lists that show all their items. */
 const expanded = new Set();
 
+function moreButton(name, count) {
+  const attributes = { class: "more", type: "button", "data-list": name, "aria-expanded": expanded.has(name) };
+  return html("button", attributes, expanded.has(name) ? "Show fewer" : `Show all ${count}`);
+}
+
 /** Returns the items to show, and the button for the others. Items that match `isUrgent` are hidden last. */
 function shorten(name, items, length, isUrgent = () => false) {
   if (items.length <= length + 1) return [items, null];
-  const isExpanded = expanded.has(name);
-  const attributes = { class: "more", type: "button", "data-list": name, "aria-expanded": isExpanded };
-  const button = html("button", attributes, isExpanded ? "Show fewer" : `Show all ${items.length}`);
   const kept = new Set([...items.filter(isUrgent), ...items.filter((item) => !isUrgent(item))].slice(0, length));
-  return [isExpanded ? items : items.filter((item) => kept.has(item)), button];
+  return [expanded.has(name) ? items : items.filter((item) => kept.has(item)), moreButton(name, items.length)];
 }
 
 /** Shows a sentence of the node, in which commands stand between backticks. */
@@ -56,15 +58,21 @@ function appsIntro({ node }, { apps, isCounting }) {
   return !isCounting && html("p", "note", reason);
 }
 
+/** Names an application or a worker, with its domains, machines and releases. */
+function serviceName({ name, places, nodes, releases }) {
+  const facts = present([nodes.length && `on ${formatNames(nodes)}`, formatNames(releases)]).join(" · ");
+  return html("span", "name", html("b", "", name), " ", html("span", "", formatNames(places)), html("span", "detail", facts));
+}
+
 /** Returns the row of an application. While it has trouble, its last failed request stands below. */
 function appRow(app, now) {
-  const { name, site, state, figures, history, releases, errors, isHttp } = app;
+  const { state, figures, history, errors, isHttp } = app;
   const number = (title, text, classes = "") =>
     html("span", `figure ${classes}`, text === NONE ? [] : [text, html("small", "", title)]);
   const bars = history && barsOf(history);
   const tallest = bars && Math.max(...bars.map((bar) => Math.max(bar.requests, bar.errors)));
   return [
-    html("span", "name", html("b", "", name), html("span", "detail", present([site, formatNames(releases)]).join(" · "))),
+    serviceName(app),
     stateLabel(state),
     figures && [
       number("", formatRate(figures.rate)),
@@ -82,15 +90,19 @@ function failedRequest({ at, method, host, path, status, backend, duration_ms: m
   return [html("b", "", `${method} ${host}${path}`), ` · ${facts.join(" · ")} · `, html("code", "", id)];
 }
 
-/** Lists the requests that a visitor saw fail, and then those that a later attempt has saved. */
-function errorLists({ id, name, errors, saved }, now) {
+/** Lists the requests that a visitor saw fail, those that a later attempt has saved, and the slowest ones. */
+function errorLists({ id, name, errors, saved, slow }, now) {
   const list = (kind, title, requests) => {
     const [shown, button] = shorten(`${kind} ${id}`, requests, SHORT.errors);
     const items = shown.map((request) => html("li", "detail", failedRequest(request, now)));
     const label = `${capitalize(kind)} requests of ${name}`;
-    return requests.length && [html("div", kind, html("h3", "", title), html("ul", { "aria-label": label }, items)), button];
+    return requests.length && [html("div", `listed ${kind}`, html("h3", "", title), html("ul", { "aria-label": label }, items)), button];
   };
-  return [list("failed", "Failed requests", errors), list("saved", "Saved requests: their visitors saw no server error", saved)];
+  return [
+    list("failed", "Failed requests", errors),
+    list("saved", "Saved requests: their visitors saw no server error", saved),
+    list("slow", "Slowest requests", slow.toSorted((a, b) => b.duration_ms - a.duration_ms)),
+  ];
 }
 
 function appHead(app) {
@@ -201,7 +213,7 @@ function barChart(bars, tallest) {
     layer("errors", (bar) => height(bar.errors)));
 }
 
-// Machines, failover, certificates and events
+// Workers, machines, failover, certificates and events
 
 function listSection(title, note, [items, button], row) {
   const list = items.length ? html("ul", "rows", items.map(row)) : html("p", "empty", "None so far.");
@@ -224,15 +236,22 @@ function programSection({ programs = [] }) {
   return listSection("Programs", "", [programs], row);
 }
 
-function machineSection({ node }, { members, now }) {
-  const row = ({ id, name, role, address, version, state, since, reason }) => {
+function workerSection({ workers }) {
+  if (!workers.length) return html("section", { hidden: "" });
+  const row = (worker) => html("li", "", html("div", "split", serviceName(worker), stateLabel(worker.state)));
+  return listSection("Workers", "", shorten("workers", workers, SHORT.members, isTroubled), row);
+}
+
+function machineSection({ node }, { machines, now }) {
+  const row = ({ name, nodes, ip, runs, state, since, reason }) => {
     const age = since && `for ${formatDuration(now - parseTime(since))}`;
-    const facts = present([capitalize(role ?? "unknown role"), address.replace(/:\d+$/, ""), version, age]).join(" · ");
-    return stateRow([name, id === node.id && html("span", "detail", " (this node)")], state, facts, reason);
+    const roles = distinct(nodes.map(({ role }) => role ?? "unknown role")).sort().reverse().join(" and ");
+    const facts = distinct([capitalize(roles), ip, nodes.map(({ version }) => version), age]).join(" · ");
+    const mark = nodes.some(({ id }) => id === node.id) && html("span", "detail", " (this node)");
+    return stateRow([name, mark], state, runs.length && `Has ${formatNames(runs, 12)}`, facts, reason);
   };
-  const count = (role) => plural(members.filter((one) => one.role === role && one.state.label !== "Left").length, role);
-  const note = `${count("balancer")}, ${count("backend")}`;
-  const sorted = members.toSorted((a, b) => (b.role === "balancer") - (a.role === "balancer"));
+  const note = plural(machines.filter(({ state }) => state.label !== "Left").length, "machine");
+  const sorted = machines.toSorted((a, b) => b.isBalancer - a.isBalancer);
   return listSection("Machines", note, shorten("members", sorted, SHORT.members, isTroubled), row);
 }
 
@@ -244,14 +263,19 @@ function failoverSection({ failover }) {
 
 function certificateSection({ certificates }) {
   if (!certificates.length) return html("section", { hidden: "" });
-  const list = shorten("certificates", certificates, SHORT.certificates, isTroubled);
+  const valid = certificates.filter(({ state }) => state.tone === "good").sort((a, b) => a.left - b.left);
+  const others = certificates.filter((one) => !valid.includes(one));
+  const summary = valid.length > 1 ? [{ name: `${valid.length} are valid`, state: valid[0].state }] : valid;
+  const short = [...others.slice(0, SHORT.certificates), ...summary];
+  const button = short.length < certificates.length && moreButton("certificates", certificates.length);
+  const list = [expanded.has("certificates") ? [...others, ...valid] : short, button];
   return listSection("Certificates", "", list, ({ name, state, detail }) => stateRow(name, state, detail));
 }
 
 function eventSection(overview, { events, now }) {
   const row = ({ time, tone, text }) =>
     html("li", "", icon(tone),
-      html("div", "", html("p", "", sentence(text)), html("p", "detail", formatTime(time, now))));
+      html("div", "split", html("p", "", sentence(text)), html("p", "detail time", formatTime(time, now))));
   const note = `since ${formatTime(parseTime(overview.events.since), now)}`;
   return listSection("Events", note, shorten("events", events.toReversed(), SHORT.events), row);
 }

@@ -19,6 +19,7 @@ use scrimp_report::{NAMES_MAX, list_names};
 /// [`scrimp_report::changes::routes`] logs the first two, with the backends.
 const NO_BACKEND: Kind = Kind::new("no-backend", Alerting::Site(Harm::Down)).not_logged();
 const LAST_RESORT: Kind = Kind::new("last-resort", Alerting::Site(Harm::Down)).not_logged();
+const MACHINE_DOWN: Kind = Kind::new("machine-down", Alerting::Never).not_logged();
 const APP_ERRORS: Kind = Kind::new("app-errors", Alerting::Site(Harm::Errors));
 const PAGE_ERRORS: Kind = Kind::new("page-errors", Alerting::Site(Harm::Pages));
 const OVERLOAD: Kind = Kind::new("overload", Alerting::Site(Harm::Overload));
@@ -61,6 +62,7 @@ pub(super) fn set<'a>(
 ) -> Vec<&'a NodeName> {
     let vanished = roster.vanished();
     let (unreachable, mut problems, mut named) = (pools.unreachable(), Vec::new(), Vec::new());
+    let mut lost: BTreeMap<Vec<&NodeName>, Vec<&Site<'_>>> = BTreeMap::new();
     for site in sites {
         let down: Vec<&NodeName> = vanished.iter().filter_map(|member| site.name_of(member)).collect();
         // If another of its machines still runs, the cause is there.
@@ -68,12 +70,24 @@ pub(super) fn set<'a>(
         if let Some(since) = site.route.pool.drained_since.filter(|_| site.route.pool.is_in_maintenance()) {
             problems.extend((now >= since + MAINTENANCE_MAX).then(|| (MAINTENANCE, site.long_maintenance())));
         } else if are_all_down && site.is_down(pools) {
-            problems.push((NO_BACKEND, site.machines_are_down(&down)));
+            lost.entry(down.clone()).or_default().push(site);
             named.extend(down.into_iter().take(NAMES_MAX));
         } else {
             problems.extend(site.diagnose(pools, &unreachable, now));
         }
     }
+    // A dead machine may have caused the others, so it comes first.
+    let others = std::mem::take(&mut problems);
+    for (nodes, sites) in lost {
+        // Each site has its alert, but the status names their common cause once.
+        let has_several = sites.len() > 1;
+        problems
+            .extend(sites.iter().map(|site| (NO_BACKEND, site.problem(outage(&nodes, &[site])).quoted(has_several))));
+        problems.extend(
+            has_several.then(|| (MACHINE_DOWN, Problem::new(list_names(nodes.iter()), outage(&nodes, &sites)))),
+        );
+    }
+    problems.extend(others);
     for (app, _) in
         pools.internal.iter().filter(|(_, pool)| pool.drained_since.is_some_and(|at| now >= at + MAINTENANCE_MAX))
     {
@@ -81,10 +95,18 @@ pub(super) fn set<'a>(
             Problem::new(app, format!("the internal application {app} has been in maintenance for more than an hour"));
         problems.push((MAINTENANCE, problem.with_remedy("run `scrimp undrain` on its machine")));
     }
-    for kind in [NO_BACKEND, LAST_RESORT, APP_ERRORS, PAGE_ERRORS, OVERLOAD, MAINTENANCE] {
+    for kind in [MACHINE_DOWN, NO_BACKEND, LAST_RESORT, APP_ERRORS, PAGE_ERRORS, OVERLOAD, MAINTENANCE] {
         board.set(kind, problems.extract_if(.., |(other, _)| *other == kind).map(|(_, problem)| problem));
     }
     named
+}
+
+/// Says that `sites` do not answer because all their `nodes` are down.
+fn outage(nodes: &[&NodeName], sites: &[&Site<'_>]) -> Failure {
+    let are = if nodes.len() == 1 { "is" } else { "are" };
+    let does = if sites.len() == 1 { "does" } else { "do" };
+    let text = format!("{} {are} down, so {} {does} not answer", list_names(nodes.iter()), list_names(sites.iter()));
+    Failure::new(text, "check the machine, and start scrimp there")
 }
 
 impl Site<'_> {
@@ -128,16 +150,10 @@ impl Site<'_> {
             .with_remedy(format!("run `scrimp undrain` on {node}, or `scrimp remove --force` if that is gone for good"))
     }
 
-    fn machines_are_down(&self, nodes: &[&NodeName]) -> Problem {
-        let verb = if nodes.len() == 1 { "is" } else { "are" };
-        self.problem(format!("{} {verb} down, so {self} does not answer", list_names(nodes.iter())))
-            .with_remedy("check the machine, and start scrimp there")
-    }
-
     fn diagnose(&self, pools: &Pools, unreachable: &[Unreachable], now: Instant) -> Option<(Kind, Problem)> {
-        let Route { pool, listen, domain, .. } = self.route;
+        let Route { pool, domain, .. } = self.route;
         let subject = match domain {
-            Some(_) => format!("{self} does not answer: application {} on port {listen}", pool.app),
+            Some(_) => format!("{self} does not answer: application {}", pool.app),
             None => self.to_string(),
         };
         if pool.backends.is_empty() {

@@ -1,21 +1,28 @@
-//! Makes `[program]` from the flags, and checks that its user can start it.
+//! Makes a site from the flags, and checks that its program can start.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use scrimp_config::{Config, ProcessConfig, args};
+use scrimp_config::{ProcessConfig, SiteFile, args};
 use scrimp_model::member::Role;
-use scrimp_model::name::ProgramName;
+use scrimp_model::name::SiteName;
 use scrimp_offer::process::{self, CommandError};
 use scrimp_report::log;
-use scrimp_sys::program::inherited_variables;
 use scrimp_sys::users::{self, PROGRAM_USER};
 
-use super::services::Manager;
+use super::services::{Manager, program_variables};
+use crate::End;
+use crate::site::invalid;
+
+/// Returns the site of `options` for a machine with this role: see [`scrimp_config::compose_site`].
+pub(crate) fn site(name: Option<&SiteName>, options: &args::SiteOptions, role: Role) -> Result<Option<SiteFile>, End> {
+    let process = choose(options, role).map_err(invalid)?;
+    Ok(scrimp_config::compose_site(name, options, process.as_ref())?)
+}
 
 /// Returns the program for a machine with this role, or `None` without a command. Fails if it could not start.
 #[expect(clippy::disallowed_methods, reason = "the user's shell sets this variable")]
-pub(crate) fn choose(options: &args::ProgramOptions, role: Role) -> anyhow::Result<Option<ProcessConfig>> {
+fn choose(options: &args::SiteOptions, role: Role) -> anyhow::Result<Option<ProcessConfig>> {
     if options.command.is_empty() {
         let has_options = options.user.is_some() || options.directory.is_some() || options.environment_file.is_some();
         ensure!(!has_options, "--user, --directory and --environment-file are for a program: name it after --");
@@ -25,12 +32,12 @@ pub(crate) fn choose(options: &args::ProgramOptions, role: Role) -> anyhow::Resu
         command: options.command.clone(),
         directory: Some(absolute(options.directory.as_deref().unwrap_or_else(|| Path::new(".")))?),
         environment_file: options.environment_file.as_deref().map(absolute).transpose()?,
+        site_variables: Vec::new(),
         user: choose_user(options.user.as_deref(), role)?,
     };
-    // A service gets no variable of this shell.
     let is_service = Manager::of(Role::Backend).is_some();
     let (name, path) = (program.executable(), std::env::var_os("PATH").unwrap_or_default());
-    match process::check(&program, if is_service { Vec::new() } else { inherited_variables() }) {
+    match process::check(&program, program_variables()) {
         Ok(()) => Ok(Some(program)),
         Err(error @ CommandError::Directory(_)) if options.directory.is_none() => {
             bail!(
@@ -50,16 +57,10 @@ pub(crate) fn choose(options: &args::ProgramOptions, role: Role) -> anyhow::Resu
     }
 }
 
-/// Returns the name that `[program]` will have beside the applications of `config`.
-pub(crate) fn name(config: &Config) -> Option<ProgramName> {
-    let first = config.apps.iter().find(|app| app.files.is_none() && app.backends.is_empty());
-    first.map(|app| app.app.name.clone().into())
-}
-
 /// Returns an absolute path. It keeps the links through which the shell has entered the current directory, so that a link
 /// such as `/srv/shop/current` can be moved to the next release.
 #[expect(clippy::disallowed_methods, reason = "the user's shell sets this variable")]
-pub(crate) fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
+fn absolute(path: &Path) -> anyhow::Result<PathBuf> {
     if path.is_absolute() {
         return Ok(path.components().collect());
     }

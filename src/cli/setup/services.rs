@@ -1,5 +1,6 @@
 //! Starts the nodes of a new machine as services, and tests the seed stores with the permissions of such a service.
 
+use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -146,6 +147,19 @@ pub(crate) async fn start(setup: &Setup, advice: &str) -> Result<(), End> {
         print(&format!("The program's log: journalctl -t {program}"))?;
     }
     if advice.is_empty() { Ok(()) } else { print(advice) }
+}
+
+/// Starts the backend's service for a site, and gives it time to join.
+pub(crate) async fn start_backend(node: &Client) -> anyhow::Result<()> {
+    let manager =
+        Manager::of(Role::Backend).context("no backend runs on this machine: start `scrimp backend` first")?;
+    manager.enable(Role::Backend).await?;
+    wait(node, &service(Role::Backend), |view| !view.alone.alone).await.map(drop)
+}
+
+/// Returns the variables that a program inherits. A service has none of this shell.
+pub(crate) fn program_variables() -> Vec<(OsString, OsString)> {
+    if Manager::of(Role::Backend).is_some() { Vec::new() } else { scrimp_sys::program::inherited_variables() }
 }
 
 /// Waits until a balancer has its final address, and prints it. The balancer may be alone.

@@ -1,6 +1,6 @@
 //! Formats the output of `scrimp top`, `explain` and `events`.
 
-use std::fmt::Write;
+use std::fmt::{Display, Write};
 use std::time::SystemTime;
 
 use scrimp_admin::view::{AppView, BackendView, ExplainView, OverviewView, TrafficView};
@@ -56,9 +56,19 @@ pub fn top(view: &OverviewView, choice: &Choice, width: usize, height: usize) ->
     lines.extend(rows.next());
     let hidden = (lines.len() + row_after_head.unwrap_or(0)).saturating_sub(height);
     lines.extend(rows.skip(hidden));
+    for worker in view.workers.iter().filter(|worker| worker.name.contains(&choice.filter)) {
+        let nodes =
+            worker.nodes.iter().map(|one| format!("{} {}", one.node, with_release(&one.state, one.release.as_ref())));
+        lines.push(format!("worker {}: {}", worker.name, Vec::from_iter(nodes).join(", ")));
+    }
     lines.truncate(height.max(1));
     let cut = |line: &String| clean(line).chars().take(width).collect::<String>();
     lines.iter().map(cut).collect::<Vec<_>>().join("\n")
+}
+
+/// Adds the beginning of a release's name to a state. A commit's hash would fill the screen.
+fn with_release(state: &str, release: Option<&impl Display>) -> String {
+    release.map_or_else(|| state.to_owned(), |release| format!("{state} ({release:.15})"))
 }
 
 fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
@@ -77,7 +87,7 @@ fn rows(view: &OverviewView, backends: &[(&AppView, &BackendView)]) -> Table {
         table.row([
             if is_first { &app.name } else { "" },
             &backend.node,
-            &backend.state,
+            &with_release(&backend.state, backend.settings.release.as_ref()),
             &number(traffic.map(|traffic| format!("{:.0}", traffic.rate))),
             &backend.active.to_string(),
             &number(traffic.map(|traffic| millis(traffic.p50_ms))),
@@ -174,6 +184,8 @@ mod tests {
             programs: Vec::new(),
             errors: Vec::new(),
             saved: Vec::new(),
+            slow: Vec::new(),
+            workers: Vec::new(),
             problems: vec!["web-3 does not answer this balancer's probes".into()],
             problem_count: 1,
             problem_details: Vec::new(),

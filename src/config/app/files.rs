@@ -14,6 +14,8 @@ pub struct FilesConfig {
     /// The file for paths that match no file, such as `/index.html`. It begins with `/`, which stands for `directory`.
     /// No segment is empty or begins with a dot, and it has no escapes.
     pub fallback: Option<String>,
+    /// The release of its site, if that was deployed.
+    pub release: Option<scrimp_model::name::Release>,
 }
 
 /// Reads both keys. Returns `None` if `files` is missing or wrong. Errors are recorded.
@@ -23,7 +25,7 @@ pub(super) fn read(section: &mut Section<'_>) -> Option<FilesConfig> {
     if section.was_given("fallback") && !section.was_given("files") {
         section.note(section.position("fallback"), "fallback names a file in `files`: set files, or remove fallback");
     }
-    Some(FilesConfig { directory: directory?, fallback })
+    Some(FilesConfig { directory: directory?, fallback, release: None })
 }
 
 fn directory(node: &Node) -> Result<PathBuf, String> {

@@ -222,7 +222,7 @@ fn append(entries: &mut Vec<Entry>, key: &str, node: Node) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Addition, app, compose_addition, section::Section, tree};
+    use crate::{app, args::SiteOptions, compose_site, section::Section, tree};
 
     #[test]
     fn each_key_keeps_its_meaning_in_a_written_file() {
@@ -245,12 +245,13 @@ mod tests {
             assert!(specs.concat().contains(&format!(",{key}=")), "add {key} to this test");
         }
         for spec in specs {
-            let addition = Addition { program: None, process: None, stop_timeout: None, apps: &[spec.to_owned()] };
-            let file = compose_addition(&addition).unwrap_or_else(|error| panic!("{error}")).remove(0);
+            let options = SiteOptions { apps: vec![spec.to_owned()], ..SiteOptions::default() };
+            let file = compose_site(None, &options, None).unwrap_or_else(|error| panic!("{error}")).unwrap();
             let errors = ErrorCollector::default();
-            let read = |table| app::read(Section::new(table, &errors)).expect(&file.text).1;
-            let written = read(tree::parse(&file.path.as_path().into(), &file.text, &errors).whole());
-            assert_eq!(written, read(spec_table(&SourcePosition::nowhere(), spec, &errors).unwrap()));
+            let read = |section| app::read(section).expect(&file.text).1;
+            let mut root = Section::new(tree::parse(&file.path.as_path().into(), &file.text, &errors).whole(), &errors);
+            let given = Section::new(spec_table(&SourcePosition::nowhere(), spec, &errors).unwrap(), &errors);
+            assert_eq!(read(root.sections("app").remove(0)), read(given));
         }
     }
 }

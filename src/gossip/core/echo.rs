@@ -166,6 +166,7 @@ impl super::Peer {
     fn is_probed(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.presence != Presence::Leaving)
             && self.state.0 != MemberState::Left
-            && (self.is_balancer() || self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty()))
+            && (self.is_balancer()
+                || self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty() || !offer.workers.is_empty()))
     }
 }

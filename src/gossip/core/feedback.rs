@@ -158,7 +158,7 @@ impl Core {
     ///
     /// Feedback counts once it is published. Otherwise the status could lack a problem after a command has waited for it.
     pub(crate) fn is_offer_judged(&self) -> bool {
-        if matches!(&self.record.apps, Apps::Inline(apps) if apps.is_empty()) {
+        if matches!(&self.record.apps, Apps::Inline(catalog) if catalog.apps.is_empty()) {
             return true;
         }
         let mut received =

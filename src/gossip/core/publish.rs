@@ -9,7 +9,7 @@ use scrimp_model::member::Member;
 
 use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Presence, Reach, Role, Roster, Timer};
 use crate::identity::MemberKey;
-use crate::record::{Record, build_offer};
+use crate::record::{Catalog, Record, build_offer};
 
 /// Debounce time: changes are batched before a new roster is published.
 const PUBLISH_DELAY: Duration = Duration::from_millis(20);
@@ -50,10 +50,11 @@ impl Core {
 
     /// Adds members that are down. Their records have version 0, so the real record of one that returns is newer.
     pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
-        for Member { id: node, name, role, address, since, version, deploys, .. } in vanished {
+        for Member { id: node, name, role, address, since, version, deploys, offer, .. } in vanished {
             let (Some(name), Some(role), false) = (name, role, self.peers.contains_key(&node)) else { continue };
             let peer = self.peer_entry(now, node, address);
             peer.record = Some(Record { scrimp_version: version, deploys, ..Record::new(node, name, role) });
+            peer.offer = offer;
             (peer.state, peer.was_in_roster) = ((MemberState::Down, since), true);
         }
         self.schedule_publish(now);
@@ -194,8 +195,8 @@ impl Core {
 
     fn own_member(&self) -> Member {
         let apps = match &self.record.apps {
-            Apps::Inline(apps) => apps.as_slice(),
-            Apps::Digest(_) | Apps::Outline(_) => &[],
+            Apps::Inline(apps) => apps,
+            Apps::Digest(_) | Apps::Outline(_) => &Catalog::default(),
         };
         Member {
             id: self.settings.identity.node,
@@ -237,7 +238,9 @@ impl Peer {
     fn member(&self, node: NodeId, needs_verification: bool) -> Member {
         let reach = self.echo.as_ref().map(|echo| echo.reach);
         let is_verified = self.route.is_verified || (self.route.has_answered && self.translated().is_some());
-        let offer = self.offer.clone().filter(|_| is_verified || !needs_verification);
+        // The workers of a remembered node lead no traffic to its address.
+        let is_harmless = |offer: &Arc<scrimp_model::app::Offer>| offer.apps.is_empty() && !self.state.0.is_active();
+        let offer = self.offer.clone().filter(|offer| is_verified || !needs_verification || is_harmless(offer));
         Member {
             id: node,
             name: self.record.as_ref().map(|record| record.name.clone()),

@@ -17,7 +17,7 @@ use super::{
     App, Apps, AppsDigest, Core, Dropped, Echo, Effect, Identity, MEMBERS_MAX, Message, NodeId, Offer, Peer, Record,
     Role, Stamp, Timer,
 };
-use crate::record::build_offer;
+use crate::record::{Catalog, build_offer};
 
 /// A node continues from the version that a member knows if that is at most this much higher than its own.
 const VERSION_JUMP_MAX: u32 = 1 << 20;
@@ -129,7 +129,7 @@ impl Core {
     pub(super) fn set_offer(&mut self, now: Instant, mut offer: Offer) {
         offer.apps.sort();
         let (apps, states): (Vec<App>, Vec<_>) = offer.apps.into_iter().unzip();
-        let apps = Apps::Inline(apps);
+        let apps = Apps::Inline(Catalog { apps, workers: offer.workers });
         if self.record.apps == apps && self.record.states == states {
             return;
         }

@@ -66,9 +66,9 @@ pub(super) fn introduce(core: &mut Core, now: Instant, from: Identity, members: 
 }
 
 pub(super) fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
-    let (apps, states) = apps.apps.iter().cloned().unzip();
+    let (apps, states): (Vec<_>, _) = apps.apps.iter().cloned().unzip();
     let name = format!("n{}", id.node.0).parse().unwrap();
-    Record { version, states, apps: Apps::Inline(apps), ..Record::new(id.node, name, Role::Backend) }
+    Record { version, states, apps: Apps::Inline(apps.into()), ..Record::new(id.node, name, Role::Backend) }
 }
 
 /// Returns the newest roster after 30 ms.
@@ -386,7 +386,7 @@ fn late_applications_do_not_replace_newer_ones() {
 }
 
 fn encoded(offer: Offer) -> Vec<u8> {
-    crate::record::encode_apps(&offer.apps.into_iter().map(|(app, _)| app).collect::<Vec<_>>())
+    crate::record::encode_apps(&offer.apps.into_iter().map(|(app, _)| app).collect::<Vec<_>>().into())
 }
 
 #[test]
@@ -569,7 +569,7 @@ fn balancer_without_applications_is_silent_within_2_seconds() {
     let (start, other) = (Instant::now(), identity(1, 1));
     let mut core = balancer(start);
     introduce(&mut core, start, other, &[]).unwrap();
-    let record = Record { role: Role::Balancer, ..record_of(other, 1, &Offer { apps: Vec::new() }) };
+    let record = Record { role: Role::Balancer, ..record_of(other, 1, &Offer::new(Vec::new())) };
     receive(&mut core, start, other, Message::Record(&record.encode())).unwrap();
     let end = start + Duration::from_secs(2);
     while let Some(now) = core.next_deadline().filter(|deadline| *deadline < end) {

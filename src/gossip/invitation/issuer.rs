@@ -180,6 +180,9 @@ impl Issuer {
             Terms::Balancer(valid_for) => (Role::Balancer, valid_for, None, None),
             Terms::Backend(valid_for, rights) => (Role::Backend, valid_for, rights, None),
             Terms::Renewal(valid_for, name, rights) => (Role::Backend, valid_for, rights, Some(name)),
+            Terms::Extension(valid_for, name, more) => {
+                (Role::Backend, valid_for, Some(present_rights(&name, facts)?.and(more)?), Some(name))
+            }
         };
         self.expire(facts.now);
         if self.open.len() >= OPEN_MAX {
@@ -408,6 +411,22 @@ impl Issuer {
             || roster.members.iter().any(member_holds)
             || self.reserved.iter().any(|reserved| holds(&reserved.pass))
     }
+}
+
+/// Returns the rights of the backend with this name: those of its running nodes, or else of its last one.
+fn present_rights(name: &NodeName, Facts { roster, removals, .. }: &Facts<'_>) -> Result<Rights, String> {
+    let removals = removals.ok_or(NO_REMOVALS)?;
+    let runs = roster.members.iter().filter(|member| member.state.is_active()).chain(roster.last_runs());
+    let passes =
+        runs.filter(|run| run.role == Some(Role::Backend) && has_name(run, name)).filter_map(|run| run.pass.as_ref());
+    let mut rights = passes.filter(|pass| !removals.revokes(pass)).map(|pass| &pass.rights);
+    // A thief may run with an earlier key that has more rights.
+    rights.next().filter(|first| rights.all(|other| other == *first)).cloned().ok_or_else(|| {
+        format!(
+            "this balancer does not know the present rights of {name}: check the name in `scrimp members`, or name all \
+             its rights and add --only"
+        )
+    })
 }
 
 fn welcome(grant: Grant, facts: &Facts<'_>) -> Welcome {

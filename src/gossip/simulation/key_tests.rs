@@ -60,9 +60,10 @@ fn forge(sim: &mut Simulation, from: Identity, to: u32, message: Message<'_>) {
 }
 
 fn record(node: NodeId, role: Role, presence: Presence) -> Vec<u8> {
-    let (apps, states) = offer(1, 1, 999).apps.into_iter().unzip();
+    let (apps, states): (Vec<_>, _) = offer(1, 1, 999).apps.into_iter().unzip();
     let name = "boss".parse().unwrap();
-    Record { version: 1000, presence, states, apps: Apps::Inline(apps), ..Record::new(node, name, role) }.encode()
+    Record { version: 1000, presence, states, apps: Apps::Inline(apps.into()), ..Record::new(node, name, role) }
+        .encode()
 }
 
 fn packet(src: Identity, dst: Identity, updates: &[(Identity, State)]) -> Vec<u8> {

@@ -281,7 +281,7 @@ pub(crate) fn offer(apps: usize, domains: usize, tag: u16) -> Offer {
             Port::new(80).expect("a valid port"),
         )
     };
-    let mut offer = Offer { apps: (0..apps).map(|i| (app(i), AppState::Ready)).collect() };
+    let mut offer = Offer::new((0..apps).map(|i| (app(i), AppState::Ready)).collect());
     for (app, _) in &mut offer.apps {
         app.normalize();
     }
@@ -786,8 +786,9 @@ pub(super) fn large_offer(host: u32) -> Offer {
     // The longest domain names that fit. Host 999 determines them, because higher numbers take more bytes.
     static LENGTH: OnceLock<usize> = OnceLock::new();
     let length = *LENGTH.get_or_init(|| {
-        let bytes =
-            |offer: &Offer| encode_apps(&offer.apps.iter().map(|(app, _)| app.clone()).collect::<Vec<_>>()).len();
+        let bytes = |offer: &Offer| {
+            encode_apps(&offer.apps.iter().map(|(app, _)| app.clone()).collect::<Vec<_>>().into()).len()
+        };
         let fits = |offer: &Offer| bytes(offer) <= OFFER_BYTES_MAX && offer.check().is_ok();
         (1..60).rev().find(|length| fits(&make(999, *length))).unwrap_or(1)
     });

@@ -450,7 +450,7 @@ fn idle_cluster_sends_little() {
 #[test]
 fn large_offer_is_near_the_limit() {
     let apps: Vec<_> = scenario::large_offer(102).apps.into_iter().map(|(app, _)| app).collect();
-    let bytes = crate::record::encode_apps(&apps).len();
+    let bytes = crate::record::encode_apps(&apps.into()).len();
     assert!((60 * 1024..=64 * 1024).contains(&bytes), "{bytes}");
 }
 

@@ -227,7 +227,7 @@ impl<'a> World<'a> {
         let member = |id: usize, role, apps: &[(usize, AppState)]| Member {
             name: Some(format!("n{id}").parse().unwrap()),
             role: Some(role),
-            offer: Some(Arc::new(Offer { apps: apps.iter().map(|(at, state)| (self.app(*at), *state)).collect() })),
+            offer: Some(Arc::new(Offer::new(apps.iter().map(|(at, state)| (self.app(*at), *state)).collect()))),
             ..Member::new(NodeId(id as u64), ([10, 0, 0, id as u8 + 1], 7377).into())
         };
         let mut members: Vec<Member> = (0..self.balancers.len()).map(|id| member(id, Role::Balancer, &[])).collect();

@@ -23,7 +23,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::encoding::{Field, HTTP, RawField};
-use super::{AppLimits, Clients, PolicyName, Protocol, ProxyProtocol, Rule};
+use super::{AppLimits, Clients, PolicyName, Promotion, Protocol, ProxyProtocol, Rule};
 use crate::name::{Hostname, PathPrefix, Release, SmokePath};
 
 /// Default of `drain-grace`. A stopping balancer gives its last clients 5 s, and their streams must end before that.
@@ -94,6 +94,12 @@ pub struct AppSettings {
     /// Whether its health check answers with a wrong status, as that of a former primary does. The backend sets this.
     #[serde(skip)]
     pub has_wrong_status: bool,
+    /// Whether it is a database whose health check has a port of its own, and so says which machine is the primary.
+    #[serde(skip)]
+    pub has_health_port: bool,
+    /// Whether `scrimp undrain` asks for this machine as the primary. The backend sets this.
+    #[serde(skip)]
+    pub promotion: Promotion,
     /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend finds
     /// that out; it is not a key of the configuration.
     #[serde(skip)]
@@ -137,6 +143,8 @@ impl AppSettings {
             release,
             stays_drained,
             has_wrong_status,
+            has_health_port,
+            promotion,
             is_local_only,
             unknown: _,
             ignored: _,
@@ -170,6 +178,8 @@ impl AppSettings {
             // A template gets only the backends that serve, and the next backups.
             Field::optional(39, "priority", priority, &Protocol::ALL).not_for_templates(),
             Field::optional(40, "wrong-status", has_wrong_status, &Protocol::ALL).not_for_templates(),
+            Field::optional(41, "health-port", has_health_port, &[Tcp]).not_for_templates(),
+            Field::optional(42, "promotion", promotion, &[Http, Tcp]).not_for_templates(),
         ];
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
         fields
@@ -222,6 +232,8 @@ impl AppSettings {
             release: None,
             stays_drained: false,
             has_wrong_status: false,
+            has_health_port: false,
+            promotion: Promotion::None,
             is_local_only: false,
             unknown: None,
             ignored: Vec::new(),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
-use super::{AutoHttps, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, known, slow_start};
+use super::{AutoHttps, Database, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, known, slow_start};
 use crate::app::{AppSettings, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
 use crate::balance::{Balancer, CookieKey};
@@ -183,11 +183,23 @@ impl<'a> Assignment<'a> {
     }
 
     /// Returns a pool for each internal application.
-    pub(super) fn internal_pools(&mut self, claims: Claims) -> BTreeMap<AppName, Arc<Pool>> {
+    pub(super) fn internal_pools(
+        &mut self,
+        claims: Claims,
+        databases: &BTreeMap<AppName, Database>,
+    ) -> BTreeMap<AppName, Arc<Pool>> {
         let last = &self.last.internal;
         let pool = |(app, mut claim): (AppName, Claim)| {
             let since = last.get(&app).and_then(|last| last.drained_since).unwrap_or(self.now);
             claim.drained_since = claim.offered.iter().all(|settings| settings.stays_drained).then_some(since);
+            if let Some(database) = databases.get(&app) {
+                claim.ready.retain(|ready| database.uses(&ready.backend.node_name));
+                claim.draining.retain(|ready| database.uses(&ready.backend.node_name));
+                // A drained second offer does not make a maintenance of the primary's outage.
+                claim
+                    .drained_since
+                    .take_if(|_| database.primary.as_ref().is_some_and(|node| !claim.names.contains(node)));
+            }
             (app.clone(), self.pool(app.clone(), claim, None, last.get(&app)))
         };
         claims.into_iter().map(pool).collect()

@@ -33,12 +33,13 @@ const NODES_MAX: usize = 8;
 type Start = (Instant, SystemTime);
 
 impl Pools {
-    /// Returns the routes of members as text. Those of service discovery come from the configuration.
+    /// Returns the databases and the routes of members as text. Those of service discovery come from the configuration.
     #[must_use]
     pub fn known_routes(&self, start: Start) -> String {
         let listed: HashSet<&AppName> = self.listed.iter().map(|listed| &listed.app.name).collect();
         let is_saved = |route: &&Route| route.https != AutoHttps::Copy && !listed.contains(&route.pool.app);
-        self.routes.iter().filter(is_saved).take(ROUTES_MAX).map(|route| write_line(self, route, start)).collect()
+        let routes = self.routes.iter().filter(is_saved).take(ROUTES_MAX).map(|route| write_line(self, route, start));
+        std::iter::once(self.elections.to_string()).chain(routes).collect()
     }
 }
 

@@ -16,10 +16,9 @@ use crate::app::{App, IpProtocol};
 use crate::member::Member;
 use crate::name::Port;
 
-const INVITE: &str = "change the application's domains, or run `scrimp invite --domain DOMAIN --renew NAME` with each \
-    old and new domain";
-const INVITE_TO_OFFER: &str = "if you know that machine, run `scrimp invite --offer APP --renew NAME` with all its old and \
-    new rights. Otherwise run `scrimp remove NAME`";
+const INVITE: &str = "change the application's domains, or run `scrimp invite --domain DOMAIN --renew NAME`";
+const INVITE_TO_OFFER: &str =
+    "if you know that machine, run `scrimp invite --offer APP --renew NAME`. Otherwise run `scrimp remove NAME`";
 const LIST_PORT: &str = "add a rule with this port and the application's domains to lb.allow of the balancers";
 const OTHER_PORT: &str = "run the application at another port";
 

@@ -9,13 +9,14 @@ use super::destination::{self, ClusterMap, Refusal};
 use super::endpoint::Endpoints;
 use super::limited::LimitedOffers;
 use super::paths::{Addresses, Paths, Way};
+use super::primary::Candidate;
 use super::verdicts::{Verdict, Verdicts, unusable};
 use super::{Allow, ListedApp, ListedBackend, Refused};
 use crate::app::{App, AppSettings, AppState, PATHS_MAX};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::deploy::Takeover;
 use crate::member::{Member, MemberState, NodeId, Roster};
-use crate::name::{DomainPattern, NodeName, PathPrefix, Port};
+use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 
 /// The two programs of an application during `scrimp restart --watch`.
 #[derive(Debug, Clone)]
@@ -42,6 +43,8 @@ pub(super) struct Offers<'a> {
     pub(super) claims: BTreeMap<RouteKey, Claims>,
     /// The claims for the names of internal applications.
     pub(super) internal: Claims,
+    /// The offers behind those claims.
+    pub(super) candidates: BTreeMap<AppName, Vec<Candidate>>,
     pub(super) refused: Vec<Refused>,
     pub(super) watched: Vec<ProgramPair>,
     /// The number of balancers, which share the limits of applications.
@@ -104,6 +107,16 @@ impl Offers<'_> {
         listed_priority: Option<u16>,
     ) -> Option<Arc<Backend>> {
         let allow = listed_priority.is_none().then_some(self.allow);
+        if app.is_internal() && self.limited.check(&self.map, member, &app.as_balanced()).is_ok() {
+            self.candidates.entry(app.name.clone()).or_default().push(Candidate {
+                node: member.id,
+                name: node_name.clone(),
+                ip: member.address.ip(),
+                app: app.clone(),
+                state,
+                health: HealthReason::of(member).health(),
+            });
+        }
         let app = &*app.as_balanced();
         let way = match self.way(member, app, allow.is_none()) {
             Ok(way) => way?,

@@ -63,7 +63,7 @@ impl Node {
             distance: self.distance,
             pass: Some(Arc::new(self.pass())),
             is_behind_nat: self.is_behind_nat,
-            offer: Some(Arc::new(Offer { apps: self.apps.clone() })),
+            offer: Some(Arc::new(Offer::new(self.apps.clone()))),
             ..Member::new(NodeId(self.id), SocketAddr::new(self.ip, 7377))
         }
     }

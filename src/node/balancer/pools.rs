@@ -14,13 +14,13 @@ use scrimp_model::name::NodeName;
 use scrimp_model::outlier::Findings;
 use scrimp_model::pass::{Credentials, PassDigest};
 use scrimp_model::pool::{
-    Aliases, ConnectFailures, EndpointKey, ListedApp, Machine, OfferPace, PoolInputs, PoolSettings, Pools, PortRoutes,
-    Route, SecureHosts, read_known_routes,
+    Aliases, ConnectFailures, Elections, EndpointKey, ListedApp, Machine, OfferPace, PoolInputs, PoolSettings, Pools,
+    PortRoutes, Route, SecureHosts, Votes, read_known_routes,
 };
 use scrimp_model::ready_path::Identity;
 use scrimp_model::tunnel::LocalApps;
 use scrimp_offer::feedback::{COUNT_INTERVAL, Feedback};
-use scrimp_offer::offering::OpenHere;
+use scrimp_offer::offering::OwnFeedback;
 use scrimp_report::problem;
 use scrimp_shared::removals::Trust;
 use scrimp_shared::routes::KnownRoutes;
@@ -43,6 +43,8 @@ const ROUTES_TIMEOUT: Duration = Duration::from_secs(3);
 const DOUBT_MAX: Duration = Duration::from_secs(60);
 /// The longest pause after costly pools.
 const REST_MAX: Duration = Duration::from_millis(500);
+/// A balancer chooses no machine for a database within this time after its start. It may not have met all members yet.
+const ELECTION_DELAY: Duration = Duration::from_secs(3);
 
 /// The receiving ends of the channels.
 pub(super) struct InputChannels {
@@ -88,6 +90,7 @@ impl InputChannels {
             secure_hosts: self.secure_hosts.get_and_update(),
             listed: self.listed.get_and_update(),
             removed: self.trust.newly_removed(),
+            votes: Votes::default(),
         }
     }
 
@@ -172,14 +175,17 @@ impl Publisher {
         &mut self,
         roster: Arc<Roster>,
         source: Weak<Roster>,
-        inputs: PoolInputs,
+        mut inputs: PoolInputs,
     ) -> Option<(Arc<Pools>, Duration)> {
         let last = self.pools.get();
         let start = self.start;
         let may_lack_routes = !self.has_routes;
+        inputs.votes = self.shared.votes(&roster);
         // A balancer's own routes come first, so that those of others are compared with them.
         let mut texts = if last.is_provisional && !last.may_lack_routes { Vec::new() } else { self.shared.take() };
         texts.extend(last.is_provisional.then(|| self.saved_routes.clone()));
+        inputs.votes.learned = texts.iter().map(|text| Elections::read(text)).collect();
+        inputs.votes.is_incomplete |= may_lack_routes || self.shared.has_text() || start.0.elapsed() < ELECTION_DELAY;
         self.removed
             .retain(|name| !roster.members.iter().any(|one| one.name.as_ref() == Some(name) && one.offer.is_some()));
         self.removed.extend(inputs.removed.iter().cloned());
@@ -208,7 +214,11 @@ impl Publisher {
         }
         let last = self.pools.get();
         if routes != self.saved_routes || last.is_provisional || last.may_lack_routes != next.may_lack_routes {
-            self.routes.write(&format!("{routes}{}", if self.has_routes { LAST_LINE } else { "" }));
+            let text = format!("{routes}{}", if self.has_routes { LAST_LINE } else { "" });
+            // Routes can be learned again after a power failure, but the machine of a database cannot.
+            if next.elections == last.elections || self.routes.write_durably(&text).is_err() {
+                self.routes.write(&text);
+            }
             self.shared.publish(&routes);
             self.saved_routes = routes;
         }
@@ -233,7 +243,7 @@ pub(super) async fn update_pools(
     machine: Machine,
     mut pools: Publisher,
     mut feedback: Feedback,
-    open_here: watch::Sender<OpenHere>,
+    own_feedback: watch::Sender<OwnFeedback>,
     closed: CancellationToken,
 ) {
     let mut roster = gossip.roster.clone();
@@ -259,14 +269,16 @@ pub(super) async fn update_pools(
         let source = Arc::downgrade(&newest);
         let members = inputs.trust.apply(newest, &pools.pools.get());
         let values = inputs.read(Machine { addresses, ..machine.clone() });
+        let elects_at = Some(pools.start.0 + ELECTION_DELAY).filter(|at| *at > Instant::now());
+        let has_tried_stores = pools.shared.has_tried_stores();
         let Some((next, cost)) = pools.update(Arc::clone(&members), source, values).await else { return };
         let computed = Instant::now();
         pace.charge(cost, computed);
         loop {
             scrimp_admin::problems::set_offers(problem::board(), &members, &next);
             let (mut all, is_waiting) = feedback.compute(&members, &next, Instant::now());
-            let open = all.remove(&members.me).and_then(|own| own.open);
-            open_here.send_replace(open.and_then(|open| Some((members.this_node()?.offer.clone()?, open))));
+            let own = all.remove(&members.me).unwrap_or_default();
+            own_feedback.send_replace(members.this_node().and_then(|me| Some((me.offer.clone()?, own))));
             let backends =
                 members.members.iter().filter(|one| one.role == Some(Role::Backend) && one.state.is_active());
             for backend in backends.take(WITNESSES_MAX) {
@@ -281,11 +293,13 @@ pub(super) async fn update_pools(
                 has_changed = inputs.changed() => if has_changed { break } else { return },
                 () = sleep_until(next.recheck_at) => break,
                 () = sleep_until(admit_at) => break,
+                () = sleep_until(elects_at), if !next.databases.is_empty() => break,
                 _ = heard, if is_asking => {
                     pools.has_routes = true;
                     break;
                 }
                 () = pools.shared.wait_for_text() => break,
+                () = pools.shared.wait_for_stores(), if !has_tried_stores => break,
                 () = sleep_until(recount_at) => {}
                 () = feedback.changed() => {}
                 () = closed.cancelled() => return,

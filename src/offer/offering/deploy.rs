@@ -9,6 +9,7 @@ use scrimp_model::app::AppState;
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, Deploys, Takeover};
 use scrimp_model::name::{AppName, Port, ProgramName};
 use scrimp_model::smoke::{Answer, Page, SmokeTest};
+use scrimp_model::worker::Worker;
 use scrimp_report::events::EventLog;
 use scrimp_report::{JoinReport, LocalAppReport, changes};
 use scrimp_sys::watch::Watched as _;
@@ -104,14 +105,14 @@ impl Offering {
         .await;
     }
 
-    /// Tells the balancers whether a worker keeps exiting.
-    pub async fn set_worker_failing(&self, name: &ProgramName, is_failing: bool) {
-        if self.deploys.get().failing_workers.contains(name) != is_failing {
-            self.change_deploys(|deploys| {
-                deploys.failing_workers.retain(|other| other != name);
-                deploys.failing_workers.extend(is_failing.then(|| name.clone()));
-            })
-            .await;
+    /// Offers the program `name` as a worker, or with `None` no longer.
+    pub async fn set_worker(&self, name: &ProgramName, worker: Option<Worker>) {
+        if self.apps.get().workers.get(name) != worker.as_ref() {
+            self.apps.send_modify(|all| {
+                all.workers.remove(name);
+                all.workers.extend(worker.map(|worker| (name.clone(), worker)));
+            });
+            self.publish().await;
         }
     }
 

@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use scrimp_config::AppConfig;
 use scrimp_health::Check;
-use scrimp_model::app::{AppState, Offer};
+use scrimp_model::app::{AppState, Offer, Promotion};
 use scrimp_model::member::Role;
 use scrimp_model::name::AppName;
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
-use scrimp_report::{JoinReport, LocalAppReport, NoticeReport, Reaction};
+use scrimp_report::{JoinReport, LocalAppReport, NoticeReport, OfferFeedback, Reaction};
 use scrimp_sys::state_file::StateFile;
 use scrimp_sys::watch::Watched as _;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -29,18 +29,17 @@ use tracing::info;
 use super::{Offering, Overrides, PROBE_TIMEOUT, target};
 
 /// Poll interval for the feedback of the balancers, and for probes of an application.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for the balancers to confirm that the applications are offered again.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a drain waits for open requests, after all balancers have stopped using the last backend of a route. Balancers
 /// hold requests for 5 s by default, and generate mode may need 2 s of that for its reload.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// Time before the deadline at which balancers end the TCP connections that are in use. At most half of the whole time.
 const CLOSING_TIME: Duration = Duration::from_secs(2);
 
-/// An offer of a balancer, and how many requests and connections the balancer itself has open to its draining applications.
-/// `None` as long as it has not acted on that offer.
-pub type OpenHere = Option<(Arc<Offer>, u32)>;
+/// An offer of a balancer, and its feedback to itself about that. `None` before its first pools.
+pub type OwnFeedback = Option<(Arc<Offer>, OfferFeedback)>;
 
 /// The times of one drain.
 #[derive(Clone, Copy)]
@@ -66,18 +65,24 @@ impl Offering {
             let text = "this balancer offers no application of its own machine: there is nothing to drain";
             return Err(BackendError::Failed(text.to_owned()));
         }
-        let state = match request.action {
-            BackendAction::Pause => return self.drain(names, AppState::Pausing, limit).await,
+        let mut saved = Ok(());
+        let text = match request.action {
+            BackendAction::Pause => self.drain(names, AppState::Pausing, limit).await?,
             BackendAction::Resume | BackendAction::Restart => {
-                return self.undrain(names, limit).await.map_err(BackendError::Deadline);
+                self.undrain(names, limit).await.map_err(BackendError::Deadline)?
             }
-            BackendAction::Drain => Some(AppState::Draining),
-            BackendAction::Undrain => None,
-        };
-        let saved = self.set_lasting(names, state);
-        let text = match state {
-            Some(goal) => self.drain(names, goal, limit).await?,
-            None => self.undrain(names, limit).await.map_err(BackendError::Deadline)?,
+            BackendAction::Drain => {
+                saved = self.set_lasting(names, Some(AppState::Draining));
+                self.drain(names, AppState::Draining, limit).await?
+            }
+            BackendAction::Undrain => {
+                let undrain = async {
+                    saved = self.set_lasting(names, None);
+                    self.undrain(names, limit).await
+                };
+                let promotion = if request.is_forced { Promotion::Forced } else { Promotion::Asked };
+                self.promote(names, promotion, undrain).await.map_err(BackendError::Deadline)?
+            }
         };
         Ok(match saved {
             Ok(()) => text,
@@ -85,16 +90,41 @@ impl Offering {
         })
     }
 
-    /// Continues the drains in `file`, and saves later ones there. Call it before the first offer.
+    /// Continues the drains in `file`, and saves later ones there. Call it before the first offer. A balancer continues only
+    /// those of databases.
     #[must_use]
     pub fn with_saved_drains(self, file: StateFile) -> Self {
-        let text = file.read();
-        if !text.is_empty() {
+        let mut saved = Overrides::from_text(&file.read());
+        if self.own_feedback.is_some() {
+            let all = std::mem::take(&mut saved);
+            for database in self.apps().into_iter().filter(|app| app.app.is_database()) {
+                saved.reset(&[database.app.name], &all);
+            }
+            if saved.to_text() != all.to_text() {
+                file.write(&saved.to_text());
+            }
+        }
+        if !saved.to_text().is_empty() {
             info!("the last `scrimp drain` still holds: `scrimp undrain` ends it");
         }
-        self.lasting.send_replace(Overrides::from_text(&text));
+        self.lasting.send_replace(saved);
         self.overrides.send_replace(self.lasting.get());
         Self { saved_drains: Some(file), ..self }
+    }
+
+    /// Checks the new settings of a ready application whose program scrimp does not run, before they replace the old ones.
+    ///
+    /// # Errors
+    /// If it would fail its health check.
+    pub async fn check_replacement(&self, new: &AppConfig) -> Result<(), String> {
+        let (name, target) = (&new.app.name, target(new));
+        let is_ready = self.offered.get().iter().any(|old| old.app.name == *name && old.state == AppState::Ready);
+        if !is_ready || new.program.is_some() || new.files.is_some() || target.check == Check::None {
+            return Ok(());
+        }
+        let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
+        let answer = scrimp_health::probe(&target, advertised, PROBE_TIMEOUT).await;
+        answer.map(drop).map_err(|reason| format!("application {name} does not answer with its new settings: {reason}"))
     }
 
     /// Continues a drain of the process that this one replaces.
@@ -105,7 +135,7 @@ impl Offering {
 
     /// Notes which applications are drained until `scrimp undrain`, also for the time after a power failure.
     /// A machine with a full disk can still be drained, so an error only says that nothing was saved.
-    fn set_lasting(&self, names: &[AppName], state: Option<AppState>) -> Result<(), String> {
+    pub(super) fn set_lasting(&self, names: &[AppName], state: Option<AppState>) -> Result<(), String> {
         self.lasting.send_modify(|lasting| lasting.change(names, |_| state));
         let text = self.lasting.get().to_text();
         let Some(file) = self.saved_drains.as_ref().filter(|file| file.read() != text) else { return Ok(()) };
@@ -224,7 +254,7 @@ impl Offering {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let report = self.gossip.wait_for_feedback(left).await;
-            let open_here = self.open_here();
+            let open_here = self.own_feedback().and_then(|own| own.open);
             let is_done = |report: &JoinReport| {
                 accepts(open_here) && report.feedback.values().all(|feedback| accepts(feedback.open_at(names)))
             };
@@ -239,12 +269,14 @@ impl Offering {
         }
     }
 
-    /// Returns how much this node itself has open. Returns `None` if its count is about an earlier step.
-    fn open_here(&self) -> Option<u32> {
-        let Some(open_here) = &self.open_here else { return Some(0) };
-        let (offer, open) = open_here.get()?;
+    /// Returns this node's feedback to itself. Returns `None` if that is about an earlier offer.
+    pub(super) fn own_feedback(&self) -> Option<OfferFeedback> {
+        let Some(own) = &self.own_feedback else {
+            return Some(OfferFeedback { open: Some(0), ..OfferFeedback::default() });
+        };
+        let (offer, feedback) = own.get()?;
         let is_counted = |report: &LocalAppReport| offer.apps.contains(&(report.app.clone(), report.state));
-        self.offered.get().iter().all(is_counted).then_some(open)
+        self.offered.get().iter().all(is_counted).then_some(feedback)
     }
 
     /// Waits until the applications with these names are healthy, or all without names, and offers them again. Those

@@ -7,7 +7,7 @@ use scrimp_sys::users::{self, GROUP, PROGRAM_USER, User};
 use serde::{Deserialize, Serialize};
 
 /// A user other than that of this process.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Account {
     pub(super) name: String,
     pub(super) home: PathBuf,

@@ -15,7 +15,7 @@ use super::account::Account;
 use super::helper::Task;
 
 /// Maximum size of the file. Linux takes no single variable that is longer (`MAX_ARG_STRLEN`).
-const BYTES_MAX: u64 = 128 * 1024;
+pub const BYTES_MAX: u64 = 128 * 1024;
 
 /// Returns the variables in a file, for a program of this user. No error shows the content.
 pub(super) fn read(path: &Path, account: Option<&Account>) -> Result<Vec<(String, String)>, CommandError> {

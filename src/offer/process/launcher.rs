@@ -84,6 +84,8 @@ pub(super) enum Request {
     Release(u32),
     /// Keeps the sockets that come with the packet open, in place of the earlier ones.
     Hold,
+    /// Answers whether the last `Read` has found the settings, the release and the variables that are in use.
+    IsUnchanged(ProgramName),
 }
 
 /// The processes that are left of a program.
@@ -203,6 +205,11 @@ impl Launcher {
         self.ask(&Request::Read(program.name.clone(), program.process.clone()))
     }
 
+    /// Whether the last [`Launcher::read`] has found the settings that are in use.
+    pub(crate) fn is_unchanged(&self, name: &ProgramName) -> bool {
+        self.ask(&Request::IsUnchanged(name.clone())).unwrap_or(false)
+    }
+
     /// Uses the settings from [`Launcher::read`] for all further starts.
     pub(crate) fn keep(&self, name: &ProgramName) {
         let _ = self.ask::<()>(&Request::Keep(name.clone()));
@@ -210,11 +217,8 @@ impl Launcher {
 
     /// Returns the release that a start runs. With `is_next`, it is that of the last [`Launcher::read`].
     pub(crate) fn release(&self, program: &ProgramConfig, is_next: bool) -> Option<Release> {
-        match self.ask::<Option<String>>(&Request::DirectoryName { name: program.name.clone(), is_next }) {
-            Ok(name) => name?.parse().ok(),
-            // The launcher of an older version follows the link at each start.
-            Err(_) => program.process.directory.as_ref()?.canonicalize().ok()?.file_name()?.to_str()?.parse().ok(),
-        }
+        let request = Request::DirectoryName { name: program.name.clone(), is_next };
+        program.release.clone().or_else(|| self.ask::<Option<String>>(&request).ok()??.parse().ok())
     }
 
     pub(crate) fn forget(&self, name: &ProgramName) {

@@ -1,11 +1,14 @@
 //! Turns the settings of a program into a command that is ready to start.
 
+use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
 use std::io;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use rustix::fs::{Access, access};
+use rustix::process::{Signal, set_parent_process_death_signal, setsid};
 use scrimp_config::ProcessConfig;
 use scrimp_model::name::Port;
 use scrimp_sys::users;
@@ -28,6 +31,26 @@ pub fn check(config: &ProcessConfig, inherited: Vec<(OsString, OsString)>) -> Re
     ProcessSpec::new(config.clone(), account, inherited).map(drop)
 }
 
+/// Replaces this process by a program, in a new session. It keeps the standard streams, and gets SIGTERM when its parent
+/// dies.
+///
+/// # Errors
+/// Like [`check`].
+pub fn become_program(config: ProcessConfig, inherited: Vec<(OsString, OsString)>) -> Result<Infallible, CommandError> {
+    let account = Account::choose(config.user.as_deref()).map_err(CommandError::User)?;
+    let spec = ProcessSpec::new(config, account, inherited)?;
+    setsid().map_err(|error| spec.explain(error.into()))?;
+    // This fails unless the input is a terminal that no other session has.
+    let _ = rustix::process::ioctl_tiocsctty(io::stdin());
+    if let Some(Account { name, user, groups, .. }) = &spec.account {
+        users::change_to(user, groups, true).map_err(|_| CommandError::cannot_become(name))?;
+    }
+    // A change of the user resets this.
+    set_parent_process_death_signal(Some(Signal::TERM)).map_err(|error| spec.explain(error.into()))?;
+    let mut command = spec.command(&[])?;
+    Err(spec.explain(super::with_huge_pages(|| command.stdin(Stdio::inherit()).exec())))
+}
+
 /// Looks for a program as `execvp` does: from `directory`, and for a name without a slash in the directories of `path`.
 ///
 /// # Errors
@@ -48,7 +71,7 @@ pub fn find_program(name: &Path, directory: &Path, path: &OsStr) -> io::Result<P
 }
 
 /// The checked settings of a program, with the variables and the release that it had at that time.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProcessSpec {
     config: ProcessConfig,
     /// The directory without links. With it, a start after a crash does not run a release that a deploy has refused.
@@ -75,7 +98,8 @@ impl ProcessSpec {
             variables.extend([("HOME".into(), home.into()), ("USER".into(), name.into())]);
             variables.push(("LOGNAME".into(), name.into()));
         }
-        if let Some(file) = &config.environment_file {
+        let of_site = || config.site_variables.iter().find(|file| !matches!(file.try_exists(), Ok(false)));
+        if let Some(file) = config.environment_file.as_ref().or_else(of_site) {
             let read = environment::read(file, account.as_ref())?;
             variables.extend(read.into_iter().map(|(name, value)| (name.into(), value.into())));
         }

@@ -1,4 +1,4 @@
-//! `scrimp restart`: replaces a program of a backend without downtime.
+//! `scrimp restart` and `scrimp deploy`: replaces a program of a backend without downtime.
 //!
 //! A new program starts beside the old one if they can have different ports. When it passes its health checks and
 //! smoke tests, the balancers get its ports, and its trial begins. If it fails in that time, the old program takes
@@ -15,13 +15,13 @@ use scrimp_model::app::{AppState, Transport};
 use scrimp_model::deploy::{DEPLOY_APPS_MAX, Deploy, DeployOutcome, OnlyCheck, TRIAL, Takeover};
 use scrimp_model::name::{AppName, NodeName, Release};
 use scrimp_report::ProgramReport;
-use scrimp_report::requests::{BackendAnswer, BackendError, BackendRequest};
+use scrimp_report::requests::{BackendAnswer, BackendError};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use super::{ProgramSupervisor, choose_ports, describe, exit_status, smoke, variables};
+use super::{ProgramSupervisor, RestartRequest, Target, choose_ports, describe, exit_status, smoke, variables};
 use crate::feedback::COUNT_INTERVAL;
 use crate::offering::Offering;
 use crate::process::{CommandError, Program};
@@ -50,6 +50,8 @@ struct Restart {
     answer: BackendAnswer,
     /// The settings of the new program.
     config: ProgramConfig,
+    /// See [`RestartRequest::target`].
+    target: Option<Target>,
     /// Whether a new program was started.
     is_started: bool,
     /// The release of the new program.
@@ -61,6 +63,15 @@ struct Restart {
 }
 
 impl Restart {
+    fn is_rollback(&self) -> bool {
+        self.target.as_ref().is_some_and(|target| target.is_rollback)
+    }
+
+    /// Returns the length of the trial.
+    fn trial(&self) -> Duration {
+        if self.is_rollback() { Duration::ZERO } else { self.watch.unwrap_or(TRIAL) }
+    }
+
     fn exit_text(&self, status: u8) -> String {
         format!("the new {} exited with {}", self.config.process.executable().display(), describe(status))
     }
@@ -109,10 +120,13 @@ impl Ending {
 impl ProgramSupervisor {
     /// Replaces the program by a new one, and answers the request when the old one has ended. Further `requests` wait
     /// for that, but a watch refuses them: after its rollback, they would deploy the same files again.
-    pub(super) async fn restart(&mut self, request: BackendRequest, requests: &mut mpsc::Receiver<BackendRequest>) {
-        let BackendRequest { limit, watch, answer, .. } = request;
-        let (is_worker, is_beside) = (self.is_worker(), self.can_run_twice());
-        let apps = self.apps().into_iter().filter(|app| app.has_auto_port || !is_beside).map(|app| app.app.name);
+    pub(super) async fn restart(&mut self, request: RestartRequest, requests: &mut mpsc::Receiver<RestartRequest>) {
+        let RestartRequest { target, limit, watch, answer } = request;
+        let new_apps = target.as_ref().map_or_else(|| self.apps(), |target| target.apps.clone());
+        let (is_worker, is_beside) = (self.is_worker() && new_apps.is_empty(), self.can_run_beside(&new_apps));
+        // A deploy watches those programs of its site that can be compared.
+        let watch = watch.filter(|_| target.is_none() || is_worker || is_beside && self.program.is_some());
+        let apps = new_apps.into_iter().filter(|app| app.has_auto_port || !is_beside).map(|app| app.app.name);
         let apps: Vec<AppName> = apps.chain(is_worker.then(|| self.name().into())).collect();
         match watch {
             Some(_) if !is_beside && !is_worker => return refuse(answer, WATCH_NEEDS_AUTO),
@@ -122,18 +136,22 @@ impl ProgramSupervisor {
             }
             _ => {}
         }
-        let Ok(turn) = Arc::clone(&self.shared.turn).try_lock_owned() else { return refuse(answer, OTHER_IN_PROGRESS) };
+        let (_busy, turn) = (self.busy.subscribe(), Arc::clone(&self.shared.turn));
+        let turn = if target.is_some() { Ok(turn.lock_owned().await) } else { turn.try_lock_owned() };
+        let Ok(turn) = turn else { return refuse(answer, OTHER_IN_PROGRESS) };
         // A worker may take long to exit, and never needs memory for two copies.
-        let (_turn, _busy) = ((!is_worker).then_some(turn), self.busy.subscribe());
-        let config = match self.read_again() {
+        let _turn = (!is_worker).then_some(turn);
+        let config = match self.read_again(target.as_ref()) {
             Ok(config) => config,
-            Err(error) => return refuse(answer, &format!("nothing has changed: {error}")),
+            Err(error) => return refuse(answer, &unchanged(target.as_ref(), &error.to_string())),
         };
+        let old_pid = self.report.get().pid;
         let mut restart = Restart {
             limit,
             watch,
             answer,
             config,
+            target,
             is_started: false,
             release: None,
             remarks: Vec::new(),
@@ -158,14 +176,22 @@ impl ProgramSupervisor {
             self.keep_settings(restart.config.clone());
         }
         let (release, only_check) = (restart.release.clone(), restart.only_check);
-        let deploy = Deploy { number: 0, apps, outcome: ending.outcome, release, only_check };
+        let has_failed = ending.outcome != DeployOutcome::Succeeded;
+        if self.report.get().pid != old_pid {
+            self.report.send_modify(|report| (report.release, report.has_failed_trial) = (release.clone(), has_failed));
+        }
+        let reason = has_failed.then(|| ending.text.clone().into());
+        let deploy = Deploy { number: 0, apps, outcome: ending.outcome, release, only_check, reason };
         self.shared.offering.end_deploy(deploy, is_watched, &ending.text, &self.shared.events).await;
         self.answer(restart, ending).await;
     }
 
     /// Reads and checks the settings of the program and its environment file. The old ones stay in use.
-    fn read_again(&self) -> Result<ProgramConfig, CommandError> {
+    fn read_again(&self, target: Option<&Target>) -> Result<ProgramConfig, CommandError> {
         self.check_obstacle()?;
+        if let Some(Target { config, .. }) = target {
+            return self.launcher.read(config).map(|_| config.clone());
+        }
         let mut all = (self.shared.read)().map_err(|config_errors| CommandError::Config(config_errors.to_string()))?;
         all.keep_program_name(&[self.config.get()]);
         let name = self.name();
@@ -188,7 +214,7 @@ impl ProgramSupervisor {
     async fn answer(&mut self, restart: Restart, Ending { outcome, mut text, retired }: Ending) {
         self.report.send_modify(|report| report.progress = None);
         if outcome != DeployOutcome::Succeeded {
-            if outcome == DeployOutcome::RolledBack {
+            if outcome == DeployOutcome::RolledBack && restart.target.is_none() {
                 text += &format!("\n{FILES_ARE_NEW}");
             }
             if restart.is_started {
@@ -210,10 +236,13 @@ impl ProgramSupervisor {
 
     /// Returns whether a new program can run beside the old one: there is a port `auto`, and the program has none of the
     /// fixed ports. Those may belong to other programs. A Unix socket counts as the program's: a second run would remove it.
-    fn can_run_twice(&self) -> bool {
-        let (auto, fixed): (Vec<_>, Vec<_>) = self.apps().into_iter().partition(|app| app.has_auto_port);
+    fn can_run_beside(&self, new_apps: &[AppConfig]) -> bool {
+        let mut fixed = self.apps().into_iter().filter(|app| !app.has_auto_port);
+        let runs_as_worker = self.is_worker() && self.program.is_some();
         let has_port = |app: &AppConfig| self.program.as_ref().is_some_and(|program| program.has_port(app.app.port));
-        !auto.is_empty() && !fixed.iter().any(|app| app.socket.is_some() || has_port(app))
+        new_apps.iter().any(|app| app.has_auto_port)
+            && !runs_as_worker
+            && !fixed.any(|app| app.socket.is_some() || has_port(&app))
     }
 
     /// Lets a new program at other ports take over. If it fails its trial, rolls back to the old one.
@@ -222,7 +251,7 @@ impl ProgramSupervisor {
             Ok(started) => started,
             Err(reason) => {
                 let _ = self.shared.offering.check_next(Vec::new());
-                return Ending::of(Err(format!("nothing has changed: {reason}")));
+                return Ending::of(Err(unchanged(restart.target.as_ref(), &reason)));
             }
         };
         let new_pid = new.id().unwrap_or_default();
@@ -231,14 +260,14 @@ impl ProgramSupervisor {
         if restart.watch.is_some() {
             self.shared.offering.watch_traffic(takeovers(&self.apps(), &new_apps, restart.limit)).await;
         }
-        let old_apps = self.shared.offering.switch(&new_apps).await;
+        let old_apps = self.switch(&new_apps, restart).await;
         self.previous = self.set_program(new);
         self.forget_failures();
         if let Some(old_pid) = self.previous.as_ref().and_then(Program::id) {
             info!("restart: process {new_pid} takes over from process {old_pid}");
         }
         let verdict = match restart.watch {
-            None if self.previous.is_none() => Ok(None),
+            None if restart.is_rollback() || self.previous.is_none() && restart.target.is_none() => Ok(None),
             _ => self.try_program(restart, &new_apps, &cut_off).await,
         };
         let has_lost_old = self.previous.take_if(Program::has_ended).is_some();
@@ -247,7 +276,9 @@ impl ProgramSupervisor {
                 Ending::of(Err(format!("the old program has died, so there is no rollback; {text}")))
             }
             (Ok(watched), _) => Ending::of(Ok(restart.success(new_pid, watched, &new_apps))),
-            (Err(reason), None) => return self.roll_back(&old_apps, restart.limit, &reason).await,
+            (Err(reason), None) => return self.roll_back(&old_apps, restart, &reason).await,
+            // A deploy has a rollback of its own.
+            (Err(reason), _) if restart.target.is_some() => Ending::of(Err(reason)),
             (Err(reason), Some(obstacle)) => Ending::of(Err(format!("{reason}. There is no rollback: {obstacle}"))),
         };
         self.shared.offering.let_old_serve(false).await;
@@ -257,6 +288,24 @@ impl ProgramSupervisor {
             None => self.shared.offering.remove_old(&old_apps).await,
         }
         ending
+    }
+
+    /// Offers `apps` in place of the program's present ones, and returns those.
+    async fn switch(&self, apps: &[AppConfig], restart: &Restart) -> Vec<AppConfig> {
+        match restart.target {
+            Some(_) => self.shared.offering.exchange(&self.name(), apps).await,
+            None => self.shared.offering.switch(apps).await,
+        }
+    }
+
+    /// Returns the applications of this node, with those of the new program at free ports.
+    fn apps_after(&self, restart: &Restart) -> Result<Vec<AppConfig>, String> {
+        let (mut all, name) = (self.shared.offering.apps(), Some(self.name()));
+        if let Some(target) = &restart.target {
+            all.retain(|app| app.program != name);
+            all.extend_from_slice(&target.apps);
+        }
+        choose_ports(all, |app| (app.program != name).then_some(app.app.port)).map_err(|error| error.to_string())
     }
 
     /// Returns why the old program, which has `old_apps`, would serve no better than a new one that failed its trial.
@@ -271,12 +320,12 @@ impl ProgramSupervisor {
     }
 
     /// Lets the old program take over again, and ends the new one when it has finished its requests.
-    async fn roll_back(&mut self, old_apps: &[AppConfig], limit: Duration, reason: &str) -> Ending {
-        let new_apps = self.shared.offering.switch(old_apps).await;
+    async fn roll_back(&mut self, old_apps: &[AppConfig], restart: &Restart, reason: &str) -> Ending {
+        let new_apps = self.switch(old_apps, restart).await;
         let old = self.previous.take();
         let old_pid = old.as_ref().and_then(Program::id).unwrap_or_default();
         if let Some(new) = old.and_then(|old| self.set_program(old)) {
-            drop(self.retire(new, new_apps, limit));
+            drop(self.retire(new, new_apps, restart.limit));
         }
         self.shared.offering.wait_until_confirmed().await;
         Ending::new(DeployOutcome::RolledBack, format!("process {old_pid} serves again: {reason}"))
@@ -286,13 +335,13 @@ impl ProgramSupervisor {
     /// either. Returns what a `watch` has seen, or as an error why the program cannot stay.
     async fn try_program(
         &mut self,
-        restart: &Restart,
+        restart: &mut Restart,
         new_apps: &[AppConfig],
         cut_off: &[NodeName],
     ) -> Result<Option<WatchResult>, String> {
-        let length = restart.watch.unwrap_or(TRIAL);
-        let goes_on = "The trial goes on if this command is interrupted";
-        show(&self.report, &format!("the new program gets the requests, and is on trial for {length:?}. {goes_on}"));
+        let length = restart.trial();
+        let goes_on = if restart.target.is_none() { ". The trial goes on if this command is interrupted" } else { "" };
+        show(&self.report, &format!("the new program gets the requests, and is on trial for {length:?}{goes_on}"));
         let passed = async {
             if restart.watch.is_none() {
                 sleep(TRIAL).await;
@@ -306,6 +355,7 @@ impl ProgramSupervisor {
             report = self.shared.offering.wait_for_unreachable(new_apps, cut_off) => Err(report),
             failure = self.shared.offering.wait_for_health_failure(new_apps) => Err(format!("in the new program, {failure}")),
             verdict = passed => verdict,
+            () = restart.answer.closed(), if restart.target.is_some() => Err("the deploy was interrupted".to_owned()),
         }
     }
 
@@ -349,16 +399,22 @@ impl ProgramSupervisor {
     /// applications. Stops it if the client leaves before.
     async fn start_next(&self, restart: &mut Restart) -> Result<(Program, Vec<AppConfig>), String> {
         let name = Some(self.name());
-        let keep = |app: &AppConfig| (app.program != name).then_some(app.app.port);
-        let mut apps = choose_ports(self.shared.offering.apps(), keep).map_err(|error| error.to_string())?;
+        let mut apps = self.apps_after(restart)?;
         apps.retain(|app| app.has_auto_port && app.program == name);
         self.shared.offering.check_next(apps.clone())?;
         let mut next = self.start_new(&apps, restart).map_err(|error| error.to_string())?;
         let (limit, old_apps) = (restart.limit, if self.program.is_some() { self.apps() } else { Vec::new() });
+        let tested = if restart.is_rollback() { &[][..] } else { &apps };
+        // Without an old program, a server error has no excuse.
+        let must_pass = restart.target.is_some() && old_apps.is_empty();
         let checked = async {
             self.shared.offering.wait_for_next(limit).await?;
             show(&self.report, SMOKE_TEST);
-            smoke::compare(&self.shared.offering, &apps, &old_apps, limit).await
+            let remarks = smoke::compare(&self.shared.offering, tested, &old_apps, limit).await?;
+            match remarks.iter().find(|remark| must_pass && !remark.is_client_error) {
+                Some(remark) => Err(remark.text.clone()),
+                None => Ok(remarks),
+            }
         };
         let reason = tokio::select! {
             checked = checked => match checked {
@@ -376,13 +432,22 @@ impl ProgramSupervisor {
     }
 
     /// Ends the program, and then starts the new one. Returns its process id.
-    async fn stop_and_start(&mut self, apps: &[AppConfig], restart: &mut Restart) -> Result<u32, String> {
+    async fn stop_and_start(&mut self, restart: &mut Restart) -> Result<u32, String> {
+        let (is_worker, apps) =
+            (self.is_worker(), restart.target.as_ref().map(|_| self.apps_after(restart)).transpose()?);
         if let Some(program) = &mut self.program {
-            program.stop(restart.config.stop_timeout, apps.is_empty()).await;
+            program.stop(restart.config.stop_timeout, is_worker).await;
         }
         self.program = None;
+        if let Some(mut apps) = apps {
+            // Other programs may have got new ports in the meantime.
+            let name = Some(self.name());
+            apps.retain(|app| app.program == name);
+            apps.extend(self.shared.offering.apps().into_iter().filter(|app| app.program != name));
+            self.shared.offering.replace_apps(apps, Vec::new()).await;
+        }
         let program = self
-            .start_new(apps, restart)
+            .start_new(&self.apps(), restart)
             .inspect_err(|error| self.fail_to_start(error))
             .map_err(|error| error.to_string())?;
         let pid = program.id().unwrap_or_default();
@@ -395,10 +460,11 @@ impl ProgramSupervisor {
     async fn restart_worker(&mut self, restart: &mut Restart) -> Result<String, String> {
         let ProgramConfig { name, stop_timeout, .. } = restart.config.clone();
         show(&self.report, &format!("waiting up to {stop_timeout:?} for the worker {name} to finish its job and exit"));
-        let pid = self.stop_and_start(&[], restart).await?;
-        let trial = restart.watch.unwrap_or(TRIAL);
+        let pid = self.stop_and_start(restart).await?;
+        let trial = restart.trial();
         show(&self.report, &format!("the new worker {name} (process {pid}) is on trial for {trial:?}"));
         match timeout(trial, exit_status(&mut self.program)).await {
+            Ok(status) if restart.target.is_some() => Err(restart.exit_text(status)),
             Ok(status) => Err(format!(
                 "{}. The old worker had ended before, so the last good release starts again",
                 restart.exit_text(status)
@@ -421,7 +487,7 @@ impl ProgramSupervisor {
                 _ = exit_status(&mut self.program) => {}
             }
         }
-        let pid = match self.stop_and_start(&apps, restart).await {
+        let pid = match self.stop_and_start(restart).await {
             Ok(pid) => pid,
             Err(error) => {
                 if let Some(names) = &in_use {
@@ -430,11 +496,14 @@ impl ProgramSupervisor {
                 return Err(error);
             }
         };
+        let (is_new, apps) = (apps.is_empty(), self.apps());
+        let tested = if restart.is_rollback() { &[][..] } else { &apps };
         let checked = async {
             let text = match &in_use {
                 Some(names) => {
                     format!("restarted as process {pid}: {}", self.shared.offering.undrain(names, limit).await?)
                 }
+                None if is_new => format!("process {pid} runs now"),
                 None => format!("restarted: process {pid} runs now; it is drained until `scrimp undrain`"),
             };
             // That includes the applications in maintenance.
@@ -443,9 +512,13 @@ impl ProgramSupervisor {
                 .wait_until_healthy(|name| apps.iter().any(|app| app.app.name == *name), Instant::now() + limit)
                 .await?;
             show(&self.report, SMOKE_TEST);
-            let remarks = smoke::compare(&self.shared.offering, &apps, &[], limit).await?;
+            let remarks = smoke::compare(&self.shared.offering, tested, &[], limit).await?;
             if let Some(smoke::Remark { text, .. }) = remarks.iter().find(|remark| !remark.is_client_error) {
-                return Err(format!("{text}. The new program serves all the same, because its port is fixed"));
+                let stays = restart
+                    .target
+                    .is_none()
+                    .then_some(". The new program serves all the same, because its port is fixed");
+                return Err(format!("{text}{}", stays.unwrap_or_default()));
             }
             Ok(remarks.iter().fold(text, |text, remark| format!("{text}; {}", remark.text)))
         };
@@ -454,6 +527,9 @@ impl ProgramSupervisor {
             status = exit_status(&mut self.program) => {
                 if let Some(names) = &in_use {
                     self.shared.offering.resume(names).await;
+                }
+                if is_new {
+                    return Err(restart.exit_text(status));
                 }
                 Err(format!("{}. The old one had ended before, because its port is fixed: with port auto, both run \
                              at the same time, and a failure changes nothing", restart.exit_text(status)))
@@ -513,11 +589,16 @@ fn show(report: &watch::Sender<ProgramReport>, progress: &str) {
     report.send_modify(|report| report.progress = Some(progress.to_owned()));
 }
 
+/// Describes a failure before the new program got a request. A deploy may have restarted other programs before.
+fn unchanged(target: Option<&Target>, reason: &str) -> String {
+    if target.is_some() { reason.to_owned() } else { format!("nothing has changed: {reason}") }
+}
+
 fn refuse(answer: BackendAnswer, text: &str) {
     let _ = answer.send(Err(BackendError::Failed(text.to_owned())));
 }
 
-async fn refuse_all(requests: &mut mpsc::Receiver<BackendRequest>) -> Infallible {
+async fn refuse_all(requests: &mut mpsc::Receiver<RestartRequest>) -> Infallible {
     while let Some(request) = requests.recv().await {
         refuse(request.answer, WATCH_IN_PROGRESS);
     }

@@ -1,4 +1,4 @@
-//! Fills the lists of `scrimp errors`. A request has at most one entry, which says what its client got in the end.
+//! Fills the lists of `scrimp errors`. A request is listed as failed or as saved, by what its client got in the end.
 
 use std::time::SystemTime;
 
@@ -53,6 +53,15 @@ impl FailedAttempt {
 }
 
 impl Attempt<'_> {
+    /// Lists a request whose response has begun late, with `status`.
+    #[cold]
+    pub(super) fn list_slow(&self, status: u16) {
+        let backend = self.lease.backend();
+        let mut slow = entry(self.request, &backend.app, Some(backend), status);
+        slow.outcome = RequestOutcome::Slow;
+        self.client.worker.shared.counters.slow_requests.add(self.request.client, slow);
+    }
+
     /// Lists a request that an earlier attempt has failed, and whose client now has the whole response.
     #[cold]
     pub(super) fn list_saved(&self, mut earlier: FailedRequest) {

@@ -78,7 +78,11 @@ impl Progress {
         let now = Instant::now();
         // The time of a streamed body is the client's, so the response time then counts from the last progress.
         let began = attempt.request.waits_since.filter(|_| !attempt.request.is_streamed).unwrap_or(self.since);
-        attempt.lease.backend().load.responses.record_time(now - began);
+        let waited = now - began;
+        attempt.lease.backend().load.responses.record_time(waited);
+        if waited >= scrimp_model::backend::QUICK && status < 500 {
+            attempt.list_slow(status);
+        }
         attempt.lease.backend().load.record_response(status, now.into(), now - self.since);
         attempt.request.log(|entry| entry.begin_response(status, now));
         self.since = now;

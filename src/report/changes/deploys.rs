@@ -24,7 +24,10 @@ pub async fn run(mut roster: watch::Receiver<Arc<Roster>>, events: Arc<EventLog>
                     Some(check) => format!("the new program serves, {}", check.as_str()),
                     None => "the new program serves".to_owned(),
                 },
-                DeployOutcome::RolledBack | DeployOutcome::Failed => format!("`scrimp events` on {node} says why"),
+                DeployOutcome::RolledBack | DeployOutcome::Failed => match &deploy.reason {
+                    Some(reason) => reason.to_string(),
+                    None => format!("the log of {node} says why"),
+                },
             };
             log(node, deploy, &details, &events);
         }
@@ -87,6 +90,7 @@ mod tests {
         let mut known = KnownDeploys::default();
         let news = [7, 7, 8, 8, 9].map(|number| {
             roster.members[1].deploys.last = Some(Deploy {
+                reason: None,
                 number,
                 apps: Vec::new(),
                 outcome: DeployOutcome::Failed,

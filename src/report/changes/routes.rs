@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use scrimp_model::app::{AppState, Transport};
-use scrimp_model::name::{DomainPattern, PathPrefix, Port};
+use scrimp_model::name::{DomainPattern, HTTP_PORT, PathPrefix, Port};
 use scrimp_model::pool::{AutoHttps, Endpoint, EndpointKey, Pool, Pools, Route};
 use scrimp_sys::time::sleep_until;
 use scrimp_sys::watch::Watched;
@@ -97,9 +97,12 @@ fn update_routes(
         let backends = || routes.iter().find(|route| key(route) == *at).map(|route| node_names(&route.pool));
         let (port, transport, domain, path) = at;
         let path = path.as_str().trim_end_matches('/');
+        // Port 80 stands for HTTPS too.
+        let is_website = *transport == Transport::Http && *port == HTTP_PORT;
         let port = if *transport == Transport::Udp { format!("UDP port {port}") } else { format!("port {port}") };
         // With and without a verb in the middle.
         let (name, on_port) = match domain {
+            Some(domain) if is_website => (format!("{domain}{path}"), String::new()),
             Some(domain) => (format!("{domain}{path}"), format!(" on {port}")),
             None => (format!("{port}{path}"), String::new()),
         };

@@ -109,7 +109,7 @@ fn pools(backends: u16, policy: PolicyName) -> anyhow::Result<Pools> {
             deploys: Default::default(),
             pass: None,
             is_behind_nat: false,
-            offer: Some(std::sync::Arc::new(Offer { apps: vec![(app.clone(), AppState::Ready)] })),
+            offer: Some(std::sync::Arc::new(Offer::new(vec![(app.clone(), AppState::Ready)]))),
         })
     };
     let members: anyhow::Result<Vec<Member>> = (0..backends).map(member).collect();

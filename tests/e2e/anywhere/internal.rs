@@ -1,5 +1,7 @@
 //! Internal applications on loopback: rights, limits, drains, deploys and upgrades. `databases` has real ones behind NAT.
 
+mod one_machine;
+
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
@@ -232,7 +234,10 @@ fn check_balancing_and_drain(lb: &str) {
             }
         }
     });
-    let second = start(&trio.cluster, "db-2", "--offer db", &offer("db", &slow));
+    let balanced = |origin| offer("db", origin) + "policy = 'round-robin'";
+    fs::write(&trio.db.config, balanced(&trio.origin)).unwrap();
+    trio.db.expect("reload", 0, &[]);
+    let second = start(&trio.cluster, "db-2", "--offer db", &balanced(&slow));
     let find = |wanted: &str| {
         let found = || greet(trio.port).ok().filter(|(name, _)| name == wanted);
         support::poll_slowly(PATIENCE, "a connection to each backend", String::new, found).1
@@ -421,10 +426,10 @@ fn renewal_keeps_the_rights_that_are_in_use() {
         node.renew(trio.cluster.path(&format!("{}.key", node.name)).to_str().unwrap(), line)
     };
     for (node, lost) in [(&trio.web, "uses db"), (&trio.db, "offers the internal application db")] {
-        let (status, text) = renew(node, "--domain example.com");
+        let (status, text) = renew(node, "--only --domain example.com");
         assert!(!status.success() && text.contains(lost), "{text}");
     }
-    let (status, text) = renew(&trio.web, "--use db --use cache --domain example.com");
+    let (status, text) = renew(&trio.web, "--use cache --domain example.com");
     assert!(status.success() && text.contains("may offer example.com, and may use db, cache"), "{text}");
     assert!(greet(trio.port).is_ok());
 }
@@ -452,7 +457,7 @@ fn check_refuses_bad_input() {
         (app("protocol = 'udp'"), "the protocol tcp or http"),
         (app("").replace("'db'", "'mail'"), "scrimp invite --renew web --offer db --offer mail --use cache"),
         (use_at("db", 5432), "scrimp invite --renew web --offer db --use cache --use db"),
-        (use_at("cache", 1234).repeat(2), "leads to cache already"),
+        (use_at("cache", 1234) + &use_at("other", 1234), "leads to cache already"),
         (use_at("cache", 1234) + "socket = '/run/a'", "either a port or a socket"),
         ("[[use]]\napp = 'cache'".to_owned(), "port is missing"),
         ("[[use]]\napp = 'cache'\nsocket = '/tmp/.s.PGSQL.5432'".to_owned(), "another user can change /tmp"),

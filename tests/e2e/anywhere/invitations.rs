@@ -341,12 +341,14 @@ fn reload_refuses_a_new_domain_until_the_pass_allows_it() {
         run(&["check", "--role", "backend", "--config", &file, "--key", &key, "--seed", &cluster.seed]);
     assert!(status.success() && text.contains("not for new.example"), "{text}");
 
-    renew(&backend, &key, &invite(&lb, "--renew web --domain shop.example --domain new.example"));
+    renew(&backend, &key, &invite(&lb, "--renew web --domain new.example"));
     wait_answer(&lb, listen, "new");
+    wait_answer(&lb, listen, "shop");
+    lb.expect("invite --renew stranger --domain new.example", 1, &["--only"]);
     // A domain that is no longer offered can be given up.
     fs::write(&backend.config, config("'shop.example'")).unwrap();
     succeed(&backend, "reload");
-    renew(&backend, &key, &invite(&lb, "--renew web --domain shop.example"));
+    renew(&backend, &key, &invite(&lb, "--renew web --only --domain shop.example"));
 }
 
 /// The balancer is behind a router and knows only its private address.
@@ -389,7 +391,9 @@ fn cloud_templates_give_backends_a_line_and_no_cluster_key() {
     let (policy, role) =
         (section("\n  Member:", "\n  BalancerRole:"), section("\n  BackendRole:", "\n  BalancerProfile:"));
     let machine = section("\n  Backend:", "\n  Backends:");
-    assert!([&cloud_init, &machine].iter().all(|text| text.contains("scrimp join - --app")));
+    assert!(
+        [&cloud_init, &machine].iter().all(|text| text.contains("scrimp join - ") && text.contains("scrimp deploy"))
+    );
     for text in [cloud_init, policy, role, machine] {
         assert!(!text.contains("cluster.key") && !text.contains("${Key}"), "{text}");
     }

@@ -160,7 +160,7 @@ fn apps_prints_table_or_json() {
     assert!(table.iter().any(|row| row.starts_with(&["a", &at, "direct", "ready"]) && row[7] == "3"), "{text}");
 
     let view = json(&setup.lb, "apps --json");
-    assert_eq!(keys(&view), BTreeSet::from(["apps", "routing"]));
+    assert_eq!(keys(&view), BTreeSet::from(["apps", "routing", "workers"]));
     let apps = view["apps"].as_array().unwrap();
     assert_eq!(apps.len(), 2);
     for app in apps {

@@ -116,7 +116,7 @@ fn one_command_makes_a_machine_balancer_and_backend() {
         refused 'as the user scrimp' scrimp init --seed file:///srv/site
         [ -z "$(ls -A /etc/scrimp)" ]
         scrimp init $app -- ./server
-        grep -x 'directory = "/srv/current"' /etc/scrimp/scrimp.toml
+        grep -x 'directory = "/srv/current"' /etc/scrimp/sites.d/web.toml
         fetch -H 'Host: web.test' http://10.0.0.1/ | grep scrimp-program
         systemctl is-enabled scrimp-lb
         systemctl is-enabled scrimp-backend
@@ -124,8 +124,8 @@ fn one_command_makes_a_machine_balancer_and_backend() {
         before=$(state)
         scrimp init $app -- ./server
         scrimp init
-        refused 'this --app. Nothing was changed. Edit /etc/scrimp/scrimp.toml' scrimp init --app api:9000
-        refused 'this --name, command.' scrimp init --name other -- ./other
+        refused 'this site. Nothing was changed. Edit /etc/scrimp/scrimp.toml' scrimp init --app api:9000
+        refused 'this site, --name.' scrimp init --name other -- sleep 100
         [ "$before" = "$(state)" ]"#,
     );
     for expected in ["at 10.0.0.1:7377", "journalctl -t web", "TCP and UDP 7377 and 7378", "run `scrimp invite`"] {

@@ -22,8 +22,11 @@ else
     echo 0 > "$limited/memory.swappiness"
     xargs -n1 < /sys/fs/cgroup/system.slice/scrimp-backend.service/cgroup.procs > "$limited/cgroup.procs"
 fi
-# The addition fails if the program is killed before the command has ended.
-scrimp add hog --user hog -- python3 -c 'import time; time.sleep(3); kept = b"x" * 600_000_000; time.sleep(100)' || true
+scrimp add hog --user hog -- python3 -c 'import os, time
+while not os.path.exists("/srv/begin"): time.sleep(0.1)
+kept = b"x" * 600_000_000
+time.sleep(100)'
+touch /srv/begin
 wait_for '[ "$(field hog last_exit_status)" = 137 ]'
 curl -fsS http://127.0.0.1/GPL-3 > /dev/null
 [ "$(ids)" = "$before" ]

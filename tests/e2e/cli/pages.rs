@@ -3,6 +3,8 @@
 //!
 //! The tests replace only what a reader replaces: the processor, the domain and the invitation.
 
+mod fleet;
+
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::thread;
@@ -117,6 +119,7 @@ fn boot_laptop(lab: &Lab) {
     lab.create("laptop", &["10.0.0.99"]);
     let packages = std::env::var_os("SCRIMP_TEST_PACKAGES").map_or_else(|| lab.release(), PathBuf::from);
     lab.copy("laptop", &packages, "/root/target/packages");
+    lab.run("laptop", "git config --global user.name Reader; git config --global user.email reader@example.com");
 }
 
 #[test]
@@ -145,7 +148,7 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
         .map(|page| page.split_whitespace().last().unwrap().parse::<u32>().unwrap());
     assert!(after > before, "{before} visits before the reboot, and {after} after it");
 
-    // Four restarts take 20 s.
+    // Three deploys take 30 s.
     if short_or_full(false, true) {
         let guide = blocks(DEPLOY);
         for (block, greeting) in guide.chunks(1).zip(["Welcome from web-", "Hello from web-"]) {
@@ -153,6 +156,9 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
             let page = lab.run("visitor", &format!("curl -fsS https://{DOMAIN}/"));
             assert!(page.starts_with(greeting), "{page}");
         }
+        lab.set_dns(&format!("www.{DOMAIN}"), PUBLIC);
+        assert!(paste(&lab, &guide[2..5]).contains("web-2 shop["));
+        wait_for_page(&lab, "https://www.example.com/", "Welcome from web-");
     }
 }
 
@@ -187,7 +193,7 @@ fn several_programs_of_the_guide_leave_each_other_alone() {
     let (removal, rest) = guide.split_last().unwrap();
     let output = paste(&lab, rest);
     assert!(output.contains("Hello from the live shop\n") && output.contains("Hello from the blog\n"));
-    assert!(output.contains("`scrimp restart shop`") && output.contains("Listening on live"));
+    assert!(output.contains("`scrimp delete jobs`") && output.contains("Listening on live"));
     wait_for_page(&lab, "--resolve staging.example.com:443:10.0.0.1 https://staging.example.com/", "staging shop");
     paste(&lab, std::slice::from_ref(removal));
     let variables = format!("DOMAIN={DOMAIN} JOB_SECONDS={}", short_or_full(8, 40));
@@ -211,8 +217,7 @@ fn program_that_fills_memory_max_ends_alone() {
 #[ignore = "long: builds a Next.js site; needs root for systemd"]
 fn frameworks_of_the_guide_work() {
     require::file("/usr/sbin/apache2", "apache2-bin");
-    require::file("/usr/bin/django-admin", "python3-django");
-    let (lab, web) = (machines_with_the_package(&["cms", "store", "wiki", "first-customer"]), BACKENDS[0].1);
+    let (lab, web) = (machines_with_the_package(&["docs", "store", "wiki", "first-customer"]), BACKENDS[0].1);
     lab.set_dns("first-customer.org", PUBLIC);
     let invitation = lab.run(LB, "scrimp invite 2>/dev/null");
     lab.run(web, &format!("{} --app first:auto,domain={DOMAIN},files=/usr/share/common-licenses", invitation.trim()));
@@ -223,11 +228,9 @@ fn frameworks_of_the_guide_work() {
         rm node_modules/.bin/next; ln -s ../next/dist/bin/next node_modules/.bin/next
         echo 'export default function Home() { return <p>Hello from Next.js</p> }' > pages/index.js",
     );
-    assert!(paste(&lab, &blocks(FRAMEWORKS)).contains("Applying auth.0001_initial... OK"));
-    lab.run(web, "runuser -u cms -- sh -c 'echo picture > /srv/cms/data/uploads/a.txt'; scrimp restart wiki store");
-    wait_for_page(&lab, "https://cms.example.com/admin/login/", "/static/admin/css/base.css");
-    wait_for_page(&lab, "https://cms.example.com/static/admin/css/base.css", "body");
-    wait_for_page(&lab, "https://cms.example.com/uploads/a.txt", "picture");
+    paste(&lab, &blocks(FRAMEWORKS));
+    lab.run(web, "scrimp restart wiki store");
+    wait_for_page(&lab, "https://docs.example.com/", "Hello from the docs");
     wait_for_page(&lab, "https://store.example.com/", "Hello from Next.js");
     wait_for_page(&lab, "https://wiki.example.com/", "Hello from PHP 8");
 

@@ -19,19 +19,18 @@ all=$(field '' pid)
 ends_with 2 'shop, jobs, blog' scrimp restart
 ends_with 2 'no program blag' scrimp restart shop blag
 files=$(find /etc/scrimp -type f | sort)
-ends_with 78 'the name blog is taken' scrimp add blog --user blog --directory / -- sleep 100
+ends_with 78 'the site blog exists' scrimp add blog --user blog --directory / -- sleep 100
 ends_with 78 'invited only for' scrimp add other --app other:8000,domain=other.org
 ends_with 78 'no such program' scrimp add other --user blog --directory / -- ./gone
-# Only the launcher notices this, in the reload.
-chmod g+w /etc/scrimp/programs.d
-ends_with 1 'own user can change' scrimp add other --user blog --directory / -- sleep 100
-chmod g-w /etc/scrimp/programs.d
+# Only the launcher notices this, in the check.
+chmod o+w /run/scrimp-deploy
+ends_with 78 'own user can change' scrimp add other --user blog --directory / -- sleep 100
+chmod o-w /run/scrimp-deploy
 [ "$(find /etc/scrimp -type f | sort)" = "$files" ]
 [ "$(field '' pid)" = "$all" ]
 wait_for 'scrimp status > /tmp/said'
-ends_with 1 'does not stay up' scrimp add other --user blog --directory / -- sh -c 'sleep 2; false'
-rm /etc/scrimp/programs.d/other.toml
-scrimp reload
+ends_with 1 'other is as it was before' scrimp add other --user blog --directory / -- sh -c 'sleep 2; false'
+[ "$(find /etc/scrimp -type f | sort)" = "$files" ]
 
 echo "== the blog's user reads no secret"
 for file in /etc/shop.env /srv/shop/current/shop.py /etc/redis/redis.conf /etc/scrimp/cluster.key "/proc/$(field shop pid)/environ" "/proc/$(field jobs pid)/environ"; do
@@ -56,8 +55,7 @@ ends_with 1 'Not restarted: jobs' scrimp restart blog jobs --watch 1m
 ln -sfn v1 /srv/blog/current
 [ "$(field jobs pid)" = "$jobs" ]
 scrimp add extra --app "extra:auto,domain=extra.$DOMAIN" --user blog --directory /srv/blog/current -- node server.js
-rm /etc/scrimp/*.d/extra.toml
-scrimp reload | grep 'stopping the program extra'
+scrimp delete extra | grep 'stopping the program extra'
 wait_for '[ "$(field "" name)" = "shop jobs blog" ]'
 calm
 
@@ -118,10 +116,11 @@ while time.time() < end:
             os.kill(int(thread), signal.SIGKILL)
 END
 shop=$(field shop pid)
-ends_with 1 'does not stay up' scrimp add shooter --user blog --directory / -- python3 /srv/blog/shoot.py
+printf '[[program]]\nname = "shooter"\nuser = "blog"\ncommand = ["python3", "/srv/blog/shoot.py"]\n' > /etc/scrimp/sites.d/shooter.toml
+scrimp reload
 wait_for '[ "$(journalctl -t shooter | grep -c "The attack begins")" -ge 4 ]'
 [ "$(field shop pid)" = "$shop" ]
-rm /etc/scrimp/programs.d/shooter.toml
+scrimp delete shooter
 
 echo "== the port of a [[use]] stays taken when the launcher or the node dies"
 printf '\n[[use]]\napp = "db"\nport = 5999\n' >> /etc/scrimp/scrimp.toml

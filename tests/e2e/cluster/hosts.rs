@@ -193,7 +193,7 @@ fn refused_offer_is_named_at_the_backend() {
     std::fs::write(&lab.node("lb").config, "[lb]\n").unwrap();
     reload(&lab, "lb");
     wait_well(&lab, "web");
-    eventually("the log says that the problem has ended", || lab.node("web").log().contains("no longer: balancer lb"));
+    eventually("the log says that the problem has ended", || lab.node("web").log().contains("resolved: balancer lb"));
 }
 
 /// The problem of a node that others cannot reach over UDP, and of those others.

@@ -464,3 +464,20 @@ fn fixed_port_of_another_service_is_no_theft() {
     let _backend = site.cluster.start("backend", "a", &(programs + &service), &[]);
     wait_until_served(&site, "thief");
 }
+
+#[test]
+fn worker_without_a_machine_stays_a_problem_across_an_upgrade() {
+    let cluster = Cluster::new();
+    let lb = cluster.balancer_at(cluster.ip, "lb", "", &["--bind", &format!("127.0.0.1:{}", support::free_port())]);
+    let worker = "[[program]]\nname = 'jobs'\ncommand = ['sleep', '1000']";
+    let [mut first, mut second] = ["web-1", "web-2"].map(|name| cluster.start("backend", name, worker, &[]));
+    lb.wait_json("/v1/apps", "both run it", |view| view["workers"][0]["nodes"][1]["state"] == "running");
+    first.end();
+    lb.wait_json("/v1/apps", "one has left", |view| view["workers"][0]["nodes"][0]["state"] == "left");
+    lb.wait_no_problem();
+    second.kill();
+    let problem = ["no machine runs the worker jobs", "web-2 is down"];
+    lb.wait_problem(&problem);
+    let _successor = Successor::beside(&lb);
+    lb.wait_problem(&problem);
+}

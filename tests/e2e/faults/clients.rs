@@ -93,7 +93,9 @@ impl App {
         match self {
             Self::Stream => format!("stream:auto/tcp,listen={TCP_PORT},client=any,program=streams"),
             Self::Datagram => format!("datagram:auto/udp,listen={UDP_PORT},client=any,program=streams"),
-            Self::Database | Self::Cache => format!("{}:auto/tcp,internal=true,program=sites", self.name()),
+            Self::Database | Self::Cache => {
+                format!("{}:auto/tcp,internal=true,policy=round-robin,program=sites", self.name())
+            }
             _ => format!(
                 "{}:auto,domain={},path={},health=/up,program=sites",
                 self.offered_name(),

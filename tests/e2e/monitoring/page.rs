@@ -100,6 +100,45 @@ fn full_page_has_no_findings_in_any_size() {
     page.audit("full", &[1280, 820, 360]);
 }
 
+#[test]
+#[ignore = "interop: needs Chromium and Node.js"]
+fn page_shows_a_small_business() {
+    let (authority, names) = (Authority::new(), ["shop", "blog", "wiki", "metrics", "sso"]);
+    let certificates = names.map(|name| tls::setting(&authority.site(name, &[&format!("{name}.example")]).files));
+    let site = Site::with_page(&certificates.join("\n"));
+    let origin = Origin::http(|request| {
+        thread::sleep(Duration::from_millis(if request.line.contains("/export") { 1100 } else { 0 }));
+        Some(ok("page"))
+    });
+    let apps =
+        names.map(|name| format!("{name}:{},listen={},domain={name}.example", origin.port(), site.listen.port()));
+    let release = site.cluster.path("v2");
+    fs::create_dir(&release).unwrap();
+    let worker = format!("[[program]]\nname = 'jobs'\ncommand = ['sleep', '1000']\ndirectory = {release:?}");
+    let _first = site.cluster.backend("web-1", &[&apps[0], &apps[1], &apps[2]]);
+    let mut second =
+        site.cluster.start("backend", "web-2", &worker, &["--app", &apps[0], "--app", &apps[3], "--app", &apps[4]]);
+    site.lb.wait_ready_backends("shop", 2);
+    let mut client = until_ok("a handshake", || tls::connect(site.listen, &tls::any_client(), Some("shop.example")));
+    tls::get(&mut client, "shop.example", "/export").unwrap();
+    site.lb.expect("errors", 0, &["slow requests", "/export", "no failed requests"]);
+
+    let page = Browser::open(&site.lb.page_url());
+    page.wait_text("#app-shop summary", "shop shop.example on web-1, web-2");
+    page.wait_text("[aria-label=Workers]", "jobs on web-2 · v2 Running");
+    page.wait_text(MACHINES, "Has metrics, shop, sso, jobs");
+    assert_eq!(page.text("[aria-label=Certificates] li"), "5 are valid 89 days left");
+    assert!(page.is_visible("[aria-label=Events] li", (1280, 800)));
+    page.audit("business", &[1280, 360]);
+    page.press(Some("#app-shop summary"), "Enter");
+    page.wait_text("#app-shop .slow", "GET shop.example/export · status 200");
+
+    second.kill();
+    page.wait_text("[aria-label=Workers]", "No machine runs it");
+    let problem = site.lb.wait_problem(&["web-2 is down, so metrics.example", "sso.example", "do not answer"]);
+    assert!(!problem.contains("last resort"), "{problem}");
+}
+
 /// Shows a balancer with `count` applications, of which the last one fails.
 fn show_applications(count: usize) {
     let site = Site::with_page("");

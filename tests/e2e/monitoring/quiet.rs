@@ -308,7 +308,7 @@ fn one_visitor_reveals_that_the_database_is_down() {
     let id = response.field("x-request-id").unwrap();
     let (status, text) = site.lb.command(&format!("errors {id}"));
     assert!(status == 0 && text.contains("GET shop.example/cart\n") && text.lines().count() == 2, "{text}");
-    site.lb.expect("errors unknown", 1, &["not among the last 100 failed requests"]);
+    site.lb.expect("errors unknown", 1, &["not among the last 100 failed or slow requests"]);
     assert_eq!(alerts(), 1);
 
     machines.iter().for_each(|machine| machine.install("r1", ""));

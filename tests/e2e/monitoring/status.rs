@@ -137,7 +137,7 @@ fn dead_backends_fail_the_healthcheck_and_hold_a_request_only_once() {
     wait_output(lb, "healthcheck", "no backend of this balancer works");
     assert_eq!([ask(lb, "healthcheck").0, ask(lb, "status").0], [1, 3]);
     // A balancer that gets no gossip waits for 20 s before it marks the last backends as down.
-    let have_vanished = || lb.problems().contains("a, b, c are down, so application web").then_some(());
+    let have_vanished = || lb.problems().contains("a, b, c are down, so application ").then_some(());
     eventually_within(4 * PATIENCE, "all have vanished", || lb.log(), have_vanished);
 
     let (web, db, began) = (lab.at("lb", 80), lab.at("lb", 5000), Instant::now());

@@ -207,7 +207,8 @@ fn bad_version_stays_if_the_old_program_has_died() {
     site.balancers[0].wait_problem(&["is failing: GET /0/0 answers 500"]);
     kill_process(site.pid(), Signal::KILL).unwrap();
     site.wait_printed("There is no rollback: the old program does not run");
-    site.wait_deploys(&["failed"]);
+    // The backend ends with its program.
+    wait_deploys(&site.balancers[0], &["failed"]);
 }
 
 #[test]

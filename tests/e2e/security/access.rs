@@ -352,7 +352,7 @@ fn application_with_an_unknown_protection_keeps_its_path() {
         let bound = Bound::bind(config).unwrap();
         let address = bound.address();
         let newer = bound.start(address, Arc::default()).unwrap();
-        newer.offer(Offer { apps: vec![(admin, AppState::Ready), (site, AppState::Ready)] }).await;
+        newer.offer(Offer::new(vec![(admin, AppState::Ready), (site, AppState::Ready)])).await;
         newer.seeds(vec![status["node"]["address"].as_str().unwrap().parse().unwrap()]).await;
         newer
     });

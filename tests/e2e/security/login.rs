@@ -190,6 +190,19 @@ fn check_describes_the_routed_request_and_nothing_forged() {
 }
 
 #[test]
+fn request_waits_while_the_login_server_restarts() {
+    let site = Site::new();
+    let (_wiki, login) = (site.offer_wiki("web", 1, AUTH), site.offer_login());
+    let admin = format!("unix:{}", login.socket.display());
+    let restart = thread::spawn(move || support::node::run(&["drain", "--admin", &admin, "--", "sleep", "0.5"]));
+    eventually("the restart has ended", || {
+        assert_eq!(site.get("/page", SESSION).status(), 200);
+        restart.is_finished()
+    });
+    assert!(restart.join().unwrap().0.success());
+}
+
+#[test]
 fn broken_login_server_gives_503_after_one_retry() {
     let site = Site::new();
     let _nodes = (site.offer_wiki("web", 1, AUTH), site.offer_login());

@@ -121,7 +121,7 @@ fn each_key_is_applied_or_reported() {
 fn protection_of_a_starting_backend_closes_the_application() {
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
-    let offer = Offer { apps: vec![(app(&format!("{WEB},rule=/a/in,users=USERS"), directory), AppState::Starting)] };
+    let offer = Offer::new(vec![(app(&format!("{WEB},rule=/a/in,users=USERS"), directory), AppState::Starting)]);
     let starting = Member { offer: Some(Arc::new(offer)), ..member(2, "192.0.2.2", Vec::new()) };
     let both = pools(vec![member(1, "192.0.2.1", vec![app(WEB, directory)]), starting]);
     for (declaration, is_served) in [("{# applies: rule clients #}", false), ("{# applies: rule users #}", true)] {

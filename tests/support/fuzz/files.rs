@@ -69,6 +69,7 @@ pub(super) fn check(bytes: &[u8]) {
     let path: String = bytes.iter().map(piece).collect();
     let admin = Rule { clients: Some(Clients::none()), ..Rule::new("/admin".parse().unwrap()) };
     let site = Site {
+        next: None,
         directory: ROOT.with(|root| root.path().join("site")),
         fallback: (kind % 2 == 1).then(|| "/index.html".to_owned()),
         stripped: Vec::new(),

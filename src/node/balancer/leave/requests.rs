@@ -40,6 +40,7 @@ impl Requests {
         let (action, scope, answer) = (BackendAction::Drain, Scope::All, oneshot::channel().0);
         let limit = DRAIN_TIMEOUT;
         self.waiting.push_back(BackendRequest {
+            is_forced: false,
             action,
             scope,
             apps: Vec::new(),

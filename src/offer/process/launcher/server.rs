@@ -197,6 +197,7 @@ impl Server {
                 program.current = Some(program.next.take()?);
                 Value::Null
             }
+            Request::IsUnchanged(name) => self.programs.get(&name).map(|known| json!(known.current == known.next))?,
             Request::Forget(name) => self.programs.remove(&name).map(|_| Value::Null)?,
             Request::Start { name, is_next, ports } => {
                 // The node can set no other variable, such as `LD_PRELOAD`.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::backend::{Lease, Rank};
 use scrimp_model::name::{AppName, DomainPattern, Hostname, NodeName};
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::forward::route::Route;
 use crate::rules::RouteContext;
@@ -65,6 +65,14 @@ pub(super) async fn pick(
         let skipped: Vec<SocketAddr> = others.map(|backend| backend.address).chain(tried.iter().copied()).collect();
         Some((Route { pool, changes_seen }, skipped))
     };
+    // The only backend of the login server may be restarting, or taking a new key.
+    let is_paused = || {
+        worker.with_pools(|pools| pools.login_server(server).is_some_and(|pool| pool.all_backends().next().is_none()))
+    };
+    let began = Instant::now();
+    while is_paused() && began.elapsed() < route.client.config.hold {
+        sleep(PAUSE).await;
+    }
     let Some((first, skipped)) = find() else { return Ok(None) };
     let Some(load) = first.pool.limited_app(&skipped) else {
         return Ok(first.pool.pick(address, &skipped).map(|lease| (lease, first)));

@@ -91,7 +91,6 @@ fn join_names_what_is_in_the_way() {
     let app = "--app web:8080,domain=example.com";
     let changed = format!("{}{}", &line[..line.len() - 1], if line.ends_with('A') { 'B' } else { 'A' });
     refuse(&machines, WEB, &format!("{changed} {app}"), "copy all that");
-    refuse(&machines, WEB, &line, "--app <SPEC>");
     refuse(&machines, WEB, &format!("{line} --app web:8080,domian=example.com"), "domian");
     close(&machines, LB, "tcp");
     let closed = "10.0.0.1:7377 does not answer: if the balancer there is up, allow TCP and UDP port 7377";

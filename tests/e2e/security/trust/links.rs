@@ -127,7 +127,7 @@ wait_for '[ "$(get localhost /)" = shop ]'
 # The users of another site.
 chmod 0640 /etc/scrimp/other.users
 as ln -sfn /etc/scrimp/other.users users
-echo 'users = "/srv/shop/users"' >> /etc/scrimp/scrimp.toml
+echo 'users = "/srv/shop/users"' >> /etc/scrimp/sites.d/assets.toml
 (scrimp check 2>&1 || true) | grep 'the link /srv/shop/users leads to /etc/scrimp/other.users'
 "#;
 

@@ -1,0 +1,40 @@
+//! Names the databases that more than one machine offers. This module does no I/O.
+
+use std::time::Duration;
+
+use scrimp_model::name::AppName;
+use scrimp_model::pool::{Database, Pools};
+use scrimp_report::list_names;
+use scrimp_report::problem::{Alerting, Board, Kind, Problem};
+
+/// A balancer that starts needs 3 s to choose the machine of a new database.
+const SECOND_OFFER: Kind =
+    Kind::new("second-database", Alerting::Shared("database")).logged_after(Duration::from_secs(4));
+
+pub(super) fn set(board: &Board, pools: &Pools) {
+    board.set(SECOND_OFFER, pools.databases.iter().filter_map(|(app, database)| problem(app, database)));
+}
+
+fn problem(app: &AppName, Database { waiting, .. }: &Database) -> Option<Problem> {
+    let nodes = list_names(waiting.iter().map(|offer| &offer.name));
+    let (text, remedy) = match &waiting.first()?.behind {
+        Some(primary) => (
+            format!("{primary} has the database {app}, so its second offer by {nodes} gets no connections"),
+            "delete that offer, or move the database (guides/database.md), or set `policy` on all its machines"
+                .to_owned(),
+        ),
+        None if waiting.len() > 1 => (
+            format!("several machines offer the database {app}, so none gets connections: {nodes}"),
+            format!(
+                "run `scrimp undrain {app}` on the machine with the newest data, and `scrimp drain {app}` on the others"
+            ),
+        ),
+        None => (
+            format!("the balancers have not chosen {nodes} for the database {app}, so it gets no connections"),
+            format!(
+                "if it has the newest data, run `scrimp undrain {app}` there. The balancers must reach each other over TCP"
+            ),
+        ),
+    };
+    Some(Problem::new(app, text).with_remedy(remedy))
+}

@@ -1,0 +1,143 @@
+//! Writes the candidate of a site into `/run`, and saves the site in `/etc/scrimp`.
+
+use std::fs::{self, File, OpenOptions, TryLockError};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use scrimp_config::{CANDIDATES, ETC, SITES_D, SiteFile, VariableFiles};
+use scrimp_model::name::SiteName;
+use scrimp_sys::state_file::write_atomic;
+use scrimp_sys::users;
+
+use crate::setup::create_directory;
+
+/// The file in [`CANDIDATES`] that keeps two commands apart.
+const LOCK: &str = "lock";
+
+/// The files of one site, and the right to change the sites of this machine. Dropping this deletes the candidate.
+pub(super) struct SiteFiles {
+    name: SiteName,
+    /// `sites.d`.
+    directory: PathBuf,
+    /// The locked candidate. When it closes, the backend returns to the saved files.
+    candidate: Option<File>,
+    /// The locked file [`LOCK`].
+    pub(super) lock: File,
+}
+
+impl SiteFiles {
+    /// Takes the lock, and cleans up after a command that was killed.
+    pub(super) fn lock(name: &SiteName) -> anyhow::Result<Self> {
+        let (directory, path) = (Path::new(ETC).join(SITES_D), Path::new(CANDIDATES).join(LOCK));
+        create_directory(Path::new(CANDIDATES))?;
+        let failed = || format!("cannot lock {}", path.display());
+        let lock = OpenOptions::new().append(true).create(true).mode(0o600).open(&path).with_context(failed)?;
+        // The migration of a killed command needs a moment to end.
+        let again = |_| {
+            std::thread::sleep(Duration::from_millis(500));
+            lock.try_lock()
+        };
+        match lock.try_lock().or_else(again) {
+            Err(TryLockError::WouldBlock) => bail!("another deploy is in progress here: try again when it has ended"),
+            locked => locked.with_context(failed)?,
+        }
+        create_directory(&directory)?;
+        let files = Self { name: name.clone(), directory, candidate: None, lock };
+        files.clean_up().with_context(|| format!("cannot change {}", files.directory.display()))?;
+        Ok(files)
+    }
+
+    /// Returns the saved site, or `None` if there is none that can be read.
+    pub(super) fn installed(&self) -> Option<SiteFile> {
+        SiteFile::read(&self.name, SiteFile::installed_path(&self.name)).ok()
+    }
+
+    /// Returns the text of the saved site. It is empty if there is none.
+    pub(super) fn installed_text(&self) -> String {
+        self.installed().map(|site| site.text).unwrap_or_default()
+    }
+
+    /// Returns the saved variables.
+    pub(super) fn variables(&self) -> Option<String> {
+        fs::read_to_string(self.variable_files(None).installed).ok()
+    }
+
+    fn variable_files(&self, site: Option<&SiteFile>) -> VariableFiles {
+        VariableFiles::new(&self.directory, &self.name, site.and_then(SiteFile::variables_id).as_deref())
+    }
+
+    pub(super) fn write_candidate(&mut self, site: &SiteFile, variables: Option<&str>) -> anyhow::Result<()> {
+        let path = SiteFile::candidate_path(&self.name);
+        let write = || -> io::Result<File> {
+            if let Some(variables) = variables {
+                write_atomic(&self.variable_files(Some(site)).candidate, variables.as_bytes(), 0o600)?;
+            }
+            // Each user that can read the file could also lock it.
+            write_atomic(&path, site.text.as_bytes(), 0o600)?;
+            let file = File::open(&path)?;
+            file.lock()?;
+            users::share_with_group(&path, 0o640);
+            Ok(file)
+        };
+        self.candidate = Some(write().with_context(|| format!("cannot write {}", path.display()))?);
+        Ok(())
+    }
+
+    /// Makes the backend stop its present step.
+    pub(super) fn release_candidate(&mut self) {
+        self.candidate = None;
+    }
+
+    /// Saves the site with its variables, or deletes both if it is empty. One rename decides, also after a power failure.
+    pub(super) fn save(&self, site: &SiteFile, variables: Option<&str>) -> anyhow::Result<()> {
+        let (path, files) = (SiteFile::installed_path(&self.name), self.variable_files(Some(site)));
+        let save = || {
+            if site.text.is_empty() {
+                unless_missing(fs::remove_file(&path))?;
+                File::open(&self.directory)?.sync_all()?;
+                return unless_missing(fs::remove_file(&files.installed));
+            }
+            if let Some(variables) = variables {
+                write_atomic(&files.staged, variables.as_bytes(), 0o600)?;
+            }
+            if self.installed_text() != site.text {
+                write_atomic(&path, site.text.as_bytes(), 0o644)?;
+            }
+            // The site is saved, whether this succeeds or not.
+            let _ = self.clean_up();
+            Ok(())
+        };
+        save().with_context(|| format!("cannot change {}", path.display()))
+    }
+
+    /// Gives the variables of the saved site their final name. Deletes all others, and the candidates.
+    fn clean_up(&self) -> io::Result<()> {
+        for entry in fs::read_dir(CANDIDATES)?.flatten().filter(|entry| entry.file_name() != LOCK) {
+            fs::remove_file(entry.path())?;
+        }
+        let VariableFiles { staged, installed, .. } = self.variable_files(self.installed().as_ref());
+        unless_missing(fs::rename(staged, installed))?;
+        let is_own =
+            |file: &str| file.starts_with('.') && file.trim_start_matches('.').starts_with(&format!("{}.", self.name));
+        for path in fs::read_dir(&self.directory)?.flatten().map(|entry| entry.path()) {
+            let is_temporary = path.extension().is_some_and(|extension| extension == "env" || extension == "tmp");
+            if is_temporary && is_own(&path.file_name().unwrap_or_default().to_string_lossy()) {
+                fs::remove_file(path)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Drop for SiteFiles {
+    fn drop(&mut self) {
+        let _ = self.clean_up();
+    }
+}
+
+fn unless_missing(result: io::Result<()>) -> io::Result<()> {
+    result.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}

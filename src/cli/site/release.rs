@@ -1,0 +1,83 @@
+//! Reads a release and its variables. Only root may be able to change them: they choose a command and its user.
+
+use std::fs::{self, File, Metadata};
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use scrimp_config::SiteFile;
+use scrimp_model::name::SiteName;
+use scrimp_offer::process::{VARIABLES_BYTES_MAX, parse_variables};
+use scrimp_sys::permissions::{Untrusted, changeable_part, is_writable_by_others};
+
+/// Returns the release's directory without links, and its `scrimp.toml`.
+pub(super) fn read(name: &SiteName, directory: &Path) -> anyhow::Result<(String, SiteFile)> {
+    check_protected(&directory.join("scrimp.toml"))?;
+    let directory = directory.canonicalize()?;
+    let shown = directory.to_str().with_context(|| format!("{} is not UTF-8: rename it", directory.display()))?;
+    if let Some(part) = find_writable(&directory).with_context(|| format!("cannot read all of {shown}"))? {
+        bail!(
+            "another user than root can change {}: run `chown -R root: {shown}` and `chmod -R go-w {shown}`. Keep uploads \
+             outside of the release, behind a link",
+            part.display()
+        );
+    }
+    let site = SiteFile::read(name, directory.join("scrimp.toml")).map_err(anyhow::Error::msg)?;
+    // A failed copy leaves an empty file.
+    let has_settings = site.text.lines().map(str::trim).any(|line| !line.is_empty() && !line.starts_with('#'));
+    ensure!(has_settings, "{} is empty: to remove the site, run `scrimp delete {name}`", site.path.display());
+    Ok((shown.to_owned(), site))
+}
+
+/// Writes a release to the disk. Otherwise a power failure could leave the saved site without its code.
+pub(super) fn flush(directory: &Path) -> io::Result<()> {
+    Ok(rustix::fs::syncfs(File::open(directory)?)?)
+}
+
+/// Reads the file of `--variables`, or standard input for `-`. No error shows the content.
+pub(super) fn read_variables(path: &Path) -> anyhow::Result<String> {
+    let failed = || format!("--variables: cannot read {}", path.display());
+    let is_input = path == Path::new("-");
+    if !is_input && path.is_file() {
+        check_protected(path).context("--variables")?;
+    }
+    let source: Box<dyn Read> =
+        if is_input { Box::new(io::stdin()) } else { Box::new(File::open(path).with_context(failed)?) };
+    let text = io::read_to_string(source.take(VARIABLES_BYTES_MAX + 1)).with_context(failed)?;
+    ensure!(text.len() as u64 <= VARIABLES_BYTES_MAX, "--variables: they take more than 128 KiB");
+    // The first command of a pipe may have failed.
+    ensure!(
+        !is_input || !text.trim().is_empty(),
+        "--variables: the input is empty. To delete all variables, name /dev/null"
+    );
+    parse_variables(&text).map_err(|line| {
+        anyhow!("--variables, line {line}: expected NAME=value, with any quotes closed on the same line")
+    })?;
+    Ok(text)
+}
+
+fn check_protected(file: &Path) -> anyhow::Result<()> {
+    let part = changeable_part(file, Untrusted::Others).with_context(|| format!("cannot read {}", file.display()))?;
+    let Some(part) = part.as_deref().map(Path::display) else { return Ok(()) };
+    bail!(
+        "another user than root can change {part}: move the files, or run `chown -h root: {part}` and `chmod go-w {part}`"
+    )
+}
+
+/// Returns a file or directory of the release that another user can write to. Follows no links.
+fn find_writable(release: &Path) -> io::Result<Option<PathBuf>> {
+    let mut left: Vec<(PathBuf, Metadata)> = vec![(release.to_owned(), release.metadata()?)];
+    while let Some((path, metadata)) = left.pop() {
+        if !metadata.is_symlink() && (metadata.uid() != 0 || is_writable_by_others(&metadata)) {
+            return Ok(Some(path));
+        }
+        if metadata.is_dir() {
+            for entry in fs::read_dir(path)? {
+                let entry = entry?;
+                left.push((entry.path(), entry.metadata()?));
+            }
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,208 @@
+//! Reads the sites: the files in `sites.d`, each with `[[program]]`, `[[app]]` and `[[use]]`.
+//!
+//! `scrimp deploy` appends a table `[release]` to the user's file. It has the release's directory, and the id of the
+//! variables. New variables wait under that id until the site's file is in place, so one rename applies both.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use scrimp_model::name::{AppName, Release, SiteName};
+
+use super::compose::quote;
+use super::error::{ErrorCollector, SourcePosition};
+use super::section::Section;
+use super::source::{self, Files};
+use super::tree::{self, Node, Parsed, Value};
+use super::{ETC, Sources, value};
+
+/// The directory beside the main file that has a file for each site.
+pub const SITES_D: &str = "sites.d";
+/// The directory for the site that a deploy is trying: its candidate. A reboot empties it.
+pub const CANDIDATES: &str = "/run/scrimp-deploy";
+/// The keys whose paths begin at the release's directory.
+const PATH_KEYS: [&str; 5] = ["directory", "environment-file", "files", "socket", "users"];
+
+/// The text of a site that is not in `sites.d`. It hides the file of that name. An empty text deletes the site.
+#[derive(Debug, Clone)]
+pub struct SiteFile {
+    /// The name of the site.
+    pub name: SiteName,
+    /// The path that errors name.
+    pub path: PathBuf,
+    /// The content, in TOML.
+    pub text: String,
+}
+
+impl SiteFile {
+    /// Returns the path of a site in [`ETC`].
+    #[must_use]
+    pub fn installed_path(name: &SiteName) -> PathBuf {
+        Path::new(ETC).join(SITES_D).join(format!("{name}.toml"))
+    }
+
+    /// Returns the path of a site's candidate. The command that deploys it holds an exclusive `flock` on that file.
+    #[must_use]
+    pub fn candidate_path(name: &SiteName) -> PathBuf {
+        Path::new(CANDIDATES).join(format!("{name}.toml"))
+    }
+
+    /// Reads the file at `path` as the site `name`.
+    ///
+    /// # Errors
+    /// If it cannot be read, is longer than 1 MiB, or is not UTF-8. The text names the file.
+    pub fn read(name: &SiteName, path: PathBuf) -> Result<Self, String> {
+        let failed = |error| format!("cannot read {}: {error}{}", path.display(), source::remedy(&path));
+        Ok(Self { name: name.clone(), text: source::read_text(&path).map_err(failed)?, path })
+    }
+
+    /// Returns the candidates that this process can read.
+    pub(super) fn candidates() -> Vec<Self> {
+        let files = source::list_directory(Path::new(CANDIDATES), &ErrorCollector::default());
+        files.into_iter().filter_map(|path| Self::read(&name_of(&path).ok()?, path).ok()).collect()
+    }
+
+    /// Appends the table `[release]`. At the end of the file, it changes no line number.
+    pub fn set_release(&mut self, directory: &str, variables: Option<&str>) {
+        self.text += &format!("\n# Written by `scrimp deploy`.\n[release]\ndirectory = {}\n", quote(directory));
+        self.text.extend(variables.map(|id| format!("variables = {}\n", quote(id))));
+    }
+
+    /// Returns the id of the variables in `[release]`.
+    #[must_use]
+    pub fn variables_id(&self) -> Option<String> {
+        let ignored = ErrorCollector::default();
+        read_release(Section::new(self.parse(&ignored).root, &ignored).section("release")).1
+    }
+
+    fn parse(&self, config_errors: &ErrorCollector) -> Parsed {
+        tree::parse(&Arc::from(self.path.as_path()), &self.text, config_errors)
+    }
+}
+
+/// The files that have the variables of a site, one after the other.
+#[derive(Debug, Clone)]
+pub struct VariableFiles {
+    /// The file during a deploy.
+    pub candidate: PathBuf,
+    /// The file while the deploy saves the site.
+    pub staged: PathBuf,
+    /// The file afterwards: `NAME.env`.
+    pub installed: PathBuf,
+}
+
+impl VariableFiles {
+    /// Returns the files for a site in the directory `sites`, whose variables have this id.
+    #[must_use]
+    pub fn new(sites: &Path, name: &SiteName, id: Option<&str>) -> Self {
+        let hidden = format!(".{name}.{}.env", id.unwrap_or_default());
+        Self {
+            candidate: Path::new(CANDIDATES).join(&hidden),
+            staged: sites.join(hidden),
+            installed: sites.join(format!("{name}.env")),
+        }
+    }
+}
+
+/// A site whose tables are not read yet.
+pub(super) struct Site<'n> {
+    pub(super) name: SiteName,
+    pub(super) path: PathBuf,
+    pub(super) root: Section<'n>,
+    /// See [`Parsed::is_whole`].
+    pub(super) is_whole: bool,
+    /// The directory of its release, if it was deployed.
+    pub(super) release: Option<PathBuf>,
+    /// See [`ProcessConfig::site_variables`](crate::ProcessConfig::site_variables).
+    pub(super) variables: Vec<PathBuf>,
+}
+
+impl Site<'_> {
+    pub(super) fn release_name(&self) -> Option<Release> {
+        self.release.as_ref()?.file_name()?.to_str()?.parse().ok()
+    }
+}
+
+/// Reads the sites beside the main file, and [`Sources::site`], sorted by name.
+pub(super) fn read_all<'n>(files: &Files, sources: &Sources<'_>, config_errors: &'n ErrorCollector) -> Vec<Site<'n>> {
+    let directory = files.directory.join(SITES_D);
+    let mut sites = Vec::new();
+    for path in source::list_directory(&directory, config_errors) {
+        match name_of(&path) {
+            Ok(name) if sources.site.is_some_and(|new| new.name == name) => {}
+            Ok(name) => {
+                let parsed = source::read_main(Some(&path), None, config_errors);
+                sites.push(open(name, path, parsed, &directory, config_errors));
+            }
+            Err(error) => config_errors.add(SourcePosition::file(&path.into()), error.to_string()),
+        }
+    }
+    if let Some(new) = sources.site {
+        if files.directory != sources.etc || !source::specs_from_flag_or_env(sources.apps, sources.env).is_empty() {
+            let message =
+                format!("this node does not take its applications from {ETC}: start it without --config and --app");
+            config_errors.add(SourcePosition::nowhere(), message);
+        }
+        sites.push(open(new.name.clone(), new.path.clone(), new.parse(config_errors), &directory, config_errors));
+    }
+    // Ignoring the directories of earlier versions would drop sites and their protections.
+    for (old, table) in [("apps.d", "[[app]]"), ("programs.d", "[[program]]")] {
+        for file in std::fs::read_dir(files.directory.join(old)).into_iter().flatten().flatten().take(1) {
+            let message = format!("{old} is no longer read: move this to {SITES_D}/NAME.toml, below a line {table}");
+            config_errors.add(SourcePosition::file(&file.path().into()), message);
+        }
+    }
+    sites.sort_by(|one, other| one.name.cmp(&other.name));
+    sites
+}
+
+fn name_of(path: &Path) -> io::Result<SiteName> {
+    path.file_stem().unwrap_or_default().to_string_lossy().parse().map_err(io::Error::other)
+}
+
+fn open<'n>(
+    name: SiteName,
+    path: PathBuf,
+    parsed: Parsed,
+    sites: &Path,
+    config_errors: &'n ErrorCollector,
+) -> Site<'n> {
+    let (is_whole, mut tree) = (parsed.is_whole, parsed.whole());
+    let (release, id) = read_release(Section::new(tree.clone(), config_errors).section("release"));
+    if let Value::Table(tables) = &mut tree.value {
+        tables.retain(|table| table.key != "release");
+        for table in tables {
+            release.iter().for_each(|release| resolve_paths(&mut table.node, release));
+        }
+    }
+    let VariableFiles { candidate, staged, installed } = VariableFiles::new(sites, &name, id.as_deref());
+    let variables = vec![candidate, staged, installed];
+    Site { name, path, root: Section::new(tree, config_errors), is_whole, release, variables }
+}
+
+/// Returns the directory, and the id of the variables.
+fn read_release(mut section: Section<'_>) -> (Option<PathBuf>, Option<String>) {
+    let directory = section.take("directory", value::path);
+    // The id becomes part of a file name.
+    let id = section.take("variables", value::word::<AppName>);
+    section.finish();
+    (directory, id.map(String::from))
+}
+
+/// Makes the paths in a list of tables, and in their rules, begin at `release`.
+fn resolve_paths(list: &mut Node, release: &Path) {
+    let Value::List(tables) = &mut list.value else { return };
+    for table in tables {
+        let Value::Table(entries) = &mut table.value else { continue };
+        for entry in entries {
+            match &mut entry.node.value {
+                Value::Text(text) if text.is_empty() || entry.key == "users" && text == "off" => {}
+                Value::Text(text) if PATH_KEYS.contains(&entry.key.as_str()) => {
+                    *text = release.join(&*text).components().collect::<PathBuf>().to_string_lossy().into_owned();
+                }
+                _ if entry.key == "rule" => resolve_paths(&mut entry.node, release),
+                _ => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! Chooses the one machine of each database: its primary. This module does no I/O.
+//!
+//! Each balancer has a vote, which follows from the offers that it sees. The primary changes only if all running balancers
+//! have the same vote. Each change begins a new term, and a balancer adopts any later term that it hears of. There is no
+//! quorum: balancers that cannot reach each other can choose differently. When they meet, the later term wins. With
+//! equal terms, neither does.
+//!
+//! The state travels with the known routes, as one line for each database: its name, and the fields of `Election`.
+//!
+//! ```text
+//! primary db 3 db-2 db-1 db-2 false db-1,db-3
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+
+use crate::app::{App, AppState, Promotion};
+use crate::backend::BackendHealth;
+use crate::member::{NodeId, Roster};
+use crate::name::{AppName, NodeName};
+
+/// Maximum number of databases that are remembered without an offer.
+const DATABASES_MAX: usize = 1024;
+/// Maximum number of stale machines that are remembered for one database.
+const STALE_MAX: usize = 16;
+
+/// The offer of an internal application by one node.
+#[derive(Debug, Clone)]
+pub(super) struct Candidate {
+    pub(super) node: NodeId,
+    pub(super) name: NodeName,
+    pub(super) ip: IpAddr,
+    pub(super) app: App,
+    pub(super) state: AppState,
+    /// The health of its node.
+    pub(super) health: BackendHealth,
+}
+
+impl Candidate {
+    fn is_down(&self) -> bool {
+        self.health == BackendHealth::Down
+    }
+
+    /// Whether the user has drained it, and it gets no new connections.
+    fn is_drained(&self) -> bool {
+        self.app.settings.stays_drained && matches!(self.state, AppState::Draining | AppState::Closing)
+    }
+
+    /// Whether its health check says which machine is the primary.
+    fn has_check(&self) -> bool {
+        self.app.settings.has_health_port
+    }
+
+    /// Whether it asks for connections. A standby that fails its check does not.
+    fn competes(&self) -> bool {
+        !self.app.settings.stays_drained && (!self.has_check() || self.state == AppState::Ready && !self.is_down())
+    }
+}
+
+/// One balancer's state of one database.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Election {
+    term: u64,
+    primary: Option<NodeName>,
+    /// The primary before this one. It may stay drained after a move.
+    former: Option<NodeName>,
+    vote: Option<NodeName>,
+    /// Whether a health check says if the primary is one.
+    has_check: bool,
+    /// The machines that may have old data: they had a rival. Only `scrimp undrain NAME` makes one of them the primary.
+    stale: BTreeSet<NodeName>,
+}
+
+impl Election {
+    fn begin_term(&mut self, primary: Option<NodeName>) {
+        self.term = self.term.saturating_add(1);
+        self.former = self.primary.take().or_else(|| self.former.take());
+        self.vote.clone_from(&primary);
+        if let Some(primary) = &primary {
+            self.mark_stale(self.former.clone());
+            self.stale.remove(primary);
+        }
+        self.primary = primary;
+    }
+
+    fn mark_stale(&mut self, names: impl IntoIterator<Item = NodeName>) {
+        self.stale.extend(names.into_iter().take(STALE_MAX.saturating_sub(self.stale.len())));
+    }
+
+    /// Remembers facts about the offers, for the time in which their machines are away.
+    fn observe(&mut self, offers: &[Candidate]) {
+        self.has_check = self.offers_of_primary(offers).first().map_or(self.has_check, |offer| offer.has_check());
+        let rivals: BTreeSet<NodeName> =
+            offers.iter().filter(|offer| offer.competes()).map(|offer| offer.name.clone()).collect();
+        let last = self.primary.clone().or_else(|| self.former.clone());
+        if self.is_balanced(offers) {
+            self.stale.clear();
+        } else if self.primary.is_some() || rivals.len() > 1 {
+            self.mark_stale(rivals.into_iter().filter(|name| last.as_ref() != Some(name)));
+        }
+    }
+
+    /// Whether an offer may become the primary.
+    fn is_eligible(&self, offer: &Candidate, offers: &[Candidate]) -> bool {
+        let has_given_up = |name: &NodeName| offers.iter().any(|other| other.name == *name && other.is_drained());
+        let has_won = self.former.is_none() && self.stale.iter().all(|name| *name == offer.name || has_given_up(name));
+        !self.stale.contains(&offer.name)
+            || offer.app.settings.promotion != Promotion::None
+            || offer.has_check()
+            || has_won
+    }
+
+    fn learn(&mut self, other: &Self) {
+        if other.term > self.term {
+            *self = Self { vote: other.primary.clone(), ..other.clone() };
+        } else if other.term == self.term && other.primary != self.primary {
+            let both = [self.primary.take(), other.primary.clone()];
+            self.mark_stale(both.into_iter().flatten());
+            self.former = None;
+            self.begin_term(None);
+        }
+    }
+
+    fn offers_of_primary<'a>(&self, offers: &'a [Candidate]) -> Vec<&'a Candidate> {
+        offers.iter().filter(|offer| self.primary.as_ref() == Some(&offer.name)).collect()
+    }
+
+    /// Whether all offers ask for several machines. A primary that is away has not asked for that.
+    fn is_balanced(&self, offers: &[Candidate]) -> bool {
+        !offers.is_empty()
+            && offers.iter().all(|offer| !offer.app.is_database())
+            && (self.primary.is_none() || !self.offers_of_primary(offers).is_empty())
+    }
+
+    /// Returns the machine that should be the primary. `is_given_up` says that the present one will not return.
+    fn choose(&self, offers: &[Candidate], roster: &Roster, is_given_up: bool) -> Option<NodeName> {
+        if self.is_balanced(offers) {
+            return None;
+        }
+        let is_forced =
+            offers.iter().any(|offer| offer.competes() && offer.app.settings.promotion == Promotion::Forced);
+        let rivals: Vec<&Candidate> = offers
+            .iter()
+            .filter(|offer| offer.competes() && !(is_forced && offer.is_down()))
+            .filter(|offer| self.is_eligible(offer, offers))
+            .collect();
+        let only = rivals
+            .iter()
+            .find(|offer| !offer.is_down())
+            .filter(|first| rivals.iter().all(|other| other.name == first.name));
+        let successor = only.map(|only| only.name.clone());
+        let Some(primary) = &self.primary else { return successor };
+        let own = self.offers_of_primary(offers);
+        let is_released = match own.is_empty() {
+            true => is_given_up,
+            false => own.iter().all(|offer| offer.is_drained()),
+        };
+        if is_released {
+            return None;
+        }
+        let is_up = roster.members.iter().any(|one| one.state.is_active() && one.name.as_ref() == Some(primary));
+        let has_failed = |offer: &&Candidate| offer.is_down() || offer.state == AppState::Starting;
+        let takes_over = only.is_some_and(|only| match only.app.settings.promotion {
+            _ if self.has_check && only.has_check() && own.iter().all(has_failed) => true,
+            Promotion::None => false,
+            Promotion::Asked => own.is_empty() && is_up,
+            Promotion::Forced => own.iter().all(|offer| offer.is_down()),
+        });
+        if takes_over { successor } else { Some(primary.clone()) }
+    }
+}
+
+/// One balancer's state of all databases. It is displayed as the lines that [`Elections::read`] reads.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Elections(BTreeMap<AppName, Election>);
+
+/// The states of the databases at other balancers, and in the stores.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Votes {
+    /// The states that have arrived since the last pools: from balancers, stores and the last process.
+    pub learned: Vec<Elections>,
+    /// The last state of each other running balancer.
+    pub peers: Vec<Elections>,
+    /// Whether a running balancer or a store is not heard yet. It may know a later term.
+    pub is_incomplete: bool,
+}
+
+/// The use of the machines that offer a database.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Database {
+    /// The machine that the balancers have chosen. Only that keeps its connections.
+    pub primary: Option<NodeName>,
+    /// Whether the primary gets new connections.
+    pub is_open: bool,
+    /// The offers that get no connections, although the user may expect that.
+    pub waiting: Vec<WaitingOffer>,
+}
+
+/// An offer of a database that gets no connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WaitingOffer {
+    /// The node that makes it.
+    pub node: NodeId,
+    /// The node's name.
+    pub name: NodeName,
+    /// The primary. `None` while the balancers do not agree on one.
+    pub behind: Option<NodeName>,
+}
+
+impl Elections {
+    /// Reads the lines of databases in a text of known routes. Skips all other lines.
+    #[must_use]
+    pub fn read(text: &str) -> Self {
+        let read_line = |line: &str| {
+            let words: Vec<&str> = line.strip_suffix('\n')?.split(' ').collect();
+            let ["primary", app, term, primary, former, vote, has_check, stale, ..] = words[..] else { return None };
+            let [primary, former, vote] = [primary, former, vote].map(|name| name.parse().ok());
+            let stale = stale.split(',').filter_map(|name| name.parse().ok()).take(STALE_MAX).collect();
+            let (term, has_check) = (term.parse().ok()?, has_check.parse().ok()?);
+            Some((app.parse().ok()?, Election { term, primary, former, vote, has_check, stale }))
+        };
+        Self(text.split_inclusive('\n').filter_map(read_line).collect())
+    }
+
+    /// Returns the next state, and the use of each internal application that has only one machine.
+    pub(super) fn next(
+        &self,
+        offers: &BTreeMap<AppName, Vec<Candidate>>,
+        roster: &Roster,
+        votes: &Votes,
+        removed: &BTreeSet<NodeName>,
+    ) -> (Self, BTreeMap<AppName, Database>) {
+        let mut all = self.0.clone();
+        for (app, other) in votes.learned.iter().chain(&votes.peers).flat_map(|other| &other.0) {
+            all.entry(app.clone()).or_default().learn(other);
+        }
+        for app in offers.keys() {
+            all.entry(app.clone()).or_default();
+        }
+        let mut databases = BTreeMap::new();
+        for (app, election) in &mut all {
+            let offers = offers.get(app).map(Vec::as_slice).unwrap_or_default();
+            let peers: Vec<Election> =
+                votes.peers.iter().map(|peer| peer.0.get(app).cloned().unwrap_or_default()).collect();
+            let agree = |own: &Election| {
+                !votes.is_incomplete && peers.iter().all(|peer| (peer.term, &peer.vote) == (own.term, &own.vote))
+            };
+            // A single balancer ends one term and begins the next at once.
+            for _ in 0..2 {
+                // A removal is reported only once, and a drained machine may leave before all have voted.
+                let is_given_up = election.primary.as_ref().is_some_and(|primary| removed.contains(primary))
+                    || peers.iter().chain([&*election]).any(|one| one.term == election.term && one.vote.is_none());
+                election.vote = match peers.iter().find(|peer| peer.term == election.term && peer.vote != peer.primary)
+                {
+                    // A balancer that reaches none of the machines must not block the others.
+                    Some(peer) if offers.iter().all(Candidate::is_down) => peer.vote.clone(),
+                    _ => election.choose(offers, roster, is_given_up),
+                };
+                if election.vote != election.primary && agree(election) {
+                    election.begin_term(election.vote.clone());
+                }
+            }
+            election.observe(offers);
+            if !offers.is_empty() && !election.is_balanced(offers) {
+                let is_settled = election.vote == election.primary && agree(election);
+                databases.insert(app.clone(), Database::new(election, offers, is_settled));
+            }
+        }
+        let has_room = all.len() <= DATABASES_MAX;
+        all.retain(|app, election| *election != Election::default() && (has_room || offers.contains_key(app)));
+        (Self(all), databases)
+    }
+}
+
+impl Database {
+    fn new(election: &Election, offers: &[Candidate], is_settled: bool) -> Self {
+        let own = election.offers_of_primary(offers);
+        let healthy = own.iter().filter(|offer| offer.health == BackendHealth::Healthy && !offer.is_drained());
+        // The copy of a disk has the same name and key.
+        let is_cloned = healthy.map(|offer| offer.ip).collect::<BTreeSet<_>>().len() > 1;
+        let is_other = |offer: &Candidate| election.primary.as_ref() != Some(&offer.name);
+        let has_rival = offers.iter().any(|offer| is_other(offer) && offer.competes() && !offer.is_down());
+        let is_open = !is_cloned && (is_settled || !has_rival);
+        let behind = election.primary.clone().filter(|_| is_settled && is_open);
+        let waits = |offer: &&Candidate| match offer.competes() {
+            true => is_other(offer) || !is_open,
+            false => {
+                is_other(offer)
+                    && behind.is_some()
+                    && !offer.has_check()
+                    && election.former.as_ref() != Some(&offer.name)
+            }
+        };
+        let waiting = offers.iter().filter(|offer| !offer.is_down()).filter(waits).map(|offer| WaitingOffer {
+            node: offer.node,
+            name: offer.name.clone(),
+            behind: behind.clone(),
+        });
+        Self { primary: election.primary.clone(), is_open, waiting: waiting.collect() }
+    }
+
+    /// Whether the machine `node` gets new connections.
+    pub(super) fn uses(&self, node: &NodeName) -> bool {
+        self.is_open && self.primary.as_ref() == Some(node)
+    }
+}
+
+impl fmt::Display for Elections {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (app, Election { term, primary, former, vote, has_check, stale }) in &self.0 {
+            let stale = stale.iter().map(NodeName::as_str).collect::<Vec<_>>().join(",");
+            let [primary, former, vote] =
+                [primary, former, vote].map(|name| name.as_ref().map_or("-", NodeName::as_str));
+            writeln!(f, "primary {app} {term} {primary} {former} {vote} {has_check} {stale}")?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::app::Protocol;
+    use crate::tunnel::INTERNAL_LISTEN;
+
+    /// Lets a balancer see the offers of these machines. Returns the machine that gets its connections.
+    fn step(own: &mut Elections, peer: &Elections, machines: &[u8]) -> Option<NodeName> {
+        let app = App::new("db".parse().unwrap(), Protocol::Tcp, "5432".parse().unwrap(), INTERNAL_LISTEN);
+        let offer = |number: &u8| Candidate {
+            node: NodeId((*number).into()),
+            name: format!("db-{number}").parse().unwrap(),
+            ip: [10, 0, 0, *number].into(),
+            app: app.clone(),
+            state: AppState::Ready,
+            health: BackendHealth::Healthy,
+        };
+        let offers = BTreeMap::from([(app.name.clone(), machines.iter().map(offer).collect())]);
+        let votes = Votes { peers: vec![Elections::read(&peer.to_string())], ..Votes::default() };
+        let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: Vec::new() };
+        let (next, databases) = own.next(&offers, &roster, &votes, &BTreeSet::new());
+        *own = next;
+        databases.into_values().next().filter(|database| database.is_open)?.primary
+    }
+
+    #[test]
+    fn choices_of_a_partition_are_both_unused() {
+        let [mut own, peer] =
+            ["primary db 1 db-1 - db-1 false \n", "primary db 1 db-2 - db-2 false \n"].map(Elections::read);
+        assert_eq!(step(&mut own.clone(), &own, &[1, 2]), "db-1".parse().ok());
+        assert_eq!(step(&mut own, &peer, &[1, 2]), None);
+    }
+
+    #[test]
+    fn machine_that_had_a_rival_does_not_win_by_its_absence() {
+        let alone = |own: &mut Elections, machines: &[u8]| (0..3).find_map(|_| step(own, &own.clone(), machines));
+        let mut own = Elections::default();
+        assert_eq!(alone(&mut own.clone(), &[2]), "db-2".parse().ok());
+        assert_eq!([alone(&mut own, &[1, 2]), alone(&mut own, &[2])], [None, None]);
+        // db-2 has replaced db-1, and is drained now.
+        let mut own = Elections::read("primary db 3 - db-2 - false db-1\n");
+        assert_eq!([alone(&mut own, &[1]), alone(&mut own, &[1, 2])], [None, "db-2".parse().ok()]);
+    }
+
+    proptest! {
+        /// In each step, one of two balancers may hear of an offer, and of the other's state.
+        #[test]
+        fn late_news_never_split_a_database(steps in prop::collection::vec((0..2_usize, 0..8_u8, any::<bool>()), 0..40)) {
+            let (mut states, mut heard): ([Elections; 2], [Elections; 2]) = Default::default();
+            let (mut seen, mut used) = ([Vec::new(), Vec::new()], BTreeSet::new());
+            for (at, machine, has_news) in steps {
+                seen[at].extend((machine < 2).then_some(machine));
+                if has_news {
+                    heard[at] = states[1 - at].clone();
+                }
+                used.extend(step(&mut states[at], &heard[at], &seen[at]));
+                prop_assert!(used.len() <= 1, "{used:?}");
+            }
+        }
+    }
+}

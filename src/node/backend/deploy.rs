@@ -1,0 +1,311 @@
+//! The backend's part of `scrimp deploy`, `add` and `delete`.
+//!
+//! ```text
+//!  command:  writes the candidate ──► migrates ──────────► saves the site, after a success ──►
+//!  backend:                    Prepare            Apply                                  Finish
+//! ```
+//!
+//! `Apply` makes the machine run the candidate, and `Finish` makes it run the saved files. So `Finish` does nothing after a
+//! success, and is the rollback after a failure. The backend takes that step by itself if the command dies. No start and no
+//! reload reads a candidate.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_config::{AppConfig, Config, ProgramConfig, SiteFile, check_deploy};
+use scrimp_model::app::AppState;
+use scrimp_model::name::{AppName, SiteName};
+use scrimp_offer::program::Target;
+use scrimp_report::requests::{DeployRequest, DeployStep, UNCHANGED};
+use scrimp_report::{JoinReport, OfferProblem};
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::{Backend, Event};
+use crate::NodeEvent;
+use crate::reload::Refusal;
+
+/// Poll interval for the command's lock, and for the end of old programs.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const IN_PROGRESS: &str = "a deploy is in progress: try again when it has ended";
+const STOPPING: &str = "the backend is shutting down";
+const INTERRUPTED: &str = "the command has ended";
+
+/// A deploy between its first step and its last.
+#[derive(Clone)]
+pub(super) struct Deployment {
+    site: SiteFile,
+    /// The candidate. It is locked for as long as the command runs.
+    file: Arc<File>,
+    limit: Duration,
+}
+
+impl Deployment {
+    fn open(name: &SiteName, limit: Duration) -> Result<Self, String> {
+        let site = SiteFile::read(name, SiteFile::candidate_path(name))?;
+        let file = scrimp_sys::paths::open(&site.path).map_err(|error| error.to_string())?;
+        Some(Self { site, file: Arc::new(file), limit })
+            .filter(|new| !new.is_abandoned())
+            .ok_or_else(|| INTERRUPTED.into())
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.file.try_lock_shared().is_ok()
+    }
+}
+
+/// Waits until the command of a deploy has ended. Without a deploy, this never returns.
+pub(super) async fn wait_until_abandoned(deployment: Option<&Deployment>) {
+    let Some(deployment) = deployment else { return std::future::pending().await };
+    while !deployment.is_abandoned() {
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Refuses a reload or an upgrade during a deploy.
+pub(super) fn refuse(event: NodeEvent) {
+    match event {
+        NodeEvent::Reload(Some(answer)) => drop(answer.send(Err(IN_PROGRESS.to_owned()))),
+        _ => warn!("the signal to reload or upgrade is ignored: {IN_PROGRESS}"),
+    }
+}
+
+impl Backend {
+    /// Takes one step of a deploy, and answers the command.
+    pub(super) async fn deploy(&mut self, DeployRequest { site, step, limit, watch, answer }: DeployRequest) {
+        self.finish_abandoned().await;
+        let outcome = match (step, self.deployment.clone()) {
+            (_, Some(other)) if other.site.name != site => Err(IN_PROGRESS.to_owned()),
+            (DeployStep::Prepare, _) => self.prepare(&site, limit).await.inspect_err(|_| self.deployment = None),
+            (DeployStep::Apply, Some(deployment)) => self.apply_candidate(&deployment, watch).await,
+            (DeployStep::Apply, None) => Err("the backend has started again in the meantime".to_owned()),
+            (DeployStep::Finish, _) => self.finish(&site, limit).await,
+        };
+        let _ = answer.send(outcome);
+    }
+
+    /// Takes the last step of a deploy whose command has ended.
+    pub(super) async fn finish_abandoned(&mut self) {
+        if let Some(Deployment { site, limit, .. }) = self.deployment.take_if(|deployment| deployment.is_abandoned()) {
+            warn!("the deploy of {} was interrupted: the site follows its saved file again", site.name);
+            // The status shows a failure.
+            let _ = self.finish(&site.name, limit).await;
+        }
+    }
+
+    /// Checks the candidate, and opens its new ports of `[[use]]`.
+    async fn prepare(&mut self, name: &SiteName, limit: Duration) -> Result<String, String> {
+        let deployment = Deployment::open(name, limit)?;
+        self.deployment = Some(deployment.clone());
+        self.wait_for_programs(name).await?;
+        let (mut new, used) = (self.read_site(Some(&deployment.site))?, self.uses.get().uses());
+        let running = self.offering.apps();
+        check_deploy(name, &self.programs.configs(), &running, &used, &new)?;
+        let has_same_uses = used == new.uses;
+        self.keep_uses(&mut new);
+        let change = self.check_change(new).map_err(Refusal::into_reason)?;
+        let changed = || change.apps.iter().filter(|app| !running.contains(app));
+        scrimp_offer::files::check_directories(changed())?;
+        for app in changed() {
+            self.offering.check_replacement(app).await?;
+        }
+        let mut is_same = has_same_uses
+            && running == change.apps
+            && self.programs.has_names_of(&change.new)
+            && self.engine.get() == change.new.engine;
+        for target in targets(name, &change.new, false) {
+            is_same &= self.programs.runs(&target)?;
+        }
+        self.set_uses(change.listeners);
+        Ok(if is_same { UNCHANGED } else { "" }.to_owned())
+    }
+
+    /// Restarts the programs that differ from the candidate, and then applies the rest of it. Returns a line for each.
+    async fn apply_candidate(&mut self, deployment: &Deployment, watch: Option<Duration>) -> Result<String, String> {
+        let Deployment { site, limit, .. } = deployment;
+        let (mut new, offering) = (self.read_site(Some(site))?, self.offering.clone());
+        self.keep_uses(&mut new);
+        let (old_apps, old_states) = (offering.apps(), offering.offered().get());
+        let were_refused = refusals(&self.node.gossip.join.get());
+        self.file_servers.announce(&old_apps, &new.apps);
+        offering.note_users(&[self.programs.configs(), new.programs.clone()].concat());
+        let mut lines = Vec::new();
+        for target in targets(&site.name, &new, false) {
+            let names =
+                target.apps.iter().map(|app| app.app.name.clone()).filter(|name| !were_refused.contains_key(name));
+            let refused = wait_for_refusal(self.node.gossip.join.clone(), names.collect());
+            tokio::select! {
+                line = self.restart(target, *limit, watch) => lines.extend(line?),
+                refusal = refused => return Err(refusal),
+            }
+        }
+        let is_removed =
+            |old: &&AppConfig| old.program.is_none() && new.apps.iter().all(|app| app.app.name != old.app.name);
+        let removed: Vec<AppName> = old_apps.iter().filter(is_removed).map(|old| old.app.name.clone()).collect();
+        lines.push(self.apply_without(&removed, new, *limit).await?);
+        let changed: Vec<AppConfig> = offering.apps().into_iter().filter(|app| !old_apps.contains(app)).collect();
+        // The user may start a program of another service later.
+        let was_ready =
+            |name: &AppName| old_states.iter().any(|old| old.app.name == *name && old.state == AppState::Ready);
+        let must_answer = |name: &AppName| {
+            changed
+                .iter()
+                .any(|app| app.app.name == *name && (app.program.is_some() || app.files.is_some() || was_ready(name)))
+        };
+        self.supervise(offering.wait_until_healthy(must_answer, Instant::now() + *limit)).await??;
+        let is_new =
+            |name: &AppName| !were_refused.contains_key(name) && changed.iter().any(|app| app.app.name == *name);
+        if let Some((_, refusal)) = refusals(&self.node.gossip.join.get()).into_iter().find(|(name, _)| is_new(name)) {
+            return Err(refusal);
+        }
+        self.wait_for_programs(&site.name).await?;
+        Ok(lines.join("\n"))
+    }
+
+    /// Drains the `removed` applications, and then applies `new` like a reload.
+    async fn apply_without(&mut self, removed: &[AppName], new: Config, limit: Duration) -> Result<String, String> {
+        if removed.is_empty() {
+            return self.apply(new).await.map_err(Refusal::into_reason);
+        }
+        let offering = self.offering.clone();
+        let take_back = offering.give_up_databases(removed);
+        let applied = match self.supervise(offering.drain(removed, AppState::Draining, limit)).await {
+            Ok(drained) => {
+                drained.err().iter().for_each(|late| warn!("{late}"));
+                self.apply(new).await.map_err(Refusal::into_reason)
+            }
+            Err(interruption) => Err(interruption),
+        };
+        take_back();
+        offering.resume(removed).await;
+        applied
+    }
+
+    /// Makes the machine run the saved files, and returns the refusals of balancers.
+    /// A failure stays in the status until a reload succeeds.
+    async fn finish(&mut self, site: &SiteName, limit: Duration) -> Result<String, String> {
+        self.deployment = None;
+        self.wait_for_programs(site).await?;
+        let (running, mut failures) = (self.programs.configs(), Vec::new());
+        // The reload names an error in the files, and starts the programs that are missing.
+        let saved = self.read_site(None).map(|saved| targets(site, &saved, true)).unwrap_or_default();
+        let (present, missing): (Vec<_>, Vec<_>) =
+            saved.into_iter().partition(|target| running.iter().any(|old| old.name == target.config.name));
+        for target in present {
+            failures.extend(self.restart(target, limit, None).await.err());
+        }
+        self.wait_for_programs(site).await?;
+        let outcome = match failures.is_empty() {
+            true => self.reload().await,
+            // The old rules may not protect the new program.
+            false => Err(Refusal::only_of_reload(failures.join("\n"))),
+        };
+        let failure = outcome.as_ref().err().cloned().map(Refusal::into_reason);
+        self.node.finish_reload(None, outcome);
+        self.wait_for_programs(site).await?;
+        failure.map_or(Ok(()), Err)?;
+        let offering = self.offering.clone();
+        let is_started =
+            |name: &AppName| missing.iter().flat_map(|target| &target.apps).any(|app| app.app.name == *name);
+        self.supervise(offering.wait_until_healthy(is_started, Instant::now() + limit)).await??;
+        Ok(Vec::from_iter(refusals(&self.node.gossip.join.get()).into_values()).join("\n"))
+    }
+
+    /// Starts or replaces a program. Returns `None` if it runs like that already.
+    async fn restart(
+        &mut self,
+        target: Target,
+        limit: Duration,
+        watch: Option<Duration>,
+    ) -> Result<Option<String>, String> {
+        let name = target.config.name.clone();
+        while self.programs.is_busy(|program| program.name == name) {
+            self.supervise(sleep(POLL_INTERVAL)).await?;
+        }
+        if self.programs.runs(&target)? {
+            return Ok(None);
+        }
+        let answer = self.programs.deploy(target, limit, watch)?;
+        let text =
+            self.supervise(answer).await?.map_err(|_| STOPPING)?.map_err(|error| format!("program {name}: {error}"))?;
+        Ok(Some(format!("program {name}: {text}")))
+    }
+
+    /// Waits until no program of the site restarts or stops.
+    async fn wait_for_programs(&mut self, site: &SiteName) -> Result<(), String> {
+        self.supervise(async {}).await?;
+        while self.programs.is_busy(|program| program.site.as_ref() == Some(site)) {
+            self.supervise(sleep(POLL_INTERVAL)).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs the supervisors until `work` has ended. Fails if the node must stop, or if the command has ended.
+    async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, String> {
+        let mut work = pin!(work);
+        while self.postponed.is_none() {
+            tokio::select! {
+                biased;
+                event = self.next_event() => match event {
+                    Event::Node(event @ (NodeEvent::Reload(_) | NodeEvent::Upgrade)) => refuse(event),
+                    Event::Abandoned => return Err(INTERRUPTED.to_owned()),
+                    end => self.postponed = Some(end),
+                },
+                outcome = &mut work => return Ok(outcome),
+            }
+        }
+        Err(STOPPING.to_owned())
+    }
+
+    fn read_site(&self, site: Option<&SiteFile>) -> Result<Config, String> {
+        let mut new = (self.read_with_site)(site).map_err(|errors| errors.to_string())?;
+        scrimp_config::check_reload(&self.node.config, &new)?;
+        new.keep_program_name(&self.programs.configs());
+        Ok(new)
+    }
+
+    /// Adds the open ports of `[[use]]` to `new`. The old programs need them until the last step.
+    fn keep_uses(&self, new: &mut Config) {
+        let mut used = self.uses.get().uses();
+        used.retain(|old| !new.uses.contains(old));
+        new.uses.extend(used);
+    }
+}
+
+/// Returns the applications that a balancer refuses, each with the reason.
+fn refusals(report: &JoinReport) -> BTreeMap<AppName, String> {
+    let refusals = report.offer_problems().filter_map(|(balancer, problem)| match problem {
+        OfferProblem::Refused(app, _) => Some((app.clone(), format!("balancer {balancer} {problem}"))),
+        _ => None,
+    });
+    refusals.collect()
+}
+
+/// Waits until a balancer refuses one of these applications, and returns the reason.
+async fn wait_for_refusal(mut join: watch::Receiver<Arc<JoinReport>>, names: Vec<AppName>) -> String {
+    while join.changed().await.is_ok() {
+        if let Some((_, reason)) = refusals(&join.get()).into_iter().find(|(name, _)| names.contains(name)) {
+            return reason;
+        }
+    }
+    STOPPING.to_owned()
+}
+
+/// Returns the programs of a site in the order of their restarts. Workers come last, because their old process ends first.
+fn targets(site: &SiteName, config: &Config, is_rollback: bool) -> Vec<Target> {
+    let target = |program: &ProgramConfig| Target {
+        config: program.clone(),
+        apps: config.apps.iter().filter(|app| app.program.as_ref() == Some(&program.name)).cloned().collect(),
+        is_rollback,
+    };
+    let mut all: Vec<Target> =
+        config.programs.iter().filter(|one| one.site.as_ref() == Some(site)).map(target).collect();
+    all.sort_by_key(|target| target.apps.is_empty());
+    all
+}

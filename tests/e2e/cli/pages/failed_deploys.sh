@@ -1,0 +1,63 @@
+# Runs after fleet.sh, on the only backend of guides/django.md.
+release good
+deploy good
+runs_only good
+files() { find /etc/scrimp -type f -exec sha256sum {} + | sort; }
+before=$(files)
+repeat get /
+anew() { rm -rf /srv/bad; release bad; }
+
+echo "== bad input"
+ends_with 78 'site name' scrimp deploy ../shop /srv/good
+ends_with 78 'is taken' scrimp deploy other /srv/good
+while IFS='|' read -r change message; do
+    anew
+    (cd /srv/bad && eval "$change")
+    ends_with 78 "$message" deploy bad
+done <<'END'
+echo '[node]' >> scrimp.toml|not known here
+sed -i 's/user = "shop"/user = "root"/' scrimp.toml|root
+sed -i 's/^domains = ./&"other.org", /' scrimp.toml|invite --renew web-1 .*other.org
+sed -i 's/files = "static"/files = "."/' scrimp.toml|would get scrimp.toml
+rm -r static|cannot enter /srv/bad/static
+: > scrimp.toml|is empty
+chown shop manage.py|can change /srv/bad/manage.py
+chmod o+w .|can change /srv/bad
+END
+
+echo "== a wrong password, with and without a migration"
+anew
+ln -s /srv/shop/uploads /srv/bad/uploads
+sed -i s/CHANGE-ME/wrong-password/ /root/bad.env
+ends_with 1 'step `migrate` has failed' deploy bad
+ends_with 1 'step `restart` has failed' scrimp deploy shop /srv/bad --variables - < /root/bad.env
+if grep -r wrong-password /etc/scrimp /run/scrimp-deploy; then false; fi
+
+echo "== a worker that exits puts back the program before it"
+anew
+echo 'exit 3' > /srv/bad/jobs.sh
+ends_with 1 'The migration ran, and is not undone' deploy bad
+runs_only good
+[ "$(files)" = "$before" ]
+ends_with 0 '^shop: unchanged$' deploy good
+ends_with 7 'typed shop' scrimp run jobs -- sh -c 'echo "$(cat) $(id -un)"; exit 7' <<< typed
+# The command must not get root's terminal.
+[ "$(script -qec 'tty; scrimp run shop -- tty' /dev/null < /dev/null | grep -o '/dev/pts/[0-9]*' | sort -u | wc -l)" = 2 ]
+
+echo "== HUP and a closed output stop nothing, and a second deploy is refused"
+release next
+scrimp deploy shop /srv/next --variables /root/next.env -- sh -c 'until [ -e /srv/go ]; do echo waiting; sleep 0.2; done' &> >(head -n 2) &
+command=$!
+wait_for 'pgrep -u shop -f /srv/go'
+ends_with 1 'another deploy is in progress' deploy good
+kill -HUP $command
+touch /srv/go
+wait $command
+runs_only next
+stop
+diff /dev/null /tmp/failed
+
+echo "== delete"
+scrimp delete shop
+[ -z "$(ls -A /etc/scrimp/sites.d; pgrep -u shop || true)" ]
+ends_with 0 '^shop: unchanged$' scrimp delete shop

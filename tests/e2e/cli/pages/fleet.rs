@@ -1,0 +1,204 @@
+//! The daily tasks and the faults of a Django site with a worker and Postgres, by the guides.
+
+use std::time::{Duration, Instant};
+
+use support::systemd::{Lab, RELEASE};
+use support::{promise, require, short_or_full};
+
+use super::{BACKENDS, DOMAIN, FIRST_SITE, LB, blocks, boot_laptop, empty_machines, paste};
+
+const DJANGO: &str = include_str!("../../../../deploy/docs/guides/django.md");
+const DATABASE: &str = include_str!("../../../../deploy/docs/guides/database.md");
+const REPLACE: &str = include_str!("../../../../deploy/docs/guides/replace-backend.md");
+const CLOUD_INIT: &str = include_str!("../../../../deploy/cloud/cloud-init.yaml");
+const WEB: &str = BACKENDS[0].0;
+
+/// Commits a release with a migration and a protection.
+const SECOND_RELEASE: &str = r#"cd ~/shop
+echo 'INSTALLED_APPS += ["django.contrib.sites"]' >> shop/settings.py
+printf '[[app.rule]]\npath = "/admin"\nclients = "none"\n' >> scrimp.toml
+git commit -am Second"#;
+/// Checks that the second release serves.
+const IS_PROTECTED: &str =
+    "wait_for 'get / && get /static/admin/css/base.css -o /dev/null'; ends_with 22 403 get /admin/login/";
+
+/// Runs a script with the functions of `fleet.sh`.
+#[track_caller]
+fn run(lab: &Lab, machine: &str, script: &str) -> String {
+    let output = lab.run(machine, &format!("DOMAIN={DOMAIN}\n{}\n{script}", include_str!("fleet.sh")));
+    println!("== on {machine}\n{output}");
+    output
+}
+
+/// Follows the guides up to a site on one or two backends.
+fn shop(backends: usize) -> Lab {
+    require::file("/usr/bin/django-admin", "python3-django");
+    require::file("/usr/bin/pg_ctlcluster", "postgresql");
+    let lab = empty_machines(&BACKENDS[..backends]);
+    boot_laptop(&lab);
+    let mut guide: Vec<_> = blocks(FIRST_SITE).into_iter().take(3).chain(blocks(DJANGO)).collect();
+    for block in guide.iter_mut().filter(|_| backends == 1) {
+        block.script = block.script.replace(" root@10.0.0.12", "").replace(" 10.0.0.12", "");
+    }
+    assert!(paste(&lab, &guide).contains("0 customers"));
+    lab
+}
+
+#[test]
+#[ignore = "interop: needs root for systemd"]
+fn script_deploys_to_two_backends_and_to_a_replacement() {
+    let lab = shop(2);
+    let output =
+        run(&lab, "laptop", &format!("{SECOND_RELEASE}; repeat get /; sh deploy; stop; diff /dev/null /tmp/failed"));
+    assert_eq!(output.matches("Applying sites.0001_initial").count(), 1);
+    run(&lab, "laptop", IS_PROTECTED);
+    let release = lab.run("laptop", "git -C shop rev-parse --short=12 HEAD");
+    let view: serde_json::Value = serde_json::from_str(&lab.run(LB, "scrimp apps --json")).unwrap();
+    let nodes =
+        BACKENDS.map(|(node, _)| serde_json::json!({"node": node, "state": "running", "release": release.trim()}));
+    assert_eq!(view["workers"], serde_json::json!([{"name": "jobs", "nodes": nodes}]));
+    let files = view["apps"].as_array().unwrap().iter().find(|app| app["name"] == "shop-static").unwrap();
+    assert_eq!(files["backends"][0]["settings"]["release"], release.trim());
+    for (_, address) in BACKENDS {
+        let began = Instant::now();
+        let output = lab.run("laptop", &format!("cd shop; HOSTS=root@{address} sh deploy"));
+        promise::time("an unchanged deploy", began.elapsed(), Duration::from_secs(2));
+        assert!(output.contains("\nshop: unchanged\n"), "{output}");
+    }
+
+    lab.power_off("web-2");
+    lab.create("new", &["10.0.0.13"]);
+    let guide = blocks(REPLACE);
+    assert!(guide.len() == 1 && guide[0].script.lines().count() <= 5);
+    paste(&lab, &guide);
+
+    // The site outlasts web-1, but its own worker does not.
+    run(&lab, WEB, "scrimp add mail --user shop --directory / -- sleep 1000");
+    run(&lab, LB, "wait_for 'scrimp status > /tmp/said'; collect_alerts");
+    lab.power_off(WEB);
+    run(
+        &lab,
+        LB,
+        "wait_for 'grep \"no machine runs the worker mail: web-1 is down\" /tmp/alerts'; scrimp remove web-1",
+    );
+    run(&lab, "laptop", IS_PROTECTED);
+    assert_eq!(run(&lab, LB, "grep -iv resolved /tmp/alerts").lines().count(), 1);
+}
+
+#[test]
+#[ignore = "interop: needs root for systemd"]
+fn refused_or_failed_deploy_leaves_the_old_site() {
+    run(&shop(1), WEB, include_str!("failed_deploys.sh"));
+}
+
+/// The steps of a deploy: a line of its output or of its trace, and the number of the rename that ends the step.
+const STEPS: [(&str, u8); 8] = [
+    ("/run/scrimp-deploy/shop.toml", 3),
+    ("running python3", 4),
+    ("process [0-9]+|smoke test|on trial", 4),
+    ("the new program gets the requests", 4),
+    ("the new worker jobs", 4),
+    ("tmp.*sites.d/.shop.*env.*= 0", 4),
+    ("sites.d/shop.toml.*= 0", SAVED),
+    ("sites.d/shop.env.*= 0", 6),
+];
+/// The rename that saves the site.
+const SAVED: u8 = 5;
+
+/// Ends a deploy at each of these steps, by a power cut or by SIGKILL.
+fn interrupt(faults: impl IntoIterator<Item = ((&'static str, u8), bool)>) {
+    require::program("strace");
+    let lab = shop(1);
+    run(&lab, WEB, "release r0; deploy r0");
+    for (old, ((text, renames), is_power_cut)) in faults.into_iter().enumerate() {
+        let new = old + 1;
+        run(&lab, WEB, &format!("release r{new}; deploy_until r{new} '{text}' {renames}"));
+        if is_power_cut {
+            lab.power_off(WEB);
+            lab.power_on(WEB);
+        } else {
+            lab.run(WEB, "pkill -KILL -f '^scrimp deploy'");
+        }
+        let kept = if renames >= SAVED { new } else { old };
+        run(&lab, WEB, &format!("runs_only r{kept}; deploy r{new}; runs_only r{new}"));
+        assert_eq!(lab.run(WEB, "ls -A /etc/scrimp/sites.d"), "shop.env\nshop.toml\n");
+    }
+}
+
+#[test]
+#[ignore = "interop: needs root for systemd"]
+fn killed_deploy_leaves_one_whole_site() {
+    let all = STEPS.map(|step| (step, false));
+    interrupt(short_or_full(vec![all[4], (STEPS[6], true)], all.to_vec()));
+}
+
+#[test]
+#[ignore = "long: reboots eight times; needs root for systemd"]
+fn power_cut_in_a_deploy_leaves_one_whole_site() {
+    interrupt(STEPS.map(|step| (step, true)));
+}
+
+#[test]
+#[ignore = "long: boots four machines; needs root for systemd"]
+fn move_of_the_database_keeps_each_acknowledged_row() {
+    let lab = shop(1);
+    lab.create("db-2", &["10.0.0.21"]);
+    lab.run("db-2", &format!("curl -fsSL {RELEASE}/install.sh | sh"));
+    run(&lab, LB, "sql 'SET ROLE shop; CREATE TABLE orders (id uuid DEFAULT gen_random_uuid())'; collect_alerts");
+    let insert = "INSERT INTO orders DEFAULT VALUES RETURNING id";
+    run(&lab, WEB, &format!("repeat psql -qAt postgresql://shop:CHANGE-ME@127.0.0.1/shop -c '{insert}'"));
+    let guide = blocks(DATABASE);
+    paste(&lab, &guide[..2]);
+    run(&lab, LB, "wait_for 'grep \"lb has the database db\" /tmp/alerts'");
+    paste(&lab, &guide[2..]);
+    run(&lab, WEB, "before=$(wc -l < /tmp/done); wait_for '[ $(wc -l < /tmp/done) -gt $((before + 5)) ]'; stop; get /");
+    let (acknowledged, stored) = (lab.run(WEB, "cat /tmp/done"), run(&lab, "db-2", "sql 'SELECT id FROM orders'"));
+    assert_eq!(acknowledged.lines().find(|row| !stored.contains(row)), None);
+    run(&lab, LB, "wait_for 'scrimp status > /tmp/said'");
+}
+
+/// Starts an S3 server on the laptop, and publishes the last commit.
+const PUBLISH: &str = r#"
+echo '{"identities": [{"name": "a", "credentials": [{"accessKey": "key", "secretKey": "secret"}], "actions": ["Admin"]}]}' > /tmp/s3.json
+systemd-run /root/weed mini -dir=/tmp -ip=10.0.0.99 -master.telemetry=false -s3.config=/tmp/s3.json -bucket=shop
+put() {
+    curl -fsS -T "$1" --user key:secret --aws-sigv4 aws:amz:us-east-1:s3 -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' \
+        "http://10.0.0.99:8333/shop/releases/$2"
+}
+git archive -o /tmp/v2.tar.gz HEAD
+echo v2 > /tmp/current
+wait_for 'put /tmp/v2.tar.gz && put shop.env v2.env && put /tmp/current'
+ends_with 22 403 curl -fsS http://10.0.0.99:8333/shop/releases/v2.env"#;
+
+/// Runs the stages of cloud-init with the user data in /root. The lab's machines have a network and users already.
+const FIRST_BOOT: &str = r#"
+mkdir -p /etc/cloud /var/lib/cloud/seed/nocloud
+mv user-data /var/lib/cloud/seed/nocloud/
+echo 'instance-id: spot' > /var/lib/cloud/seed/nocloud/meta-data
+echo '{datasource_list: [NoCloud], network: {config: disabled}, system_info: {distro: debian}, cloud_init_modules: [write-files],
+  cloud_config_modules: [runcmd], cloud_final_modules: [package-update-upgrade-install, scripts-user]}' > /etc/cloud/cloud.cfg
+for stage in 'init --local' init 'modules --mode config' 'modules --mode final'; do
+    PYTHONPATH=/opt/cloud/usr/lib/python3/dist-packages timeout 200 /opt/cloud/usr/bin/cloud-init $stage
+done
+nft list table inet scrimp
+deploy-shop | grep -x 'shop: unchanged'"#;
+
+#[test]
+#[ignore = "long: needs cloud-init, and root for systemd"]
+fn backend_from_cloud_init_serves_the_release_in_the_bucket() {
+    let lab = shop(1);
+    lab.copy("laptop", &require::tool("seaweedfs/bin/weed"), "/root/weed");
+    run(&lab, "laptop", &format!("{SECOND_RELEASE}{PUBLISH}"));
+    lab.power_off(WEB);
+    let invitation = lab.run(LB, &format!("scrimp invite --reusable web --domain {DOMAIN} --use db 2>/dev/null"));
+    let data = CLOUD_INIT
+        .replace("INVITATION", invitation.trim())
+        .replace("KEY-ID:SECRET", "key:secret")
+        .replace("REGION", "us-east-1")
+        .replace("BUCKET-URL", "http://10.0.0.99:8333/shop")
+        .replace("INSTALL-URL", RELEASE);
+    lab.create("spot", &["10.0.0.13"]);
+    lab.copy("spot", &require::tool("cloud-init"), "/opt/cloud");
+    run(&lab, "spot", &format!("cat > user-data <<'DATA'\n{data}DATA{FIRST_BOOT}"));
+    run(&lab, "laptop", IS_PROTECTED);
+}
