@@ -32,7 +32,8 @@ main() {
     download "$url/$file" "$folder/$file"
     echo "$checksum  $folder/$file" | sha256sum -c - >/dev/null 2>&1 ||
         fail "$url/$file is damaged or was changed: its checksum is wrong. Nothing was installed."
-    install_package "$folder/$file"
+    install_when_unlocked "$folder/$file"
+    [ ! -e /run/scrimp-upgrade-refused ] || fail "the upgrade has failed: see above"
     echo "installed: $(scrimp --version)"
     if [ ! -e /etc/scrimp/cluster.key ]; then
         echo "Next step, as root: 'scrimp init' on the first machine. On others, the command that 'scrimp invite' prints there."
@@ -63,16 +64,32 @@ download() {
     fi
 }
 
+# Waits while another program has the package manager's lock, as apt has at the first boot of a cloud machine.
+install_when_unlocked() {
+    tries=0
+    until output=$(export LC_ALL=C && install_package "$1" 2>&1); do
+        case $output in
+            *"locked by "*" process"* | *"transaction lock"*"temporarily unavailable"* | *"Unable to lock database"*) ;;
+            *) printf '%s\n' "$output" >&2 && fail "the installation has failed: see above" ;;
+        esac
+        [ $tries != 0 ] || echo "another program is installing packages: waiting for up to 10 minutes"
+        [ $tries -lt 300 ] || fail "the package manager is still locked, so nothing was installed: $output"
+        tries=$((tries + 1))
+        sleep 2
+    done
+    printf '%s\n' "$output"
+}
+
 # The packages need no other package, so no repository is asked.
 install_package() {
     case $1 in
-        *.deb) dpkg --install "$1" ;;
+        *.deb) dpkg --install --force-confold "$1" ;;
         # The script has compared the checksum, and new versions of rpm refuse packages without a signature of their own.
-        *.rpm) rpm --upgrade --replacepkgs --nosignature "$1" ;;
+        *.rpm) rpm --upgrade --oldpackage --replacepkgs --nosignature "$1" ;;
         *.apk) apk add --quiet --no-network --allow-untrusted "$1" ;;
         *.gz)
-            gzip -dc "$1" >"$folder/scrimp"
-            install -m 0755 "$folder/scrimp" /usr/local/bin/scrimp
+            gzip -dc "$1" >"$folder/scrimp" || return
+            install -m 0755 "$folder/scrimp" /usr/local/bin/scrimp || return
             echo "This distribution has no package: installed only /usr/local/bin/scrimp, without services."
             ;;
     esac
