@@ -17,8 +17,12 @@ concurrency:
 jobs:
   # `cargo test` must pass without root on a system that has only Rust and a C compiler.
   cargo-test:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
@@ -35,13 +39,15 @@ jobs:
               cd /home/tester/scrimp
               HOME=/home/tester exec setpriv --reuid tester --regid tester --init-groups cargo test --locked'
 
+  # This takes about an hour on two cores. It has no cache, so that no earlier run can change the tests of a release.
   all-tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+      - run: .github/free-disk
       - name: Allow user namespaces
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       # Without root, the tests that need it would be skipped.

@@ -11,11 +11,14 @@ permissions:
 jobs:
   long-tests:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 360
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
+          # The test of upgrades builds an earlier release from the history.
+          fetch-depth: 0
+      - run: .github/free-disk
       - name: Allow user namespaces
         run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       - run: sudo tests/run --container long

@@ -6,7 +6,7 @@ arch: ${ARCH}
 version: ${VERSION}
 section: net
 priority: optional
-maintainer: the scrimp contributors
+maintainer: ${MAINTAINER}
 homepage: ${HOMEPAGE}
 license: MIT
 description: |-
@@ -25,6 +25,9 @@ contents:
   - { src: doc, dst: /usr/share/doc/scrimp, type: tree }
   # Minimal systems leave out /usr/share/doc, except for files named copyright.
   - { src: licenses.txt, dst: /usr/share/doc/scrimp/copyright, file_info: { mode: 0644 } }
+  - { src: changelog.gz, dst: /usr/share/doc/scrimp/changelog.gz, packager: deb, file_info: { mode: 0644 } }
+  - { src: deploy/packages/lintian-overrides, dst: /usr/share/lintian/overrides/scrimp, packager: deb, file_info: { mode: 0644 } }
+  - { src: deploy/packages/needrestart.conf, dst: /etc/needrestart/conf.d/scrimp.conf, type: config|noreplace, file_info: { mode: 0644 } }
 
   - { src: deploy/systemd/scrimp-lb.service, dst: /usr/lib/systemd/system/scrimp-lb.service, file_info: { mode: 0644 } }
   - { src: deploy/systemd/scrimp-lb.socket, dst: /usr/lib/systemd/system/scrimp-lb.socket, file_info: { mode: 0644 } }
@@ -41,6 +44,8 @@ scripts:
 deb:
   compression: xz
 rpm:
+  # The default is the name of this machine, so two builds would differ.
+  buildhost: localhost
   compression: xz
 apk:
   scripts:
