@@ -13,7 +13,7 @@ Description: Two scrimp balancers and their backends, on spot instances
 Parameters:
   Install:
     Type: String
-    Description: The address of install.sh of a scrimp release
+    Description: The address of install.sh of a scrimp release. A new address replaces the machines, one at a time
     AllowedPattern: https://\S+
   Domain:
     Type: String
@@ -34,6 +34,8 @@ Parameters:
   Machines:
     Type: Number
     Default: 2
+    MinValue: 1
+    MaxValue: 99
     Description: The number of machines that run your application
   OnDemandBalancers:
     Type: Number
@@ -54,14 +56,14 @@ Resources:
   # The balancers leave their addresses here, so that new machines find them. You put the releases here.
   Seeds:
     Type: AWS::S3::Bucket
-    DeletionPolicy: Retain
+    DeletionPolicy: RetainExceptOnCreate
     UpdateReplacePolicy: Retain
     Properties:
       BucketName: !Ref Bucket
       PublicAccessBlockConfiguration:
         { BlockPublicAcls: true, BlockPublicPolicy: true, IgnorePublicAcls: true, RestrictPublicBuckets: true }
 
-  # What each machine may do: read the seeds, and let you open a shell without an open port, with
+  # What each machine may do: read the seeds, report its start, and let you open a shell without an open port, with
   # `aws ssm start-session --target i-…`.
   Member:
     Type: AWS::IAM::ManagedPolicy
@@ -72,6 +74,7 @@ Resources:
         Statement:
           - { Effect: Allow, Action: "s3:ListBucket", Resource: !GetAtt Seeds.Arn }
           - { Effect: Allow, Action: "s3:GetObject", Resource: !Sub "${Seeds.Arn}/clusters/*/seeds/*" }
+          - { Effect: Allow, Action: "cloudformation:SignalResource", Resource: !Ref "AWS::StackId" }
           - Effect: Allow
             Action:
               - "ssm:UpdateInstanceInformation"
@@ -191,11 +194,21 @@ Resources:
           - { ResourceType: network-interface, Tags: [{ Key: scrimp-balancer, Value: !Ref "AWS::StackName" }] }
         UserData:
           Fn::Base64: !Sub |
-            #!/bin/sh -ex
-            until curl -fsSL ${Install} -o /run/install.sh && sh /run/install.sh; do sleep 5; done
+            #!/bin/sh -e
+            export AWS_DEFAULT_REGION=${AWS::Region}
+            retry() { for _ in $(seq 60); do "$@" && return; sleep 5; done; return 1; }
+            secret() { retry aws ssm get-parameter --name "$1" --with-decryption --query Parameter.Value --output text; }
+            # CloudFormation takes a signal only while it creates or updates the group.
+            signal() {
+                aws cloudformation signal-resource --stack-name ${AWS::StackName} --logical-resource-id Balancers \
+                  --unique-id "$(cat /var/lib/cloud/data/instance-id)" --status "$1" || true
+            }
+            # A machine without scrimp would count as healthy. The group replaces one that is off.
+            trap 'signal FAILURE; systemctl poweroff' EXIT
+            retry curl -fsSL --max-time 60 '${Install}' -o /run/install.sh
+            retry sh /run/install.sh
             umask 027
-            aws ssm get-parameter --region ${AWS::Region} --name ${Key} --with-decryption --query Parameter.Value \
-              --output text > /etc/scrimp/cluster.key
+            secret ${Key} > /etc/scrimp/cluster.key
             cat > /etc/scrimp/scrimp.toml << 'END'
             [cluster]
             seeds = ["s3://${Seeds}?region=${AWS::Region}"]
@@ -206,13 +219,27 @@ Resources:
             address = "${Address}"
             END
             systemctl enable --now scrimp-lb
+            trap - EXIT
+            until scrimp healthcheck; do sleep 5; done
+            signal SUCCESS
 
   Balancers:
     Type: AWS::AutoScaling::AutoScalingGroup
     DependsOn: Member
+    CreationPolicy:
+      ResourceSignal: { Count: 2, Timeout: PT20M }
+    UpdatePolicy:
+      AutoScalingRollingUpdate:
+        MaxBatchSize: 1
+        MinInstancesInService: 2
+        WaitOnResourceSignals: true
+        PauseTime: PT20M
+        SuspendProcesses: [HealthCheck, ReplaceUnhealthy, AZRebalance, AlarmNotification, ScheduledActions]
     Properties:
       MinSize: "2"
-      MaxSize: "2"
+      DesiredCapacity: "2"
+      # An update needs room for one more machine.
+      MaxSize: "3"
       VPCZoneIdentifier: !Ref Subnets
       CapacityRebalance: true
       MixedInstancesPolicy:
@@ -238,14 +265,26 @@ Resources:
       LaunchTemplateData:
         ImageId: !Ref Image
         IamInstanceProfile: { Arn: !GetAtt BackendProfile.Arn }
-        SecurityGroupIds: [!Ref Cluster]
+        # A backend needs a public address for its downloads, also in a subnet that assigns none.
+        NetworkInterfaces: [{ DeviceIndex: 0, AssociatePublicIpAddress: true, Groups: [!Ref Cluster] }]
         # With one hop, the answers of the metadata service reach no container behind a bridge.
         MetadataOptions: { HttpTokens: required, HttpPutResponseHopLimit: 1 }
         UserData:
           Fn::Base64: !Sub |
-            #!/bin/sh -ex
-            until curl -fsSL ${Install} -o /run/install.sh && sh /run/install.sh; do sleep 5; done
-            until command -v nft || dnf install -y nftables; do sleep 5; done
+            #!/bin/sh -e
+            export AWS_DEFAULT_REGION=${AWS::Region}
+            retry() { for _ in $(seq 60); do "$@" && return; sleep 5; done; return 1; }
+            secret() { retry aws ssm get-parameter --name "$1" --with-decryption --query Parameter.Value --output text; }
+            # CloudFormation takes a signal only while it creates or updates the group.
+            signal() {
+                aws cloudformation signal-resource --stack-name ${AWS::StackName} --logical-resource-id Backends \
+                  --unique-id "$(cat /var/lib/cloud/data/instance-id)" --status "$1" || true
+            }
+            # A machine without scrimp would count as healthy. The group replaces one that is off.
+            trap 'signal FAILURE; systemctl poweroff' EXIT
+            retry curl -fsSL --max-time 60 '${Install}' -o /run/install.sh
+            retry sh /run/install.sh
+            command -v nft || retry dnf install -y nftables
             cat > /etc/scrimp/metadata.nft << 'END'
             table ip scrimp {
               chain output {
@@ -267,9 +306,9 @@ Resources:
             WantedBy=multi-user.target
             END
             systemctl enable --now scrimp-metadata
+            invitation=$(secret ${Invitation})
             # This waits until a balancer answers, and starts the service. After an error the service may still join.
-            aws ssm get-parameter --region ${AWS::Region} --name ${Invitation} --with-decryption --query Parameter.Value \
-              --output text | scrimp join - || systemctl is-active scrimp-backend
+            echo "$invitation" | scrimp join - || systemctl is-active scrimp-backend
             cat > /usr/local/bin/deploy-shop << 'END'
             #!/bin/sh -eu
             # Usage: deploy-shop [RELEASE [-- MIGRATION...]]. The default is the release that the object `current` names.
@@ -289,14 +328,30 @@ Resources:
             touch "$release"; ls -dt /srv/shop/releases/* | tail -n +6 | xargs -d '\n' rm -rf
             END
             chmod +x /usr/local/bin/deploy-shop
+            current=$(retry aws s3api list-objects-v2 --bucket ${Seeds} --prefix releases/current --query Contents --output text)
+            trap - EXIT
+            # A new stack has no release yet. Later, a machine counts only when it runs the release.
+            [ "$current" != None ] || signal SUCCESS
             until /usr/local/bin/deploy-shop; do sleep 30; done
+            [ "$current" = None ] || signal SUCCESS
 
   Backends:
     Type: AWS::AutoScaling::AutoScalingGroup
-    DependsOn: Member
+    DependsOn: Balancers
+    CreationPolicy:
+      ResourceSignal: { Count: !Ref Machines, Timeout: PT20M }
+    UpdatePolicy:
+      AutoScalingRollingUpdate:
+        MaxBatchSize: 1
+        MinInstancesInService: !Ref Machines
+        WaitOnResourceSignals: true
+        PauseTime: PT20M
+        SuspendProcesses: [HealthCheck, ReplaceUnhealthy, AZRebalance, AlarmNotification, ScheduledActions]
     Properties:
       MinSize: !Ref Machines
-      MaxSize: !Ref Machines
+      DesiredCapacity: !Ref Machines
+      # An update needs room for one more machine, and a template cannot add numbers. No policy scales this group.
+      MaxSize: "100"
       VPCZoneIdentifier: !Ref Subnets
       # Starts a new machine when AWS expects to take one back soon.
       CapacityRebalance: true
