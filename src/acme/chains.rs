@@ -9,6 +9,7 @@ use rustls_pki_types::CertificateDer;
 use scrimp_model::certificate;
 use scrimp_model::certificate::{CertificateName, ManagedCertificate};
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, digest_of};
+use scrimp_model::wire;
 use scrimp_seed::COLLECTED_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
@@ -155,7 +156,7 @@ impl Chains {
     /// Replaces the keys. Existing certificates stay in use.
     pub(super) fn set_keys(&mut self, keys: Vec<Arc<Keys>>) {
         for held in self.all.values_mut().chain(self.replaced.values_mut()) {
-            let issued: Option<Issued> = postcard::from_bytes(&held.document).ok();
+            let issued: Option<Issued> = wire::decode(&held.document);
             held.is_old = !issued.is_some_and(|issued| keys.first().is_some_and(|keys| issued.is_from(keys)));
         }
         let is_deleted = |old: &&Arc<Keys>| keys.iter().all(|kept| kept.thumbprint() != old.thumbprint());
@@ -191,7 +192,7 @@ impl Chains {
         if is_over {
             return Ok(false);
         }
-        let document = postcard::to_allocvec(issued).unwrap_or_default();
+        let document = wire::encode(issued);
         if document.len() > DOCUMENT_BYTES_MAX {
             return Err(ChainError::Unreadable);
         }
@@ -291,8 +292,7 @@ impl Chains {
             bytes += held.document.len();
             bytes < COLLECTED_BYTES_MAX / 4 * 3
         });
-        let certificates =
-            self.all.values().chain(replaced).filter_map(|held| postcard::from_bytes(&held.document).ok()).collect();
+        let certificates = self.all.values().chain(replaced).filter_map(|held| wire::decode(&held.document)).collect();
         serde_json::to_vec(&Object { version: 1, certificates }).unwrap_or_default()
     }
 
@@ -450,5 +450,21 @@ mod tests {
         chains.set_keys(vec![new]);
         assert_eq!((chains.to_revoke().count(), chains.old_keys().len()), (2, 1));
         assert_eq!(chains.add(&issued[2], start()), Err(ChainError::Unproven));
+    }
+
+    #[test]
+    fn format_of_certificates() {
+        use scrimp_model::testing::{Growth, check_format};
+        let issued = issue(&keys(1), "a.de", "a.de", 0);
+        let with = |issued: &Issued| {
+            let mut chains = Chains::new(vec![keys(1)]);
+            chains.add(issued, start()).ok().map(|_| chains)
+        };
+        check_format("certificate", Growth::Bytes, wire::encode(&issued), |bytes| {
+            Some(fits(&with(&wire::decode(bytes)?)?))
+        });
+        check_format("certificates.json", Growth::Json, with(&issued).unwrap().object(), |json| {
+            Some(fits(&with(wire::decode_stored::<Object>(json, 1).ok()?.certificates.first()?)?))
+        });
     }
 }

@@ -91,10 +91,11 @@ pub(super) struct Dns01 {
 impl Dns01 {
     /// Reads from `file` what the previous process has left to remove.
     pub(super) fn new(cluster: &ClusterName, file: StateFile) -> Self {
+        let saved = file.load_lines(|line| ledger::parse_line(line).is_some());
         Self {
             provider: Mutex::default(),
             pace: Mutex::new(Pace::new(Instant::now())),
-            ledger: Mutex::new(Ledger::new(cluster, &file.read(), fastrand::u64(..), Instant::now())),
+            ledger: Mutex::new(Ledger::new(cluster, &saved, fastrand::u64(..), Instant::now())),
             file,
             sweeping: tokio::sync::Mutex::default(),
             wake: Notify::new(),

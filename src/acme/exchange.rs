@@ -8,6 +8,7 @@ use scrimp_model::certificate::CertificateName;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents};
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::NodeId;
+use scrimp_model::wire;
 use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -36,6 +37,7 @@ pub(super) struct Entry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     /// The names that it knows.
+    #[serde(with = "wire::parts")]
     pub(super) entries: Vec<Entry>,
     /// Whether an application has the balancer's port 443. Such a balancer orders no certificates.
     pub(super) no_https: bool,
@@ -67,11 +69,10 @@ pub(super) fn documents(chains: &Chains, challenges: &Challenges, mut index: Ind
             (seconds(not_before), digest)
         });
     }
-    let encode = |index: &Index| postcard::to_allocvec(index).unwrap_or_default();
-    let mut bytes = encode(&index);
+    let mut bytes = wire::encode(&index);
     while bytes.len() > DOCUMENT_BYTES_MAX {
         index.entries.truncate(index.entries.len() * 9 / 10);
-        bytes = encode(&index);
+        bytes = wire::encode(&index);
     }
     documents.set_index(bytes);
     documents
@@ -97,7 +98,7 @@ impl Inbox {
     /// # Errors
     /// If it is malformed.
     pub fn read(&self, index: &[u8]) -> Result<(Index, Vec<DocumentDigest>), String> {
-        let index: Index = postcard::from_bytes(index).map_err(|error| format!("the index is malformed: {error}"))?;
+        let index: Index = wire::decode(index).ok_or("the index is malformed")?;
         let chains = self.chains.get();
         // Within the same second, a certificate with the new key is the newer one. The dates of another CA say nothing.
         let is_newer = |name: &CertificateName, not_before: u64, digest: DocumentDigest| {
@@ -119,7 +120,7 @@ impl Inbox {
     /// # Errors
     /// If this cluster cannot use it.
     pub fn add(&self, document: &[u8]) -> Result<(), ChainError> {
-        let issued = postcard::from_bytes(document).map_err(|_| ChainError::Unreadable)?;
+        let issued = wire::decode(document).ok_or(ChainError::Unreadable)?;
         let mut result = Ok(false);
         self.chains.send_if_modified(|chains| {
             result = Arc::make_mut(chains).add(&issued, SystemTime::now());
@@ -128,11 +129,12 @@ impl Inbox {
         result.map(drop)
     }
 
-    /// Adds the certificates from the JSON that [`Inbox::object`] wrote. Returns how many were accepted; 0 if the JSON
-    /// is malformed or has another version.
-    #[must_use]
-    pub fn restore(&self, object: &[u8]) -> usize {
-        let Ok(Object { version: 1, certificates }) = serde_json::from_slice(object) else { return 0 };
+    /// Adds the certificates from the JSON that [`Inbox::object`] wrote. Returns how many were accepted.
+    ///
+    /// # Errors
+    /// If the JSON is damaged or has another version.
+    pub fn restore(&self, object: &[u8]) -> Result<usize, String> {
+        let Object { certificates, .. } = wire::decode_stored(object, 1)?;
         let mut count = 0;
         self.chains.send_if_modified(|chains| {
             let chains = Arc::make_mut(chains);
@@ -140,7 +142,7 @@ impl Inbox {
             count = certificates.iter().filter(|issued| chains.add(issued, SystemTime::now()) == Ok(true)).count();
             count > 0
         });
-        count
+        Ok(count)
     }
 
     /// Serializes all certificates as JSON for a certificate store. The JSON holds no private key.
@@ -177,5 +179,29 @@ impl Inbox {
     /// Records the index of another balancer, after its certificates were added.
     pub fn note(&self, node: NodeId, digest: DocumentDigest, index: Index) {
         self.others.send_modify(|others| drop(Arc::make_mut(others).insert(node, (digest, Arc::new(index)))));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_the_index() {
+        use scrimp_model::testing::{Growth, check_format};
+        let problem = Some(Reason::new("no").with_remedy("mend it"));
+        let entry = Entry {
+            name: "a.de".parse().unwrap(),
+            certificate: Some((5, [1; 16])),
+            challenge: Some([2; 32]),
+            is_ordering: true,
+            is_public: false,
+            problem,
+        };
+        let index =
+            Index { entries: vec![entry.clone()], no_https: true, key: Some("tag".into()), answered: vec![[3; 32]] };
+        check_format("certificates-index", Growth::Bytes, wire::encode(&index), wire::decode::<Index>);
+        let newer = (vec![wire::Part(Some((entry, "new field")))], index.no_https, &index.key, &index.answered);
+        assert_eq!(wire::decode(&wire::encode(&newer)), Some(index));
     }
 }

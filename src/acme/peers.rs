@@ -7,7 +7,7 @@ use scrimp_model::document::{DocumentDigest, Indexes, Topic, digest_of};
 use scrimp_model::member::NodeId;
 use scrimp_shared::Reader;
 use scrimp_sys::watch::Watched as _;
-use tracing::{debug, warn};
+use tracing::warn;
 
 use crate::Inbox;
 
@@ -46,9 +46,5 @@ impl Reader for Inbox {
         }
         self.note(node, digest, index);
         Ok(())
-    }
-
-    fn note_failure(&self, node: NodeId, error: String) {
-        debug!("cannot fetch the certificates of {node}: {error}");
     }
 }

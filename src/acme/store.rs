@@ -51,6 +51,7 @@ struct Certificates {
 impl Document for Certificates {
     const NAME: &'static str = "the certificates";
     const NOT_STORED: Kind = Kind::new("certificates-not-stored", Alerting::Never);
+    const UNREADABLE: Kind = Kind::new("certificates-unreadable", Alerting::Local("stored certificates"));
     const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
     const RETRY_WRITE: Update = Update::WriteOnly;
     type Version = Option<DocumentDigest>;
@@ -59,11 +60,12 @@ impl Document for Certificates {
         (!self.inbox.is_empty()).then(|| self.chains.get().digest())
     }
 
-    fn merge(&mut self, object: &[u8]) {
-        let count = self.inbox.restore(object);
+    fn merge(&mut self, object: &[u8]) -> Result<(), String> {
+        let count = self.inbox.restore(object)?;
         if count > 0 {
             info!("read {count} certificates from a store");
         }
+        Ok(())
     }
 
     fn encode(&self) -> Option<Vec<u8>> {

@@ -35,7 +35,7 @@ pub use history::History;
 pub use invitations::InvitationRequest;
 use parking_lot::Mutex;
 pub use recorder::Recorder;
-pub use routes::is_this_machine;
+pub use routes::{VERSION_HEADER, is_this_machine};
 use scrimp_model::certificate::Managed;
 use scrimp_model::member::{Role, Roster};
 use scrimp_model::name::{DomainPattern, NodeName};

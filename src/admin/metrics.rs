@@ -243,9 +243,9 @@ fn node(sources: &Sources) -> Vec<Family> {
 }
 
 fn process() -> Vec<Family> {
-    let resident = procfs::Process::current()
-        .and_then(|process| process.resident_bytes())
-        .map(|bytes| gauge("scrimp_process_resident_bytes", "Memory of the process that is in RAM", bytes as f64));
+    let resident = procfs::Process::current().and_then(|process| process.resident_bytes()).map(|bytes| {
+        gauge("scrimp_process_resident_memory_bytes", "Memory of the process that is in RAM", bytes as f64)
+    });
     let fds =
         procfs::open_descriptors().map(|fds| gauge("scrimp_process_open_fds", "Open file descriptors", count(fds)));
     let tasks = gauge("scrimp_process_tasks", "Async tasks, such as connections", count(heartbeat::task_count()));
@@ -306,7 +306,11 @@ fn gossip(of: &GossipCounters) -> Vec<Family> {
         counter("scrimp_gossip_sent_bytes", "Bytes of gossip datagrams sent, without headers", &of.bytes_sent),
         counters("scrimp_gossip_dropped", "Gossip datagrams dropped", "reason", dropped),
         counter("scrimp_gossip_renewals", "Times that this node rejoined the gossip with a new identity", &of.renewals),
-        counter("scrimp_gossip_questions_refused", "TCP connections closed without a response", &of.questions_refused),
+        counter(
+            "scrimp_gossip_connections_refused",
+            "TCP connections closed without a response",
+            &of.connections_refused,
+        ),
         counter("scrimp_gossip_offers_pulled", "Offers received over TCP", &of.offers_pulled),
         counter("scrimp_gossip_offer_pull_failures", "Offers that could not be sent over TCP", &of.offer_pulls_failed),
     ]
@@ -335,7 +339,7 @@ fn seeds(sources: &Sources, of: &SeedCounters) -> Vec<Family> {
             "Seeds that the store held the last time it answered",
             stores().map(|(labels, store)| (labels, count(store.seeds))),
         ),
-        gauges("scrimp_seed_last_success_timestamp_seconds", "When the store last answered", last),
+        gauges("scrimp_seed_store_last_success_timestamp_seconds", "When the store last answered", last),
     ]
 }
 
@@ -468,7 +472,7 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
             help: "Time from a complete request to the head of the response, with queue, connecting and retries",
             samples: Samples::Times(times),
         },
-        gauges("scrimp_app_active", "Requests and connections open to backends now", active),
+        gauges("scrimp_app_requests_open", "Requests and connections open to backends now", active),
     ]
 }
 
@@ -513,7 +517,7 @@ fn proxy(of: &ProxyCounters) -> Vec<Family> {
         gauge("scrimp_client_memory_bytes", "Memory that clients hold now", of.memory_used.get() as f64),
         gauge("scrimp_client_memory_limit_bytes", "The memory budget for clients", of.memory_limit.get() as f64),
         counter("scrimp_accept_failures", "Accepts that failed", &of.accept_failures),
-        counters("scrimp_crowded_out", "Connections and flows that were evicted at a limit", "what", crowded_out),
+        counters("scrimp_shed", "Connections and flows that were evicted at a limit", "reason", crowded_out),
         counter("scrimp_tls_handshakes", "TLS handshakes with clients finished", &of.tls_handshakes),
         counter("scrimp_tls_resumptions", "TLS handshakes that resumed an earlier session", &of.tls_resumed),
         counter("scrimp_tls_failures", "TLS handshakes with clients that failed", &of.tls_failures),

@@ -73,6 +73,14 @@ pub async fn follow(mut sources: Sources) {
     }
 }
 
+/// Returns a remark with the versions of this balancer and of `node`. It is empty if that one's is not known.
+fn versions(roster: &Roster, node: scrimp_model::member::NodeId) -> String {
+    let version = roster.members.iter().find(|member| member.id == node).and_then(|member| member.version.as_ref());
+    version
+        .map(|version| format!(": the backend runs {version}, and the balancer {}", scrimp_model::version::VERSION))
+        .unwrap_or_default()
+}
+
 /// Waits for the next report. Never returns if the node does not have the part, or if the part has ended.
 async fn changed<T>(report: Option<&mut watch::Receiver<T>>) {
     if let Some(report) = report
@@ -127,7 +135,7 @@ fn update(sources: &Sources, now: SystemTime) {
         let pools = pools.get();
         set_offers(board, &roster, &pools);
         paths::set(board, &roster, &pools, Instant::now());
-        rules::set(board, &pools);
+        rules::set(board, &roster, &pools);
         databases::set(board, &pools);
         let sites = sites::all(&pools);
         named = sites::set(board, &sites, &roster, &pools, Instant::now());
@@ -263,6 +271,11 @@ pub fn set_offers(board: &Board, roster: &Roster, pools: &Pools) {
     let name = show::node_names(roster, pools);
     let refused = |Refused { node, app, reason, remedy }: &Refused| {
         let subject = format!("{app} of {}", name(*node));
+        let reason = &if *remedy == scrimp_model::pool::UPGRADE {
+            format!("{reason}{}", versions(roster, *node))
+        } else {
+            reason.clone()
+        };
         let feedback = OfferProblem::Refused(app.clone(), Failure::new(reason, *remedy).into());
         Problem::new(&subject, format!("application {subject} is not served in full: {reason}"))
             .with_remedy(*remedy)

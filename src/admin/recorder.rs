@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use scrimp_model::wire;
 use scrimp_report::events::{EventView, EventsView};
 use scrimp_report::failed_requests::FailedRequest;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
@@ -19,18 +20,18 @@ use super::{NodeInfo, Sources};
 
 /// Minimum time between two regular writes of the file. A crash loses at most this much.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
-/// The version of the file's format. A file with another one is ignored.
-const FORMAT: u32 = 1;
+/// The version of the file's format.
+const FORMAT: u64 = 1;
 
 /// The content of the state file, as JSON.
 #[derive(Serialize, Deserialize)]
 struct Saved {
-    format: u32,
+    version: u64,
     /// The [`StateDirectory::prefix`] of the node that has written the file.
     owner: String,
     events: EventsView,
     history: Record,
-    #[serde(default)]
+    #[serde(with = "wire::parts")]
     failed_requests: Vec<FailedRequest>,
 }
 
@@ -98,20 +99,15 @@ impl Recorder {
     }
 
     fn read(&self) -> Option<Saved> {
-        let text = Some(self.file.read()).filter(|text| !text.is_empty())?;
-        let saved = serde_json::from_str::<Saved>(&text).ok();
-        let saved = saved.filter(|saved| saved.format == FORMAT && saved.owner == self.owner);
-        if saved.is_none() {
-            let path = self.file.path().display();
-            tracing::info!("{path} is damaged, or from another node or version: history and events start empty");
-        }
-        saved
+        // A power failure can leave an empty file.
+        let parse = |text: &str| (!text.is_empty()).then(|| wire::decode_stored(text.as_bytes(), FORMAT)).transpose();
+        self.file.load(parse).content()?.filter(|saved: &Saved| saved.owner == self.owner)
     }
 
     fn write(&self) {
         let (events, history) = (self.events(), self.sources.history.lock().record());
         let failed_requests = self.sources.proxy_counters.iter().flat_map(|all| all.failed_requests.list()).collect();
-        let saved = Saved { format: FORMAT, owner: self.owner.clone(), events, history, failed_requests };
+        let saved = Saved { version: FORMAT, owner: self.owner.clone(), events, history, failed_requests };
         if let Ok(text) = serde_json::to_string(&saved) {
             self.file.write(&text);
         }
@@ -133,4 +129,15 @@ fn start_event(node: &NodeInfo, is_upgrade: bool) -> EventView {
 fn until_next_step(now: SystemTime) -> Duration {
     let passed = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % STEP.as_nanos();
     STEP - Duration::from_nanos(passed as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_the_history() {
+        use scrimp_model::testing::check_json;
+        assert_eq!(check_json::<Saved>("state-history.json").version, FORMAT);
+    }
 }

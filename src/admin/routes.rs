@@ -18,6 +18,7 @@ use scrimp_model::Failure;
 use scrimp_model::member::Role;
 use scrimp_model::name::{DomainPattern, Hostname, NodeName};
 use scrimp_model::pool::Refused;
+use scrimp_model::version::VERSION;
 use scrimp_report::Reaction;
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest, DeployRequest, DeployStep, Scope};
 use scrimp_sys::watch::Watched as _;
@@ -40,7 +41,14 @@ const DRAIN_LIMITS: [Duration; 2] = [Duration::from_secs(30), Duration::from_sec
 
 const PATHS: &str = "GET /, /healthz, /readyz, /metrics, /v1/status, /v1/members, /v1/apps, /v1/overview, /v1/events, \
                      /v1/errors, /v1/explain, /v1/routing, /v1/revision, /v1/invitations; POST /v1/reload, /v1/drain, \
-                     /v1/undrain, /v1/restart, /v1/deploy, /v1/invite, /v1/invitations/revoke, /v1/remove";
+                     /v1/undrain, /v1/restart, /v1/deploy, /v1/invite, /v1/invitations/revoke, /v1/remove, /v1/admit";
+/// The parameters of all `POST` paths. Ignoring one of a newer version would run a command without its option.
+const PARAMETERS: [&str; 18] = [
+    "apps", "deadline", "domain", "except", "for", "force", "id", "lb", "name", "offer", "only", "program", "renew",
+    "reusable", "site", "step", "use", "watch",
+];
+/// The response header with the node's version of scrimp.
+pub const VERSION_HEADER: &str = "scrimp-version";
 
 /// The kind of address at which a request arrived. It decides whether the request may change something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -141,6 +149,7 @@ pub(super) fn router(shared: Shared) -> Router {
         .route("/v1/invitations", get(invitations::list))
         .route("/v1/invitations/revoke", post(invitations::revoke))
         .route("/v1/remove", post(removals::remove))
+        .route("/v1/admit", post(removals::admit))
         .fallback(async || failure(StatusCode::NOT_FOUND, format!("this path does not exist; use one of: {PATHS}")))
         .method_not_allowed_fallback(async || {
             failure(
@@ -161,10 +170,21 @@ pub(super) fn failure(status: StatusCode, error: impl Into<String>) -> Response 
 
 async fn guard(State(shared): Node, request: Request, next: Next) -> Response {
     tracing::trace!("started: admin request {}", request.uri().path());
-    match authorize(shared.via, shared.token.as_deref(), &shared.names, request.method(), request.headers()) {
-        Ok(()) => next.run(request).await,
-        Err((status, reason)) => failure(status, reason),
-    }
+    let mut names =
+        request.uri().query().into_iter().flat_map(|query| query.split('&')).filter_map(|part| part.split('=').next());
+    let is_newer =
+        request.method() == Method::POST && names.any(|name| !name.is_empty() && !PARAMETERS.contains(&name));
+    let mut response =
+        match authorize(shared.via, shared.token.as_deref(), &shared.names, request.method(), request.headers()) {
+            Ok(()) if is_newer => failure(
+                StatusCode::BAD_REQUEST,
+                format!("this node runs scrimp {VERSION}, which does not know a parameter of the request"),
+            ),
+            Ok(()) => next.run(request).await,
+            Err((status, reason)) => failure(status, reason),
+        };
+    response.headers_mut().insert(VERSION_HEADER, HeaderValue::from_static(VERSION));
+    response
 }
 
 /// Returns an error if the request must not be answered. Two headers reveal web pages of other sites: browsers add
@@ -431,6 +451,9 @@ async fn change_backend(State(shared): Node, action: BackendAction, RawQuery(que
     };
     let purpose = parameter(query.as_deref(), "for");
     let scope = match purpose {
+        Some(other) if other != "restart" && other != "failover" => {
+            return failure(StatusCode::BAD_REQUEST, "for is not restart or failover");
+        }
         _ if !apps.is_empty() => Scope::Apps,
         Some("restart") => Scope::Apps,
         Some("failover") if shared.sources.node.role == Role::Backend => {

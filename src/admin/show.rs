@@ -63,7 +63,7 @@ pub(super) fn status(sources: &Sources, now: SystemTime) -> StatusView {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_seconds: now.duration_since(sources.node.started).unwrap_or_default().as_secs(),
         state: sources.lifecycle.get().as_str().to_owned(),
-        alone: JoinReport::clone(&join),
+        join: JoinReport::clone(&join),
         members: member_counts(&roster),
         balancers: readiness::balancers(sources),
         failover: sources.failover.as_ref().map_or_else(Vec::new, |reports| reports.get().to_vec()),

@@ -32,7 +32,7 @@ pub struct StatusView {
     /// `starting`, `ready` or `draining`.
     pub state: String,
     /// Whether the node is alone, and the results of its attempts to join.
-    pub alone: JoinReport,
+    pub join: JoinReport,
     /// Numbers of members.
     pub members: MemberCountsView,
     /// This balancer and then the others that have not left. Empty on a backend.

@@ -249,7 +249,9 @@ async fn keep_saved(file: StateFile, mut ledgers: watch::Receiver<Ledger>) {
 
 /// Reads a saved ledger. It is empty if the file is missing or damaged.
 fn read(file: &StateFile) -> Ledger {
-    serde_json::from_str(&file.read()).unwrap_or_default()
+    file.load(|text| serde_json::from_str(text).map_err(|_| scrimp_model::wire::DAMAGED.to_owned()))
+        .content()
+        .unwrap_or_default()
 }
 
 /// Returns the time since 1970.

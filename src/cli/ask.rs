@@ -93,6 +93,17 @@ pub(super) async fn remove(args: &args::Remove) -> Result<(), End> {
     print(&client(&args.client).await?.post(&path).await.map_err(anyhow::Error::new)?)
 }
 
+pub(super) async fn admit(args: &args::Admit) -> Result<(), End> {
+    let names: Vec<String> = args.except.iter().map(ToString::to_string).collect();
+    print(
+        &client(&args.client)
+            .await?
+            .post(&format!("/v1/admit?except={}", names.join(",")))
+            .await
+            .map_err(anyhow::Error::new)?,
+    )
+}
+
 /// Fails if a node on this machine is not ready, or is a balancer whose backends all fail. Containers use the exit
 /// status of this command.
 pub(super) async fn healthcheck(args: &args::Client) -> Result<(), End> {

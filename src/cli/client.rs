@@ -7,8 +7,10 @@ use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONNECTION, HOST};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
-use scrimp_admin::AdminAddr;
 use scrimp_admin::view::{AppsView, DoneView, ErrorView, MembersView, RoutingView, StatusView};
+use scrimp_admin::{AdminAddr, VERSION_HEADER};
+use scrimp_model::name::Release;
+use scrimp_model::version::VERSION;
 use scrimp_sys::http_client;
 use serde::de::DeserializeOwned;
 use tokio::net::{TcpStream, UnixStream};
@@ -52,6 +54,12 @@ pub enum ClientError {
         /// The error message.
         message: String,
     },
+    /// The response comes from a node whose version does not fit this command.
+    #[error(
+        "the node at {0} runs version {1} of scrimp, and this command is version {VERSION} ({2}): upgrade the older one. \
+             `scrimp reload` upgrades a node to the installed program"
+    )]
+    OtherVersion(AdminAddr, Release, String),
     /// The response does not come from a scrimp node.
     #[error("{0} answers, but not like scrimp ({1}): use --admin with scrimp's admin address")]
     InvalidResponse(AdminAddr, String),
@@ -113,7 +121,7 @@ impl Client {
     /// If the request fails.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         let response = self.fetch(path).await?;
-        self.read(response.status(), response.body())
+        self.read(&response)
     }
 
     /// Sends a `GET` request and returns the response, whatever its status.
@@ -152,17 +160,27 @@ impl Client {
     /// If the request fails.
     pub async fn post_within(&self, path: &str, limit: Duration) -> Result<String, ClientError> {
         let response = self.send(Method::POST, path, limit).await?;
-        self.read(response.status(), response.body()).map(|done: DoneView| done.message)
+        self.read(&response).map(|done: DoneView| done.message)
     }
 
-    fn read<T: DeserializeOwned>(&self, status: StatusCode, body: &[u8]) -> Result<T, ClientError> {
+    fn read<T: DeserializeOwned>(&self, response: &Response<Bytes>) -> Result<T, ClientError> {
+        let (status, body) = (response.status(), response.body());
+        let version =
+            response.headers().get(VERSION_HEADER).and_then(|value| value.to_str().ok()?.parse::<Release>().ok());
+        let invalid = |reason: String| match version.clone() {
+            Some(version) => ClientError::OtherVersion(self.address.clone(), version, reason),
+            None => ClientError::InvalidResponse(self.address.clone(), reason),
+        };
         if status.is_success() {
-            return serde_json::from_slice(body)
-                .map_err(|error| ClientError::InvalidResponse(self.address.clone(), error.to_string()));
+            return serde_json::from_slice(body).map_err(|error| invalid(error.to_string()));
         }
+        let is_other = version.as_ref().is_some_and(|version| version.as_str() != VERSION);
         Err(match serde_json::from_slice(body) {
+            Ok(ErrorView { .. }) if is_other && status == StatusCode::NOT_FOUND => {
+                invalid("it lacks this command".into())
+            }
             Ok(ErrorView { error }) => ClientError::Refused { status, message: error },
-            Err(_) => ClientError::InvalidResponse(self.address.clone(), format!("status {status}")),
+            Err(_) => invalid(format!("status {status}")),
         })
     }
 

@@ -115,10 +115,10 @@ async fn create_offline(args: &args::Invite, name: &NodeName, rights: Rights) ->
 async fn stored_removals(seeds: &[String], cluster: &ClusterName, keys: &[ClusterKey]) -> Removals {
     let mut removals = Removals::default();
     for store in seeds.iter().filter_map(|seed| Some(SeedStore::open(&seed.parse().ok()?, cluster))) {
-        let Ok(Ok(objects)) = timeout(STORE_TIMEOUT, store.read_collection(Collection::Removals)).await else {
+        let Ok(Ok(objects)) = timeout(STORE_TIMEOUT, store.read_collection(Collection::Removals, None)).await else {
             continue;
         };
-        for stored in objects.iter().filter_map(|object| StoredRemovals::from_json(object)) {
+        for stored in objects.iter().filter_map(|(_, object)| StoredRemovals::from_json(object).ok()) {
             removals.merge(&stored.proven(cluster, keys));
         }
     }

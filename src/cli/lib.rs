@@ -103,6 +103,7 @@ pub async fn run(command: Command) -> Result<(), End> {
         Command::Invite(args) => invite::run(&args).await,
         Command::Join(args) => join::run(&args).await,
         Command::Remove(args) => ask::remove(&args).await,
+        Command::Admit(args) => ask::admit(&args).await,
         Command::Addresses => addresses().await,
         Command::Completions { shell } => completions(shell),
         Command::ManPages { directory } => man_pages(&directory),

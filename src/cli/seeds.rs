@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use scrimp_config::args;
 use scrimp_model::name::NodeName;
-use scrimp_seed::{ListedObject, OBJECTS_MAX, PRUNED_MAX, SeedError, SeedStore, SeedUrl, StoreContent, read_all};
+use scrimp_seed::{
+    Collection, ListedObject, OBJECTS_MAX, PRUNED_MAX, SeedError, SeedStore, SeedUrl, StoreContent, read_all,
+};
 
 use super::{End, inspect, print};
 
@@ -84,6 +86,16 @@ async fn prune(url: &SeedUrl, cluster: &scrimp_model::name::ClusterName, now: Sy
             Err(error) => {
                 *failed = true;
                 return text + &format!("{url}: cannot remove dead balancers: {error}\n");
+            }
+        }
+    }
+    for collection in [Collection::Certificates, Collection::Removals, Collection::Routes] {
+        let name = collection.directory();
+        match store.prune_collection(collection).await {
+            Ok(removed) => text.extend(removed.iter().map(|node| format!("{url}: removed {name}/{node}.json\n"))),
+            Err(error) => {
+                *failed = true;
+                text += &format!("{url}: cannot remove old {name}: {error}\n");
             }
         }
     }

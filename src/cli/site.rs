@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use files::SiteFiles;
-use scrimp_config::{Config, ETC, Purpose, SiteFile, args};
+use scrimp_config::{Config, ETC, ProgramConfig, Purpose, SiteFile, args};
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
 use scrimp_offer::{DRAIN_TIMEOUT, process};
@@ -81,15 +81,6 @@ pub(super) async fn add(args: &args::Add) -> Result<(), End> {
             site.path.display()
         )));
     }
-    let others = || old.programs.iter().filter(|program| program.site.as_ref() != Some(&name));
-    let shared = others().find(|program| program.process.user.as_deref().is_none_or(|user| user == PROGRAM_USER));
-    if let Some(other) = shared.filter(|_| !args.site.command.is_empty() && args.site.user.is_none()) {
-        return Err(End::Invalid(format!(
-            "{} has the default user already, and programs of one user can read each other's variables: run \
-             `useradd --system --user-group --create-home {name}`, and add --user {name}",
-            other.name
-        )));
-    }
     let done = format!("wrote {}. `scrimp delete {name}` removes it", site.path.display());
     Change::new(site).make(files, &done).await
 }
@@ -97,7 +88,7 @@ pub(super) async fn add(args: &args::Add) -> Result<(), End> {
 pub(super) async fn delete(args: &args::Delete) -> Result<(), End> {
     let name = begin(&args.name)?;
     let files = SiteFiles::lock(&name)?;
-    if files.installed().is_none() {
+    if !files.exists() {
         log::complain(format_args!("This machine has no site {name}: `ls /etc/scrimp/sites.d` lists its sites."));
     }
     let site = SiteFile { path: SiteFile::installed_path(&name), name, text: String::new() };
@@ -194,7 +185,9 @@ impl Change<'_> {
                 .map(End::Invalid)
                 .map_or(Ok(()), Err)?;
         }
-        let is_release = |directory: &Path| directory.canonicalize().is_ok_and(|real| self.release == Some(&real));
+        let is_release = |directory: &Path| {
+            directory.canonicalize().is_ok_and(|real| self.release.is_some_and(|release| release.starts_with(real)))
+        };
         if let Some(app) =
             new.apps.iter().find(|app| app.files.as_ref().is_some_and(|files| is_release(&files.directory)))
         {
@@ -210,6 +203,16 @@ impl Change<'_> {
             ));
         }
         for program in programs {
+            let has_default_user =
+                |one: &ProgramConfig| one.process.user.as_deref().is_none_or(|user| user == PROGRAM_USER);
+            let sharing = new.programs.iter().find(|other| other.site != program.site && has_default_user(other));
+            if let Some(other) = sharing.filter(|_| has_default_user(program)) {
+                return Err(invalid(format_args!(
+                    "{} has the default user already, and programs of one user can read each other's variables: run \
+                     `useradd --system --user-group --create-home {1}`, and add --user {1}, or user = \"{1}\"",
+                    other.name, site.name
+                )));
+            }
             let checked = process::check(&program.process, services::program_variables());
             checked.map_err(|error| invalid(format_args!("program {}: {error}", program.name)))?;
         }
@@ -248,7 +251,9 @@ impl Change<'_> {
             }
             error => anyhow!("the step `check` has failed: {error}").into(),
         })?;
-        if files.installed_text() == self.site.text && prepared == UNCHANGED {
+        let is_saved =
+            if self.site.text.is_empty() { !files.exists() } else { files.installed_text() == self.site.text };
+        if is_saved && prepared == UNCHANGED {
             if !self.migration.is_empty() {
                 log::complain("This release runs already, so the migration is skipped. `scrimp run` can run it.");
             }

@@ -20,9 +20,15 @@ pub const EXIT_CONFIG: u8 = 78;
 /// The exit status of `scrimp status` while a node has a problem.
 pub const EXIT_PROBLEMS: u8 = 3;
 
+/// Returns the version, and the commit if the build of a package has named it.
+fn version() -> String {
+    let version = scrimp_model::version::VERSION;
+    option_env!("SCRIMP_COMMIT").map_or_else(|| version.to_owned(), |commit| format!("{version} ({commit})"))
+}
+
 /// A load balancer that finds its backends by itself.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "scrimp", version, arg_required_else_help = true, after_help = EXAMPLES)]
+#[command(name = "scrimp", version = version(), arg_required_else_help = true, after_help = EXAMPLES)]
 #[command(help_template = help_template())]
 pub struct Cli {
     /// The command to run.
@@ -35,7 +41,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "init", "invite", "join", "migrate"]),
     ("Look at the cluster", &["status", "apps", "members", "ui", "top", "explain", "errors", "events"]),
     ("Deploy and configure", &["deploy", "run", "add", "delete", "restart", "drain", "undrain", "check", "reload"]),
-    ("Manage access", &["remove", "keygen", "password"]),
+    ("Manage access", &["remove", "admit", "keygen", "password"]),
     ("Run a node in the foreground", &["lb", "backend"]),
     ("Other tools", &["healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
 ];
@@ -463,6 +469,15 @@ Examples:
 Exit status: 0 if all running balancers have confirmed the removal, 1 if not. A node that has the
 cluster key cannot be removed: the command then prints how to replace the key.")]
     Remove(Remove),
+    /// Use the invited backends although the list of removals is lost
+    #[command(after_help = "\
+Run it on a balancer whose status asks for it. Each backend that you have removed would get requests
+again, so name all of them.
+
+Examples:
+  scrimp admit                     no backend was ever removed
+  scrimp admit --except web-3      web-3 stays removed")]
+    Admit(Admit),
     /// Exit with 0 if all nodes on this machine are ready, and with 1 otherwise
     #[command(after_help = "\
 A balancer also fails the check if it knows backends, and each of them is gone or fails its health
@@ -682,6 +697,17 @@ pub struct Undrain {
     pub client: Client,
 }
 
+/// Arguments of `admit`.
+#[derive(Debug, Clone, Args)]
+pub struct Admit {
+    /// Remove this backend or reusable invitation first; can be repeated
+    #[arg(long, value_name = "NAME", value_hint = ValueHint::Other)]
+    pub except: Vec<NodeName>,
+    /// The node to ask.
+    #[command(flatten)]
+    pub client: Client,
+}
+
 /// Arguments of `remove`.
 #[derive(Debug, Clone, Args)]
 pub struct Remove {
@@ -731,7 +757,7 @@ pub struct Check {
 #[derive(Debug, Clone, Default, Args)]
 pub struct Render {
     /// A file with the output of `scrimp apps --json`, instead of the running node
-    #[arg(long, alias = "roster", value_name = "FILE", value_hint = ValueHint::FilePath)]
+    #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub from: Option<PathBuf>,
     /// The arguments that all nodes have.
     #[command(flatten)]

@@ -145,7 +145,10 @@ fn parse_key_file(text: &str) -> Result<KeyFile, Vec<String>> {
     else {
         return parse(text).map(KeyFile::Cluster);
     };
+    let newer = format!("the backend key is {}: upgrade this machine", scrimp_model::version::NEWER);
     let problem = match parse_backend_key(words) {
+        // A new format would begin with `backend2`.
+        _ if words.starts_with(|first: char| first.is_ascii_digit()) => &newer,
         _ if lines(text).count() > 1 => "a backend key must be the only key in its file: remove the other lines",
         Some(credentials) => return Ok(KeyFile::Backend(credentials)),
         None => "the backend key is damaged: move this machine's configuration away, and join with a new invitation",
@@ -284,5 +287,15 @@ mod tests {
             }
         }
         assert!(read_key_file(directory.path()).unwrap_err()[0].contains("is a directory"));
+    }
+
+    #[test]
+    fn format_of_key_files() {
+        use scrimp_model::testing::{Growth, check_text};
+        let (read, text) =
+            (|text: &str| parse_key_file(text).ok(), backend_key_text(&scrimp_model::testing::backend()));
+        check_text("key-cluster", Growth::Never, &key_line(&ClusterKey(std::array::from_fn(|at| at as u8))), read);
+        check_text("key-backend", Growth::Never, &text, read);
+        assert!(parse_key_file(&text.replace("\nbackend", "\nbackend2")).unwrap_err()[0].contains("newer version"));
     }
 }

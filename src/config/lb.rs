@@ -277,7 +277,7 @@ fn read_temporary_files(mut section: Section<'_>, needs_files: bool) -> Arc<Temp
     let default = TemporaryFiles::default();
     let directory = |node: &Node| existing(node, needs_files);
     let files = TemporaryFiles {
-        directory: section.take("folder", directory).unwrap_or(default.directory),
+        directory: section.take("directory", directory).unwrap_or(default.directory),
         size_max: section.take("max-size", |node| value::size(node, 0..=1 << 40)).unwrap_or(default.size_max),
     };
     section.finish();

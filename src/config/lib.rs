@@ -260,11 +260,11 @@ pub fn load(sources: &Sources<'_>, purpose: Purpose) -> Result<Config, ConfigErr
 }
 
 /// Reads only the programs, for the launcher: those of the saved files, and those that a deploy is trying.
-/// Errors in other sections do not matter: after an upgrade,
-/// they may have keys that the launcher does not know.
+///
+/// An upgrade leaves the launcher running, so the files may have keys and values of a newer version. It ignores these.
 ///
 /// # Errors
-/// If a program has errors, or a file cannot be parsed.
+/// If errors in the files leave no program.
 pub fn processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigErrors> {
     let candidates = SiteFile::candidates();
     let of_candidates =
@@ -285,7 +285,7 @@ fn read_processes(sources: &Sources<'_>) -> Result<Vec<WrittenProcess>, ConfigEr
     let mut root = Section::new(source::read_main(files.main.as_deref(), None, &config_errors).whole(), &config_errors);
     let mut sites = site::read_all(&files, sources, &config_errors);
     let processes = program::read(&mut root, &mut sites, sources, &config_errors).into_processes();
-    config_errors.into_result(processes)
+    if processes.is_empty() { config_errors.into_result(processes) } else { Ok(processes) }
 }
 
 /// Reads only the settings of `[admin]`, for a client of the running node. Errors in other sections do not matter, and

@@ -51,6 +51,7 @@ pub enum Form {
 
 /// The settings that decide what a program may do. The launcher compares them with the files.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ProcessConfig {
     /// The program and its arguments. Never empty.
     pub command: Vec<OsString>,
@@ -98,6 +99,8 @@ struct Table {
     /// Its command is empty if that is missing or wrong.
     process: ProcessConfig,
     has_user: bool,
+    /// Whether its name and `process` are all that is written for them, without an error.
+    is_exact: bool,
     stop_timeout: Duration,
     /// Whether only `-- COMMAND` names it.
     is_only_flag: bool,
@@ -157,9 +160,28 @@ fn read_table(mut section: Section<'_>, form: Form, needs_command: bool) -> Tabl
     let stop_timeout =
         section.take("stop-timeout", |node| value::duration(node, Duration::from_secs(1)..=STOP_TIMEOUT_MAX));
     let (position, has_user) = (section.own_position().clone(), section.was_given("user"));
+    let keys = [
+        ("name", name.is_some()),
+        ("command", !process.command.is_empty()),
+        ("directory", process.directory.is_some()),
+        ("environment-file", process.environment_file.is_some()),
+        ("user", process.user.is_some()),
+    ];
+    let is_exact = keys.iter().all(|(key, is_read)| *is_read || !section.was_given(key));
     section.finish();
     let stop_timeout = stop_timeout.unwrap_or(STOP_TIMEOUT);
-    Table { position, form, name, process, has_user, stop_timeout, is_only_flag: false, site: None, release: None }
+    Table {
+        position,
+        form,
+        name,
+        process,
+        has_user,
+        is_exact,
+        stop_timeout,
+        is_only_flag: false,
+        site: None,
+        release: None,
+    }
 }
 
 impl Table {
@@ -202,7 +224,7 @@ impl Written {
             process,
             file: position.path().map(Path::to_owned),
         };
-        self.tables.into_iter().map(written).collect()
+        self.tables.into_iter().filter(|table| table.is_exact).map(written).collect()
     }
 
     /// Gives each application its program, and names a `[program]` after its first one.

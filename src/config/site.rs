@@ -206,3 +206,35 @@ fn resolve_paths(list: &mut Node, release: &Path) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_a_site_for_an_old_launcher() {
+        use scrimp_model::testing::{Growth, check_text};
+        let (etc, flags, env) =
+            (tempfile::tempdir().unwrap(), crate::args::Common::default(), |_: &str| None::<String>);
+        let path = etc.path().join("sites.d/shop.toml");
+        std::fs::create_dir(path.parent().unwrap()).unwrap();
+        std::fs::write(etc.path().join("scrimp.toml"), "").unwrap();
+        let read = |text: &str| {
+            std::fs::write(&path, text).unwrap();
+            Some(crate::processes(&Sources { etc: etc.path(), ..Sources::new(&flags, &env) }).ok()?.pop()?.process)
+        };
+        let text = "[[program]]\nname = 'shop'\ncommand = ['serve']\nuser = 'shop'\n".to_owned();
+        let mut site = SiteFile { name: "shop".parse().unwrap(), path: path.clone(), text };
+        site.set_release("/srv/shop/v1", Some("0123456789abcdef"));
+        let process = check_text("site.toml", Growth::Never, &site.text, read);
+        assert_eq!(
+            read(&(site.text.replace("user =", "newer = 1\nstop-timeout = 'never'\nuser =") + "newer = 1")),
+            Some(process)
+        );
+        assert_eq!(
+            read(&site.text.replace("user = 'shop'", "user = ['shop']")),
+            None,
+            "the program would get the default user"
+        );
+    }
+}

@@ -27,7 +27,7 @@ impl SavedLists {
 
     /// Returns the lists in the file, by the keys of their sources. Lines that are not valid are ignored.
     pub fn read(&self) -> HashMap<String, Vec<Line>> {
-        let text = self.file.read();
+        let text = self.file.load_lines(|line| line.starts_with("# "));
         let (mut lists, mut key) = (HashMap::<String, Vec<Line>>::new(), String::new());
         for line in text.lines() {
             match (line.strip_prefix("# "), line.parse()) {
@@ -64,8 +64,10 @@ fn section(source: &Source, answer: &Arc<Answer>) -> String {
 pub fn key(source: &Source) -> String {
     let whole = match source {
         Source::Web(url) => url.with_secrets().to_owned(),
-        Source::Command(words) => format!("exec:{words:?}"),
-        Source::Registry(registry) => format!("{registry:?}"),
+        Source::Command(words) => format!("exec:{}", words.join("\0")),
+        Source::Registry(registry) => {
+            format!("{registry} {} {}", registry.key, registry.user.as_deref().unwrap_or_default())
+        }
         other => other.to_string(),
     };
     digest_of(whole.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect()
@@ -93,5 +95,18 @@ mod tests {
         SavedLists::new(&state).keep(&answers);
         let read = SavedLists::new(&state).read();
         assert_eq!(sources.map(|source| read.get(&key(&source)).cloned()), [Some(first), Some(second), None]);
+    }
+
+    #[test]
+    fn format_of_the_lists() {
+        use scrimp_model::testing::{Growth, check_text};
+        let directory = tempfile::tempdir().unwrap();
+        let saved = SavedLists::new(&StateDirectory { path: directory.path().into(), prefix: "a".into() });
+        let key = key(&"redis://10.0.0.1:6379/shop".parse().unwrap());
+        let text = format!("# {key}\n{}\n", "10.0.0.2:8080".parse::<Line>().unwrap());
+        check_text("state-lists", Growth::Never, &text, |text| {
+            saved.file.write(text);
+            saved.read().remove(&key)
+        });
     }
 }

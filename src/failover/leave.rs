@@ -94,7 +94,7 @@ impl Stage {
 }
 
 /// The progress of `scrimp drain` on a balancer. An upgrade passes it on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Drain {
     /// Clients may still come. The drain fails if no other balancer is ready.
     Waiting,

@@ -33,15 +33,24 @@ impl Standby {
     }
 }
 
+fn write_line(name: &NodeName) -> String {
+    format!("standby {name}\n")
+}
+
+fn parse_line(line: &str) -> Option<NodeName> {
+    line.strip_prefix("standby ")?.split(' ').next()?.parse().ok()
+}
+
 /// Keeps the problem up to date, and the name of the last standby in `file`. Never returns.
 pub async fn run(balancers: Balancers, mut settings: watch::Receiver<Settings>, file: StateFile) {
     let mut others = balancers.others();
-    let mut standby = Standby { name: file.read().parse().ok(), missing_since: None };
+    let text = file.load_lines(|line| parse_line(line).is_some());
+    let mut standby = Standby { name: text.lines().find_map(parse_line), missing_since: None };
     loop {
         let (newest, saved, now) = (settings.get_and_update(), standby.name.clone(), Instant::now());
         let due = standby.update(&others.get_and_update(), newest.standby_timeout.filter(|_| newest.is_on()), now);
         if standby.name != saved {
-            file.write(standby.name.as_ref().map_or("", NodeName::as_str));
+            file.write(&standby.name.as_ref().map(write_line).unwrap_or_default());
         }
         NO_STANDBY.set(standby.name.as_ref().filter(|_| due.is_some_and(|due| due <= now)).map(|name| {
             Problem::new(
@@ -55,5 +64,18 @@ pub async fn run(balancers: Balancers, mut settings: watch::Receiver<Settings>, 
             Ok(()) = settings.changed() => {}
             () = sleep_until(due.filter(|due| now < *due)) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_the_standby() {
+        use scrimp_model::testing::{Growth, check_text};
+        check_text("state-standby", Growth::Lines, &write_line(&"lb-2".parse().unwrap()), |text| {
+            text.lines().find_map(parse_line)
+        });
     }
 }

@@ -21,6 +21,7 @@
 //! - `echo`: fast failure detection: balancers ping the backends and each other twice a second.
 //! - `clock`: detects clock skew between this machine and other members.
 //! - `firewall`: reports firewalls that block UDP between this node and another.
+//! - `versions`: names the members whose messages this version cannot read.
 //! - `feedback`: balancers tell a backend which problems they have with its applications.
 //! - `spares`: balancers ask a backend for more tunnel connections.
 //! - `index`: balancers tell each other which documents they have.
@@ -59,6 +60,7 @@ mod tests;
 mod thief_tests;
 mod trust;
 mod updates;
+mod versions;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -73,7 +75,7 @@ use scrimp_model::app::{App, Offer};
 use scrimp_model::deploy::Deploys;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role, Roster};
-use scrimp_model::name::ClusterName;
+use scrimp_model::name::{ClusterName, NodeName, Release};
 use scrimp_model::network::plain;
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_report::{JoinReport, KeyReport, OfferFeedback};
@@ -156,9 +158,11 @@ pub(crate) enum Input<'a> {
     /// A member has sent encoded applications over TCP.
     Apps(&'a [u8]),
     /// An [`Effect::DiagnoseSeed`] ended.
-    Contacted { addr: SocketAddr, outcome: Failure },
+    Contacted { addr: SocketAddr, outcome: Failure, version: Option<Release> },
     /// A node with the cluster key probed this node over TCP from this address, because it gets no answer over UDP.
-    AskedOverTcp(IpAddr),
+    AskedOverTcp(IpAddr, NodeName, Option<Release>),
+    /// A datagram with an unknown first byte arrived from this address.
+    NewerEnvelope(SocketAddr),
     /// The pass or the keys of this node changed.
     Credentials(Arc<Credentials>),
     /// This balancer knows these removals now.
@@ -272,8 +276,7 @@ struct Peer {
     apps_delay: Option<Duration>,
     /// Why its applications are still missing.
     apps_error: Option<Failure>,
-    /// Whether its last record could not be decoded.
-    is_record_unreadable: bool,
+    unreadable: versions::Unreadable,
     echo: Option<Echo>,
     feedback: PeerFeedback,
     /// The newest index of documents that it has named for each topic.
@@ -323,7 +326,8 @@ pub(crate) struct Core {
     clocks: Clocks,
     index: Index,
     /// The nodes that probed this node over TCP because UDP got no answer, and when they last did.
-    askers: BTreeMap<IpAddr, Instant>,
+    askers: BTreeMap<IpAddr, (Instant, NodeName, Option<Release>)>,
+    newer_envelopes: versions::NewerEnvelopes,
     /// The start of this core, by the monotonic clock and by the wall clock.
     started: (Instant, SystemTime),
     /// The time of the last call of [`Core::handle`].
@@ -382,6 +386,7 @@ impl Core {
             clocks: Clocks::new(now, wall),
             index: Index::default(),
             askers: BTreeMap::new(),
+            newer_envelopes: versions::NewerEnvelopes::default(),
             started: (now, wall),
             last_turn: now,
             publish_due: false,
@@ -456,8 +461,9 @@ impl Core {
             Input::LocalAddresses(addresses) => self.set_local_addresses(now, addresses),
             Input::Advertise(addr) => self.change_address(now, addr),
             Input::Apps(bytes) => self.handle_apps(now, bytes),
-            Input::Contacted { addr, outcome } => self.note_contact(now, addr, outcome),
-            Input::AskedOverTcp(ip) => self.note_asker(now, ip),
+            Input::Contacted { addr, outcome, version } => self.note_contact(now, addr, outcome, version),
+            Input::AskedOverTcp(ip, name, version) => self.note_asker(now, ip, name, version),
+            Input::NewerEnvelope(from) => self.note_newer_envelope(now, from),
             Input::Credentials(credentials) => self.set_credentials(now, credentials),
             Input::Removals(removals) => self.set_removals(now, &removals),
             Input::Leave => self.start_leaving(now),
@@ -500,6 +506,7 @@ impl Core {
                 self.repeat_feedback(now);
                 self.repeat_index();
                 self.forget_askers(now);
+                self.forget_newer_envelopes(now);
                 self.forget_hints();
                 self.review_key_problems(now);
                 self.ask_time();
@@ -617,7 +624,7 @@ impl Core {
             request_delay: None,
             apps_delay: None,
             apps_error: None,
-            is_record_unreadable: false,
+            unreadable: versions::Unreadable::default(),
             echo: None,
             feedback: PeerFeedback::default(),
             indexes: BTreeMap::new(),

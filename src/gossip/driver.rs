@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use scrimp_model::Failure;
 use scrimp_model::document::{Documents, Indexes, Topic};
 use scrimp_model::member::{NodeId, Role, Roster};
-use scrimp_model::name::ClusterName;
+use scrimp_model::name::{ClusterName, Release};
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_report::log::Limiter;
 use scrimp_report::problem::{Alerting, Kind};
@@ -28,7 +28,7 @@ use super::identity::{Identity, RunSecret};
 use super::inviter::Inviter;
 use super::keyring::{Keyring, Seal};
 use super::request::Request;
-use super::seal::{Cipher, OpenError, Opened};
+use super::seal::{self, Cipher, OpenError, Opened};
 use super::stream::{self, Received};
 use super::{Bound, Command, listener};
 
@@ -95,6 +95,7 @@ enum Event {
     Contacted {
         addr: SocketAddr,
         outcome: Failure,
+        version: Option<Release>,
     },
     Received(Received),
     RemovalsChanged,
@@ -246,11 +247,13 @@ impl Loop {
                     self.decide(Input::Leave);
                 }
                 Event::AppsSent(to) => drop(self.sending_apps.remove(&to)),
-                Event::Contacted { addr, outcome } => {
+                Event::Contacted { addr, outcome, version } => {
                     self.warn("contact", began, || format!("cannot join through seed {addr}: {outcome}"));
-                    self.decide(Input::Contacted { addr, outcome });
+                    self.decide(Input::Contacted { addr, outcome, version });
                 }
-                Event::Received(Received::Hello(ip)) => self.decide(Input::AskedOverTcp(ip)),
+                Event::Received(Received::Hello(ip, name, version)) => {
+                    self.decide(Input::AskedOverTcp(ip, name, version));
+                }
                 Event::Received(Received::Apps(bytes)) => {
                     self.outputs.counters.offers_pulled.inc();
                     self.decide(Input::Apps(&bytes));
@@ -400,7 +403,12 @@ impl Loop {
                 counters.dropped_unknown_key.inc();
                 self.decide(Input::Undecryptable(from));
             }
-            Err(OpenError::Malformed) => counters.dropped_malformed.inc(),
+            Err(OpenError::Malformed) => {
+                counters.dropped_malformed.inc();
+                if seal::may_be_newer(envelope) {
+                    self.decide(Input::NewerEnvelope(from));
+                }
+            }
             Err(OpenError::Replayed) => counters.dropped_replayed.inc(),
             Err(OpenError::UnknownKey) => {
                 counters.dropped_unknown_key.inc();
@@ -463,8 +471,8 @@ impl Loop {
         let (credentials, results) = (self.credentials.get(), self.results_tx.clone());
         let cluster = self.outputs.roster.get().cluster.clone();
         tokio::spawn(async move {
-            let outcome = stream::diagnose_seed(addr, &credentials, &cluster).await;
-            let _ = results.send(Event::Contacted { addr, outcome }).await;
+            let (outcome, version) = stream::diagnose_seed(addr, &credentials, &cluster).await;
+            let _ = results.send(Event::Contacted { addr, outcome, version }).await;
         });
     }
 }

@@ -177,6 +177,15 @@ impl FromStr for Invitation {
     /// Reads an invitation. The error says what to do.
     fn from_str(text: &str) -> Result<Self, &'static str> {
         const DAMAGED: &str = "the invitation is damaged: copy all that `scrimp invite` has printed";
+        const NEWER: &str = concat!(
+            "this invitation is from a newer version of scrimp than ",
+            env!("CARGO_PKG_VERSION"),
+            ": upgrade this machine"
+        );
+        let format = text.strip_prefix("scrimp").and_then(|rest| rest.split_once('-')?.0.parse::<u32>().ok());
+        if format > Some(1) {
+            return Err(NEWER);
+        }
         let encoded = text.strip_prefix(PREFIX).ok_or(
             "this is not an invitation, which begins with scrimp1-: run `scrimp invite` on a balancer and copy its \
              output",
@@ -184,7 +193,7 @@ impl FromStr for Invitation {
         let bytes = Some(encoded).filter(|encoded| encoded.len() <= TEXT_BYTES_MAX).ok_or(DAMAGED)?;
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(bytes).map_err(|_| DAMAGED)?;
         let (content, sum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(DAMAGED)?;
-        decode(content).filter(|_| *sum == checksum(content)).ok_or(DAMAGED)
+        if *sum == checksum(content) { decode(content).ok_or(NEWER) } else { Err(DAMAGED) }
     }
 }
 

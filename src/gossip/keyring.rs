@@ -15,9 +15,8 @@ use std::sync::Arc;
 use scrimp_model::key::{ClusterKey, KeyId, derive};
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::{BackendKey, Credentials, PassDigest, Removals};
+use scrimp_model::wire;
 use serde::{Deserialize, Serialize};
-
-use crate::record::postcard_bytes;
 
 /// Maximum number of cluster keys per node: enough for the current, the next, the previous and a spare one.
 pub const KEYS_MAX: usize = 4;
@@ -75,7 +74,7 @@ impl MeshKey {
         let mut secrets: Vec<[u8; 32]> = cluster_keys.iter().map(|key| key.0).collect();
         secrets.sort_unstable();
         secrets.dedup();
-        Self(derive(secrets.as_flattened(), "mesh key", &[&postcard_bytes(removals)]))
+        Self(derive(secrets.as_flattened(), "mesh key", &[&wire::encode(removals)]))
     }
 }
 

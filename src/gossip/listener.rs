@@ -163,7 +163,7 @@ impl Listener {
         let task = |slot| async move {
             let node = answer(&server, stream, from, turn).await.unwrap_or_else(|error| {
                 debug!("gossip: refused a connection from {from}: {error}");
-                server.counters.questions_refused.inc();
+                server.counters.connections_refused.inc();
                 None
             });
             Outcome { network, is_member, slot, node }
@@ -171,7 +171,7 @@ impl Listener {
         slots.insert_with(network, |slot| self.tasks.spawn(task(slot)));
         if let Some(evicted) = slots.evict_above(slot_count(limit)) {
             evicted.abort();
-            self.server.counters.questions_refused.inc();
+            self.server.counters.connections_refused.inc();
         }
     }
 

@@ -192,8 +192,8 @@ pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a header and a message. Returns `None` if the bytes are malformed.
-pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
+/// Decodes a header. Also returns the kind of the message, and its body.
+pub(crate) fn decode_stamp(mut bytes: &[u8]) -> Option<(Stamp, u8, &[u8])> {
     let kind = bytes.try_get_u8().ok()?;
     let stamp = Stamp {
         node: NodeId(bytes.try_get_u64().ok()?),
@@ -201,33 +201,37 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         addr: get_address(&mut bytes).ok()?,
         version: bytes.try_get_u32().ok()?,
     };
+    Some((stamp, kind, bytes))
+}
+
+/// Decodes a header and a message, and ignores the bytes behind it. Returns `None` if it is malformed, or of a new kind.
+pub(crate) fn decode(bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
+    let (stamp, kind, mut bytes) = decode_stamp(bytes)?;
     let message = match kind {
         0 => Message::Swim(bytes),
-        1 if bytes.is_empty() => Message::RecordRequest,
+        1 => Message::RecordRequest,
         2 => Message::Record(bytes),
-        3 if bytes.len() == 4 => Message::RecordAck(bytes.get_u32()),
-        4 if bytes.len() == 4 => Message::EchoRequest(bytes.get_u32()),
-        5 if bytes.len() == 4 => Message::EchoReply(bytes.get_u32()),
-        6 if bytes.is_empty() => Message::JoinReply,
-        7 if bytes.len() == 8 => Message::NewerEpoch(bytes.get_u64()),
-        8 => Message::ObservedAddress(get_address(&mut bytes).ok().filter(|_| bytes.is_empty())?),
+        3 if bytes.len() >= 4 => Message::RecordAck(bytes.get_u32()),
+        4 if bytes.len() >= 4 => Message::EchoRequest(bytes.get_u32()),
+        5 if bytes.len() >= 4 => Message::EchoReply(bytes.get_u32()),
+        6 => Message::JoinReply,
+        7 if bytes.len() >= 8 => Message::NewerEpoch(bytes.get_u64()),
+        8 => Message::ObservedAddress(get_address(&mut bytes).ok()?),
         34 => Message::ShortSwim(bytes),
-        32 if bytes.len() == 8 => Message::AddressRequest(NodeId(bytes.get_u64())),
-        33 if bytes.len() > 8 => {
-            Message::OtherAddress(NodeId(bytes.get_u64()), get_address(&mut bytes).ok().filter(|_| bytes.is_empty())?)
-        }
+        32 if bytes.len() >= 8 => Message::AddressRequest(NodeId(bytes.get_u64())),
+        33 if bytes.len() > 8 => Message::OtherAddress(NodeId(bytes.get_u64()), get_address(&mut bytes).ok()?),
         9 => Message::Feedback(bytes),
-        20 if bytes.is_empty() => Message::AppsRequest,
-        24 if bytes.len() == 2 => Message::SpareRequest(bytes.get_u16()),
-        10 if bytes.is_empty() => Message::TimeRequest,
-        11 if bytes.len() == 8 => Message::Time(bytes.get_u64()),
-        12 => Message::Index(Topic::from_byte(*bytes.first()?)?, bytes.get(1..)?.try_into().ok()?),
+        20 => Message::AppsRequest,
+        24 if bytes.len() >= 2 => Message::SpareRequest(bytes.get_u16()),
+        10 => Message::TimeRequest,
+        11 if bytes.len() >= 8 => Message::Time(bytes.get_u64()),
+        12 => Message::Index(Topic::from_byte(*bytes.first()?)?, *bytes.get(1..)?.first_chunk()?),
         48 => Message::Pass(bytes),
-        49 if bytes.is_empty() => Message::PassRequest,
-        50 if bytes.is_empty() => Message::Refused(Refusal::Removed),
-        51 if bytes.is_empty() => Message::Refused(Refusal::KeyDeleted),
+        49 => Message::PassRequest,
+        50 => Message::Refused(Refusal::Removed),
+        51 => Message::Refused(Refusal::KeyDeleted),
         52 => Message::Mesh(bytes),
-        53 if bytes.len() == 4 => Message::MeshAck(bytes.get_u32()),
+        53 if bytes.len() >= 4 => Message::MeshAck(bytes.get_u32()),
         _ => return None,
     };
     Some((stamp, message))
@@ -238,40 +242,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    #[test]
-    fn every_kind_survives_encoding() {
-        let addr = "[2001:db8::1]:7377".parse().unwrap();
-        let stamp = Stamp { node: NodeId(9), to: Tag::of(NodeId(7)), addr, version: 4 };
-        for message in [
-            Message::Swim(b"abc"),
-            Message::RecordRequest,
-            Message::Record(b"def"),
-            Message::RecordAck(5),
-            Message::EchoRequest(6),
-            Message::EchoReply(7),
-            Message::JoinReply,
-            Message::NewerEpoch(8),
-            Message::ObservedAddress(addr),
-            Message::ShortSwim(b"abc"),
-            Message::AddressRequest(NodeId(3)),
-            Message::OtherAddress(NodeId(3), addr),
-            Message::Feedback(b"ghi"),
-            Message::AppsRequest,
-            Message::SpareRequest(12),
-            Message::TimeRequest,
-            Message::Time(10),
-            Message::Pass(b"jkl"),
-            Message::PassRequest,
-            Message::Refused(Refusal::Removed),
-            Message::Refused(Refusal::KeyDeleted),
-            Message::Mesh(b"mno"),
-            Message::MeshAck(12),
-            Message::Index(Topic::Certificates, [11; 16]),
-        ] {
-            assert_eq!(decode(&encode(&stamp, message)), Some((stamp, message)));
-        }
-    }
 
     #[test]
     fn only_unknown_node_has_the_tag_any() {

@@ -18,8 +18,9 @@ use scrimp_model::key::KeyId;
 use scrimp_model::member::{NodeId, Role};
 use scrimp_model::name::{AppName, NodeName, Port, Release, Weight};
 use scrimp_model::pass::Pass;
+use scrimp_model::wire::{self, Variant};
 use scrimp_model::worker::{WORKERS_MAX, Worker};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::keyring::{KEYS_MAX, Keyring};
 
@@ -40,10 +41,12 @@ pub(crate) struct Record {
     /// The node's name.
     pub(crate) name: NodeName,
     /// Whether it is a balancer or a backend.
+    #[serde(deserialize_with = "role_or_backend")]
     pub(crate) role: Role,
     /// Its version of scrimp.
     pub(crate) scrimp_version: Option<Release>,
     /// Whether the node stays in the cluster.
+    #[serde(deserialize_with = "presence_or_staying")]
     pub(crate) presence: Presence,
     /// The address of a balancer in the IP family that it does not advertise.
     pub(crate) other_address: Option<SocketAddr>,
@@ -52,9 +55,37 @@ pub(crate) struct Record {
     /// The deploys of its program.
     pub(crate) deploys: Deploys,
     /// The state of each application, in the order of the applications.
+    #[serde(deserialize_with = "states_or_starting")]
     pub(crate) states: Vec<AppState>,
     /// The applications.
     pub(crate) apps: Apps,
+}
+
+/// The first fields of a [`Record`]. No version changes them, so they name the writer of a record that is unreadable.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Head {
+    _run: (NodeId, u32),
+    pub(crate) name: NodeName,
+    _role: Variant<Role>,
+    pub(crate) scrimp_version: Option<Release>,
+}
+
+fn whole_catalog<'de, D: Deserializer<'de>>(input: D) -> Result<Catalog, D::Error> {
+    wire::Part::deserialize(input)?.0.ok_or_else(|| serde::de::Error::custom("the catalog is malformed"))
+}
+
+/// A node with an unknown role gets no secrets.
+fn role_or_backend<'de, D: Deserializer<'de>>(input: D) -> Result<Role, D::Error> {
+    Ok(Variant::deserialize(input)?.0.unwrap_or(Role::Backend))
+}
+
+fn presence_or_staying<'de, D: Deserializer<'de>>(input: D) -> Result<Presence, D::Error> {
+    Ok(Variant::deserialize(input)?.0.unwrap_or(Presence::Staying))
+}
+
+/// An application with an unknown state gets no requests. That counts as an outage, and not as maintenance.
+fn states_or_starting<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<AppState>, D::Error> {
+    Ok(Vec::deserialize(input)?.into_iter().map(|Variant(state)| state.unwrap_or(AppState::Starting)).collect())
 }
 
 /// What a node with the cluster key says about its keys.
@@ -84,13 +115,14 @@ pub(crate) enum Presence {
     Stopping,
 }
 
-/// Maximum size of an encoded [`Catalog`]. A worker takes at most 172 bytes.
-pub(crate) const CATALOG_BYTES_MAX: usize = OFFER_BYTES_MAX + 173 * WORKERS_MAX;
+/// Maximum size of an encoded [`Catalog`]. A worker takes at most 174 bytes.
+pub(crate) const CATALOG_BYTES_MAX: usize = OFFER_BYTES_MAX + 175 * WORKERS_MAX;
 
 /// An [`Offer`] without the states of its applications, which change more often.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Catalog {
     pub(crate) apps: Vec<App>,
+    #[serde(with = "wire::parts")]
     pub(crate) workers: Vec<Worker>,
 }
 
@@ -103,10 +135,10 @@ impl From<Vec<App>> for Catalog {
 /// The applications of a node, or the digest with which they can be fetched.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Apps {
-    Inline(Catalog),
+    Inline(#[serde(serialize_with = "wire::part::serialize", deserialize_with = "whole_catalog")] Catalog),
     Digest(AppsDigest),
     /// The name, the protocol, the port, the listen port and the weight of as many applications as fit.
-    Outline(Vec<(AppName, Protocol, Port, Port, Weight)>),
+    Outline(Vec<(AppName, Variant<Protocol>, Port, Port, Weight)>),
 }
 
 impl Record {
@@ -129,11 +161,11 @@ impl Record {
 
     /// Encodes the record for a datagram. Replaces the applications by their digest if they do not fit.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let whole = postcard_bytes(self);
+        let whole = wire::encode(self);
         match &self.apps {
             Apps::Inline(apps) if whole.len() > RECORD_BYTES_MAX => {
                 let digest = Apps::Digest(digest_of(&encode_apps(apps)));
-                postcard_bytes(&Self { apps: digest, ..self.clone() })
+                wire::encode(&Self { apps: digest, ..self.clone() })
             }
             _ => whole,
         }
@@ -145,20 +177,23 @@ impl Record {
         let mut empty = Self { apps: Apps::Outline(Vec::new()), states: Vec::new(), ..self.clone() };
         empty.deploys.last.iter_mut().for_each(|last| last.reason = None);
         // Each of the two lengths may take one more byte.
-        let mut bytes = postcard_bytes(&empty).len() + 2;
-        let all = apps.iter().map(|app| (app.name.clone(), app.protocol, app.port, app.listen, app.weight));
+        let mut bytes = wire::encode(&empty).len() + 2;
+        let all =
+            apps.iter().map(|app| (app.name.clone(), Variant(Some(app.protocol)), app.port, app.listen, app.weight));
         let fitting = all.zip(self.states.iter().copied()).take_while(|entry| {
-            bytes += postcard_bytes(entry).len();
+            bytes += wire::encode(entry).len();
             bytes <= RECORD_BYTES_MAX
         });
         let (outline, states) = fitting.unzip();
-        postcard_bytes(&Self { apps: Apps::Outline(outline), states, ..empty })
+        wire::encode(&Self { apps: Apps::Outline(outline), states, ..empty })
     }
 
     /// Returns the applications that the record contains or outlines.
     pub(crate) fn contained_apps(&self) -> Option<Catalog> {
-        let outlined =
-            |(name, protocol, port, listen, weight)| App { weight, ..App::new(name, protocol, port, listen) };
+        let outlined = |(name, Variant::<Protocol>(protocol), port, listen, weight)| App {
+            weight,
+            ..App::new(name, protocol.unwrap_or(Protocol::Tcp), port, listen)
+        };
         match &self.apps {
             Apps::Inline(apps) => Some(apps.clone()),
             Apps::Outline(apps) => Some(apps.iter().cloned().map(outlined).collect::<Vec<_>>().into()),
@@ -168,9 +203,8 @@ impl Record {
 
     /// Decodes a received record. Returns `None` if it is malformed or breaks a limit.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (mut record, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
-        if !rest.is_empty()
-            || !record.other_address.is_none_or(crate::codec::can_be_node)
+        let mut record: Self = wire::decode(bytes)?;
+        if !record.other_address.is_none_or(crate::codec::can_be_node)
             || record
                 .holder
                 .as_ref()
@@ -189,7 +223,7 @@ impl Record {
 
 /// Encodes applications for a transfer over TCP.
 pub(crate) fn encode_apps(apps: &Catalog) -> Vec<u8> {
-    postcard_bytes(&apps)
+    wire::encode(&apps)
 }
 
 /// Decodes applications that arrived over TCP, and checks their digest and all limits.
@@ -204,7 +238,7 @@ pub(crate) fn decode_apps(bytes: &[u8], digest: &AppsDigest) -> Result<Catalog, 
         return Err("the applications do not match the digest that the node has announced".to_owned());
     }
     let mut apps: Catalog =
-        postcard::from_bytes(bytes).map_err(|error| format!("the list of applications is malformed: {error}"))?;
+        wire::decode(bytes).ok_or_else(|| format!("its applications are {}", scrimp_model::version::NEWER))?;
     check_apps(&mut apps)?;
     Ok(apps)
 }
@@ -227,11 +261,6 @@ fn check_apps(Catalog { apps, workers }: &mut Catalog) -> Result<(), String> {
     }
     let offer = Offer::new(apps.iter().map(|app| (app.clone(), AppState::Ready)).collect());
     offer.check().map_err(|error| error.to_string())
-}
-
-pub(super) fn postcard_bytes(value: &impl Serialize) -> Vec<u8> {
-    // postcard cannot fail here: the values contain only vectors, strings and numbers.
-    postcard::to_allocvec(value).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -267,12 +296,11 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_extended_record_is_refused() {
+    fn truncated_record_is_refused() {
         let bytes = record(vec![app("a", 1)]).encode();
         for length in 0..bytes.len() {
             assert_eq!(Record::decode(&bytes[..length]), None, "{length} bytes");
         }
-        assert_eq!(Record::decode(&[&bytes[..], &[0]].concat()), None);
     }
 
     #[test]

@@ -10,7 +10,8 @@ pub(super) const REQUEST_BYTES_MAX: usize = 1 + crate::record::CATALOG_BYTES_MAX
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request<'a> {
     /// Asks whether the receiver is a balancer of the cluster with this name. The sender gets no answer over UDP.
-    Hello(&'a str),
+    /// The second word is its version of scrimp, and the response is that of the receiver. More words may follow both.
+    Hello(&'a str, &'a str),
     /// Delivers encoded applications that do not fit into a record.
     Apps(&'a [u8]),
     /// Asks for a document. Without a digest, asks for the newest index about the topic.
@@ -20,7 +21,7 @@ pub(super) enum Request<'a> {
 impl<'a> Request<'a> {
     pub(super) fn encode(self) -> Vec<u8> {
         match self {
-            Self::Hello(cluster) => [&[1], cluster.as_bytes()].concat(),
+            Self::Hello(cluster, version) => [&[1], cluster.as_bytes(), b" ", version.as_bytes()].concat(),
             Self::Apps(apps) => [&[2], apps].concat(),
             Self::Document(topic, digest) => [3, topic as u8].into_iter().chain(digest.into_iter().flatten()).collect(),
         }
@@ -29,10 +30,13 @@ impl<'a> Request<'a> {
     /// Decodes a request. Returns `None` if it is malformed.
     pub(super) fn decode(bytes: &'a [u8]) -> Option<Self> {
         Some(match bytes {
-            [1, cluster @ ..] => Self::Hello(str::from_utf8(cluster).ok()?),
+            [1, words @ ..] => {
+                let mut words = str::from_utf8(words).ok()?.split(' ');
+                Self::Hello(words.next()?, words.next()?)
+            }
             [2, apps @ ..] => Self::Apps(apps),
             [3, topic] => Self::Document(Topic::from_byte(*topic)?, None),
-            [3, topic, digest @ ..] => Self::Document(Topic::from_byte(*topic)?, Some(digest.try_into().ok()?)),
+            [3, topic, digest @ ..] => Self::Document(Topic::from_byte(*topic)?, Some(*digest.first_chunk()?)),
             _ => return None,
         })
     }
@@ -45,7 +49,7 @@ mod tests {
     #[test]
     fn every_kind_survives_encoding() {
         let documents = [None, Some([7; 16])].map(|digest| Request::Document(Topic::Certificates, digest));
-        for request in [Request::Hello("shop"), Request::Apps(b"apps")].into_iter().chain(documents) {
+        for request in [Request::Hello("shop", "0.9.0"), Request::Apps(b"apps")].into_iter().chain(documents) {
             assert_eq!(Request::decode(&request.encode()), Some(request));
         }
     }

@@ -80,6 +80,11 @@ const TO_BALANCER: u8 = 0x59;
 const TO_BACKEND: u8 = 0x5a;
 const MESH: u8 = 0x5b;
 
+/// Whether a datagram may be an envelope of a newer version, which would have another first byte.
+pub(crate) fn may_be_newer(datagram: &[u8]) -> bool {
+    datagram.len() >= HEADER_BYTES + TAG_BYTES && !(CLUSTER..=MESH).contains(&datagram[0])
+}
+
 impl Kind {
     /// Returns the first two bytes of an envelope.
     fn bytes(self) -> [u8; 2] {

@@ -538,7 +538,9 @@ impl Simulation {
         }
         match completion {
             Completion::Apps(apps) => self.input(host, Input::Apps(&apps)),
-            Completion::Contacted { addr, outcome } => self.input(host, Input::Contacted { addr, outcome }),
+            Completion::Contacted { addr, outcome } => {
+                self.input(host, Input::Contacted { addr, outcome, version: None });
+            }
             Completion::Found(found) => self.input(host, Input::Seeds(found)),
         }
     }

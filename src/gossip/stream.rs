@@ -15,8 +15,9 @@ use std::time::Duration;
 
 use scrimp_model::Failure;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Topic, digest_of};
-use scrimp_model::name::{ClusterName, NodeName};
+use scrimp_model::name::{ClusterName, NodeName, Release};
 use scrimp_model::pass::{Credentials, Origin, Pass, Removals};
+use scrimp_model::version::VERSION;
 use scrimp_report::GossipCounters;
 use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::Tunnels;
@@ -41,7 +42,7 @@ const FOUND: u8 = 0;
 #[derive(Debug)]
 pub(super) enum Received {
     /// A node at this address asks over TCP, because it gets no answer over UDP.
-    Hello(IpAddr),
+    Hello(IpAddr, NodeName, Option<Release>),
     /// A node has sent encoded applications.
     Apps(Vec<u8>),
 }
@@ -86,10 +87,12 @@ impl Server {
     }
 
     async fn respond(&self, request: Request<'_>, pass: &Pass, from: IpAddr) -> io::Result<Vec<u8>> {
-        let received = match request {
-            Request::Hello(cluster) if cluster == self.cluster.as_str() => Received::Hello(from),
-            Request::Hello(_) => return Err(refused("the node has another cluster name")),
-            Request::Apps(apps) => Received::Apps(apps.to_vec()),
+        let (received, response) = match request {
+            Request::Hello(cluster, version) if cluster == self.cluster.as_str() => {
+                (Received::Hello(from, pass.node.name.clone(), version.parse().ok()), VERSION)
+            }
+            Request::Hello(..) => return Err(refused("the node has another cluster name")),
+            Request::Apps(apps) => (Received::Apps(apps.to_vec()), ""),
             Request::Document(topic, digest) if pass.origin == Origin::ClusterKey => {
                 let (all, digest) = (self.documents.get(), digest.as_ref().map_or(&[][..], |digest| digest));
                 let document = all.get(&topic).and_then(|documents| documents.get(digest));
@@ -98,7 +101,7 @@ impl Server {
             Request::Document(..) => return Err(refused("a backend asks for a document")),
         };
         self.received.send(received).await.map_err(|_| refused("the gossip has stopped"))?;
-        Ok(Vec::new())
+        Ok(response.into())
     }
 
     /// Answers a new machine, if it has a valid invitation.
@@ -162,10 +165,16 @@ pub(super) async fn fetch(
 /// The default gossip port.
 const USUAL_PORT: u16 = 7377;
 
-/// Finds out why a seed does not answer over UDP. Returns a text for the administrator.
-pub(super) async fn diagnose_seed(addr: SocketAddr, credentials: &Credentials, cluster: &ClusterName) -> Failure {
+/// Finds out why a seed does not answer over UDP. Returns a text for the administrator, and the seed's version.
+pub(super) async fn diagnose_seed(
+    addr: SocketAddr,
+    credentials: &Credentials,
+    cluster: &ClusterName,
+) -> (Failure, Option<Release>) {
     let port = addr.port();
-    match ask(addr, credentials, Request::Hello(cluster.as_str())).await {
+    let response = ask(addr, credentials, Request::Hello(cluster.as_str(), VERSION)).await;
+    let version = response.as_ref().ok().and_then(|words| str::from_utf8(words).ok()?.split(' ').next()?.parse().ok());
+    let failure = match response {
         Ok(_) => Failure::new(
             "it answers over TCP but not over UDP",
             format!("allow UDP port {port} in both directions between the machines, and check node.advertise"),
@@ -182,7 +191,8 @@ pub(super) async fn diagnose_seed(addr: SocketAddr, credentials: &Credentials, c
             Failure::new("it accepts connections but does not respond", "check that it is a scrimp node")
         }
         Err(StreamError::Closed(error)) => explain_refusal(Refusal::of(&error), credentials, port),
-    }
+    };
+    (failure, version)
 }
 
 /// Explains why a seed has ended the connection.

@@ -23,7 +23,7 @@ use super::invitation::issuer::{Facts, Issuer};
 use super::invitation::wire::{self, Applicant};
 use super::keyring::{Keyring, MeshKey, Seal, Sender, samples};
 use super::message::{self, Hop, Message, Refusal, Stamp, Tag};
-use super::record::{Apps, Holder, Presence, Record, decode_apps, digest_of, encode_apps, postcard_bytes};
+use super::record::{Apps, Holder, Presence, Record, decode_apps, digest_of, encode_apps};
 use super::request::Request;
 use super::seal::{Cipher, OVERHEAD_BYTES};
 use super::stream::{RESPONSE_BYTES_MAX, read_frame};
@@ -96,7 +96,7 @@ fn decode_frame(mut bytes: &[u8]) {
     };
     assert!(frame.len() <= RESPONSE_BYTES_MAX);
     if let Some(request) = Request::decode(&frame) {
-        assert_eq!(request.encode(), frame, "a request has two encodings");
+        assert!(frame.starts_with(&request.encode()), "a request has two encodings");
     }
 }
 
@@ -120,7 +120,7 @@ pub fn invite(bytes: &[u8]) {
         assert_eq!(invitation.to_string().as_bytes(), bytes);
     }
     if let Some(answer) = wire::decode_answer(bytes) {
-        assert_eq!(wire::encode_answer(answer), bytes);
+        assert_eq!(wire::decode_answer(&wire::encode_answer(answer.clone())), Some(answer));
     }
     let _ = super::invitation::decode::<wire::Claim>(bytes);
     let roster = Roster { cluster: "fuzz".parse().expect("a valid name"), me: NodeId(1), members: Vec::new() };
@@ -384,8 +384,10 @@ impl Live {
                 let _ = self.core.handle(self.now, Input::Apps(&encode_apps(&apps(script).into())));
                 return self.act(bound);
             }
-            14 if script.byte() % 4 == 3 => Input::AskedOverTcp(address(script.byte()).ip()),
-            14 => Input::Contacted { addr: address(script.byte()), outcome: "fuzzed".into() },
+            14 if script.byte() % 4 == 3 => {
+                Input::AskedOverTcp(address(script.byte()).ip(), "asker".parse().expect("a valid name"), None)
+            }
+            14 => Input::Contacted { addr: address(script.byte()), outcome: "fuzzed".into(), version: None },
             _ => match script.byte() % 32 {
                 0 => Input::Leave,
                 1 => Input::Removals(Arc::new(samples::removal(node_name(script.byte()).as_str()))),
@@ -442,7 +444,10 @@ impl Live {
                 Effect::Send { message, .. } => {
                     assert!(message.len() + OVERHEAD_BYTES <= DATAGRAM_BYTES_MAX, "{} bytes", message.len());
                     let message = message::split_hop(&message).map_or(&message[..], |(_, message)| message);
-                    assert!(message::decode(message).is_some(), "the node sends a message that cannot be decoded");
+                    assert!(
+                        message::decode_stamp(message).is_some(),
+                        "the node sends a message that cannot be decoded"
+                    );
                 }
                 Effect::Roster(roster) => {
                     self.check_roster(&roster);
@@ -509,8 +514,12 @@ impl Live {
             }
             10 if number % 8 == 4 => {
                 let key = MeshKey([script.byte(); 32]);
-                let news =
-                    postcard_bytes(&(script.byte(), key, script.number(), vec![(self.node(script.byte()), from.addr)]));
+                let news = scrimp_model::wire::encode(&(
+                    script.byte(),
+                    key,
+                    script.number(),
+                    vec![(self.node(script.byte()), from.addr)],
+                ));
                 return message::encode(&stamp, Message::Mesh(&[news, script.bytes()].concat()));
             }
             10 if number % 8 == 6 => [Message::PassRequest, Message::Refused(Refusal::Removed), Message::MeshAck(1)]

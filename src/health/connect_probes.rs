@@ -108,10 +108,12 @@ pub async fn run(
 /// a PROXY protocol header, or nothing. `OPTIONS *` is meant as a ping (RFC 9110, 9.3.7). Where TLS is expected, it causes
 /// an alert.
 fn greeting(endpoint: &Endpoint) -> Vec<u8> {
+    let ping = format!(
+        "OPTIONS * HTTP/1.1\r\nhost: {}\r\nuser-agent: scrimp-health\r\nconnection: close\r\n\r\n",
+        endpoint.probe_host()
+    );
     let request: &[u8] = match endpoint.protocol {
-        Protocol::Http | Protocol::Https => {
-            b"OPTIONS * HTTP/1.1\r\nhost: localhost\r\nuser-agent: scrimp-health\r\nconnection: close\r\n\r\n"
-        }
+        Protocol::Http | Protocol::Https => ping.as_bytes(),
         // The HTTP/2 connection preface, with an empty SETTINGS frame.
         Protocol::H2c | Protocol::H2 => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0",
         Protocol::Tcp | Protocol::Tls | Protocol::Udp => b"",

@@ -415,7 +415,7 @@ async fn find_and_check(
         }
         if let (LocalAddress::Unix(_), Protocol::Http, false) = (&location.address, target.app.protocol, is_up) {
             // A slow application is not a wrong one.
-            timeout(limit / 4, check_http(location)).await.unwrap_or(Ok(()))?;
+            timeout(limit / 4, check_http(&target.app, location)).await.unwrap_or(Ok(()))?;
         }
         let Some(port) = target.options.port else { return check(target, location).await };
         let (own, other) = split(target, port);
@@ -488,9 +488,10 @@ async fn check_directory(directory: &Path, app: &App) -> Result<(), ProbeError> 
 
 /// Fails if the program at a socket accepts connections, and then gives no HTTP response. It asks for a page only if the
 /// program does not answer `OPTIONS *`.
-async fn check_http(location: &Location) -> Result<(), ProbeError> {
+async fn check_http(app: &App, location: &Location) -> Result<(), ProbeError> {
+    let host = &app.check_host().unwrap_or_else(|| "localhost".to_owned());
     let ask = |request: http::request::Builder| async move {
-        let request = request.header(HOST, "localhost").header(USER_AGENT, "scrimp-health").body(Full::default());
+        let request = request.header(HOST, host).header(USER_AGENT, "scrimp-health").body(Full::default());
         let (Ok(stream), Ok(request)) = (peer::connect(location, None).await, request) else { return Ok(()) };
         http_client::send(stream, request).await.map(drop)
     };

@@ -181,6 +181,7 @@ impl Alert {
 /// The alerts of a cluster, as one balancer knows them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ledger {
+    #[serde(with = "crate::wire::parts")]
     alerts: Vec<Alert>,
     /// The episodes that need no further message, numbered in the order of closing. An old ledger cannot revive them.
     closed: BTreeMap<EpisodeId, u32>,
@@ -328,10 +329,12 @@ impl Ledger {
 
 /// The alert state that a balancer shares with the others. It does not contain the webhook's URL.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct AlertState {
     /// Its ledger.
     pub ledger: Ledger,
     /// The subjects in the ledger with which it has a problem now.
+    #[serde(with = "crate::wire::parts")]
     pub present: BTreeSet<Subject>,
     /// Its rank in the choice of the sender, before its name counts. The rank grows while its posts fail. `None` if it
     /// cannot send: it has no webhook, or it is stopping.
@@ -339,7 +342,6 @@ pub struct AlertState {
     /// Whether it acts as the sender. A successor waits until this is `false`.
     pub is_sender: bool,
     /// The other balancers that it hears.
-    #[serde(default)]
     pub hears: BTreeSet<NodeId>,
 }
 
@@ -409,5 +411,26 @@ mod tests {
         let sizes = [ledger.alerts.len(), ledger.alerts[0].episodes.len(), ledger.closed.len(), ledger.messages.len()];
         assert_eq!(sizes, [ALERTS_MAX, EPISODES_MAX, CLOSED_MAX, MESSAGES_PER_HOUR]);
         assert_eq!(ledger.messages_in_last_hour(CLOCK), 2, "messages from the future do not count");
+    }
+
+    #[test]
+    fn format_of_the_alerts() {
+        use crate::testing::{Growth, check_text};
+        let (mut ledger, lb) = (Ledger::default(), "lb".parse::<NodeName>().unwrap());
+        let subjects = [
+            Subject::Site(String::from("a.example").into(), Harm::Pages),
+            Subject::Balancer(lb.clone()),
+            Subject::Part(String::from("ports").into(), lb.clone()),
+            Subject::Shared(String::from("worker jobs").into()),
+        ];
+        for (subject, id) in subjects.into_iter().zip(1..) {
+            ledger.raise(subject, String::from("it fails").into(), &[&lb], id);
+        }
+        let (json, read) =
+            (serde_json::to_string(&ledger).unwrap(), |text: &str| serde_json::from_str::<Ledger>(text).ok());
+        check_text("state-alerts.json", Growth::Json, &json, read);
+        for variant in ["Pages", "Site", "Shared"] {
+            assert_eq!(read(&json.replace(variant, "Newer")).unwrap().alerts.len(), 3);
+        }
     }
 }

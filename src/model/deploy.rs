@@ -23,6 +23,7 @@ pub struct Deploys {
     /// The applications whose traffic the balancers must report. Empty except during `scrimp restart --watch`.
     pub watched: Vec<Takeover>,
     /// The last deploy that has ended.
+    #[serde(with = "crate::wire::part")]
     pub last: Option<Deploy>,
     /// Whether a floating address does not answer this node, although its holder does.
     pub misses_floating: bool,

@@ -14,6 +14,7 @@
 //! - [`proxy_settings`]: the settings of the built-in proxy.
 //! - [`ready_path`]: the HTTP response with which a balancer tells whether it is ready.
 //! - [`fair_table`]: shares a limit between clients or nodes.
+//! - [`wire`] and [`version`]: formats that can grow, and the words for a mismatch of versions.
 //! - [`redact`]: hides the secrets in a URL that is shown.
 //!
 //! This crate does no I/O. The current time is an argument.
@@ -66,7 +67,9 @@ pub mod smoke;
 pub mod testing;
 pub mod timeouts;
 pub mod tunnel;
+pub mod version;
 pub mod visitor;
+pub mod wire;
 pub mod worker;
 
 pub use failure::Failure;

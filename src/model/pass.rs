@@ -82,6 +82,13 @@ impl Pass {
         (pass.encode() == bytes).then_some(pass)
     }
 
+    /// Like [`Pass::decode`], but ignores the bytes behind the pass.
+    #[must_use]
+    pub fn decode_first(bytes: &[u8]) -> Option<Self> {
+        let (_, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
+        Self::decode(&bytes[..bytes.len() - rest.len()])
+    }
+
     /// Computes the digest.
     #[must_use]
     pub fn digest(&self) -> PassDigest {

@@ -98,6 +98,7 @@ pub use paths::{Addresses, Path};
 pub use primary::{Database, Elections, Votes, WaitingOffer};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
 pub use snapshot::{MissingPool, Snapshot};
+pub use verdicts::UPGRADE;
 use verdicts::Verdicts;
 
 use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable, Transport};

@@ -47,7 +47,8 @@ impl Identity {
             _ => return None,
         };
         let identity = Self { cluster: words.next()?.parse().ok()?, node: words.next()?.parse().ok()? };
-        words.next().is_none().then_some((identity, is_ready))
+        // A later version may add words.
+        Some((identity, is_ready))
     }
 }
 
@@ -72,11 +73,17 @@ mod tests {
             (503, "ready shop lb-1"),
             (200, "not-ready shop lb-1"),
             (200, "ready shop"),
-            (200, "ready shop lb-1 more"),
             (200, "ready shop lb\x1b"),
             (200, ""),
         ] {
             assert_eq!(Identity::from_response(status, body.as_bytes()), None, "{status} {body}");
         }
+    }
+
+    #[test]
+    fn format_of_the_ready_path() {
+        use crate::testing::{Growth, check_format};
+        let (_, body) = Identity { cluster: "shop".parse().unwrap(), node: "lb-1".parse().unwrap() }.response(true);
+        check_format("ready-path", Growth::After(b' '), body, |body| Identity::from_response(200, body));
     }
 }

@@ -1,5 +1,8 @@
 //! For the tests of all crates: random seeds, sizes, and the test vectors of `deploy/docs/protocol.md`.
 
+mod formats;
+
+pub use formats::{Growth, add_fixture, check_format, check_json, check_text, with_unknown_variants};
 use std::ops::Range;
 use std::sync::LazyLock;
 

@@ -90,4 +90,15 @@ mod tests {
             assert!(!passes(visitor, wrong), "{wrong}");
         }
     }
+
+    #[test]
+    fn format_of_the_visitor_cookie() {
+        use crate::testing::{Growth, check_format};
+        let key = CookieKey::of(&ClusterKey([1; 32]));
+        let visitor =
+            Visitor { key: &key, host: "a.example", client: [10, 0, 0, 1].into(), now: SystemTime::UNIX_EPOCH };
+        assert!(check_format("cookie-visitor", Growth::Never, visitor.set_cookie(true), |line| Some(
+            visitor.has_cookie([line].into_iter())
+        )));
+    }
 }

@@ -20,21 +20,22 @@ use scrimp_offer::files::FileServers;
 use scrimp_offer::offering::Offering;
 use scrimp_offer::process::{CommandError, Launcher};
 use scrimp_offer::program::Shared;
-use scrimp_offer::programs::{Handover, ProgramEvent, Programs};
+use scrimp_offer::programs::{ProgramEvent, Programs};
 use scrimp_offer::{DRAIN_TIMEOUT, containers, feedback, offering};
 use scrimp_report::requests::DeployRequest;
 use scrimp_report::{ConfigReport, ListReport, changes};
 use scrimp_sys::inherited;
 use scrimp_sys::watch::SendIfNew as _;
 use scrimp_sys::watch::Watched as _;
-use scrimp_tunnel::{UseListeners, User};
+use scrimp_tunnel::{UseListeners, User, has_tunnel};
 use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
 use super::reload::{Refusal, read_again};
-use super::upgrade::{self, Executable, FINISH_TIMEOUT, Sites, Successor, has_service_manager, sockets};
+use super::upgrade::check::{CHECK_TIMEOUT, Offered};
+use super::upgrade::{self, Executable, FINISH_TIMEOUT, OldNode, Successor, has_service_manager, sockets};
 use super::{Node, NodeEvent, ReadConfig, notify_systemd};
 
 /// Timeout for telling all members that the program has exited.
@@ -193,9 +194,8 @@ impl Backend {
         let read_config: ReadConfig = Arc::new(move || read(None));
         ports::take_stored().context("cannot take the sockets that systemd has kept (LISTEN_FDS)")?;
         let mut node = Node::start(config, Role::Backend).await?;
-        let old = node.old.take();
-        let handover = old.as_ref().map(|(_, old)| serde_json::from_str::<Handover>(&old.sites.programs)).transpose();
-        let handover = handover.context("cannot read the programs of the old process")?.unwrap_or_default();
+        let (mut old, deadline) = (node.old.take(), Instant::now() + CHECK_TIMEOUT);
+        let handover = old.as_mut().map(|(_, old)| std::mem::take(&mut old.programs)).unwrap_or_default();
         let launcher = Launcher::inherit().context("cannot use the launcher of the old process")?.or(launcher);
         let apps = handover.continue_in(&mut node.config).map_err(anyhow::Error::msg)?;
         let file_servers = FileServers::default().next(&apps).map_err(anyhow::Error::msg)?;
@@ -232,12 +232,14 @@ impl Backend {
                 }
                 // The balancers use the applications all the time, so they must not hear that these are starting.
                 offering.wait_until_checked().await;
+                old.offered.check_health(&offering.checked()).map_err(anyhow::Error::msg)?;
                 match &old.drained {
                     Some(names) => offering.set(names, Some(AppState::Draining)).await,
                     None => offering.publish().await,
                 }
                 sockets::wait_for_members(&node.gossip, Some(&old.members)).await;
                 offering.wait_until_confirmed().await;
+                wait_for_balancers(&old.offered, &offering, deadline).await.map_err(anyhow::Error::msg)?;
                 inherited::close_unused();
                 takeover.finish().await?;
                 programs.take_over(handover, &node.config);
@@ -331,6 +333,7 @@ impl Backend {
     }
 
     fn check_change(&mut self, mut new: Config) -> Result<Change, Refusal> {
+        self.check_releases(&new).map_err(Refusal::only_of_reload)?;
         let Self { offering, programs, file_servers, uses, .. } = self;
         let used = uses.get().uses();
         check_rights(&offering.apps(), &used, &new).map_err(Refusal::only_of_reload)?;
@@ -368,6 +371,12 @@ impl Backend {
             .iter()
             .map(|name| format!("`scrimp restart {name}` gives that program its new port"))
             .collect();
+        let has_domain = |domain: &&_| apps.iter().any(|app| app.app.domains.contains(*domain));
+        let ended: BTreeSet<_> =
+            running.iter().flat_map(|app| &app.app.domains).filter(|domain| !has_domain(domain)).collect();
+        remarks.extend(
+            (!ended.is_empty()).then(|| format!("no longer offered: {}", scrimp_report::list_names(ended.iter()))),
+        );
         let opened = new.uses.iter().filter(|one| !used.contains(one));
         remarks.extend(opened.map(|one| format!("{} leads to {}", one.address, one.app)));
         offering.note_users(&[programs.configs(), new.programs.clone()].concat());
@@ -389,12 +398,21 @@ impl Backend {
                 !self.adds_or_removes(),
                 "the configuration adds or removes a program: run `scrimp reload` first"
             );
+            if let Ok(new) = (self.read_config)() {
+                self.check_releases(&new).map_err(anyhow::Error::msg)?;
+            }
+            // That repairs an unreadable file.
+            let _ = self.offering.save_drains();
             let mut sockets = self.file_servers.sockets()?;
             sockets.extend(self.programs.launcher().map(Launcher::socket).transpose()?.flatten());
             sockets.extend(self.uses.get().sockets()?);
-            let programs = serde_json::to_string(&self.programs.state())?;
-            let sites = || Sites { programs, ..Sites::default() };
-            self.node.start_successor(executable, sockets, self.offering.select(true), None, sites).await
+            let describe = || OldNode {
+                programs: self.programs.state(),
+                drained: self.offering.select(true),
+                offered: Offered::of(&self.offering.offered().get(), &self.node.gossip.join.get(), has_tunnel()),
+                ..OldNode::default()
+            };
+            self.node.start_successor(executable, sockets, describe).await
         };
         executable.upgrade(start, answer).await
     }
@@ -417,6 +435,19 @@ impl Backend {
         tokio::select! {
             _ = finished => info!("all connections have ended, exiting"),
             () = node.wait_for_drain_deadline() => {}
+        }
+    }
+}
+
+/// Waits until the balancers can use this new process like the `old` one.
+async fn wait_for_balancers(old: &Offered, offering: &Offering, deadline: Instant) -> Result<(), String> {
+    const INTERVAL: Duration = Duration::from_millis(10);
+    loop {
+        let join = offering.join_report();
+        old.check_feedback(&join)?;
+        match old.check_contact(&join, !offering.local_apps().get().is_empty() && !has_tunnel()) {
+            Err(_) if Instant::now() < deadline => sleep(INTERVAL).await,
+            outcome => return outcome,
         }
     }
 }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use output::{Output, Running};
-use pools::{InputChannels, Publisher, update_pools};
+use pools::{InputChannels, Publisher, Verdict, update_pools};
 use scrimp_acme::certificate_files::{Snapshot, Watcher};
 use scrimp_acme::{Https, Inbox, secure_hosts};
 use scrimp_config::{AppConfig, Config, LbConfig, Mode};
@@ -43,8 +43,9 @@ use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::reload::{Refusal, read_again};
-use super::upgrade::{self, Executable, FINISH_TIMEOUT, Sites, Successor, has_service_manager};
+use super::upgrade::{self, Executable, FINISH_TIMEOUT, OldNode, Successor, has_service_manager};
 use super::{Node, NodeEvent, ReadConfig};
+use crate::upgrade::check::{CHECK_TIMEOUT, Reached};
 use crate::upgrade::sockets;
 
 /// Minimum time for other balancers to finish their requests to the applications of this machine.
@@ -142,6 +143,7 @@ impl Balancer {
         let output = Output::prepare(&config)?;
         let mut node = Node::start(config, Role::Balancer).await?;
         let is_successor = node.old.is_some();
+        let deadline = tokio::time::Instant::now() + CHECK_TIMEOUT;
         let failover = failover::Handle::new(&node.config.lb.failover);
         let pool_settings = watch::Sender::new(node.config.lb.pools.clone());
         share_settings(&node);
@@ -175,7 +177,7 @@ impl Balancer {
         let watch_reports = watch::Sender::default();
         let feedback =
             Feedback::new(old_workers.clone(), elsewhere.clone(), watch_reports.subscribe(), problem::board());
-        let pools = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), own_feedback);
+        let (pools, verdict) = start_pools(&mut node, inputs, feedback, lists.clone(), offering.clone(), own_feedback);
         let is_generating = node.config.lb.mode == Mode::Generate;
         let tunnels = Arc::clone(&node.gossip.tunnels);
         node.spawn(connect_probes::run(pools.clone(), connect_failures, tunnels, is_generating, node.closed.clone()));
@@ -221,7 +223,7 @@ impl Balancer {
         node.balancers.publish(|state| state.generates = is_generating);
         if let Some(https) = https {
             let files = certificate_reports.clone();
-            acme::start(https, &mut node, &mut sources, pools.clone(), files, &failover);
+            acme::start(https, &mut node, &mut sources, pools.clone(), files, &failover)?;
         }
         let (roster, files) = (node.gossip.roster.clone(), certificate_reports.clone());
         let (managed, ports) = (sources.managed.clone(), sources.listeners.clone());
@@ -241,6 +243,7 @@ impl Balancer {
         sources.certificates = Some(certificate_reports);
         node.watch(output.name(), output.stopped());
         if let Some((mut old, _)) = node.old.take() {
+            wait_for_verdict(verdict, deadline).await?;
             sockets::wait_until_used().await;
             old.finish().await?;
             tokio::spawn(old.follow(open, pools.clone()));
@@ -323,18 +326,23 @@ impl Balancer {
             // The file in use may still have the aliases of a backend that has just got a new key.
             let _ = timeout(RELOAD_TIMEOUT, self.aliases.wait_until_none_lingers()).await;
         }
+        // That repairs an unreadable file.
+        let _ = self.offering.save_drains();
         let mut sockets = self.output.sockets()?;
         sockets.extend(self.aliases.sockets()?);
-        let sites = || Sites {
+        let describe = || OldNode {
             routes: self.pools.get().known_routes((Instant::now(), SystemTime::now())),
-            certificates: self
-                .inbox
-                .as_ref()
-                .and_then(|inbox| String::from_utf8(inbox.object()).ok())
-                .unwrap_or_default(),
-            ..Sites::default()
+            certificates: self.inbox.as_ref().and_then(|inbox| String::from_utf8(inbox.object()).ok()),
+            drained: self.offering.select(true),
+            drain: self.leave.drain(),
+            reached: Reached::of(
+                &self.pools.get(),
+                &self.node.gossip.tunnels.connected().get(),
+                &self.node.config.apps,
+            ),
+            ..OldNode::default()
         };
-        self.node.start_successor(program, sockets, self.offering.select(true), self.leave.drain(), sites).await
+        self.node.start_successor(program, sockets, describe).await
     }
 
     /// Finishes the open connections, after another process has become this node.
@@ -448,14 +456,16 @@ fn start_pools(
     lists: ListReports,
     offering: Offering,
     own_feedback: watch::Sender<OwnFeedback>,
-) -> watch::Receiver<Arc<Pools>> {
+) -> (watch::Receiver<Arc<Pools>>, watch::Receiver<Verdict>) {
     let known = node.old.as_ref().map(|(_, node)| node.members.clone());
     let sources = with_lists(&node.config).iter().map(|app| app.backends.len()).sum();
     let identity = Identity { cluster: node.config.cluster.name.clone(), node: node.config.node.name.clone() };
-    let routes = node.old.as_ref().map(|(_, old)| old.sites.routes.clone());
+    let routes = node.old.as_ref().map(|(_, old)| old.routes.clone());
     let shared = KnownRoutes::default();
     node.spawn_until_closed(shared.run(&node.gossip, &node.locations()));
-    let (pools_tx, pools) = Publisher::new(&node.config.state, identity, routes, shared);
+    let (mut pools_tx, pools) = Publisher::new(&node.config.state, identity, routes, shared);
+    let verdict =
+        pools_tx.require(node.old.as_ref().and_then(|(_, old)| old.reached.clone().still_wanted(&node.config.apps)));
     let (gossip, closed, machine) = (Arc::clone(&node.gossip), node.closed.clone(), pools::machine(node));
     let connected = node.gossip.tunnels.connected();
     node.spawn(async move {
@@ -469,5 +479,12 @@ fn start_pools(
         }
         update_pools(gossip, inputs, machine, pools_tx, feedback, own_feedback, closed).await;
     });
-    pools
+    (pools, verdict)
+}
+
+/// Waits until the pools reach all that those of the old process do. The first verdict may come after the deadline.
+async fn wait_for_verdict(mut verdict: watch::Receiver<Verdict>, deadline: tokio::time::Instant) -> anyhow::Result<()> {
+    verdict.wait_for(Option::is_some).await?;
+    let _ = tokio::time::timeout_at(deadline, verdict.wait_for(|verdict| *verdict == Some(Ok(())))).await;
+    verdict.get().transpose().map(drop).map_err(anyhow::Error::msg)
 }

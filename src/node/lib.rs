@@ -22,6 +22,7 @@ mod seeds;
 mod signals;
 mod supervisor;
 mod tunnel;
+mod unreadable;
 mod upgrade;
 mod watchdog;
 
@@ -58,9 +59,9 @@ use tracing::{info, warn};
 use crate::bind::{bind_admin, bind_gossip, own_sockets};
 use crate::reload::files_in_use;
 use crate::signals::Signals;
-use crate::upgrade::sockets;
-use crate::upgrade::takeover::{OldNode, Takeover};
+use crate::upgrade::takeover::Takeover;
 pub use crate::upgrade::takeover::{connect as connect_old_process, detach, report_failure};
+use crate::upgrade::{OldNode, sockets};
 
 /// How many reload requests can wait. Further ones get the answer that a reload is in progress.
 const RELOADS_MAX: usize = 1;
@@ -153,11 +154,15 @@ impl Node {
             None => None,
         };
         let gossip = Arc::new(bound.start(advertise, counters)?);
-        scrimp_shared::removals::restore(&gossip, &config.state);
+        scrimp_shared::removals::restore(
+            &gossip,
+            &config.state,
+            old.as_ref().and_then(|(_, node)| node.removals.clone()),
+        );
         let balancers = Balancers::default();
         if let Some((_, node)) = &old {
             balancers.publish(|state| state.clone_from(&node.state));
-            gossip.remember(node.vanished.clone()).await;
+            gossip.remember(node.absent.iter().cloned().map(Into::into).collect()).await;
             gossip.seeds(node.members.clone()).await;
         }
         info!(
@@ -208,7 +213,7 @@ impl Node {
             parts: Supervisor::default(),
             admin_sockets: admin.as_ref().map_or_else(|| Ok(Vec::new()), Admin::sockets)?,
             admin,
-            first_started: old.as_ref().map_or(started, |(_, node)| node.started),
+            first_started: old.as_ref().and_then(|(_, node)| node.started).unwrap_or(started),
             old,
             own_sockets,
             config,
@@ -319,6 +324,7 @@ impl Node {
     /// Starts the admin API, and the search for problems in the reports. The log needs that even without the API.
     fn serve_admin(&mut self, sources: Sources) {
         self.start_recorder(sources.clone());
+        self.spawn_until_closed(unreadable::report(self.config.state.clone()));
         self.spawn_until_closed(scrimp_admin::problems::follow(sources.clone()));
         if let Some(admin) = self.admin.take() {
             for address in admin.addresses() {

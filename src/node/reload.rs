@@ -68,7 +68,11 @@ pub(super) fn read_again(
     let changed = restart_needed(old, &new);
     let note = match changed.as_slice() {
         [] => String::new(),
-        some => format!("; changed, but only a restart applies: {}", some.join(", ")),
+        some => format!(
+            "; changed, but only a restart applies: {} (`systemctl restart scrimp-{}`)",
+            some.join(", "),
+            if role == Role::Balancer { "lb" } else { "backend" }
+        ),
     };
     let needs_restart = changed.into_iter().map(str::to_owned).collect();
     let report = ConfigReport { needs_restart, ..files_in_use(&new, role) };

@@ -1,31 +1,31 @@
 //! Zero-downtime binary upgrade of a node: the side of the old process. `takeover` is the side of the new process,
 //! `link` the protocol between them, and `sockets` takes the inherited sockets.
 
+pub(crate) mod check;
 mod drains;
 pub(crate) mod link;
+mod old_node;
 pub(crate) mod sockets;
 pub(crate) mod takeover;
-mod vanished;
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use std::{env, fs};
 
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use scrimp_admin::ReloadAnswer;
-use scrimp_failover::leave::Drain;
 use scrimp_gossip::Pause;
 use scrimp_model::Failure;
-use scrimp_model::member::{Role, Roster};
-use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
+use scrimp_model::version::VERSION;
 use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses, count_all};
 use scrimp_report::problem::{Alerting, Kind, Problem};
+use scrimp_seed::StoredRemovals;
 use scrimp_sys::inherited;
 use scrimp_sys::inherited::PassedSocket;
 use scrimp_sys::watch::Watched as _;
@@ -37,7 +37,7 @@ use tracing::info;
 use crate::upgrade::link::{Link, VARIABLE};
 use crate::upgrade::takeover::ATTACHED;
 use crate::{Node, notify_systemd};
-pub(crate) use link::Sites;
+pub(crate) use old_node::OldNode;
 
 /// Timeout for the new process to read its configuration, and again for it to open its ports.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,10 +81,12 @@ impl Executable {
             }
             Err(error) => {
                 let problem = format!("{path} could not replace this process, which goes on as before: {error:#}");
-                let failed =
-                    Problem::new(&path, &problem).with_remedy("read the log, correct the cause, and try again");
+                let remedy = format!(
+                    "correct the cause and run `scrimp reload`, or install {VERSION} again, before a reboot starts that program"
+                );
+                let failed = Problem::new(&path, &problem).with_remedy(&remedy);
                 FAILED.set([failed.logged_again_with_text()]);
-                (Err(problem), None)
+                (Err(format!("{problem}\nWhat to do: {remedy}")), None)
             }
         };
         answer.map(|answer| answer.send(outcome));
@@ -110,21 +112,19 @@ impl Executable {
 
 impl Node {
     /// Starts the binary with `sockets` and those of this node, and makes its process this node. Also returns the id of
-    /// the process. The other arguments are the fields of an [`OldNode`](takeover::OldNode).
+    /// the process. `describe` returns the state that depends on the role.
     pub(super) async fn start_successor(
         &self,
         program: &Executable,
         mut sockets: Vec<PassedSocket>,
-        drained: Option<Vec<AppName>>,
-        drain: Option<Drain>,
-        sites: impl FnOnce() -> Sites,
+        describe: impl FnOnce() -> OldNode,
     ) -> anyhow::Result<(u32, Successor)> {
         for one in &self.admin_sockets {
             sockets.push(PassedSocket::copy(&one.socket, one.is_kept)?);
         }
         sockets.extend(self.gossip.sockets().await?);
         sockets.extend(inherited::copy_unused()?);
-        let mut new = Successor::start(program, &sockets, self, drained, drain, sites).await?;
+        let mut new = Successor::start(program, &sockets, self, describe).await?;
         self.save_history();
         let process = new.process();
         notify_systemd(&[sd_notify::NotifyState::MainPid(process)]);
@@ -169,9 +169,7 @@ impl Successor {
         program: &Executable,
         sockets: &[PassedSocket],
         old: &Node,
-        drained: Option<Vec<AppName>>,
-        drain: Option<Drain>,
-        sites: impl FnOnce() -> Sites,
+        describe: impl FnOnce() -> OldNode,
     ) -> anyhow::Result<Self> {
         anyhow::ensure!(
             std::process::id() != 1,
@@ -195,24 +193,20 @@ impl Successor {
             .context("it cannot be started")?;
         let mut new = Self { link: Link::new(ours)?, child, process: None, pause: None };
         new.wait_for("prepared").await?;
-        timeout(STEP_TIMEOUT, new.send_sites(sites())).await.context("it does not read")??;
-        let started = old.first_started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
-        let drained = format!("{} {}", drains::write_own(drained.as_deref()), drains::write_leave(drain));
-        let (state, roster) = (old.balancers.own().get().to_json(), old.gossip.roster.get());
-        let node = format!("{started} {} {drained} {}\t{state}", known_members(&roster), vanished::write(&roster));
+        let mut node = OldNode {
+            started: Some(old.first_started),
+            state: Arc::unwrap_or_clone(old.balancers.own().get()),
+            removals: Some(StoredRemovals::new(&old.gossip.removals.get(), &old.config.cluster.name, &[])),
+            ..describe()
+        };
+        node.set_members(&old.gossip.roster.get());
+        timeout(STEP_TIMEOUT, new.link.send("node", &serde_json::to_string(&node)?))
+            .await
+            .context("it does not read")??;
         new.pause = Some(old.gossip.pause().await);
-        new.link.send("begin", &node).await?;
+        new.link.send("begin", "").await?;
         new.wait_for("ready").await?;
         Ok(new)
-    }
-
-    async fn send_sites(&mut self, Sites { routes, certificates, programs }: Sites) -> std::io::Result<()> {
-        for (word, text) in [("routes", routes), ("certificates", certificates), ("programs", programs)] {
-            for line in text.lines() {
-                self.link.send(word, line).await?;
-            }
-        }
-        Ok(())
     }
 
     /// Returns the id of the new process.
@@ -301,12 +295,4 @@ impl Drop for Successor {
             let _ = kill_process(process, Signal::KILL);
         }
     }
-}
-
-/// Lists the addresses of the members whose applications are known, those of balancers first.
-fn known_members(roster: &Arc<Roster>) -> String {
-    let others = roster.members.iter().filter(|member| member.id != roster.me && member.state.is_active());
-    let mut known: Vec<_> = others.filter(|one| one.role == Some(Role::Balancer) || one.offer.is_some()).collect();
-    known.sort_by_key(|member| member.role != Some(Role::Balancer));
-    known.iter().map(|member| member.address.to_string()).collect::<Vec<_>>().join(" ")
 }

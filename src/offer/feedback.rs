@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_gossip::Gossip;
 use scrimp_judge::WatchReports;
-use scrimp_model::app::{App, AppState, Offer, Protocol};
+use scrimp_model::app::{App, AppState, Offer, Protocol, Switch};
 use scrimp_model::backend::{Drain, Load};
 use scrimp_model::deploy::TrafficReport;
 use scrimp_model::member::{Member, NodeId, Roster};
@@ -83,6 +83,9 @@ impl Feedback {
         let mut reports = self.reports.get_and_update();
         let mut is_waiting = false;
         for member in roster.members.iter().filter(|member| member.state.is_active()) {
+            for problem in missing_login_servers(member, pools) {
+                all.entry(member.id).or_default().problems.push(problem);
+            }
             if !member.deploys.watched.is_empty() {
                 all.entry(member.id).or_default().traffic = match self.old_workers {
                     None => TrafficReport::Counted(reports.remove(&member.id).unwrap_or_default()),
@@ -136,6 +139,21 @@ impl Feedback {
         };
         old_workers + pools.all_loads().filter_map(count).sum::<u32>()
     }
+}
+
+/// Returns a problem for each login server that an application of `member` names, and that no application offers.
+fn missing_login_servers(member: &Member, pools: &Pools) -> BTreeSet<OfferProblem> {
+    let mut problems = BTreeSet::new();
+    for (app, _) in member.offer.iter().flat_map(|offer| &offer.apps) {
+        for rule in app.settings.rules.iter().chain([&app.settings.root]) {
+            if let Some(Switch::On(domain)) = &rule.auth
+                && pools.login_server(domain).is_none()
+            {
+                problems.insert(OfferProblem::NoLoginServer(app.name.clone(), domain.clone()));
+            }
+        }
+    }
+    problems
 }
 
 /// Returns the endpoints of applications of a member, without those that this balancer refuses.
@@ -192,7 +210,13 @@ pub async fn refusals(gossip: &Gossip) -> String {
         return "; not all balancers have confirmed it yet: `scrimp status` will show what they refuse".to_owned();
     };
     let refused = report.offer_problems().filter(|(_, problem)| {
-        matches!(problem, OfferProblem::Refused(..) | OfferProblem::Waits(_, Some(_)) | OfferProblem::More(_))
+        matches!(
+            problem,
+            OfferProblem::Refused(..)
+                | OfferProblem::Waits(_, Some(_))
+                | OfferProblem::More(_)
+                | OfferProblem::NoLoginServer(..)
+        )
     });
     refused.take(REFUSALS_MAX).map(|(balancer, problem)| format!("; balancer {balancer} {problem}")).collect()
 }

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use scrimp_config::{AppConfig, FilesConfig};
 use scrimp_files::{Server, Site};
 use scrimp_model::app::App;
-use scrimp_model::name::PathPrefix;
+use scrimp_model::name::{PathPrefix, Port};
 use scrimp_sys::inherited::PassedSocket;
 
 /// The file servers of one configuration. A server stops when no configuration has it any more.
@@ -104,6 +104,16 @@ pub fn check_directories<'a>(apps: impl IntoIterator<Item = &'a AppConfig>) -> R
         })?;
     }
     Ok(())
+}
+
+/// Serves the files of an application at a free port, until the server is dropped. Also returns the application with that
+/// port. Returns `None` without `files`.
+pub(crate) fn trial(config: &AppConfig) -> std::io::Result<Option<(Server, AppConfig)>> {
+    let Some(files) = &config.files else { return Ok(None) };
+    let server = Server::start((Ipv4Addr::LOCALHOST, 0).into(), Arc::new(site(&config.app, files)))?;
+    let port = server.socket()?.socket.local_addr()?.as_socket().and_then(|address| Port::new(address.port()));
+    Ok(port
+        .map(|port| (server, AppConfig { app: App { port, ..config.app.clone() }, address: None, ..config.clone() })))
 }
 
 fn site(app: &App, files: &FilesConfig) -> Site {

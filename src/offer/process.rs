@@ -97,8 +97,6 @@ type Outcome = Result<serde_json::Value, WireError>;
 enum WireError {
     /// With a description and a remedy.
     Parts(u8, (String, Option<String>)),
-    /// From an older launcher. It outlives an upgrade.
-    Text(u8, String),
     /// `scrimp init` has advice of its own for this error and the next.
     Directory {
         directory: String,
@@ -112,7 +110,6 @@ impl From<WireError> for CommandError {
     fn from(error: WireError) -> Self {
         match error {
             WireError::Parts(status, parts) => Self::FromLauncher(status, parts.into()),
-            WireError::Text(status, text) => Self::FromLauncher(status, text.into()),
             WireError::Directory { directory } => Self::Directory(directory),
             WireError::NotFound { program } => Self::NotFound(program),
         }

@@ -23,6 +23,7 @@ use scrimp_model::alert::AlertState;
 use scrimp_model::member::{Member, MemberState, NodeId, Reach, Role};
 use scrimp_model::name::{DomainPattern, NodeName};
 use scrimp_model::shared_settings::SharedSetting;
+use scrimp_model::wire;
 use scrimp_sys::watch::SendIfNew as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -41,10 +42,13 @@ pub const SILENCE_KEPT: Duration = Duration::from_secs(3600);
 #[serde(default)]
 pub struct BalancerState {
     /// Whether it is ready for clients.
+    #[serde(with = "wire::part")]
     pub readiness: Readiness,
     /// The names of the certificates that it serves, at most 16 KiB of them.
+    #[serde(with = "wire::parts")]
     pub certificates: BTreeSet<DomainPattern>,
     /// Its settings in which all balancers must agree, in their [brief](SharedSetting::brief) form.
+    #[serde(with = "wire::parts")]
     pub settings: Vec<SharedSetting>,
     /// The balancers that it misses.
     pub silences: Silences,
@@ -247,7 +251,7 @@ mod tests {
     fn state_brings_no_control_character_and_no_invalid_name() {
         let state = BalancerState::from_json(br#"{"readiness": {"not_ready": "a\u001bb"}}"#).unwrap();
         assert_eq!(state.readiness.reason().unwrap().to_string(), "a b");
-        assert!(BalancerState::from_json(br#"{"certificates": ["a;b"]}"#).is_err());
+        assert!(BalancerState::from_json(br#"{"certificates": ["a;b"]}"#).unwrap().certificates.is_empty());
     }
 
     #[test]
@@ -258,5 +262,38 @@ mod tests {
         assert!(!own.has_changed().unwrap());
         balancers.publish(|state| state.readiness = Readiness::Ready);
         assert!(own.has_changed().unwrap());
+    }
+
+    #[test]
+    fn format_of_the_state() {
+        use crate::failover::Reachability;
+        use scrimp_model::shared_settings::SharedValue;
+        use scrimp_model::testing::{Growth, check_format, check_json};
+        let (address, since) = (SocketAddr::from(([10, 0, 0, 2], 80)), SystemTime::UNIX_EPOCH);
+        let state = BalancerState {
+            readiness: Readiness::Ready,
+            certificates: ["a.example".parse().unwrap()].into(),
+            settings: vec![SharedSetting { key: "lb.hsts".into(), value: SharedValue::Unset }],
+            silences: Silences {
+                silent: [("lb-2".parse().unwrap(), Silence { id: NodeId(2), address, since })].into(),
+                joined: [("lb-3".parse().unwrap(), since)].into(),
+            },
+            alerts: Some(AlertState { rank: Some(1), is_sender: true, ..AlertState::default() }),
+            knows_removals: true,
+            generates: true,
+            is_leaving: true,
+            has_problems: true,
+            failover: FailoverState {
+                probes: [(address, Reachability::Reached)].into(),
+                serves_https: true,
+                ..FailoverState::default()
+            },
+        };
+        check_format("balancer-state.json", Growth::Json, state.to_json(), |json| BalancerState::from_json(json).ok());
+        let mut known = check_json::<BalancerState>("balancer-state.json");
+        let newer =
+            ["ready", "Unset", "reached"].iter().fold(state.to_json(), |json, variant| json.replace(variant, "newer"));
+        (known.readiness, known.settings, known.failover.probes) = Default::default();
+        assert_eq!(BalancerState::from_json(newer.as_bytes()), Ok(known));
     }
 }

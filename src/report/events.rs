@@ -15,6 +15,7 @@ pub struct EventsView {
     /// The beginning of the period whose events are complete.
     pub since: Time,
     /// The events, the oldest first.
+    #[serde(with = "scrimp_model::wire::parts")]
     pub events: Vec<EventView>,
 }
 

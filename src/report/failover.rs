@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use scrimp_model::wire::Variant;
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 
@@ -19,12 +20,17 @@ pub struct FailoverState {
     /// A digest for each application of which it reaches a ready backend. `None` without a floating address, or above 512.
     pub apps: Option<BTreeSet<u32>>,
     /// The results of its probes of the other balancers and the floating addresses. A port without a result yet is missing.
-    #[serde(rename = "probed_ports")]
+    #[serde(rename = "probed_ports", deserialize_with = "known_results")]
     pub probes: BTreeMap<SocketAddr, Reachability>,
     /// The id of its machine at the provider of the floating address, once it is known.
     pub machine: Option<Remark>,
     /// Whether its last call of a provider got no answer.
     pub misses_provider: bool,
+}
+
+/// Leaves out the results that only a newer version has.
+fn known_results<'de, D: serde::Deserializer<'de>>(input: D) -> Result<BTreeMap<SocketAddr, Reachability>, D::Error> {
+    Ok(BTreeMap::deserialize(input)?.into_iter().filter_map(|(port, Variant(result))| Some((port, result?))).collect())
 }
 
 /// Whether the probes of one balancer reach the public address of another.

@@ -33,6 +33,7 @@ use scrimp_model::member::NodeId;
 use scrimp_model::name::{AppName, NodeName, Port, Release};
 use scrimp_model::pass::Pass;
 use scrimp_model::tunnel::Location;
+use scrimp_model::wire;
 use scrimp_sys::time::Time;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -137,7 +138,7 @@ pub struct GossipCounters {
     /// Offers that could not be sent over TCP. The balancer asks again.
     pub offer_pulls_failed: Counter,
     /// TCP connections closed without an answer: they sent no valid request in time.
-    pub questions_refused: Counter,
+    pub connections_refused: Counter,
 }
 
 /// Counters of the seed stores.
@@ -352,20 +353,18 @@ pub struct StoreReport {
 
 /// The result of contacting the fixed address of a seed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Contact {
     /// The address leads to this node.
-    #[serde(rename = "this node itself")]
     Itself,
     /// Another node has answered there.
-    #[serde(rename = "has answered")]
     Answered,
     /// No node has answered there, or that node is down or has left.
-    #[serde(rename = "no answer from there")]
     Silent,
 }
 
 impl Contact {
-    /// Returns the phrase used in tables and JSON.
+    /// Returns the phrase used in tables.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -412,6 +411,9 @@ pub struct JoinReport {
     /// The feedback of each active balancer about the applications of this node.
     #[serde(skip)]
     pub feedback: BTreeMap<NodeName, OfferFeedback>,
+    /// The active balancers that have confirmed an offer of this node. Without applications, all of them.
+    #[serde(skip)]
+    pub has_offer: BTreeSet<NodeName>,
     /// The name and the [`OfferFeedback::traffic`] of each active balancer. It is kept by id and is not in `feedback`,
     /// because a balancer counts from zero after an upgrade.
     #[serde(skip)]
@@ -430,6 +432,7 @@ impl JoinReport {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferFeedback {
     /// The problems of the balancer with the applications.
+    #[serde(serialize_with = "wire::parts::serialize", deserialize_with = "count_unknown")]
     pub problems: Vec<OfferProblem>,
     /// `None` while the balancer may send new requests to the backend. After the backend has begun to drain: how many
     /// requests, connections and UDP flows are still open there. In generate mode, how many nginx workers may still
@@ -438,9 +441,15 @@ pub struct OfferFeedback {
     /// The applications that have no part in `open`.
     pub idle: IdleApps,
     /// The traffic of the applications that the backend watches during a deploy.
+    #[serde(with = "wire::part")]
     pub traffic: TrafficReport,
     /// The floating addresses that the backend should probe, each with the balancer's own address. At most two.
     pub floating: Vec<(IpAddr, IpAddr)>,
+}
+
+/// Reads a problem of a newer version as one that did not fit into the message.
+fn count_unknown<'de, D: serde::Deserializer<'de>>(input: D) -> Result<Vec<OfferProblem>, D::Error> {
+    Ok(Vec::deserialize(input)?.into_iter().map(|wire::Part(known)| known.unwrap_or(OfferProblem::More(1))).collect())
 }
 
 impl OfferFeedback {
@@ -491,6 +500,8 @@ pub enum OfferProblem {
     Silent(AppName, SocketAddr),
     /// This database gets no connections, because that machine has it. With `None`, the balancers have chosen none.
     Waits(AppName, Option<NodeName>),
+    /// The application answers 503, because no application offers its login server.
+    NoLoginServer(AppName, scrimp_model::name::Hostname),
 }
 
 /// A [`Failure`] on its way to another machine: its description and its remedy.
@@ -528,6 +539,10 @@ impl OfferProblem {
             Self::Waits(app, None) => {
                 Failure::new(format!("has chosen no machine for the database {app}"), "run `scrimp status` there")
             }
+            Self::NoLoginServer(app, domain) => Failure::new(
+                format!("knows no login server {domain} for application {app}"),
+                "correct `auth`, or first deploy an application with exactly this domain and `auth-path`",
+            ),
             Self::NotFetched(cause) => cause.context("cannot fetch the applications of this node"),
             Self::More(count) => format!("has {count} more problems with the applications of this node").into(),
             Self::Silent(app, address) => Failure::new(
@@ -548,9 +563,11 @@ impl OfferProblem {
     #[must_use]
     pub fn app(&self) -> Option<&AppName> {
         match self {
-            Self::Refused(app, _) | Self::Unreachable(app, ..) | Self::Silent(app, _) | Self::Waits(app, _) => {
-                Some(app)
-            }
+            Self::Refused(app, _)
+            | Self::Unreachable(app, ..)
+            | Self::Silent(app, _)
+            | Self::Waits(app, _)
+            | Self::NoLoginServer(app, _) => Some(app),
             Self::NotFetched(_) | Self::More(_) => None,
         }
     }
@@ -751,19 +768,19 @@ pub enum CertificateState {
     /// No certificate is ordered, because the CA would refuse the names.
     LeftOut {
         /// Why the CA would refuse them.
-        #[serde(rename = "waits")]
+        #[serde(rename = "missing_reason")]
         reason: String,
     },
     /// The name has no certificate yet, which is normal.
     Waiting {
         /// The reason for the wait.
-        #[serde(rename = "waits")]
+        #[serde(rename = "missing_reason")]
         reason: String,
     },
     /// The name has no certificate, and has a problem.
     Failed {
         /// Why it has none.
-        #[serde(rename = "waits")]
+        #[serde(rename = "missing_reason")]
         reason: String,
     },
     /// The name has a certificate.
@@ -779,7 +796,7 @@ pub enum CertificateState {
     /// The name has a certificate that this balancer lets expire.
     NotRenewed {
         /// Why it is not renewed.
-        #[serde(rename = "not_renewed")]
+        #[serde(rename = "not_renewed_reason")]
         reason: String,
     },
 }
@@ -905,7 +922,7 @@ pub struct ProgramReport {
     #[serde(default)]
     pub command: String,
     /// Its state.
-    #[serde(default)]
+    #[serde(default, with = "wire::part")]
     pub state: ProgramState,
     /// The status with which it has last exited by itself.
     pub last_exit_status: Option<u8>,

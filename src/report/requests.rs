@@ -66,13 +66,25 @@ pub enum BackendAction {
     Restart,
 }
 
-/// A request to remove the backends with a name, or a reusable invitation. Only a balancer can fulfil it.
+/// A command about the list of removals.
+#[derive(Debug)]
+pub enum RemovalAction {
+    /// `POST /v1/remove`: remove the backends with a name, or a reusable invitation.
+    Remove {
+        /// The name of the backends or of the invitation.
+        name: NodeName,
+        /// Whether to accept a name that the balancer has not seen.
+        is_forced: bool,
+    },
+    /// `POST /v1/admit`: remove these names, and use all other invited backends although the list is not loaded.
+    Admit(Vec<NodeName>),
+}
+
+/// A request that only a balancer can fulfil.
 #[derive(Debug)]
 pub struct RemovalRequest {
-    /// The name of the backends or of the invitation.
-    pub name: NodeName,
-    /// Whether to accept a name that the balancer has not seen.
-    pub is_forced: bool,
+    /// The change that it asks for.
+    pub action: RemovalAction,
     /// Receives the text for the user. It is an error if the removal was refused or is incomplete.
     pub answer: oneshot::Sender<Result<String, String>>,
 }

@@ -15,8 +15,8 @@ use scrimp_sys::paths::{Purpose, Resolved, is_refusal};
 use scrimp_sys::state_file::write_atomic;
 
 use super::{
-    Blocking, COLLECTED_BYTES_MAX, COLLECTED_OBJECTS_MAX, Collection, FetchResult, InvalidObject, ListedObject,
-    Listing, OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
+    Blocking, COLLECTED_BYTES_MAX, Collection, FetchResult, InvalidObject, ListedObject, Listing, OBJECT_BYTES_MAX,
+    OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
 /// Maximum number of directory entries that one read looks at. A seeds directory normally has fewer than ten.
@@ -49,15 +49,25 @@ impl FileStore {
         self.work_in("read", self.directory.clone(), Some(name), read).await
     }
 
-    pub(super) async fn remove(&self, node: &NodeName) -> Result<(), SeedError> {
+    pub(super) async fn remove(&self, collection: Collection, node: &NodeName) -> Result<(), SeedError> {
         let name = file_name_of(node);
         let file = Some(name.clone());
         let remove = move |directory: &Resolved| fs::remove_file(directory.stable_path().join(name));
-        self.work_in("remove", self.directory.clone(), file, remove).await
+        self.work_in("remove", self.directory_of(collection), file, remove).await
     }
 
-    pub(super) async fn read_collection(&self, collection: Collection) -> Result<Vec<Vec<u8>>, SeedError> {
-        self.work_in("read", self.directory_of(collection), None, read_newest).await
+    pub(super) async fn read_from(
+        &self,
+        collection: Collection,
+        node: &NodeName,
+    ) -> Result<Option<Vec<u8>>, SeedError> {
+        let (name, node) = (file_name_of(node), node.clone());
+        let read = move |directory: &Resolved| read_up_to(directory, &node, COLLECTED_BYTES_MAX).map(Some);
+        self.work_in("read", self.directory_of(collection), Some(name), read).await
+    }
+
+    pub(super) async fn names(&self, collection: Collection) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
+        self.work_in("read", self.directory_of(collection), None, names).await
     }
 
     /// Replaces a file atomically: readers see either the old content or the new one, even after a power failure.
@@ -148,8 +158,8 @@ fn list(directory: &Resolved) -> io::Result<Listing> {
     Ok(listing)
 }
 
-/// Returns the content of the newest objects of a collection.
-fn read_newest(directory: &Resolved) -> io::Result<Vec<Vec<u8>>> {
+/// Returns the objects of a collection, the newest first.
+fn names(directory: &Resolved) -> io::Result<Vec<(SystemTime, NodeName)>> {
     let mut files: Vec<(SystemTime, NodeName)> = fs::read_dir(directory.stable_path())?
         .take(ENTRIES_MAX)
         .filter_map(|entry| {
@@ -159,9 +169,7 @@ fn read_newest(directory: &Resolved) -> io::Result<Vec<Vec<u8>>> {
         })
         .collect();
     files.sort_by(|one, other| other.cmp(one));
-    let newest = files.into_iter().take(COLLECTED_OBJECTS_MAX);
-    let contents = newest.map(|(_, node)| read_up_to(directory, &node, COLLECTED_BYTES_MAX));
-    contents.filter(|content| !content.as_ref().is_err_and(is_absent)).collect()
+    Ok(files)
 }
 
 fn read(directory: &Resolved, node: &NodeName) -> io::Result<Vec<u8>> {

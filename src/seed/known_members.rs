@@ -52,7 +52,8 @@ impl FromStr for KnownMember {
     type Err = ();
 
     fn from_str(line: &str) -> Result<Self, ()> {
-        let (role, address) = line.split_once(' ').ok_or(())?;
+        let mut words = line.split(' ');
+        let (role, address) = words.next().zip(words.next()).ok_or(())?;
         let role = [Role::Balancer, Role::Backend].into_iter().find(|known| known.as_str() == role).ok_or(())?;
         Ok(Self { role, address: address.parse().map_err(drop)? })
     }
@@ -72,7 +73,8 @@ impl KnownMembers {
     /// Returns at most 16 members. Invalid lines are skipped, and the list is empty if the file cannot be read.
     #[must_use]
     pub fn read(&self) -> Vec<KnownMember> {
-        self.0.read_lines(2 * PER_ROLE_MAX)
+        let text = self.0.load_lines(|line| line.parse::<KnownMember>().is_ok());
+        text.lines().filter_map(|line| line.parse().ok()).take(2 * PER_ROLE_MAX).collect()
     }
 
     /// Updates `known` and the file from the roster, until `closed`. `known` begins with the content of the file.
@@ -212,5 +214,14 @@ mod tests {
         assert_eq!(first, [1, 200, 201, 202, 203, 204, 205, 206, 207]);
         assert_eq!(update(&mut list, 100..300, now), first);
         assert_eq!(update(&mut list, 201..300, now), [1, 201, 202, 203, 204, 205, 206, 207, 208]);
+    }
+
+    #[test]
+    fn format_of_the_members() {
+        use scrimp_model::testing::{Growth, check_text};
+        let line = format!("{}\n", KnownMember { role: Role::Balancer, address: ([10, 0, 0, 1], 7377).into() });
+        check_text("state-members", Growth::Lines, &line, |text| {
+            text.lines().find_map(|line| line.parse::<KnownMember>().ok())
+        });
     }
 }

@@ -54,10 +54,16 @@ pub const PRUNED_MAX: usize = 16;
 /// Maximum size of an object in a [`Collection`]. 1,000 certificates take about 5 MB, and 50,000 removals 4 MB.
 pub const COLLECTED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Maximum number of objects that are read from a [`Collection`]. The most recently written ones are read first.
-const COLLECTED_OBJECTS_MAX: usize = 8;
+pub const COLLECTED_OBJECTS_MAX: usize = 8;
+/// The beginning of the name under which a balancer keeps its own object, if it cannot read that.
+pub const UNREADABLE_PREFIX: &str = "unreadable-";
+/// A younger object of a [`Collection`] is never pruned.
+const COLLECTED_AGE_MIN: Duration = Duration::from_hours(24);
 
 /// Timeout for listing a store and reading its objects. This can take several S3 operations of up to 5 s each.
 const LIST_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for pruning a collection.
+const PRUNE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for writing or removing one object.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -75,7 +81,9 @@ pub enum Collection {
 }
 
 impl Collection {
-    fn directory(self) -> &'static str {
+    /// Returns the name of its directory.
+    #[must_use]
+    pub fn directory(self) -> &'static str {
         match self {
             Self::Seeds => "seeds",
             Self::Certificates => "certificates",
@@ -188,7 +196,7 @@ impl SeedStore {
         let object = SeedObject { node: node.clone(), addresses, epoch: 0, written_at: SystemTime::now() };
         self.publish(&object).await?;
         let listing = self.list().await;
-        let removed = timeout(WRITE_TIMEOUT, self.remove(node)).await;
+        let removed = timeout(WRITE_TIMEOUT, self.remove(Collection::Seeds, node)).await;
         let (own, others): (Vec<_>, Vec<_>) =
             listing?.objects.into_iter().map(|stored| stored.object.node).partition(|name| name == node);
         removed.unwrap_or_else(|_| Err(SeedError::slow(WRITE_TIMEOUT)))?;
@@ -199,19 +207,75 @@ impl SeedStore {
         Ok(others)
     }
 
-    /// Returns the raw objects of a collection, at most 8, the newest first.
+    /// Returns the raw objects of a collection: the newest 8 in their order, the `own` one, and up to 8 copies of unreadable ones.
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub async fn read_collection(&self, collection: Collection) -> Result<Vec<Vec<u8>>, SeedError> {
+    pub async fn read_collection(
+        &self,
+        collection: Collection,
+        own: Option<&NodeName>,
+    ) -> Result<Vec<(NodeName, Vec<u8>)>, SeedError> {
         let read = async {
-            match &self.0 {
-                Kind::S3(store) => Box::pin(store.read_collection(collection)).await,
-                Kind::File(store) => store.read_collection(collection).await,
-                Kind::Fixed(_) => Ok(Vec::new()),
+            let (copies, mut names): (Vec<_>, Vec<_>) =
+                self.names(collection).await?.into_iter().map(|(_, name)| name).partition(is_copy);
+            let older = names.split_off(names.len().min(COLLECTED_OBJECTS_MAX));
+            names.extend(older.into_iter().find(|name| Some(name) == own));
+            names.extend(copies.into_iter().take(COLLECTED_OBJECTS_MAX));
+            let mut objects = Vec::new();
+            for name in names {
+                objects.extend(self.read_from(collection, &name).await?.map(|bytes| (name, bytes)));
             }
+            Ok(objects)
         };
         timeout(LIST_TIMEOUT, read).await.unwrap_or_else(|_| Err(SeedError::slow(LIST_TIMEOUT)))
+    }
+
+    /// Removes the objects behind the newest 8, and returns their names. Each object includes the older ones of its format.
+    /// So damaged objects stay, and those with another format than the 8. Those of the last day stay too.
+    ///
+    /// # Errors
+    /// If the store cannot be read, or an object cannot be removed.
+    pub async fn prune_collection(&self, collection: Collection) -> Result<Vec<NodeName>, SeedError> {
+        #[derive(serde::Deserialize, PartialEq)]
+        struct Format {
+            version: u64,
+        }
+        let prune = async {
+            let (mut newest, mut removed) = (Vec::new(), Vec::new());
+            for (written, name) in self.names(collection).await?.into_iter().filter(|(_, name)| !is_copy(name)) {
+                let format = self
+                    .read_from(collection, &name)
+                    .await?
+                    .and_then(|json| serde_json::from_slice::<Format>(&json).ok());
+                let is_old = written.elapsed().is_ok_and(|age| age > COLLECTED_AGE_MIN);
+                if newest.len() < COLLECTED_OBJECTS_MAX {
+                    newest.push(format);
+                } else if is_old && format.is_some() && newest.iter().all(|newer| *newer == format) {
+                    self.remove(collection, &name).await?;
+                    removed.push(name);
+                }
+            }
+            Ok(removed)
+        };
+        timeout(PRUNE_TIMEOUT, prune).await.unwrap_or_else(|_| Err(SeedError::slow(PRUNE_TIMEOUT)))
+    }
+
+    /// Returns the objects of a collection with the times of their writes, the newest first.
+    async fn names(&self, collection: Collection) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
+        match &self.0 {
+            Kind::S3(store) => Box::pin(store.names(collection)).await,
+            Kind::File(store) => store.names(collection).await,
+            Kind::Fixed(_) => Ok(Vec::new()),
+        }
+    }
+
+    async fn read_from(&self, collection: Collection, node: &NodeName) -> Result<Option<Vec<u8>>, SeedError> {
+        match &self.0 {
+            Kind::S3(store) => Box::pin(store.read_from(collection, node)).await,
+            Kind::File(store) => store.read_from(collection, node).await,
+            Kind::Fixed(_) => Ok(None),
+        }
     }
 
     /// Replaces this balancer's object in a collection.
@@ -236,7 +300,7 @@ impl SeedStore {
         let removal = async {
             let is_selected = matches!(self.read(node).await?, Some(Ok(object)) if condition(&object));
             if is_selected {
-                self.remove(node).await?;
+                self.remove(Collection::Seeds, node).await?;
             }
             Ok(is_selected)
         };
@@ -251,10 +315,10 @@ impl SeedStore {
         }
     }
 
-    async fn remove(&self, node: &NodeName) -> Result<(), SeedError> {
+    async fn remove(&self, collection: Collection, node: &NodeName) -> Result<(), SeedError> {
         match &self.0 {
-            Kind::S3(store) => Box::pin(store.remove(node)).await,
-            Kind::File(store) => store.remove(node).await,
+            Kind::S3(store) => Box::pin(store.remove(collection, node)).await,
+            Kind::File(store) => store.remove(collection, node).await,
             Kind::Fixed(_) => Ok(()),
         }
     }
@@ -332,6 +396,10 @@ impl InvalidObject {
 /// Returns the node whose object has this file name, or `None` if it is not the name of a seed object.
 fn node_of(file_name: &str) -> Option<NodeName> {
     file_name.strip_suffix(".json")?.parse().ok()
+}
+
+fn is_copy(name: &NodeName) -> bool {
+    name.as_str().starts_with(UNREADABLE_PREFIX)
 }
 
 fn file_name_of(node: &NodeName) -> String {

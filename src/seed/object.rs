@@ -35,6 +35,7 @@ impl SeedObject {
         if bytes.len() > OBJECT_BYTES_MAX {
             return Err(format!("larger than {} KiB", OBJECT_BYTES_MAX / 1024));
         }
+        scrimp_model::wire::decode_stored::<serde::de::IgnoredAny>(bytes, 1)?;
         let object: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         if object.node == *node { Ok(object) } else { Err(format!("the object is for another node, {}", object.node)) }
     }
@@ -155,5 +156,17 @@ mod tests {
             list.join(",")
         );
         assert_eq!(SeedObject::read(&node(), json.as_bytes()).unwrap().addresses.len(), ADDRESSES_MAX);
+    }
+
+    #[test]
+    fn format_of_a_seed() {
+        use scrimp_model::testing::{Growth, check_format};
+        let object = SeedObject {
+            node: "lb".parse().unwrap(),
+            addresses: vec![([10, 0, 0, 1], 7377).into()],
+            epoch: 5,
+            written_at: SystemTime::UNIX_EPOCH,
+        };
+        check_format("seed.json", Growth::Json, object.to_json(), |json| SeedObject::read(&object.node, json).ok());
     }
 }

@@ -5,9 +5,10 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use scrimp_model::key::{ClusterKey, KeyId, derive};
 use scrimp_model::name::ClusterName;
 use scrimp_model::pass::{Generations, Removals};
+use scrimp_model::wire;
 use serde::{Deserialize, Serialize};
 
-const VERSION: u32 = 2;
+const VERSION: u64 = 2;
 /// Maximum number of lists. The state directory has one for each cluster key that ever had a removal.
 const LISTS_MAX: usize = 1000;
 
@@ -15,7 +16,7 @@ const LISTS_MAX: usize = 1000;
 /// `{"version":2,"lists":[{"key":[1,2,3,4],"names":{"web-1":1},"proof":"…"}]}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredRemovals {
-    version: u32,
+    version: u64,
     lists: Vec<List>,
 }
 
@@ -49,6 +50,15 @@ impl StoredRemovals {
         })
     }
 
+    /// Like [`StoredRemovals::proven`].
+    ///
+    /// # Errors
+    /// If the list of one of `keys` has a wrong proof.
+    pub fn verified(self, cluster: &ClusterName, keys: &[ClusterKey]) -> Result<Removals, String> {
+        let claimed = self.clone().select(|list| keys.iter().any(|key| key.id() == list.key));
+        Some(self.proven(cluster, keys)).filter(|proven| *proven == claimed).ok_or_else(|| wire::DAMAGED.to_owned())
+    }
+
     /// Returns all lists. Use this only for the node's own state directory.
     #[must_use]
     pub fn unproven(self) -> Removals {
@@ -69,12 +79,19 @@ impl StoredRemovals {
         serde_json::to_string(self).unwrap_or_default()
     }
 
-    /// Parses the JSON form. Returns `None` if it is malformed, has too many lists or has another version.
-    #[must_use]
-    pub fn from_json(json: &[u8]) -> Option<Self> {
+    /// Parses the JSON form.
+    ///
+    /// # Errors
+    /// If it is malformed, has too many lists or has another version.
+    pub fn from_json(json: &[u8]) -> Result<Self, String> {
         // Each list has two braces, and no name has one. A parsed list takes many times the memory of its text.
-        json.iter().filter(|byte| **byte == b'{').nth(2 * LISTS_MAX + 1).is_none().then_some(())?;
-        serde_json::from_slice(json).ok().filter(|stored: &Self| stored.version == VERSION)
+        json.iter()
+            .filter(|byte| **byte == b'{')
+            .nth(2 * LISTS_MAX + 1)
+            .is_none()
+            .then_some(())
+            .ok_or(wire::DAMAGED)?;
+        wire::decode_stored(json, VERSION)
     }
 }
 
@@ -110,12 +127,24 @@ mod tests {
         let many =
             |count| StoredRemovals { version: VERSION, lists: vec![read(&json).lists[0].clone(); count] }.to_json();
         assert_eq!(
-            [0, 1].map(|more| StoredRemovals::from_json(many(LISTS_MAX + more).as_bytes()).is_some()),
+            [0, 1].map(|more| StoredRemovals::from_json(many(LISTS_MAX + more).as_bytes()).is_ok()),
             [true, false]
         );
         // The thief of the old key gives its list the id of the new one.
         let mut forged = StoredRemovals::new(&of_old, &cluster, &both[1..]);
         forged.lists[0].key = new.id();
         assert!(forged.proven(&cluster, &both).is_empty());
+    }
+
+    #[test]
+    fn format_of_the_removals() {
+        use scrimp_model::testing::{Growth, check_text};
+        let (cluster, keys) = ("shop".parse().unwrap(), [ClusterKey([1; 32])]);
+        let removals = Removals::of(keys[0].id(), [("web-3".parse().unwrap(), 2)]);
+        let json = StoredRemovals::new(&removals, &cluster, &keys).to_json();
+        let read = |text: &str| StoredRemovals::from_json(text.as_bytes()).ok()?.verified(&cluster, &keys).ok();
+        assert_eq!(check_text("removals.json", Growth::Json, &json, read), removals);
+        assert_eq!(read(&json.replace("web-3", "web-4")), None);
+        assert!((0..json.len()).all(|length| read(&json[..length]).is_none()));
     }
 }

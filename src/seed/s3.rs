@@ -33,8 +33,8 @@ use tokio::time::timeout;
 
 use super::url::S3Url;
 use super::{
-    COLLECTED_BYTES_MAX, COLLECTED_OBJECTS_MAX, Collection, Content, FetchResult, InvalidObject, ListedObject, Listing,
-    OBJECT_BYTES_MAX, OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
+    COLLECTED_BYTES_MAX, Collection, Content, FetchResult, InvalidObject, ListedObject, Listing, OBJECT_BYTES_MAX,
+    OBJECTS_MAX, RETRIED, SeedError, SeedErrorKind, SeedObject, file_name_of, node_of,
 };
 
 /// Maximum number of pages in one listing. A page has up to 1,000 keys; a seeds prefix normally has fewer than ten.
@@ -115,14 +115,27 @@ impl S3Store {
         self.check_credentials(fetched)
     }
 
-    pub(super) async fn read_collection(&self, collection: Collection) -> Result<Vec<Vec<u8>>, SeedError> {
-        let bucket = self.bucket().await?;
-        let keys = self.check_credentials(bucket.keys(&self.location.directory_of(collection)).await)?;
-        let mut contents = Vec::new();
-        for key in keys.into_iter().filter_map(|object| object.key).take(COLLECTED_OBJECTS_MAX) {
-            contents.extend(self.check_credentials(bucket.get(key, COLLECTED_BYTES_MAX).await)?);
-        }
-        Ok(contents)
+    pub(super) async fn read_from(
+        &self,
+        collection: Collection,
+        node: &NodeName,
+    ) -> Result<Option<Vec<u8>>, SeedError> {
+        self.check_credentials(self.bucket().await?.get(self.key(collection, node), COLLECTED_BYTES_MAX).await)
+    }
+
+    /// Returns the objects of a collection, the newest first.
+    pub(super) async fn names(&self, collection: Collection) -> Result<Vec<(SystemTime, NodeName)>, SeedError> {
+        let directory = self.location.directory_of(collection);
+        let objects = self.check_credentials(self.bucket().await?.keys(&directory).await)?;
+        let entry = |object: Object| {
+            let written = object.last_modified.and_then(|time| time.try_into().ok()).unwrap_or_else(SystemTime::now);
+            Some((written, node_of(object.key?.strip_prefix(&directory)?)?))
+        };
+        Ok(objects.into_iter().filter_map(entry).collect())
+    }
+
+    fn key(&self, collection: Collection, node: &NodeName) -> String {
+        format!("{}{}", self.location.directory_of(collection), file_name_of(node))
     }
 
     pub(super) async fn write_to(
@@ -131,13 +144,12 @@ impl S3Store {
         node: &NodeName,
         bytes: Vec<u8>,
     ) -> Result<(), SeedError> {
-        let key = format!("{}{}", self.location.directory_of(collection), file_name_of(node));
-        let written = self.bucket().await?.put(key, bytes).await;
+        let written = self.bucket().await?.put(self.key(collection, node), bytes).await;
         self.check_credentials(written)
     }
 
-    pub(super) async fn remove(&self, node: &NodeName) -> Result<(), SeedError> {
-        let removed = self.bucket().await?.remove(node).await;
+    pub(super) async fn remove(&self, collection: Collection, node: &NodeName) -> Result<(), SeedError> {
+        let removed = self.bucket().await?.remove(self.key(collection, node)).await;
         self.check_credentials(removed)
     }
 
@@ -321,8 +333,8 @@ impl Bucket {
         write.send().await.map(drop).map_err(|error| self.location.explain("write", &error))
     }
 
-    async fn remove(&self, node: &NodeName) -> Result<(), SeedError> {
-        let removal = self.client.delete_object().bucket(&self.location.url.bucket).key(self.key(node));
+    async fn remove(&self, key: String) -> Result<(), SeedError> {
+        let removal = self.client.delete_object().bucket(&self.location.url.bucket).key(key);
         match removal.send().await {
             Err(error) if error.code() != Some("NoSuchKey") => Err(self.location.explain("remove", &error)),
             _ => Ok(()),

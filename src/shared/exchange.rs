@@ -3,13 +3,15 @@
 //! Each balancer announces the digest of its index in a datagram. The others fetch the index over TCP if it is new to
 //! them, and give it to the [`Reader`] of the topic.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use scrimp_gossip::Gossip;
 use scrimp_model::document::{DocumentDigest, Documents, Indexes, Topic, digest_of};
-use scrimp_model::member::NodeId;
+use scrimp_model::member::{NodeId, Roster};
+use scrimp_model::version::{VERSION, mismatch};
+use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -17,6 +19,9 @@ use tokio::time::timeout;
 
 /// Longest pause after a fetch that did not bring the announced index. A new announcement ends it.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// An index that is refused so often in a row is unreadable. A single failure may be a document that has just changed.
+const REFUSALS_MIN: u32 = 3;
 
 /// Receives the indexes that other balancers publish about one topic.
 pub trait Reader: Clone + Send + Sync + 'static {
@@ -32,8 +37,10 @@ pub trait Reader: Clone + Send + Sync + 'static {
     /// If the index is malformed, or a document cannot be fetched.
     fn accept(&self, gossip: &Gossip, node: NodeId, index: &[u8]) -> impl Future<Output = Result<(), String>> + Send;
 
-    /// Notes that an index could not be fetched or accepted. The exchange tries again.
-    fn note_failure(&self, node: NodeId, error: String);
+    /// Notes that an index could not be fetched. The exchange tries again.
+    fn note_failure(&self, node: NodeId, error: String) {
+        tracing::debug!("cannot fetch the {:?} of {node}: {error}", Self::TOPIC);
+    }
 }
 
 /// Offers `documents` to the other balancers, and gives their indexes to `reader`. Returns when the gossip has stopped,
@@ -43,21 +50,31 @@ pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Rece
     documents.mark_changed();
     let mut fetches = JoinSet::new();
     let mut busy = HashSet::new();
+    let mut refused = Refusals::new();
     loop {
         let announced = indexes.get_and_update().get(&R::TOPIC).cloned().unwrap_or_default();
+        refused.retain(|node, _| announced.contains_key(node));
+        report(R::TOPIC, &refused, &gossip.roster.get());
         for (node, digest) in reader.outdated(&announced).into_iter().filter(|(node, _)| busy.insert(*node)) {
             let (gossip, reader, mut indexes) = (Arc::clone(&gossip), reader.clone(), indexes.clone());
             fetches.spawn(async move {
-                let fetched = fetch(&gossip, &reader, node).await.map_err(|error| reader.note_failure(node, error));
-                if fetched != Ok(digest) {
+                // This index may be newer than the announced one: it can change several times a second.
+                let index = gossip.fetch(node, R::TOPIC, None).await.map_err(|error| reader.note_failure(node, error));
+                let refusal = match &index {
+                    Ok(index) => reader.accept(&gossip, node, index).await.err(),
+                    Err(()) => None,
+                };
+                if refusal.is_some() || index.map(|index| digest_of(&index)) != Ok(digest) {
                     let _ = timeout(RETRY_PAUSE, indexes.changed()).await;
                 }
-                node
+                (node, refusal)
             });
         }
         tokio::select! {
-            Some(Ok(node)) = fetches.join_next() => {
+            Some(Ok((node, refusal))) = fetches.join_next() => {
                 busy.remove(&node);
+                let count = refused.remove(&node).map_or(1, |(count, _)| count.saturating_add(1));
+                refused.extend(refusal.map(|reason| (node, (count, reason))));
             }
             changed = documents.changed() => match changed {
                 Ok(()) => gossip.offer_documents(R::TOPIC, documents.get_and_update()).await,
@@ -68,10 +85,25 @@ pub async fn exchange<R: Reader>(gossip: Arc<Gossip>, mut documents: watch::Rece
     }
 }
 
-/// Fetches the newest index of a balancer, and returns its digest. That may be newer than the announced one: an index
-/// can change several times a second.
-async fn fetch<R: Reader>(gossip: &Gossip, reader: &R, node: NodeId) -> Result<DocumentDigest, String> {
-    let index = gossip.fetch(node, R::TOPIC, None).await?;
-    reader.accept(gossip, node, &index).await?;
-    Ok(digest_of(&index))
+/// How often the index of a balancer was refused in a row, and the last reason.
+type Refusals = BTreeMap<NodeId, (u32, String)>;
+
+fn report(topic: Topic, refused: &Refusals, roster: &Roster) {
+    let (kind, document) = match topic {
+        Topic::State => ("state-mismatch", "state"),
+        Topic::Certificates => ("certificates-mismatch", "certificates"),
+        Topic::Removals => ("removals-mismatch", "removals"),
+        Topic::Routes => ("routes-mismatch", "routes"),
+    };
+    Kind::new(kind, Alerting::Local("gossip")).set(roster.members.iter().filter_map(|member| {
+        let (_, reason) = refused.get(&member.id).filter(|(count, _)| *count >= REFUSALS_MIN)?;
+        let name = member.name.as_ref()?;
+        let text = format!("cannot read the {document} of balancer {name} ({reason})");
+        if member.version.as_ref().is_some_and(|version| version.as_str() == VERSION) {
+            return Some(
+                Problem::new(name, text).with_remedy("check the network between the balancers, and run the same build"),
+            );
+        }
+        Some(Problem::new(name, mismatch(name, member.version.as_ref()).context(text)))
+    }));
 }

@@ -34,7 +34,7 @@ use scrimp_report::balancers::Balancers;
 use scrimp_report::problem::{self, Alerting, Kind, Problem};
 use scrimp_report::requests::RemovalRequest;
 use scrimp_seed::StoredRemovals;
-use scrimp_sys::state_file::StateDirectory;
+use scrimp_sys::state_file::{StateDirectory, Stored};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use stores::saved;
 use tokio::sync::{mpsc, watch};
@@ -60,6 +60,8 @@ struct Ledger {
     removals: watch::Sender<Arc<Removals>>,
     /// Whether this balancer has loaded the list of removals since its start.
     is_known: watch::Sender<bool>,
+    /// Whether the copy in the state directory was unreadable at the start.
+    has_lost_copy: bool,
     effect: Effect,
     cluster: ClusterName,
     credentials: watch::Receiver<Arc<Credentials>>,
@@ -87,9 +89,9 @@ impl Ledger {
         StoredRemovals::new(removals, &self.cluster, &self.credentials.get().cluster_keys).to_json().into_bytes()
     }
 
-    /// Returns the lists in `json` that the present keys prove, or `None` if it is malformed.
-    fn decode(&self, json: &[u8]) -> Option<Removals> {
-        Some(StoredRemovals::from_json(json)?.proven(&self.cluster, &self.credentials.get().cluster_keys))
+    /// Returns the lists of the present keys in `json`. Fails if it is malformed, or one of their proofs is wrong.
+    fn decode(&self, json: &[u8]) -> Result<Removals, String> {
+        StoredRemovals::from_json(json)?.verified(&self.cluster, &self.credentials.get().cluster_keys)
     }
 
     /// Drops the list of a cluster key that is deleted, and takes that of a key that returns from the state directory.
@@ -107,7 +109,7 @@ impl Ledger {
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 Ok(()) = credentials.changed() => {
-                    let mut all = saved(&state).unwrap_or_default();
+                    let mut all = saved(&state).content().unwrap_or_default();
                     all.merge(&self.removals.get());
                     self.removals.send_if_new(Arc::new(of_keys(&all, &credentials.get_and_update())));
                 }
@@ -127,9 +129,11 @@ fn of_keys(removals: &Removals, credentials: &Credentials) -> Removals {
     removals.only(|key| keys.contains(&key))
 }
 
-/// Gives the removals in the state directory to a gossip that has just started.
-pub fn restore(gossip: &Gossip, state: &StateDirectory) {
-    let saved = saved(state).unwrap_or_default();
+/// Gives the removals in the state directory to a gossip that has just started, with those of the process that this
+/// one replaces.
+pub fn restore(gossip: &Gossip, state: &StateDirectory, inherited: Option<StoredRemovals>) {
+    let mut saved = saved(state).content().unwrap_or_default();
+    saved.merge(&inherited.map(StoredRemovals::unproven).unwrap_or_default());
     gossip.removals.send_replace(Arc::new(of_keys(&saved, &gossip.credentials.get())));
 }
 
@@ -163,6 +167,7 @@ pub fn start(inputs: &Inputs) -> (Handles, impl Future<Output = ()> + use<>) {
     let ledger = Ledger {
         removals: inputs.gossip.removals.clone(),
         is_known: watch::Sender::new(inputs.balancers.own().get().knows_removals),
+        has_lost_copy: matches!(saved(&inputs.locations.state), Stored::Unreadable(_)),
         effect: Effect::default(),
         cluster: inputs.locations.cluster.clone(),
         credentials: inputs.gossip.credentials.subscribe(),
@@ -267,7 +272,8 @@ pub async fn follow_successor(
 ) {
     loop {
         sleep(SUCCESSOR_INTERVAL).await;
-        let Some(saved) = saved(&state).filter(|saved| !removals.get().covers(saved)) else { continue };
+        let saved = stores::file(&state).peek(stores::parse).content();
+        let Some(saved) = saved.filter(|saved| !removals.get().covers(saved)) else { continue };
         removals.send_modify(|own| drop(Arc::make_mut(own).merge(&saved)));
         pools.get().expel(|pass| saved.revokes(pass));
         notify.iter().for_each(|notify| notify());

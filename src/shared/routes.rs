@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
-use tracing::debug;
 
 use crate::store::{Document, FirstRead, Locations, StoreStates, Update, keep};
 use crate::{Reader, exchange};
@@ -186,15 +185,12 @@ impl Reader for KnownRoutes {
         self.fetched.send_modify(|fetched| fetched.extend([(node, digest_of(bytes))]));
         Ok(())
     }
-
-    fn note_failure(&self, node: NodeId, error: String) {
-        debug!("cannot fetch the routes of {node}: {error}");
-    }
 }
 
 /// An object in a store. Without the proofs, a writer to the bucket could open ports and close paths.
 #[derive(Serialize, Deserialize)]
 struct Object {
+    version: u64,
     routes: String,
     /// An HMAC-SHA256 of `routes` for each cluster key.
     proofs: Vec<[u8; 32]>,
@@ -230,6 +226,7 @@ impl Document for StoredCopy {
     const NAME: &'static str = "the known routes";
     /// A store that fails for all objects has a problem and an alert of its own.
     const NOT_STORED: Kind = Kind::new("routes-not-stored", Alerting::Never).shown_after(Duration::from_secs(60));
+    const UNREADABLE: Kind = Kind::new("routes-unreadable", Alerting::Local("stored routes"));
     const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
     const RETRY_WRITE: Update = Update::WriteOnly;
 
@@ -240,17 +237,18 @@ impl Document for StoredCopy {
     }
 
     /// The newest object comes first.
-    fn merge(&mut self, object: &[u8]) {
+    fn merge(&mut self, object: &[u8]) -> Result<(), String> {
+        let Object { routes, proofs, .. } = scrimp_model::wire::decode_stored(object, 1)?;
         if self.is_unread() || self.routes.stores.get()[self.index].first_read == FirstRead::Done {
-            return;
+            return Ok(());
         }
-        let Ok(Object { routes, proofs }) = serde_json::from_slice(object) else { return };
         let proves = |key| {
             proofs.iter().take(scrimp_gossip::KEYS_MAX).any(|proof| hmac::verify(key, routes.as_bytes(), proof).is_ok())
         };
         if self.keys().iter().any(proves) {
             self.routes.unread.send_modify(|texts| drop(texts.insert(Source::Store(self.index), routes)));
         }
+        Ok(())
     }
 
     /// Writes nothing before the pools have taken the store's own text.
@@ -258,7 +256,7 @@ impl Document for StoredCopy {
         let routes = self.routes.own.get().filter(|_| !self.is_unread())?.to_string();
         let proofs =
             self.keys().iter().filter_map(|key| hmac::sign(key, routes.as_bytes()).as_ref().try_into().ok()).collect();
-        serde_json::to_vec(&Object { routes, proofs }).ok()
+        serde_json::to_vec(&Object { version: 1, routes, proofs }).ok()
     }
 
     async fn changed(&mut self) -> Update {
@@ -278,5 +276,39 @@ impl Document for StoredCopy {
         self.is_due = false;
         self.full_at = self.full_at.max(Instant::now()) + WRITE_INTERVAL;
         Update::WriteOnly
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_the_routes() {
+        use scrimp_model::testing::{Growth, check_format};
+        let routes = KnownRoutes::default();
+        routes.publish("primary db 1 db-1 - db-1 false \n");
+        let index = Arc::clone(routes.documents.get().get(&[]).unwrap());
+        check_format("routes-index.json", Growth::Json, index, |json| {
+            Some(serde_json::from_slice::<Index>(json).ok()?.pages)
+        });
+        let credentials = Credentials::self_issued(
+            &[scrimp_model::testing::CLUSTER_KEY],
+            &"lb".parse().unwrap(),
+            ([10, 0, 0, 1], 7377).into(),
+        );
+        let (changes, credentials) = (routes.own.subscribe(), watch::channel(Arc::new(credentials)).1);
+        let copy = StoredCopy {
+            routes,
+            index: 0,
+            changes,
+            credentials,
+            cluster: "shop".parse().unwrap(),
+            full_at: Instant::now(),
+            is_due: false,
+        };
+        check_format("routes.json", Growth::Json, copy.encode().unwrap(), |json| {
+            scrimp_model::wire::decode_stored(json, 1).ok().map(|Object { routes, proofs, .. }| (routes, proofs))
+        });
     }
 }

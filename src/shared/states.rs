@@ -130,7 +130,7 @@ fn offer(state: &BalancerState, documents: &watch::Sender<Arc<Documents>>) -> Op
 fn fetch_problem(OtherBalancer { name, address, .. }: &OtherBalancer, fetched: &Fetched) -> Option<Problem> {
     (fetched.failures >= FAILURES_MIN).then(|| {
         let text = format!("cannot fetch the state of balancer {name} at {address}: {}", fetched.error);
-        let remedy = format!("allow TCP port {} between the balancers, and run the same version", address.port());
+        let remedy = format!("allow TCP port {} between the balancers", address.port());
         Problem::new(name, text).with_remedy(remedy)
     })
 }

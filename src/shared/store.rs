@@ -3,6 +3,8 @@
 //! The task reads the store, merges its objects into the document, and writes the result unless the store has it. It
 //! does so at the start, after a change and each hour, and with backoff after a failure. It writes only after a
 //! successful read, so a balancer that starts without the document never overwrites its stored copy.
+//!
+//! An unreadable object is a problem. Before a balancer replaces its own, it copies the bytes to another name.
 
 use std::time::Duration;
 
@@ -11,8 +13,8 @@ use scrimp_model::backoff::Backoff;
 use scrimp_model::document::{DocumentDigest, digest_of};
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_report::problem::{Kind, Problem};
-use scrimp_seed::{Collection, SeedStore, SeedUrl};
-use scrimp_sys::state_file::{StateDirectory, StateFile};
+use scrimp_seed::{COLLECTED_OBJECTS_MAX, Collection, SeedStore, SeedUrl, UNREADABLE_PREFIX};
+use scrimp_sys::state_file::{StateDirectory, StateFile, Stored};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -22,12 +24,17 @@ use tracing::debug;
 /// Interval at which a store is read, and written again if it has lost the document.
 const READ_INTERVAL: Duration = Duration::from_secs(3600);
 
+/// The same while it has an unreadable object, so that the problem ends soon after a repair.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(30);
+
 /// Data that a balancer keeps in stores. Merging must give the same result in any order.
 pub trait Document: Send + Sync + 'static {
     /// The name in messages, such as "the certificates".
     const NAME: &'static str;
     /// The kind of problem for a store that fails. Only this document may use it.
     const NOT_STORED: Kind;
+    /// The kind of problem for an object that cannot be read. Only this document may use it.
+    const UNREADABLE: Kind;
     /// The delays after failures.
     const RETRY: Backoff;
     /// How a failed write is repeated. Reading may be costly, and the store may refuse writes for days.
@@ -40,7 +47,10 @@ pub trait Document: Send + Sync + 'static {
     fn version(&self) -> Self::Version;
 
     /// Adds the content of an object from the store. Other programs may have written it.
-    fn merge(&mut self, object: &[u8]);
+    ///
+    /// # Errors
+    /// Why it is unreadable, like "it is damaged".
+    fn merge(&mut self, object: &[u8]) -> Result<(), String>;
 
     /// Encodes the document. Equal contents give equal bytes. Returns `None` if nothing needs to be written.
     fn encode(&self) -> Option<Vec<u8>>;
@@ -118,13 +128,12 @@ impl Store {
         }
     }
 
-    async fn read(&self) -> Result<Vec<Vec<u8>>, Failure> {
-        match self {
-            Self::Collection { url, cluster, collection, .. } => {
-                SeedStore::open(url, cluster).read_collection(*collection).await.map_err(|error| error.failure)
-            }
-            Self::File(file) => Ok(vec![file.read().into_bytes()]),
-        }
+    /// Keeps the bytes of this balancer's unreadable object under another name.
+    async fn keep_copy(&self, object: Vec<u8>) -> Result<(), Failure> {
+        let Self::Collection { url, cluster, collection, .. } = self else { return Ok(()) };
+        let name = format!("{UNREADABLE_PREFIX}{:032x}", u128::from_be_bytes(digest_of(&object)));
+        let name = name.parse::<NodeName>().map_err(|error| error.to_string())?;
+        SeedStore::open(url, cluster).write_to(*collection, &name, object).await.map_err(|error| error.failure)
     }
 
     async fn write(&self, object: Vec<u8>) -> Result<(), Failure> {
@@ -169,6 +178,10 @@ pub struct StoreState<V> {
     pub name: String,
     /// Whether it was read.
     pub first_read: FirstRead,
+    /// The result of the last read. One readable object is enough.
+    pub content: Stored<()>,
+    /// A problem for each object that was unreadable then.
+    unreadable: Vec<Problem>,
     /// The version at the start of the last update that has ended. `None` before the first one has.
     pub tried: Option<V>,
     /// Why the store may lack that version. `None` if it has it, or if that version is empty.
@@ -185,9 +198,17 @@ pub fn keep<D: Document>(
     states: &StoreStates<D::Version>,
 ) -> impl Future<Output = ()> + use<D> {
     let index = states.get().len();
-    let state = StoreState { name: store.name(), first_read: FirstRead::Pending, tried: None, problem: None };
+    let state = StoreState {
+        name: store.name(),
+        first_read: FirstRead::Pending,
+        content: Stored::Missing,
+        unreadable: Vec::new(),
+        tried: None,
+        problem: None,
+    };
     states.send_modify(|states| states.push(state));
-    Keeper { document, store, states: states.clone(), index, stored: Vec::new(), must_read: true }.run()
+    Keeper { document, store, states: states.clone(), index, stored: Vec::new(), must_read: true, unreadable_own: None }
+        .run()
 }
 
 struct Keeper<D: Document> {
@@ -200,6 +221,8 @@ struct Keeper<D: Document> {
     stored: Vec<DocumentDigest>,
     /// Whether the store must be read before the next write.
     must_read: bool,
+    /// The object that the next write would replace, if it is unreadable.
+    unreadable_own: Option<Vec<u8>>,
 }
 
 impl<D: Document> Keeper<D> {
@@ -212,6 +235,9 @@ impl<D: Document> Keeper<D> {
             let retry_at = result.is_err().then(|| Instant::now() + D::RETRY.delay(failures));
             failures = if result.is_err() { failures.saturating_add(1) } else { 0 };
             self.report(version, result);
+            if !self.states.get()[self.index].unreadable.is_empty() {
+                read_at = read_at.min(Instant::now() + REPAIR_INTERVAL);
+            }
             let next = tokio::select! {
                 wanted = self.document.changed() => wanted,
                 () = sleep_until(read_at) => {
@@ -230,6 +256,12 @@ impl<D: Document> Keeper<D> {
         }
         let Some(object) = self.document.encode() else { return Ok(()) };
         let digest = digest_of(&object);
+        if let Some(bytes) = &self.unreadable_own {
+            self.store.keep_copy(bytes.clone()).await?;
+            self.store.write(object).await?;
+            // The problem must name the copy from now on.
+            return self.read().await;
+        }
         if !self.stored.contains(&digest) {
             self.store.write(object).await?;
         }
@@ -238,11 +270,46 @@ impl<D: Document> Keeper<D> {
     }
 
     async fn read(&mut self) -> Result<(), Failure> {
-        let objects = self.store.read().await?;
-        objects.iter().for_each(|object| self.document.merge(object));
-        self.stored = objects.iter().map(|object| digest_of(object)).collect();
+        let (mut stored, mut unreadable) = (Vec::new(), Vec::new());
+        let mut merge = |object: &[u8]| self.document.merge(object).map(|()| stored.push(digest_of(object)));
+        let mut content = Stored::Missing;
+        match &self.store {
+            // The node reports all its unreadable files in one place.
+            Store::File(file) => content = file.load(|text| merge(text.as_bytes())),
+            Store::Collection { url, cluster, collection, node } => {
+                let store = SeedStore::open(url, cluster);
+                let objects = store.read_collection(*collection, Some(node)).await.map_err(|error| error.failure)?;
+                self.unreadable_own = None;
+                for (name, object) in objects {
+                    let Err(reason) = merge(&object) else { continue };
+                    let path = format!("clusters/{cluster}/{}/{name}.json in {url}", collection.directory());
+                    let problem = Problem::new(&path, format!("{path} is unreadable: {reason}"));
+                    unreadable.push(
+                        problem.with_remedy(
+                            "upgrade this machine, or follow guides/upgrade.md before you delete the object",
+                        ),
+                    );
+                    content = Stored::Unreadable(reason);
+                    if name == *node {
+                        self.unreadable_own = Some(object);
+                    }
+                }
+                if stored.len() >= COLLECTED_OBJECTS_MAX {
+                    // After a failure, the next read tries again.
+                    let collection = *collection;
+                    tokio::spawn(async move { store.prune_collection(collection).await });
+                }
+            }
+        }
+        self.states.send_modify(|states| {
+            let state = &mut states[self.index];
+            state.first_read = FirstRead::Done;
+            state.content = if stored.is_empty() { content } else { Stored::Read(()) };
+            state.unreadable = unreadable;
+        });
+        D::UNREADABLE.set(self.states.get().into_iter().flat_map(|state| state.unreadable));
+        self.stored = stored;
         self.must_read = false;
-        self.states.send_modify(|states| states[self.index].first_read = FirstRead::Done);
         Ok(())
     }
 
@@ -282,6 +349,7 @@ mod tests {
     impl Document for Set {
         const NAME: &'static str = "the letters";
         const NOT_STORED: Kind = Kind::new("letters", Alerting::Never);
+        const UNREADABLE: Kind = Kind::new("no-letters", Alerting::Never);
         const RETRY: Backoff = Backoff::new(Duration::from_secs(3600), Duration::from_secs(3600));
         const RETRY_WRITE: Update = Update::WriteOnly;
         type Version = Letters;
@@ -290,11 +358,15 @@ mod tests {
             self.0.get()
         }
 
-        fn merge(&mut self, object: &[u8]) {
+        fn merge(&mut self, object: &[u8]) -> Result<(), String> {
+            if object == b"NEW" {
+                return Err("it is damaged".into());
+            }
             self.0.send_if_modified(|letters| {
                 letters.extend(object);
                 false
             });
+            Ok(())
         }
 
         fn encode(&self) -> Option<Vec<u8>> {
@@ -372,6 +444,36 @@ mod tests {
         task.write("me", "a");
         task.add(b'b').await;
         assert_eq!(task.own_object(), "ab");
+    }
+
+    #[tokio::test]
+    async fn unreadable_object_is_a_problem_and_keeps_its_bytes() {
+        let task = Running::start(Update::WriteOnly);
+        task.write("me", "NEW");
+        let state = task.add(b'b').await;
+        let copy = format!("{UNREADABLE_PREFIX}{:032x}", u128::from_be_bytes(digest_of(b"NEW")));
+        assert_eq!([task.own_object(), fs::read_to_string(task.path(&copy)).unwrap()], ["b", "NEW"]);
+        assert!(state.unreadable[0].to_string().contains(&copy));
+    }
+
+    #[tokio::test]
+    async fn old_objects_behind_the_newest_eight_are_pruned() {
+        let task = Running::start(Update::WriteOnly);
+        for (days, name) in (0..).zip((0..30).map(|number| format!("lb-{number}")).chain(["unreadable-1".into()])) {
+            task.write(&name, if name == "lb-9" { r#"{"version":2}"# } else { r#"{"version":1}"# });
+            let written = std::time::SystemTime::now() - Duration::from_hours(24 * days);
+            fs::File::open(task.path(&name)).unwrap().set_modified(written).unwrap();
+        }
+        let pruned = async {
+            while task.path("lb-29").exists() {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(Duration::from_secs(30), pruned).await.unwrap();
+        assert_eq!(
+            ["lb-7", "lb-8", "lb-9", "unreadable-1"].map(|name| task.path(name).exists()),
+            [true, false, true, true]
+        );
     }
 
     #[tokio::test]

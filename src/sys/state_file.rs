@@ -2,15 +2,40 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
+
+use scrimp_model::wire::DAMAGED;
 
 /// Maximum number of bytes that are read from a state file. The largest one has about 50 KB per 1,024 listed backends.
 const BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Permissions of a state file. Other users have no access.
 const FILE_MODE: u32 = 0o640;
+
+/// The copy of an unreadable file is named `FILE.INODE.unreadable`.
+const UNREADABLE: &str = "unreadable";
+
+/// A document in a file or a store. One that cannot be read is not the same as none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Stored<T> {
+    /// There is none.
+    Missing,
+    /// Its content.
+    Read(T),
+    /// It exists, but cannot be used. The reason is like "it is damaged".
+    Unreadable(String),
+}
+
+impl<T> Stored<T> {
+    /// Returns the content. Use this only where the node can learn it again.
+    pub fn content(self) -> Option<T> {
+        match self {
+            Self::Read(content) => Some(content),
+            Self::Missing | Self::Unreadable(_) => None,
+        }
+    }
+}
 
 /// Where a node keeps state for its next start, also after a reboot. Several nodes can share the directory. It is
 /// created at the first write.
@@ -29,6 +54,15 @@ impl StateDirectory {
         StateFile(self.path.join(format!("{}.{kind}", self.prefix)))
     }
 
+    /// Returns the files of this node that were unreadable, each with the copy that has its bytes.
+    #[must_use]
+    pub fn unreadable_files(&self) -> Vec<(PathBuf, PathBuf)> {
+        let paths = fs::read_dir(&self.path).into_iter().flatten().flatten().map(|entry| entry.path());
+        let copies = paths.filter(|path| path.extension().is_some_and(|extension| extension == UNREADABLE));
+        let all = copies.map(|copy| (copy.with_extension("").with_extension(""), copy));
+        all.filter(|(file, _)| file.file_stem().is_some_and(|stem| *stem == *self.prefix)).collect()
+    }
+
     /// Creates the directory if it does not exist.
     ///
     /// # Errors
@@ -42,7 +76,7 @@ fn create_directory(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o750).create(path)
 }
 
-/// A text file with state that the node can also learn again. A missing or damaged file never stops a node.
+/// A text file with state for the next process of a node.
 #[derive(Debug, Clone)]
 pub struct StateFile(PathBuf);
 
@@ -53,21 +87,58 @@ impl StateFile {
         &self.0
     }
 
-    /// Reads the first 16 MiB of the file. The text is empty if the file cannot be read.
-    #[must_use]
-    pub fn read(&self) -> String {
-        let mut bytes = Vec::new();
-        // Opening a named pipe would block.
-        if self.0.is_file() {
-            let _ = File::open(&self.0).and_then(|file| file.take(BYTES_MAX).read_to_end(&mut bytes));
+    /// Reads and parses the first 16 MiB of the file. The bytes of an unreadable one are kept: see
+    /// [`StateDirectory::unreadable_files`].
+    pub fn load<T>(&self, parse: impl FnOnce(&str) -> Result<T, String>) -> Stored<T> {
+        let stored = self.peek(parse);
+        // A hard link needs no disk space, and no write changes a file in place.
+        if let Stored::Unreadable(reason) = &stored
+            && let Ok(copy) = self.copy_path()
+            && fs::hard_link(&self.0, &copy).is_ok()
+        {
+            tracing::warn!("cannot read {}: {reason}. Its bytes are kept in {}", self.0.display(), copy.display());
         }
-        String::from_utf8_lossy(&bytes).into_owned()
+        stored
+    }
+
+    /// Like [`StateFile::load`], for a file of lines. A later version may add lines, so it is enough if one `is_known`.
+    /// Returns the whole lines, also those of a damaged file.
+    pub fn load_lines(&self, is_known: impl Fn(&str) -> bool) -> String {
+        let is_whole = |line: &&str| line.ends_with('\n') && !line.contains(['\0', char::REPLACEMENT_CHARACTER]);
+        let stored = self.load(|text| {
+            let is_good = text.split_inclusive('\n').all(|line| is_whole(&line)) && text.lines().any(is_known);
+            (is_good || text.is_empty()).then(|| text.to_owned()).ok_or_else(|| DAMAGED.to_owned())
+        });
+        stored.content().unwrap_or_else(|| {
+            String::from_utf8_lossy(&self.bytes().unwrap_or_default()).split_inclusive('\n').filter(is_whole).collect()
+        })
+    }
+
+    /// Like [`StateFile::load`], but changes nothing.
+    pub fn peek<T>(&self, parse: impl FnOnce(&str) -> Result<T, String>) -> Stored<T> {
+        match self.bytes().and_then(|bytes| String::from_utf8(bytes).map_err(io::Error::other)) {
+            Ok(text) => parse(&text).map_or_else(Stored::Unreadable, Stored::Read),
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Stored::Missing,
+            Err(error) => Stored::Unreadable(error.to_string()),
+        }
+    }
+
+    fn bytes(&self) -> io::Result<Vec<u8>> {
+        // Opening a named pipe would block.
+        self.0.metadata()?.is_file().then_some(()).ok_or(ErrorKind::NotFound)?;
+        let mut bytes = Vec::new();
+        File::open(&self.0)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn copy_path(&self) -> io::Result<PathBuf> {
+        Ok(self.0.with_added_extension(format!("{}.{UNREADABLE}", self.0.metadata()?.ino())))
     }
 
     /// Replaces the file atomically, and ignores errors. Does not wait for the disk, so an async task may call this.
     pub fn write(&self, text: &str) {
         let write = || replace(&self.0, FILE_MODE, |file| file.write_all(text.as_bytes()));
-        let _ = self.create_directory().and_then(|()| write());
+        let _ = self.prepare_write().and_then(|()| write());
     }
 
     /// Replaces the file atomically, and blocks until it would survive a power failure.
@@ -75,18 +146,16 @@ impl StateFile {
     /// # Errors
     /// If the file cannot be written.
     pub fn write_durably(&self, text: &str) -> io::Result<()> {
-        self.create_directory()?;
+        self.prepare_write()?;
         write_atomic(&self.0, text.as_bytes(), FILE_MODE)
     }
 
-    fn create_directory(&self) -> io::Result<()> {
+    /// Creates the directory. Moves a file away that this user may not read, because the kernel refuses a link to that.
+    fn prepare_write(&self) -> io::Result<()> {
+        if self.0.is_file() && File::open(&self.0).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) {
+            fs::rename(&self.0, self.copy_path()?)?;
+        }
         self.0.parent().map_or(Ok(()), create_directory)
-    }
-
-    /// Reads at most `count_max` values, one per line. Skips invalid lines.
-    #[must_use]
-    pub fn read_lines<T: FromStr>(&self, count_max: usize) -> Vec<T> {
-        self.read().lines().filter_map(|line| line.parse().ok()).take(count_max).collect()
     }
 }
 
@@ -124,14 +193,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn invalid_and_surplus_lines_are_skipped() {
+    fn unreadable_file_is_not_empty_and_keeps_its_bytes() {
         let directory = tempfile::tempdir().unwrap();
-        let file = StateDirectory { path: directory.path().join("new/state"), prefix: "a".into() }.file("numbers");
-        assert_eq!(file.read(), "");
-        file.write("1\nx\n2\n3\n");
-        assert_eq!(file.read_lines::<u8>(2), [1, 2]);
-        fs::write(file.path(), b"\xff\0\n7\n").unwrap();
-        assert_eq!(file.read_lines::<u8>(2), [7]);
+        let state = StateDirectory { path: directory.path().join("new/state"), prefix: "a.b".into() };
+        let file = state.file("numbers");
+        let load = || file.load_lines(|line| line.parse::<u8>().is_ok());
+        assert_eq!(load(), "");
+        for (bytes, whole) in [(&b"\xff\n7\n"[..], "7\n"), (b"1\n2", "1\n"), (b"1\n\0\0\n", "1\n"), (b"x\n", "x\n")] {
+            file.write("1\nnew\n");
+            assert_eq!((load(), state.unreadable_files()), ("1\nnew\n".into(), Vec::new()));
+            fs::write(file.path(), bytes).unwrap();
+            assert_eq!([load(), load()], [whole; 2]);
+            file.write("2\n");
+            let [(original, copy)] = state.unreadable_files().try_into().unwrap();
+            assert_eq!((&*original, &*fs::read(&copy).unwrap()), (file.path(), bytes));
+            fs::remove_file(copy).unwrap();
+        }
     }
 
     #[test]

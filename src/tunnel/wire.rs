@@ -1,5 +1,7 @@
 //! The messages at the start of a tunnel connection, inside TLS. A message is a length of 2 bytes and a body. An answer
 //! is one byte. Nothing is read beyond the end of a message.
+//!
+//! A later version may add bytes to a body. After a text, they begin with a zero byte.
 
 use std::io;
 
@@ -11,8 +13,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::tls::Purpose;
 
-/// Maximum length of a body. The longest one has [`Names`].
-const BODY_BYTES_MAX: usize = USES_MAX * (APP_NAME_BYTES_MAX + 1);
+/// Maximum length of a body. The longest one has [`Names`], and leaves half of it free.
+const BODY_BYTES_MAX: usize = 2 * USES_MAX * (APP_NAME_BYTES_MAX + 1);
 
 /// The body of a message.
 pub(crate) trait Message: Sized {
@@ -39,7 +41,7 @@ impl Message for Hello {
         let purpose = [Purpose::Spare, Purpose::Request, Purpose::Use, Purpose::Watch]
             .into_iter()
             .find(|purpose| *purpose as u8 == *byte)?;
-        Some(Self { purpose, pass: Pass::decode(pass)? })
+        Some(Self { purpose, pass: Pass::decode_first(pass)? })
     }
 }
 
@@ -60,7 +62,7 @@ impl Message for Open {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let [is_probe @ (0 | 1), high, low, app @ ..] = bytes else { return None };
         let port = Port::new(u16::from_be_bytes([*high, *low]))?;
-        Some(Self { app: str::from_utf8(app).ok()?.parse().ok()?, port, is_probe: *is_probe == 1 })
+        Some(Self { app: text(app)?.parse().ok()?, port, is_probe: *is_probe == 1 })
     }
 }
 
@@ -75,10 +77,14 @@ impl Message for Names {
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {
-        let names: Option<Vec<AppName>> =
-            str::from_utf8(bytes).ok()?.split(',').map(|name| name.parse().ok()).collect();
+        let names: Option<Vec<AppName>> = text(bytes)?.split(',').map(|name| name.parse().ok()).collect();
         names.filter(|names| names.len() <= USES_MAX).map(Self)
     }
+}
+
+/// Returns the text before the first zero byte.
+fn text(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes.split(|byte| *byte == 0).next()?).ok()
 }
 
 /// Sends the answer to [`Names`].
@@ -134,11 +140,11 @@ pub(crate) async fn answer(stream: &mut (impl AsyncWrite + Unpin), status: Statu
     stream.flush().await
 }
 
-/// Receives the answer to a message.
+/// Receives the answer to a message. One of a later version counts as [`Status::Unknown`].
 pub(crate) async fn receive_answer(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Status> {
     let byte = stream.read_u8().await?;
     let all = [Status::Connected, Status::Refused, Status::Unknown];
-    all.into_iter().find(|status| *status as u8 == byte).ok_or_else(malformed)
+    Ok(all.into_iter().find(|status| *status as u8 == byte).unwrap_or(Status::Unknown))
 }
 
 pub(crate) fn malformed() -> io::Error {
@@ -157,7 +163,7 @@ pub fn check(bytes: &[u8]) {
         let mut rest = bytes;
         let received = std::pin::pin!(receive::<M>(&mut rest)).poll(&mut Context::from_waker(Waker::noop()));
         if let Poll::Ready(Ok(message)) = received {
-            assert_eq!(message.encode(), bytes[2..bytes.len() - rest.len()]);
+            assert!(bytes[2..bytes.len() - rest.len()].starts_with(&message.encode()));
         }
     }
     check_as::<Hello>(bytes);
@@ -166,4 +172,31 @@ pub fn check(bytes: &[u8]) {
     let _ = std::pin::pin!(receive_states(&mut &*bytes, 2)).poll(&mut Context::from_waker(Waker::noop()));
     let _ = std::pin::pin!(receive_answer(&mut &*bytes)).poll(&mut Context::from_waker(Waker::noop()));
     crate::tls::check_server_name(bytes);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_the_tunnel() {
+        use scrimp_model::testing::{Growth, check_format, check_text};
+        let hello = Hello { purpose: Purpose::Watch, pass: Pass::clone(&scrimp_model::testing::backend().pass) };
+        check_format("tunnel-hello", Growth::Bytes, hello.encode(), Hello::decode);
+        let open = Open { app: "shop".parse().unwrap(), port: Port::new(8080).unwrap(), is_probe: true };
+        check_format("tunnel-open", Growth::After(0), open.encode(), Open::decode);
+        check_format(
+            "tunnel-names",
+            Growth::After(0),
+            Names(vec!["db".parse().unwrap(), open.app]).encode(),
+            Names::decode,
+        );
+        let states = Availability::ALL.iter().map(|state| format!("{} {state:?}\n", *state as u8));
+        let answers: String = states
+            .chain([Status::Connected, Status::Refused, Status::Unknown].map(|one| format!("{} {one:?}\n", one as u8)))
+            .collect();
+        assert!(check_text("tunnel-answers", Growth::Never, &answers, |old| Some(
+            old.lines().all(|line| answers.contains(line))
+        )));
+    }
 }

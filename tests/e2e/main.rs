@@ -40,6 +40,7 @@ mod deploy {
     mod program;
     mod several;
     mod upgrade;
+    mod versions;
 }
 
 /// Seed stores, and backends that run no scrimp.

@@ -535,7 +535,7 @@ async fn status_lists_all_problems() {
     let view: Value = server.client().get("/v1/status").await.unwrap();
     let expected = [
         (
-            "alone",
+            "join",
             json!({"alone": true, "contacts": [{"address": "10.9.9.9:7377", "outcome": "it has another cluster key"}]}),
         ),
         (
@@ -617,7 +617,7 @@ async fn metrics_have_all_gossip_counters() {
         renewals,
         offers_pulled,
         offer_pulls_failed,
-        questions_refused,
+        connections_refused,
     } = &*server.reports.gossip;
     let all = [
         (datagrams_received, "datagrams_total{direction=\"received\"}"),
@@ -633,7 +633,7 @@ async fn metrics_have_all_gossip_counters() {
         (renewals, "renewals_total"),
         (offers_pulled, "offers_pulled_total"),
         (offer_pulls_failed, "offer_pull_failures_total"),
-        (questions_refused, "questions_refused_total"),
+        (connections_refused, "connections_refused_total"),
     ];
     for (place, (counter, _)) in all.iter().enumerate() {
         counter.add(1000 + place as u64);
@@ -679,7 +679,7 @@ async fn metrics_support_both_text_formats() {
     assert!(open.contains("content-type: application/openmetrics-text") && open.ends_with("# EOF\n"), "{open}");
     assert!(open.contains("# TYPE scrimp_connections counter\nscrimp_connections_total 9"), "{open}");
     assert!(server.number("scrimp_process_open_fds").await.unwrap() > 5.0);
-    assert!(server.number("scrimp_process_resident_bytes").await.unwrap() > 100_000.0);
+    assert!(server.number("scrimp_process_resident_memory_bytes").await.unwrap() > 100_000.0);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Checks the documentation against the program, and against itself.
 
+mod compatibility;
 mod links;
 mod protocol;
 mod reference;

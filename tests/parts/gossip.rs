@@ -111,7 +111,7 @@ async fn node_with_other_key_stays_outside_and_learns_why() {
         "{outcome}"
     );
     assert!(lb.counters.dropped_unknown_key.get() > 0);
-    let refused = || lb.counters.questions_refused.get() > 0;
+    let refused = || lb.counters.connections_refused.get() > 0;
     let counted = async {
         while !refused() {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -247,7 +247,7 @@ async fn recorded_invitation_gives_nothing_away() {
     let unused = invite();
     assert_eq!(tell(lb_address, &request), b"", "a request for another invitation is answered");
     assert_ne!(unused, invitation);
-    support::eventually("the refusals are counted", || lb.counters.questions_refused.get() >= 2);
+    support::eventually("the refusals are counted", || lb.counters.connections_refused.get() >= 2);
 }
 
 #[tokio::test]

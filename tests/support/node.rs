@@ -558,6 +558,12 @@ impl Successor {
         successor
     }
 
+    /// Like [`Successor::of`], while a backend is silent. The upgrade is refused until the old process has noticed that.
+    pub fn without_backend(node: &mut Node, app: &str) -> Self {
+        node.wait_ready_backends(app, 0);
+        Self::of(node)
+    }
+
     /// Upgrades a balancer whose old process goes on, because it has open connections.
     pub fn beside(node: &Node) -> Self {
         Self(Self::replace(node, Pid::from_child(&node.child)))

@@ -26,9 +26,15 @@ impl Lab {
     /// Starts a lab that serves a deb package of the program under test at [`RELEASE`]. Packing takes some seconds.
     #[track_caller]
     pub fn with_release() -> Self {
+        Self::with_release_of(&program())
+    }
+
+    /// Like [`Self::with_release`], for another program.
+    #[track_caller]
+    pub fn with_release_of(program: &str) -> Self {
         require::tool("nfpm");
         require::tool("certifi");
-        Self::start(&["start", &program()])
+        Self::start(&["start", program])
     }
 
     #[track_caller]
@@ -46,6 +52,17 @@ impl Lab {
     /// Returns the directory with the files of the release.
     pub fn release(&self) -> PathBuf {
         self.directory.path().join("lab/release")
+    }
+
+    /// Packs a second release, and returns its directory.
+    #[track_caller]
+    pub fn pack(&self, program: &str) -> PathBuf {
+        let (stripped, out) = (self.directory.path().join("scrimp"), self.directory.path().join("packages"));
+        assert!(Command::new("strip").arg("-o").arg(&stripped).arg(program).status().unwrap().success());
+        let mut build = Command::new(repository("deploy/packages/build"));
+        build.arg("--quick").arg(format!("{}={}", std::env::consts::ARCH, stripped.display()));
+        assert!(build.env("SCRIMP_OUT", &out).env("SOURCE_DATE_EPOCH", "1800000000").status().unwrap().success());
+        out
     }
 
     /// Boots a new machine. Its default route uses the last of the IPv4 addresses.

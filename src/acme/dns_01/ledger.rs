@@ -75,16 +75,20 @@ fn parse_mark<'t>(prefix: &str, text: &'t str) -> Option<(u64, &'t str)> {
     Some((u64::from_str_radix(writer, 16).ok()?, value))
 }
 
+/// Reads a line of [`Ledger::text`]. A later version may add words.
+pub(super) fn parse_line(line: &str) -> Option<(u64, Hostname)> {
+    let mut words = line.split(' ');
+    Some((u64::from_str_radix(words.next()?, 16).ok()?, words.next()?.parse().ok()?))
+}
+
 impl<P: Clone> Ledger<P> {
     /// Creates the ledger from the [text](Ledger::text) of the previous process. If that has left nothing to sweep, this
     /// balancer's marks get the random number `writer`.
     pub(super) fn new(cluster: &ClusterName, saved: &str, writer: u64, now: Instant) -> Self {
         let mut ledger = Self { prefix: format!("scrimp:{cluster}:"), writer, domains: BTreeMap::new() };
-        for (writer, domain) in saved.lines().filter_map(|line| line.split_once(' ')).take(DOMAINS_MAX) {
-            if let (Ok(writer), Ok(domain)) = (u64::from_str_radix(writer, 16), domain.parse()) {
-                ledger.writer = writer;
-                ledger.domains.insert(domain, Domain::new(now));
-            }
+        for (writer, domain) in saved.lines().filter_map(parse_line).take(DOMAINS_MAX) {
+            ledger.writer = writer;
+            ledger.domains.insert(domain, Domain::new(now));
         }
         ledger
     }
@@ -290,5 +294,18 @@ mod tests {
             last = at;
         }
         assert_eq!((last - now).as_secs() / 86_400, 29);
+    }
+
+    #[test]
+    fn format_of_challenges() {
+        use scrimp_model::testing::{Growth, check_text};
+        let read = |text: &str| Ledger::<()>::new(&"shop".parse().unwrap(), text, 1, Instant::now());
+        let ledger = read("ab a.example\n");
+        check_text("state-challenges", Growth::Lines, &ledger.text(), |text| {
+            Some(read(text).text()).filter(|text| !text.is_empty())
+        });
+        check_text("dns-challenge-mark", Growth::Never, &ledger.mark(7, "value"), |text| {
+            parse_mark(&ledger.prefix, text).map(|(writer, value)| (writer, value.to_owned()))
+        });
     }
 }

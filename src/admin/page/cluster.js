@@ -241,11 +241,11 @@ function readFailover({ target, is_floating: isFloating, provider, ok, read_at: 
   return { name: target, state, details: [destinations.map(isFloating ? holder : record).join(", "), source] };
 }
 
-function readCertificate({ names, file, expires, state, renews, waits, problem: text, remedy }, now) {
+function readCertificate({ names, file, expires, state, renews, missing_reason, problem: text, remedy }, now) {
   const problem = remedy ? `${text}: ${remedy}` : text;
   const name = formatNames(names) || file;
-  if (state === "left-out") return { name, state: { tone: "unknown", label: "None" }, detail: waits };
-  if (waits) return { name, state: { tone: problem ? "bad" : "warn", label: "Pending" }, detail: problem ?? waits };
+  if (state === "left-out") return { name, state: { tone: "unknown", label: "None" }, detail: missing_reason };
+  if (missing_reason) return { name, state: { tone: problem ? "bad" : "warn", label: "Pending" }, detail: problem ?? missing_reason };
   if (!expires) return { name, state: { tone: "unknown", label: "Unknown" }, detail: "Only nginx may read the file." };
   const left = parseTime(expires) - now;
   const label = left > 0 ? `${formatDuration(left)} left` : "Expired";
@@ -283,7 +283,7 @@ function verdictOf({ problem_count: count, members, certificates, maintenance },
   }
   if (failing.length) return { tone: "warn", title: `${subject(failing)} errors`, summary };
   if (hanging.length) return { tone: "warn", title: `${subject(hanging)} requests but no responses`, summary };
-  const missing = certificates.filter(({ waits, state }) => waits && state !== "left-out").flatMap(({ names }) => names);
+  const missing = certificates.filter(({ missing_reason, state }) => missing_reason && state !== "left-out").flatMap(({ names }) => names);
   if (missing.length) return { tone: "warn", title: `No certificate yet for ${formatNames(missing)}`, summary };
   if (maintenance.length) return { tone: "neutral", title: `In maintenance: ${formatNames(maintenance)}`, summary };
   if (!apps.length) return { tone: "neutral", title: "No applications yet", summary: "This node has no problems." };

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use scrimp_model::app::{LoginServer, PathValues, Transport};
+use scrimp_model::member::Roster;
 use scrimp_model::name::AppName;
 use scrimp_model::pool::{Endpoint, EndpointKey, Pool, Pools, Route};
 use scrimp_report::problem::{Alerting, Board, Kind, Problem};
@@ -24,9 +25,12 @@ const BODY_LIMIT: Kind = Kind::new("body-limit", Alerting::Never);
 const NO_QUEUE: Kind = Kind::new("no-queue", Alerting::Never);
 
 /// Sets the problems of the keys in `pools`.
-pub(super) fn set(board: &Board, pools: &Pools) {
+pub(super) fn set(board: &Board, roster: &Roster, pools: &Pools) {
     board.set(BACKENDS_DIFFER, differences(pools));
-    board.set(UNKNOWN_SETTING, pools.endpoints.iter().filter_map(unknown).collect::<BTreeMap<_, _>>().into_values());
+    board.set(
+        UNKNOWN_SETTING,
+        pools.endpoints.iter().filter_map(|one| unknown(roster, one)).collect::<BTreeMap<_, _>>().into_values(),
+    );
     board.set(FORGEABLE_CLIENT, forgeable(pools));
     board.set(NO_LOGIN_SERVER, missing_login_servers(pools));
     board.set(BODY_LIMIT, body_conflicts(pools));
@@ -100,14 +104,13 @@ pub(crate) fn differences(pools: &Pools) -> Vec<Problem> {
 }
 
 /// Returns the subject and the problem of an endpoint whose settings are ignored in part.
-fn unknown(((app, _), endpoint): (&EndpointKey, &Endpoint)) -> Option<(String, Problem)> {
+fn unknown(roster: &Roster, ((app, _), endpoint): (&EndpointKey, &Endpoint)) -> Option<(String, Problem)> {
     let tags: BTreeSet<u16> = endpoint.settings.unknown_tags(false).collect();
     let tags: Vec<String> = tags.iter().map(ToString::to_string).collect();
     (!tags.is_empty()).then(|| {
         let subject = format!("{app} of {}", endpoint.node_name);
         let text = format!(
-            "application {subject} is served without a setting that this balancer's version does not understand (tag {})",
-            tags.join(", ")
+            "application {subject} is served without a setting that this balancer's version does not understand (tag {}){}", tags.join(", "), super::versions(roster, endpoint.node)
         );
         let problem = Problem::new(&subject, text).with_remedy("upgrade scrimp on the balancer");
         (subject, problem)

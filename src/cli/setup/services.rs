@@ -154,7 +154,7 @@ pub(crate) async fn start_backend(node: &Client) -> anyhow::Result<()> {
     let manager =
         Manager::of(Role::Backend).context("no backend runs on this machine: start `scrimp backend` first")?;
     manager.enable(Role::Backend).await?;
-    wait(node, &service(Role::Backend), |view| !view.alone.alone).await.map(drop)
+    wait(node, &service(Role::Backend), |view| !view.join.alone).await.map(drop)
 }
 
 /// Returns the variables that a program inherits. A service has none of this shell.
@@ -164,8 +164,7 @@ pub(crate) fn program_variables() -> Vec<(OsString, OsString)> {
 
 /// Waits until a balancer has its final address, and prints it. The balancer may be alone.
 async fn wait_until_started(node: &Client, name: &str) -> Result<(), End> {
-    let view =
-        wait(node, name, |view| view.node.address.is_some() && is_settled(&view.seeds, view.alone.alone)).await?;
+    let view = wait(node, name, |view| view.node.address.is_some() && is_settled(&view.seeds, view.join.alone)).await?;
     let address = view.node.address.as_deref().unwrap_or("an unknown address");
     print(&format!("{name} runs as the balancer {} at {address}{}", view.node.name, problems(&view)))
 }
@@ -182,9 +181,9 @@ fn is_settled(stores: &[StoreReport], is_alone: bool) -> bool {
 
 /// Waits until the service has joined the cluster and reports no problem. Prints the problems that it has at the timeout.
 pub(crate) async fn wait_until_joined(node: &Client, name: &str) -> Result<(), End> {
-    let view = wait(node, name, |view| !view.alone.alone && view.problems.is_empty()).await?;
+    let view = wait(node, name, |view| !view.join.alone && view.problems.is_empty()).await?;
     let (cluster, problems) = (&view.cluster, problems(&view));
-    if view.alone.alone {
+    if view.join.alone {
         return Err(
             anyhow!("{name} runs and tries to join the cluster {cluster}, without success so far{problems}").into()
         );

@@ -55,6 +55,11 @@ impl SiteFiles {
         SiteFile::read(&self.name, SiteFile::installed_path(&self.name)).ok()
     }
 
+    /// Whether the site has a file, even an empty or unreadable one.
+    pub(super) fn exists(&self) -> bool {
+        SiteFile::installed_path(&self.name).symlink_metadata().is_ok()
+    }
+
     /// Returns the text of the saved site. It is empty if there is none.
     pub(super) fn installed_text(&self) -> String {
         self.installed().map(|site| site.text).unwrap_or_default()

@@ -123,15 +123,6 @@ impl Name {
         RecordSet::Marks(self.name.clone())
     }
 
-    fn mark(&self, address: IpAddr) -> String {
-        format!("{} {address}", self.cluster)
-    }
-
-    /// Returns the address in a mark of this cluster.
-    fn parse_mark(&self, text: &str) -> Option<IpAddr> {
-        text.strip_prefix(self.cluster.as_str())?.strip_prefix(' ')?.parse().ok()
-    }
-
     /// Whether all sets have been read. The marks come first in each round.
     fn is_known(&self) -> bool {
         self.sets.iter().all(|set| set.read_at.is_some())
@@ -193,7 +184,7 @@ impl Name {
         for address in set.own(detector) {
             let has_record = set.addresses.contains(&address);
             if !self.marks.contains_key(&address) && (belongs || has_record) {
-                changes.push(set.change(now, Request::Add(self.mark_set(), self.mark(address)), None));
+                changes.push(set.change(now, Request::Add(self.mark_set(), mark(&self.cluster, address)), None));
             } else if belongs && !has_record {
                 let event = Event::Added { name: self.name.clone(), address };
                 changes.push(set.change(now, Request::Add(set.id.clone(), address.to_string()), Some(event)));
@@ -270,7 +261,7 @@ impl Rules for Name {
         if let Some(index) = self.sets.iter().position(|set| set.id == *id) {
             return self.note_records(index, values, detector, now);
         }
-        let marks = values.into_iter().filter_map(|text| Some((self.parse_mark(&text)?, text))).collect();
+        let marks = values.into_iter().filter_map(|text| Some((parse_mark(&self.cluster, &text)?, text))).collect();
         let last = std::mem::replace(&mut self.marks, marks);
         for set in &mut self.sets {
             let is_unmarked = |address: &&IpAddr| last.contains_key(*address) && !self.marks.contains_key(*address);
@@ -295,7 +286,7 @@ impl Rules for Name {
         let (Request::Add(id, value) | Request::Remove(id, value, _)) = write else { return true };
         let exists = match self.sets.iter().find(|set| set.id == *id) {
             Some(set) => value.parse().is_ok_and(|address| set.addresses.contains(&address)),
-            None => self.parse_mark(value).is_some_and(|address| self.marks.contains_key(&address)),
+            None => parse_mark(&self.cluster, value).is_some_and(|address| self.marks.contains_key(&address)),
         };
         exists == matches!(write, Request::Add(..))
     }
@@ -311,7 +302,10 @@ impl Rules for Name {
     }
 
     fn harmless_write(&self, detector: &Detector) -> Option<Request> {
-        detector.own_addresses().first().map(|address| Request::CheckDns(self.name.clone(), self.mark(*address)))
+        detector
+            .own_addresses()
+            .first()
+            .map(|address| Request::CheckDns(self.name.clone(), mark(&self.cluster, *address)))
     }
 
     fn may_overtake_check(&self, detector: &Detector) -> bool {
@@ -377,5 +371,28 @@ impl Rules for Name {
             is_own: self.sets.iter().any(|set| set.own_record(detector).is_some()),
             entries: self.sets.iter().flat_map(|set| &set.addresses).take(ENTRIES_MAX).map(entry).collect(),
         })
+    }
+}
+
+fn mark(cluster: &ClusterName, address: IpAddr) -> String {
+    format!("{cluster} {address}")
+}
+
+/// Returns the address in a mark of this cluster.
+fn parse_mark(cluster: &ClusterName, text: &str) -> Option<IpAddr> {
+    text.strip_prefix(cluster.as_str())?.strip_prefix(' ')?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_a_mark() {
+        use scrimp_model::testing::{Growth, check_text};
+        let cluster = "shop".parse().unwrap();
+        check_text("dns-address-mark", Growth::Never, &mark(&cluster, [192, 0, 2, 1].into()), |text| {
+            parse_mark(&cluster, text)
+        });
     }
 }

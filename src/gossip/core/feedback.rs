@@ -4,29 +4,30 @@
 //!
 //! A balancer sends its feedback when it has evaluated a new offer, also if there are no problems, and when it changes.
 //! It repeats problems and open requests every 5 s. A backend forgets them if they are not repeated for 15 s, or if the
-//! balancer is down. Nodes of an earlier version ignore the message and send none. This module does no I/O.
+//! balancer is down. This module does no I/O.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use scrimp_model::deploy::TrafficReport;
 use scrimp_model::name::NodeName;
+use scrimp_model::wire;
 use scrimp_report::{OfferFeedback, OfferProblem};
 use serde::{Deserialize, Serialize};
 
-use super::{Apps, Core, Dropped, Message, NodeId, Offer, Peer, Roster};
-use crate::record::{RECORD_BYTES_MAX, postcard_bytes};
+use super::{Core, Dropped, Message, NodeId, Offer, Peer, Roster};
+use crate::record::RECORD_BYTES_MAX;
 
 /// Time after which a backend forgets problems that the balancer has not repeated.
 const FORGET_AFTER: Duration = Duration::from_secs(15);
 
 /// Maximum length of a feedback message without its problems and its traffic, but with [`OfferProblem::More`].
-const FRAME_BYTES_MAX: usize = 35;
+const FRAME_BYTES_MAX: usize = 38;
 
 /// The body of a feedback message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Feedback {
+pub(super) struct Feedback {
     /// The version of the backend's record that the balancer has evaluated.
     version: u32,
     offer: OfferFeedback,
@@ -34,11 +35,11 @@ struct Feedback {
 
 /// Replaces the problems that do not fit into a message by their number.
 fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback) {
-    let floating_bytes: usize = floating.iter().map(|pair| postcard_bytes(pair).len()).sum();
-    let mut bytes = FRAME_BYTES_MAX + postcard_bytes(traffic).len() + floating_bytes;
+    let floating_bytes: usize = floating.iter().map(|pair| wire::encode(pair).len()).sum();
+    let mut bytes = FRAME_BYTES_MAX + wire::encode(traffic).len() + floating_bytes;
     let mut count = 0;
     for problem in &*problems {
-        bytes += postcard_bytes(problem).len();
+        bytes += wire::encode(&wire::Part(Some(problem))).len();
         if bytes > RECORD_BYTES_MAX {
             break;
         }
@@ -82,11 +83,13 @@ impl Core {
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.state.0.is_active()) else { return };
         let Some(feedback) = peer.current_feedback() else { return };
         let is_due = is_repetition && feedback.offer != OfferFeedback::default();
-        let bytes = postcard_bytes(&feedback);
+        let bytes = wire::encode(&feedback);
         if is_due || bytes != peer.feedback.sent {
+            // The new process of an upgrade gives up without the first one.
+            let copies = if peer.feedback.sent.is_empty() { 3 } else { 1 };
             peer.feedback.sent.clone_from(&bytes);
             let addr = peer.addr;
-            self.send(addr, node, Message::Feedback(&bytes));
+            (0..copies).for_each(|_| self.send(addr, node, Message::Feedback(&bytes)));
         }
     }
 
@@ -107,11 +110,13 @@ impl Core {
     }
 
     pub(super) fn handle_feedback(&mut self, now: Instant, node: NodeId, bytes: &[u8]) -> Result<(), Dropped> {
-        let (feedback, rest) = postcard::take_from_bytes::<Feedback>(bytes).map_err(|_| Dropped::Invalid)?;
-        if !rest.is_empty() {
+        let feedback: Option<Feedback> = wire::decode(bytes);
+        let Some(peer) = self.peers.get_mut(&node) else { return feedback.map(drop).ok_or(Dropped::Invalid) };
+        peer.unreadable.feedback = feedback.is_none();
+        let Some(feedback) = feedback else {
+            self.schedule_publish(now);
             return Err(Dropped::Invalid);
-        }
-        let Some(peer) = self.peers.get_mut(&node) else { return Ok(()) };
+        };
         // Datagrams may arrive out of order.
         if peer.feedback.received.as_ref().is_none_or(|(_, last)| last.version <= feedback.version) {
             peer.feedback.received = Some((now, feedback));
@@ -144,6 +149,13 @@ impl Core {
         all
     }
 
+    /// See [`JoinReport::has_offer`](scrimp_report::JoinReport::has_offer).
+    pub(super) fn balancers_with_offer(&self) -> BTreeSet<NodeName> {
+        let has_offer = |peer: &&Peer| self.record.states.is_empty() || peer.feedback.received.is_some();
+        let balancers = self.peers.values().filter(|peer| peer.is_active_balancer()).filter(has_offer);
+        balancers.filter_map(|peer| Some(peer.record.as_ref()?.name.clone())).collect()
+    }
+
     /// Returns the name and the last report about traffic of each active balancer.
     pub(super) fn traffic(&self) -> BTreeMap<NodeId, (NodeName, TrafficReport)> {
         let report = |(node, peer): (&NodeId, &Peer)| {
@@ -153,12 +165,12 @@ impl Core {
         self.peers.iter().filter(|(_, peer)| peer.is_active_balancer()).filter_map(report).collect()
     }
 
-    /// Returns whether all active balancers have evaluated the newest offer of this node. Ignores balancers of earlier
-    /// versions, which never send feedback. Balancers do not evaluate an empty offer.
+    /// Returns whether all active balancers have evaluated the newest offer of this node. Ignores balancers that
+    /// have sent no feedback yet. Balancers do not evaluate an empty offer.
     ///
     /// Feedback counts once it is published. Otherwise the status could lack a problem after a command has waited for it.
     pub(crate) fn is_offer_judged(&self) -> bool {
-        if matches!(&self.record.apps, Apps::Inline(catalog) if catalog.apps.is_empty()) {
+        if self.record.states.is_empty() {
             return true;
         }
         let mut received =

@@ -2,9 +2,11 @@
 //!
 //! This module does no I/O.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use scrimp_model::Failure;
+use scrimp_model::name::{NodeName, Release};
 use scrimp_report::problem::Problem;
 
 use super::{Core, MemberState, Peer, Reach};
@@ -21,10 +23,10 @@ const ASKERS_MAX: usize = 16;
 
 impl Core {
     /// Records a TCP probe from a node with the cluster key, which it sends if it gets no answer over UDP.
-    pub(super) fn note_asker(&mut self, now: Instant, ip: IpAddr) {
+    pub(super) fn note_asker(&mut self, now: Instant, ip: IpAddr, name: NodeName, version: Option<Release>) {
         let has_room = self.askers.len() < ASKERS_MAX || self.askers.contains_key(&ip);
         if has_room && now - self.joining.last_new_member > JOIN_TIME {
-            self.askers.insert(ip, now);
+            self.askers.insert(ip, (now, name, version));
             self.schedule_publish(now);
         }
     }
@@ -32,7 +34,7 @@ impl Core {
     /// Expires old TCP probes. A node that still cannot join probes again.
     pub(super) fn forget_askers(&mut self, now: Instant) {
         let count = self.askers.len();
-        self.askers.retain(|_, last| now - *last < FORGET_AFTER);
+        self.askers.retain(|_, (last, ..)| now - *last < FORGET_AFTER);
         if self.askers.len() < count {
             self.schedule_publish(now);
         }
@@ -41,9 +43,12 @@ impl Core {
     /// Describes for the user between which machines UDP is blocked.
     pub(super) fn firewall_problems(&self) -> impl Iterator<Item = Problem> {
         let port = self.foca.identity().addr.port();
-        let askers = self.askers.keys().map(move |ip| {
+        let askers = self.askers.iter().map(move |(ip, (_, name, version))| {
             let text = format!("a node at {ip} reaches this node over TCP but not over UDP, so it cannot join");
-            Problem::new(ip, text).with_remedy(allow_udp(port))
+            Problem::new(
+                ip,
+                self.explain_silence(name.as_str(), *ip, version.as_ref(), Failure::new(text, allow_udp(port))),
+            )
         });
         // With only one other member, no third node can confirm that it is alive.
         let peers = self.peers.iter().filter(|_| self.foca.num_members() > 1);
@@ -52,7 +57,7 @@ impl Core {
             peers.filter(|(node, peer)| peer.record.is_some() || self.may_be_balancer(**node)).map(|(_, peer)| peer);
         // Two backends need no route to each other, because balancers forward their gossip.
         let peers = peers.filter(|peer| !self.is_between_backends(peer) && !peer.trust.is_expelled);
-        askers.chain(peers.filter_map(|peer| peer.silence_problem(self.foca.identity().addr)))
+        askers.chain(peers.filter_map(|peer| peer.silence_problem(self)))
     }
 }
 
@@ -64,19 +69,21 @@ impl Peer {
             || self.request_delay.is_some_and(|delay| delay > SILENT_REQUEST_DELAY)
     }
 
-    /// Describes a member that does not answer this node although other members hear it. `me` is the address of this node.
-    fn silence_problem(&self, me: SocketAddr) -> Option<Problem> {
+    /// Describes a member that does not answer this node although other members hear it.
+    fn silence_problem(&self, core: &Core) -> Option<Problem> {
+        let me = core.foca.identity().addr;
         let name = self.record.as_ref().map_or_else(|| "a member".to_owned(), |record| record.name.to_string());
         let addr = self.address();
         // The port of a NAT router is random, and the backend behind it sends first.
         let port = if self.is_behind_nat() && self.is_backend() { me.port() } else { addr.port() };
-        (self.state.0 == MemberState::Alive && self.is_silent()).then(|| {
+        (self.state.0 == MemberState::Alive && self.is_silent() && !self.unreadable.record).then(|| {
             let text = format!("{name} at {addr} does not answer this node, but other members hear it");
             let mut remedy = allow_udp(port);
             if addr.is_ipv4() != me.is_ipv4() {
                 remedy += ", and give the balancer both IPv4 and IPv6 if they have no IP family in common";
             }
-            Problem::new(addr, text).with_remedy(remedy)
+            let version = self.record.as_ref().and_then(|record| record.scrimp_version.as_ref());
+            Problem::new(addr, core.explain_silence(&name, addr.ip(), version, Failure::new(text, remedy)))
         })
     }
 }

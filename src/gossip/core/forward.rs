@@ -129,7 +129,7 @@ impl Core {
 
     /// Passes a message from one backend to another. The message proves nothing to this balancer.
     pub(super) fn forward(&mut self, now: Instant, from: Sender, to: NodeId, bytes: &[u8]) -> Result<(), Dropped> {
-        let (stamp, _) = message::decode(bytes).ok_or(Dropped::Invalid)?;
+        let (stamp, ..) = message::decode_stamp(bytes).ok_or(Dropped::Invalid)?;
         if self.settings.role != Role::Balancer || stamp.to != Tag::of(to) || stamp.node == to {
             return Err(Dropped::Invalid);
         }

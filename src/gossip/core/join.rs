@@ -15,6 +15,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
+use scrimp_model::name::Release;
 use scrimp_model::network::plain;
 use scrimp_report::problem::Problem;
 use scrimp_report::{ContactReport, JoinReport};
@@ -102,12 +103,18 @@ struct Seed {
     contacted: Option<Instant>,
     /// The state of the seed, described for the user.
     outcome: Option<Failure>,
+    /// The version of scrimp that it has named over TCP.
+    version: Option<Release>,
     /// Whether a join request to the seed has come back to this node. Then the seed is probably this node itself, at an
     /// address that only its network knows. Requests still go there, because an attacker may have returned a copy.
     is_this_node: bool,
 }
 
 impl Joining {
+    pub(super) fn version_of(&self, seed: SocketAddr) -> Option<&Release> {
+        self.seeds.get(&seed)?.version.as_ref()
+    }
+
     pub(super) fn new(now: Instant) -> Self {
         Self {
             has_joined: false,
@@ -158,6 +165,7 @@ impl Core {
                 member: None,
                 contacted: None,
                 outcome: None,
+                version: None,
                 is_this_node: false,
             });
         }
@@ -255,9 +263,10 @@ impl Core {
     }
 
     /// Records why a seed does not answer.
-    pub(super) fn note_contact(&mut self, now: Instant, addr: SocketAddr, outcome: Failure) {
+    pub(super) fn note_contact(&mut self, now: Instant, addr: SocketAddr, outcome: Failure, version: Option<Release>) {
         if let Some(seed) = self.joining.seeds.get_mut(&addr) {
             seed.outcome = Some(outcome);
+            seed.version = version;
             self.schedule_publish(now);
         }
     }
@@ -423,13 +432,14 @@ impl Core {
             .filter(|(_, seed)| alone && !seed.is_this_node)
             .map(|(addr, seed)| ContactReport {
                 address: *addr,
-                outcome: seed.outcome.clone().unwrap_or_else(|| "no answer yet".into()),
+                outcome: self.explain_seed(*addr, seed.outcome.clone().unwrap_or_else(|| "no answer yet".into())),
             })
             .collect();
         contacts.sort_by_key(|contact| contact.address);
         let mut problems: Vec<Problem> = self.address_problem().into_iter().chain(self.clock_problem()).collect();
         problems.extend(self.peers.values().filter_map(Peer::fetch_problem).chain(self.firewall_problems()));
         problems.extend(self.key_problems());
+        problems.extend(self.peers.values().filter_map(Peer::version_problem));
         problems.sort_by_cached_key(ToString::to_string);
         let answered = self.joining.answered.clone();
         let misses_balancers = self.joining.misses_balancers;
@@ -441,6 +451,7 @@ impl Core {
             problems,
             feedback: self.feedback(),
             traffic: self.traffic(),
+            has_offer: self.balancers_with_offer(),
         }
     }
 }

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::backoff::Backoff;
 use scrimp_model::network::plain;
+use scrimp_model::wire;
 use serde::{Deserialize, Serialize};
 
 use super::{Core, Dropped, Identity, Message, NodeId, Peer, Role, Stamp, Timer};
 use crate::codec::can_be_node;
 use crate::keyring::{KEYS_MAX, Keyring, MeshKey, Sender};
-use crate::record::postcard_bytes;
 
 /// Backoff between repetitions of the announcement, and between greetings to a balancer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
@@ -28,7 +28,7 @@ const KEPT_WITHOUT_MEMBER: Duration = Duration::from_secs(60);
 
 /// What a balancer tells backends.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Announcement {
+pub(super) struct Announcement {
     /// Grows by 1 with each change.
     version: u32,
     key: MeshKey,
@@ -108,7 +108,7 @@ impl Core {
         let (Some(announcement), Some(peer)) = (&self.mesh.own, self.peers.get(&node)) else { return };
         let is_there = peer.state.0.is_active() || peer.is_recently_verified(now);
         if peer.needs_mesh() && is_there && peer.mesh_version < announcement.version {
-            self.send(peer.addr, node, Message::Mesh(&postcard_bytes(announcement)));
+            self.send(peer.addr, node, Message::Mesh(&wire::encode(announcement)));
             self.schedule(now, BACKOFF.delay(attempts), Timer::SendMesh(node, attempts.saturating_add(1)));
         }
     }
@@ -127,10 +127,10 @@ impl Core {
         stamp: &Stamp,
         bytes: &[u8],
     ) -> Result<(), Dropped> {
-        let (announcement, rest) = postcard::take_from_bytes::<Announcement>(bytes).map_err(|_| Dropped::Invalid)?;
+        let announcement: Announcement = wire::decode(bytes).ok_or(Dropped::Invalid)?;
         let is_valid = announcement.balancers.len() <= BALANCERS_MAX
             && announcement.balancers.iter().all(|(_, at)| can_be_node(*at));
-        if !rest.is_empty() || !is_valid || self.settings.role == Role::Balancer {
+        if !is_valid || self.settings.role == Role::Balancer {
             return Err(Dropped::Invalid);
         }
         self.send(stamp.addr, stamp.node, Message::MeshAck(announcement.version));

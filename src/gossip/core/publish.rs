@@ -48,14 +48,15 @@ impl Core {
         self.update_mesh(now);
     }
 
-    /// Adds members that are down. Their records have version 0, so the real record of one that returns is newer.
+    /// Adds members that are gone. Their records have version 0, so the real record of one that returns is newer.
     pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
-        for Member { id: node, name, role, address, since, version, deploys, offer, .. } in vanished {
+        for Member { id: node, name, role, address, state, since, version, deploys, offer, .. } in vanished {
             let (Some(name), Some(role), false) = (name, role, self.peers.contains_key(&node)) else { continue };
             let peer = self.peer_entry(now, node, address);
-            peer.record = Some(Record { scrimp_version: version, deploys, ..Record::new(node, name, role) });
+            let presence = if state == MemberState::Left { Presence::Leaving } else { Presence::Staying };
+            peer.record = Some(Record { scrimp_version: version, presence, deploys, ..Record::new(node, name, role) });
             peer.offer = offer;
-            (peer.state, peer.was_in_roster) = ((MemberState::Down, since), true);
+            (peer.state, peer.was_in_roster) = ((state, since), true);
         }
         self.schedule_publish(now);
     }

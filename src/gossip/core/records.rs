@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use scrimp_model::Failure;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::deploy::Deploys;
+use scrimp_model::wire;
 use scrimp_report::problem::Problem;
 
 use super::{
@@ -60,10 +61,11 @@ impl Core {
     /// Handles a record. Accepts it only from its owner, and only if it is newer than the known one.
     pub(super) fn handle_record(&mut self, now: Instant, stamp: Stamp, bytes: &[u8]) -> Result<(), Dropped> {
         let record = Record::decode(bytes);
-        if let Some(peer) = self.peers.get_mut(&stamp.node).filter(|peer| peer.is_record_unreadable != record.is_none())
-        {
-            peer.is_record_unreadable = record.is_none();
-            self.schedule_publish(now);
+        if let Some(peer) = self.peers.get_mut(&stamp.node) {
+            peer.unreadable.head = wire::decode(bytes);
+            if std::mem::replace(&mut peer.unreadable.record, record.is_none()) != record.is_none() {
+                self.schedule_publish(now);
+            }
         }
         let record = record.filter(|record| record.node == stamp.node).and_then(|record| self.verify_record(record));
         let record = record.ok_or(Dropped::Invalid)?;
@@ -250,15 +252,10 @@ impl Peer {
         self.apps_error.as_ref().filter(|_| self.state.0.is_active() && self.missing_apps().is_some())
     }
 
-    /// Describes for the user why the applications of this node cannot be read or fetched.
+    /// Describes for the user why the applications of this node cannot be fetched.
     pub(super) fn fetch_problem(&self) -> Option<Problem> {
         let addr = self.addr;
         let name = || self.record.as_ref().map_or_else(String::new, |record| format!("{} at ", record.name));
-        if self.is_record_unreadable && self.state.0.is_active() {
-            let text =
-                format!("cannot read the offer of {}{addr}, which probably runs another version of scrimp", name());
-            return Some(Problem::new(addr, text).with_remedy("run the same version on both nodes"));
-        }
         let error = self.fetch_error()?;
         Some(Problem::new(addr, error.context(format!("cannot fetch the offer of {}{addr}", name()))))
     }

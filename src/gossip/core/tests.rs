@@ -1,5 +1,7 @@
 //! Tests of a single core, which receives one message after another. The simulation tests several cores together.
 
+mod formats;
+
 use std::sync::LazyLock;
 
 use bytes::{BufMut as _, BytesMut};
@@ -240,8 +242,7 @@ fn unreadable_record_is_a_problem_until_a_valid_one_arrives() {
     let mut core = balancer(now);
     introduce(&mut core, now, web, &[]).unwrap();
     roster(&mut core, now);
-    let is_named =
-        |core: &Core| core.join_report().problems.iter().any(|one| one.to_string().contains("another version"));
+    let is_named = |core: &Core| core.join_report().problems.iter().any(|one| one.to_string().contains("cannot read"));
     let (now, record) = (now + Duration::from_millis(30), record_of(web, 1, &offer(1, 1, 1)).encode());
     assert_eq!(receive(&mut core, now, web, Message::Record(&record[..record.len() - 1])), Err(Dropped::Invalid));
     assert!(is_named(&core));
@@ -497,7 +498,7 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     let feedback = HashMap::from([(other.node, feedback)]);
     sent_messages(&mut lb);
     lb.handle(now, Input::OfferFeedback { roster: Arc::new(members), feedback }).unwrap();
-    let [(to, message)] = &sent_messages(&mut lb)[..] else { panic!("expected one message") };
+    let [(to, message), ..] = &sent_messages(&mut lb)[..] else { panic!("expected a message") };
     assert!(*to == other.addr && message.len() + seal::OVERHEAD_BYTES <= DATAGRAM_BYTES_MAX, "{}", message.len());
     // A backend receives the message.
     let mut core = balancer(now);

@@ -172,7 +172,7 @@ impl Core {
         };
         let (secret, pass) = bytes.split_first_chunk().ok_or(Dropped::Invalid)?;
         let is_its_own = |pass: &Pass| pass.digest() == digest && RunSecret(*secret).node() == stamp.node;
-        let pass = Pass::decode(pass).filter(is_its_own).ok_or(Dropped::Invalid)?;
+        let pass = Pass::decode_first(pass).filter(is_its_own).ok_or(Dropped::Invalid)?;
         if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender == Some(sender)) {
             return Ok(());
         }

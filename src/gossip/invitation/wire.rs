@@ -18,6 +18,8 @@ use scrimp_model::member::Role;
 use scrimp_model::name::{ClusterName, NodeName};
 use scrimp_model::pass::{BackendKey, Credentials, Pass};
 use scrimp_model::shared_settings::SharedSetting;
+use scrimp_model::version::NEWER;
+use scrimp_model::wire;
 use serde::{Deserialize, Serialize};
 
 use super::{Invitation, Ticket, VERSION, decode, encode};
@@ -77,7 +79,7 @@ impl Request {
     pub(super) fn open(&self, secret: [u8; 16]) -> Option<(noise::Responder, Claim)> {
         let (responder, payload) =
             noise::Handshake::new(&pre_shared_key(secret), &encode(&self.ticket)).accept(&self.message)?;
-        let claim = decode(&payload)?;
+        let claim = wire::decode(&payload)?;
         (matches!(claim, Claim::Renewal(_)) == self.proof.is_some()).then_some((responder, claim))
     }
 
@@ -106,9 +108,9 @@ fn proof(old_key: &BackendKey, message: &[u8]) -> [u8; 32] {
 pub(crate) struct Pending(noise::Initiator);
 
 impl Pending {
-    /// Opens the response. Returns `None` if it is malformed, or not a balancer's response to this request.
+    /// Opens the response. Returns `None` if it is not a balancer's response to this request.
     pub(crate) fn open(self, response: &[u8]) -> Option<Result<Welcome, Refusal>> {
-        decode_answer(&self.0.open(response)?)
+        Some(decode_answer(&self.0.open(response)?).unwrap_or(Err(Refusal::Newer)))
     }
 }
 
@@ -162,6 +164,8 @@ pub enum Refusal {
     Expired(u64),
     /// The invitation was revoked.
     Revoked,
+    /// The answer is authentic, but this version cannot read it.
+    Newer,
 }
 
 impl Refusal {
@@ -209,6 +213,7 @@ impl Refusal {
                 )
             }
             Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), INVITE_AGAIN.into()),
+            Self::Newer => (format!("its answer is {NEWER}"), format!("upgrade this machine, and {INVITE_AGAIN}")),
             Self::Revoked => {
                 ("it was revoked by a command or by a change of the cluster keys".into(), INVITE_AGAIN.into())
             }
@@ -226,7 +231,7 @@ impl fmt::Display for Refusal {
 /// A [`Grant`] on the wire. Keys have no `Serialize`, so that they cannot get into a report by mistake.
 #[derive(Serialize, Deserialize)]
 enum EncodedGrant {
-    Balancer(NodeName, Vec<[u8; 32]>, Vec<SharedSetting>),
+    Balancer(NodeName, Vec<[u8; 32]>, #[serde(with = "wire::parts")] Vec<SharedSetting>),
     Backend(Vec<u8>, [u8; 32]),
 }
 
@@ -248,7 +253,7 @@ pub(crate) fn encode_answer(answer: Result<Welcome, Refusal>) -> Vec<u8> {
 
 /// Decodes the payload of a response. Returns `None` if it is malformed or has too many parts.
 pub(crate) fn decode_answer(bytes: &[u8]) -> Option<Result<Welcome, Refusal>> {
-    let (cluster, grant, seeds, time) = match decode::<EncodedAnswer>(bytes)? {
+    let (cluster, grant, seeds, time) = match wire::decode::<EncodedAnswer>(bytes)? {
         Ok(welcome) => welcome,
         Err(refusal) => return Some(Err(refusal)),
     };

@@ -7,7 +7,7 @@
 //! The node then skips the field, unless the sender has marked it as required. In that case a balancer refuses this one
 //! application. The mark works like the critical bit of an X.509 extension (RFC 5280, 4.2).
 //!
-//! The part before the fields cannot grow. Encode a new protocol as the nearest existing one with a required field.
+//! The part before the fields cannot grow. An unknown protocol counts as a required field that is not understood.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{App, AppSettings, Protocol, Rule};
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
+use crate::wire::{self, Variant};
 
 /// The tag of the field with an application's paths behind the first.
 const MORE_PATHS: u16 = 20;
@@ -130,7 +131,7 @@ trait Value {
 
 impl<T: Default + PartialEq + Serialize + DeserializeOwned> Value for &mut T {
     fn encode(&mut self) -> Option<Vec<u8>> {
-        (**self != T::default()).then(|| to_bytes(&**self))
+        (**self != T::default()).then(|| wire::encode(&**self))
     }
 
     fn decode(&mut self, bytes: &[u8]) -> bool {
@@ -154,7 +155,7 @@ impl Value for RuleList<'_> {
             (path, encode_fields(rule.fields(), unknown))
         };
         let rules: Vec<(PathPrefix, Vec<RawField>)> = self.0.iter_mut().map(encode).collect();
-        (!rules.is_empty()).then(|| to_bytes(&rules))
+        (!rules.is_empty()).then(|| wire::encode(&rules))
     }
 
     fn decode(&mut self, bytes: &[u8]) -> bool {
@@ -174,11 +175,6 @@ impl Value for RuleList<'_> {
     fn clear(&mut self) {
         self.0.clear();
     }
-}
-
-fn to_bytes(value: &impl Serialize) -> Vec<u8> {
-    // Settings hold only vectors, strings and numbers, which postcard always encodes without an error.
-    postcard::to_allocvec(value).unwrap_or_default()
 }
 
 fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
@@ -230,7 +226,7 @@ impl AppSettings {
 #[derive(Serialize, Deserialize)]
 pub(super) struct EncodedApp {
     name: AppName,
-    protocol: Protocol,
+    protocol: Variant<Protocol>,
     port: Port,
     listen: Port,
     domains: Vec<DomainPattern>,
@@ -247,7 +243,7 @@ impl From<App> for EncodedApp {
         let (mut more_paths, mut settings): (Vec<PathPrefix>, _) = (paths.collect(), Arc::unwrap_or_clone(settings));
         let unknown = settings.unknown.take().into_iter().chain(settings.ignored.drain(..)).collect();
         let fields = encode_fields(all_fields(&mut settings, &mut more_paths), unknown);
-        Self { name, protocol, port, listen, domains, path, weight, fields }
+        Self { name, protocol: Variant(Some(protocol)), port, listen, domains, path, weight, fields }
     }
 }
 
@@ -259,10 +255,16 @@ impl TryFrom<EncodedApp> for App {
         if !is_ascending(&fields) {
             return Err("the tags of the settings are not in ascending order");
         }
+        if fields.first().is_some_and(|field| field.tag == 0 && !field.is_required) {
+            return Err("the tag 0 is reserved for a new protocol");
+        }
         let (mut settings, mut paths) = (AppSettings::default(), Vec::new());
+        let new_protocol = protocol.0.is_none().then(|| RawField { tag: 0, is_required: true, value: Vec::new() });
+        let protocol = protocol.0.unwrap_or(Protocol::Http);
         let unknown = decode_fields(all_fields(&mut settings, &mut paths), fields, protocol);
         let (required, ignored): (Vec<_>, Vec<_>) = unknown.into_iter().partition(|field| field.is_required);
-        let settings = Arc::new(AppSettings { unknown: required.into_iter().next(), ignored, ..settings });
+        let settings =
+            Arc::new(AppSettings { unknown: required.into_iter().next().or(new_protocol), ignored, ..settings });
         paths.insert(0, path);
         Ok(Self { name, protocol, port, listen, domains, paths, weight, settings })
     }
@@ -353,5 +355,19 @@ mod tests {
     fn repeated_or_unsorted_tags_are_malformed() {
         assert_eq!(receive(&[field(3, false, &[1]), field(3, false, &[0])]), None);
         assert_eq!(receive(&[field(3, false, &[1]), field(1, false, &[1, 0])]), None);
+    }
+
+    #[test]
+    fn format_of_the_tags() {
+        use crate::testing::{Growth, check_text};
+        let mut settings = AppSettings::default();
+        let tags: String = settings
+            .fields()
+            .iter()
+            .map(|field| format!("{} {} {}\n", field.tag, field.name, field.is_required))
+            .collect();
+        assert!(check_text("application-tags", Growth::Never, &tags, |old| Some(
+            old.lines().all(|line| tags.lines().any(|new| new == line))
+        )));
     }
 }

@@ -178,4 +178,15 @@ mod tests {
         }
         assert_eq!([find("scrimp-web=+123456789abcdef"), find("scrimp-web=üüüüüüüü")], [None, None]);
     }
+
+    #[test]
+    fn format_of_the_sticky_cookie() {
+        use crate::testing::{Growth, check_format};
+        let (key, app) = (CookieKey::of(&ClusterKey([1; 32])), "shop".parse().unwrap());
+        let cookie =
+            Cookie { machine: key.digest("machine", "web-1"), backend: key.backend_number(([10, 0, 0, 1], 80).into()) };
+        check_format("cookie-sticky", Growth::Never, format!("{}={cookie}", Cookie::name(&app)), |line| {
+            Cookie::find(line, &app)
+        });
+    }
 }

@@ -46,20 +46,27 @@ pub struct Aliases {
     taken: HashSet<u16>,
 }
 
+fn parse_line(line: &str) -> Option<(Holder, u16)> {
+    let mut words = line.split(' ');
+    let number: u16 = words.next()?.parse().ok()?;
+    let node = PassDigest(u128::from_str_radix(words.next()?, 16).ok()?.to_be_bytes());
+    let holder: Holder = (node, words.next()?.parse().ok()?, Port::new(words.next()?.parse().ok()?)?);
+    Some((holder, number))
+}
+
 impl Aliases {
     /// Reads the text of a table. Skips invalid lines, and those that repeat an alias or an endpoint.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        let parse_line = |line: &str| {
-            let mut words = line.split(' ');
-            let number: u16 = words.next()?.parse().ok()?;
-            let node = PassDigest(u128::from_str_radix(words.next()?, 16).ok()?.to_be_bytes());
-            let holder: Holder = (node, words.next()?.parse().ok()?, Port::new(words.next()?.parse().ok()?)?);
-            Some((holder, number))
-        };
         let mut aliases = Self::default();
         text.lines().filter_map(parse_line).for_each(|(holder, number)| aliases.insert(holder, number));
         aliases
+    }
+
+    /// Whether this is a valid line of a table.
+    #[must_use]
+    pub fn is_line(line: &str) -> bool {
+        parse_line(line).is_some()
     }
 
     fn insert(&mut self, holder: Holder, number: u16) {
@@ -141,5 +148,15 @@ mod tests {
         aliases.trim(targets[..1].iter());
         assert_eq!([0, 1, 2].map(|at| aliases.get(&Machine::default(), &targets[at]).is_some()), [true, false, true]);
         assert_eq!([aliases.taken.len(), aliases.holders.len()], [RESERVED_MAX; 2]);
+    }
+
+    #[test]
+    fn format_of_the_aliases() {
+        use crate::testing::{Growth, check_text};
+        let mut aliases = Aliases::default();
+        aliases.insert((PassDigest([3; 16]), "shop".parse().unwrap(), Port::new(8080).unwrap()), 7);
+        check_text("state-aliases", Growth::Lines, &aliases.to_string(), |text| {
+            Aliases::parse(text).numbers.into_iter().next()
+        });
     }
 }

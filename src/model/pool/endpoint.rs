@@ -76,6 +76,13 @@ impl Endpoint {
         self.tunnel.as_ref().map_or(address, |target| target.node_address)
     }
 
+    /// Returns the `Host` for a probe: one of its domains, because frameworks log others as attacks.
+    #[must_use]
+    pub fn probe_host(&self) -> String {
+        let exact = self.sites.iter().flatten().find(|domain| !matches!(domain, DomainPattern::Wildcard(_)));
+        exact.map_or_else(|| "localhost".to_owned(), ToString::to_string)
+    }
+
     /// Whether it needs the tunnel, and its node answers but has none.
     #[must_use]
     pub fn lacks_tunnel(&self) -> bool {

@@ -157,3 +157,22 @@ pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route>
         https: AutoHttps::None,
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_the_known_routes() {
+        use crate::testing::{Growth, check_text};
+        let start = (Instant::now(), UNIX_EPOCH);
+        let read = |text: &str| {
+            Pools { elections: crate::pool::Elections::read(text), ..Pools::with_known_routes(text, start) }
+                .known_routes(start)
+        };
+        let written = read(
+            "primary db 3 db-2 db-1 db-2 false db-1,db-3\n80 http shop.example /api shop unlimited 60 web-1,web-2 outage 0\n",
+        );
+        assert_eq!(check_text("state-routes", Growth::Lines, &written, |text| Some(read(text))).lines().count(), 2);
+    }
+}

@@ -22,7 +22,7 @@ use crate::name::{AppName, NodeName};
 
 /// Maximum number of databases that are remembered without an offer.
 const DATABASES_MAX: usize = 1024;
-/// Maximum number of stale machines that are remembered for one database.
+/// Maximum number of stale machines that are remembered for one database. With so many, each other one counts as stale.
 const STALE_MAX: usize = 16;
 
 /// The offer of an internal application by one node.
@@ -78,14 +78,18 @@ impl Election {
         self.former = self.primary.take().or_else(|| self.former.take());
         self.vote.clone_from(&primary);
         if let Some(primary) = &primary {
-            self.mark_stale(self.former.clone());
             self.stale.remove(primary);
+            self.mark_stale(self.former.clone().filter(|former| former != primary));
         }
         self.primary = primary;
     }
 
     fn mark_stale(&mut self, names: impl IntoIterator<Item = NodeName>) {
-        self.stale.extend(names.into_iter().take(STALE_MAX.saturating_sub(self.stale.len())));
+        for name in names {
+            if self.stale.len() < STALE_MAX {
+                self.stale.insert(name);
+            }
+        }
     }
 
     /// Remembers facts about the offers, for the time in which their machines are away.
@@ -105,10 +109,11 @@ impl Election {
     fn is_eligible(&self, offer: &Candidate, offers: &[Candidate]) -> bool {
         let has_given_up = |name: &NodeName| offers.iter().any(|other| other.name == *name && other.is_drained());
         let has_won = self.former.is_none() && self.stale.iter().all(|name| *name == offer.name || has_given_up(name));
-        !self.stale.contains(&offer.name)
-            || offer.app.settings.promotion != Promotion::None
-            || offer.has_check()
-            || has_won
+        let is_current = match self.stale.len() < STALE_MAX {
+            true => has_won || !self.stale.contains(&offer.name),
+            false => self.former.as_ref() == Some(&offer.name),
+        };
+        is_current || offer.app.settings.promotion != Promotion::None || offer.has_check()
     }
 
     fn learn(&mut self, other: &Self) {
@@ -359,6 +364,7 @@ mod tests {
         let mut own = Elections::default();
         assert_eq!(alone(&mut own.clone(), &[2]), "db-2".parse().ok());
         assert_eq!([alone(&mut own, &[1, 2]), alone(&mut own, &[2])], [None, None]);
+        assert_eq!([alone(&mut own, &Vec::from_iter(10..40)), alone(&mut own, &[39])], [None, None]);
         // db-2 has replaced db-1, and is drained now.
         let mut own = Elections::read("primary db 3 - db-2 - false db-1\n");
         assert_eq!([alone(&mut own, &[1]), alone(&mut own, &[1, 2])], [None, "db-2".parse().ok()]);

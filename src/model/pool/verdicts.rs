@@ -10,8 +10,8 @@ use crate::member::{Member, NodeId, Owner};
 use crate::name::{AppName, Port};
 use crate::tunnel::SOCKET_PORT;
 
-/// Remedy for an application with an unknown required setting.
-const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
+/// The remedy for an application that requires a setting of a newer version.
+pub const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
 /// Remedy for an application whose keys do not fit together.
 const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
 

@@ -5,7 +5,7 @@
 //!  backend:                    Prepare            Apply                                  Finish
 //! ```
 //!
-//! `Apply` makes the machine run the candidate, and `Finish` makes it run the saved files. So `Finish` does nothing after a
+//! `Apply` makes the machine run the candidate, and `Finish` makes it run the saved files. So `Finish` is a reload after a
 //! success, and is the rollback after a failure. The backend takes that step by itself if the command dies. No start and no
 //! reload reads a candidate.
 
@@ -132,14 +132,14 @@ impl Backend {
         let (mut new, offering) = (self.read_site(Some(site))?, self.offering.clone());
         self.keep_uses(&mut new);
         let (old_apps, old_states) = (offering.apps(), offering.offered().get());
-        let were_refused = refusals(&self.node.gossip.join.get());
+        let were_refused = refusals(&self.node.gossip.join.get(), &[]);
         self.file_servers.announce(&old_apps, &new.apps);
         offering.note_users(&[self.programs.configs(), new.programs.clone()].concat());
         let mut lines = Vec::new();
         for target in targets(&site.name, &new, false) {
             let names =
                 target.apps.iter().map(|app| app.app.name.clone()).filter(|name| !were_refused.contains_key(name));
-            let refused = wait_for_refusal(self.node.gossip.join.clone(), names.collect());
+            let refused = wait_for_refusal(self.node.gossip.join.clone(), names.collect(), &new.apps);
             tokio::select! {
                 line = self.restart(target, *limit, watch) => lines.extend(line?),
                 refusal = refused => return Err(refusal),
@@ -161,7 +161,9 @@ impl Backend {
         self.supervise(offering.wait_until_healthy(must_answer, Instant::now() + *limit)).await??;
         let is_new =
             |name: &AppName| !were_refused.contains_key(name) && changed.iter().any(|app| app.app.name == *name);
-        if let Some((_, refusal)) = refusals(&self.node.gossip.join.get()).into_iter().find(|(name, _)| is_new(name)) {
+        if let Some((_, refusal)) =
+            refusals(&self.node.gossip.join.get(), &[]).into_iter().find(|(name, _)| is_new(name))
+        {
             return Err(refusal);
         }
         self.wait_for_programs(&site.name).await?;
@@ -214,7 +216,7 @@ impl Backend {
         let is_started =
             |name: &AppName| missing.iter().flat_map(|target| &target.apps).any(|app| app.app.name == *name);
         self.supervise(offering.wait_until_healthy(is_started, Instant::now() + limit)).await??;
-        Ok(Vec::from_iter(refusals(&self.node.gossip.join.get()).into_values()).join("\n"))
+        Ok(Vec::from_iter(refusals(&self.node.gossip.join.get(), &[]).into_values()).join("\n"))
     }
 
     /// Starts or replaces a program. Returns `None` if it runs like that already.
@@ -263,6 +265,20 @@ impl Backend {
         Err(STOPPING.to_owned())
     }
 
+    /// Fails if a program runs another release than `new` has, as after a failed rollback. The rules of one release may not
+    /// protect another.
+    pub(super) fn check_releases(&self, new: &Config) -> Result<(), String> {
+        let deploying = self.deployment.as_ref().map(|deployment| &deployment.site.name);
+        for ProgramConfig { name, site, release, .. } in self.programs.configs() {
+            if let Some(site) = site.filter(|site| Some(site) != deploying)
+                && new.programs.iter().any(|saved| saved.name == name && saved.release != release)
+            {
+                return Err(format!("the program {name} runs another release than its site has: deploy {site} again"));
+            }
+        }
+        Ok(())
+    }
+
     fn read_site(&self, site: Option<&SiteFile>) -> Result<Config, String> {
         let mut new = (self.read_with_site)(site).map_err(|errors| errors.to_string())?;
         scrimp_config::check_reload(&self.node.config, &new)?;
@@ -278,19 +294,28 @@ impl Backend {
     }
 }
 
-/// Returns the applications that a balancer refuses, each with the reason.
-fn refusals(report: &JoinReport) -> BTreeMap<AppName, String> {
+/// Returns the applications that a balancer refuses, each with the reason. A login server among the `coming`
+/// applications is not missed.
+fn refusals(report: &JoinReport, coming: &[AppConfig]) -> BTreeMap<AppName, String> {
+    let servers = || coming.iter().filter(|one| one.app.settings.auth_path.is_some()).flat_map(|one| &one.app.domains);
     let refusals = report.offer_problems().filter_map(|(balancer, problem)| match problem {
-        OfferProblem::Refused(app, _) => Some((app.clone(), format!("balancer {balancer} {problem}"))),
+        OfferProblem::NoLoginServer(_, domain) if servers().any(|own| own.to_string() == domain.as_str()) => None,
+        OfferProblem::Refused(app, _) | OfferProblem::NoLoginServer(app, _) => {
+            Some((app.clone(), format!("balancer {balancer} {problem}")))
+        }
         _ => None,
     });
     refusals.collect()
 }
 
 /// Waits until a balancer refuses one of these applications, and returns the reason.
-async fn wait_for_refusal(mut join: watch::Receiver<Arc<JoinReport>>, names: Vec<AppName>) -> String {
+async fn wait_for_refusal(
+    mut join: watch::Receiver<Arc<JoinReport>>,
+    names: Vec<AppName>,
+    coming: &[AppConfig],
+) -> String {
     while join.changed().await.is_ok() {
-        if let Some((_, reason)) = refusals(&join.get()).into_iter().find(|(name, _)| names.contains(name)) {
+        if let Some((_, reason)) = refusals(&join.get(), coming).into_iter().find(|(name, _)| names.contains(name)) {
             return reason;
         }
     }

@@ -42,12 +42,14 @@ pub(crate) fn start(
     pools: watch::Receiver<Arc<Pools>>,
     files: watch::Receiver<Arc<Vec<CertificateReport>>>,
     failover: &Handle,
-) {
+) -> anyhow::Result<()> {
     sources.https = Some(https.report());
     sources.https_counters = Some(https.counters());
     let (inbox, documents, closed) = (https.inbox(), https.documents(), node.closed.clone());
-    if let Some((_, old)) = &node.old {
-        let _ = inbox.restore(old.sites.certificates.as_bytes());
+    if let Some(certificates) = node.old.as_ref().and_then(|(_, old)| old.certificates.as_ref()) {
+        inbox
+            .restore(certificates.as_bytes())
+            .map_err(|reason| anyhow::anyhow!("it cannot read the list of certificates: {reason}"))?;
     }
     node.spawn_until_closed(scrimp_shared::exchange(Arc::clone(&node.gossip), documents, inbox.clone()));
     node.spawn_until_closed(store::run(node.locations(), inbox));
@@ -64,4 +66,5 @@ pub(crate) fn start(
     let records_added = failover.records_added.subscribe();
     let inputs = scrimp_acme::Sources { pools, files, roster, addresses, dns, records_added };
     node.spawn(https.run(inputs, closed));
+    Ok(())
 }

@@ -34,6 +34,7 @@ use tokio::time::{timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::Node;
+use crate::upgrade::check::Reached;
 
 /// Shows that the file of routes is complete.
 const LAST_LINE: &str = "end\n";
@@ -123,6 +124,9 @@ pub(super) fn machine(node: &Node) -> Machine {
     Machine { addresses: Vec::new(), sockets: node.own_sockets.clone(), alias_secret, has_low_ports: has_low_ports() }
 }
 
+/// The last result of [`Reached::check`]. `None` before the first.
+pub(super) type Verdict = Option<Result<(), String>>;
+
 /// Publishes the pools, and keeps their aliases and routes for the next process.
 pub(super) struct Publisher {
     pools: watch::Sender<Arc<Pools>>,
@@ -136,6 +140,8 @@ pub(super) struct Publisher {
     /// The nodes that were removed, and not heard since. A balancer that has missed that must not bring their routes back.
     removed: BTreeSet<NodeName>,
     start: (Instant, SystemTime),
+    /// See [`Publisher::require`].
+    required: Option<(Reached, watch::Sender<Verdict>)>,
 }
 
 impl Publisher {
@@ -148,9 +154,12 @@ impl Publisher {
         shared: KnownRoutes,
     ) -> (Self, watch::Receiver<Arc<Pools>>) {
         let aliases = state.file("aliases");
-        let saved = Arc::new(Aliases::parse(&aliases.read()));
+        let saved = Arc::new(Aliases::parse(&aliases.load_lines(Aliases::is_line)));
         let routes = state.file("routes");
-        let file = routes.read();
+        let is_known = |line: &str| {
+            line.split(' ').next().is_some_and(|word| ["end", "primary"].contains(&word) || word.parse::<u16>().is_ok())
+        };
+        let file = routes.load_lines(is_known);
         // The last process may have heard the others only after it has begun the upgrade.
         let inherited = inherited.filter(|text| !text.is_empty());
         // Without a state directory, only that process can tell.
@@ -165,7 +174,27 @@ impl Publisher {
         };
         let (pools, receiver) = watch::channel(Arc::new(empty));
         let start = (Instant::now(), SystemTime::now());
-        (Self { pools, aliases, routes, saved_routes, shared, has_routes, removed: BTreeSet::new(), start }, receiver)
+        (
+            Self {
+                pools,
+                aliases,
+                routes,
+                saved_routes,
+                shared,
+                has_routes,
+                removed: BTreeSet::new(),
+                start,
+                required: None,
+            },
+            receiver,
+        )
+    }
+
+    /// Publishes no pools until they reach these applications. So a new process that fails takes no client.
+    pub(super) fn require(&mut self, reached: Option<Reached>) -> watch::Receiver<Verdict> {
+        let (verdict, receiver) = watch::channel(reached.is_none().then_some(Ok(())));
+        self.required = reached.map(|reached| (reached, verdict));
+        receiver
     }
 
     /// Computes and publishes the next pools. Returns them with the processor time that they took.
@@ -182,7 +211,8 @@ impl Publisher {
         let may_lack_routes = !self.has_routes;
         inputs.votes = self.shared.votes(&roster);
         // A balancer's own routes come first, so that those of others are compared with them.
-        let mut texts = if last.is_provisional && !last.may_lack_routes { Vec::new() } else { self.shared.take() };
+        let is_first = last.is_provisional && !last.may_lack_routes || self.required.is_some();
+        let mut texts = if is_first { Vec::new() } else { self.shared.take() };
         texts.extend(last.is_provisional.then(|| self.saved_routes.clone()));
         inputs.votes.learned = texts.iter().map(|text| Elections::read(text)).collect();
         inputs.votes.is_incomplete |= may_lack_routes || self.shared.has_text() || start.0.elapsed() < ELECTION_DELAY;
@@ -190,6 +220,7 @@ impl Publisher {
             .retain(|name| !roster.members.iter().any(|one| one.name.as_ref() == Some(name) && one.offer.is_some()));
         self.removed.extend(inputs.removed.iter().cloned());
         let removed = self.removed.clone();
+        let tunnels = Arc::clone(&inputs.tunnels);
         let compute = move || {
             let began = processor_time();
             let now = Instant::now();
@@ -203,7 +234,14 @@ impl Publisher {
             (next.known_routes(start), next, processor_time().saturating_sub(began))
         };
         let (routes, next, cost) = tokio::task::spawn_blocking(compute).await.ok()?;
-        self.publish(&next, routes);
+        self.required.take_if(|(reached, verdict)| {
+            let outcome = reached.check(&next, &tunnels);
+            verdict.send_replace(Some(outcome.clone()));
+            outcome.is_ok()
+        });
+        if self.required.is_none() {
+            self.publish(&next, routes);
+        }
         Some((next, cost))
     }
 
@@ -284,7 +322,10 @@ pub(super) async fn update_pools(
             for backend in backends.take(WITNESSES_MAX) {
                 all.entry(backend.id).or_default().floating = inputs.witnessed.get();
             }
-            gossip.offer_feedback(Arc::clone(&members), all).await;
+            // Until then, the old process still sends requests.
+            if pools.required.is_none() {
+                gossip.offer_feedback(Arc::clone(&members), all).await;
+            }
             let is_asking = !pools.has_routes && asks_until.is_some();
             let heard = timeout_at(asks_until.unwrap_or(computed).into(), pools.shared.wait_until_heard(&gossip));
             let recount_at = is_waiting.then(|| Instant::now() + COUNT_INTERVAL);
@@ -298,7 +339,7 @@ pub(super) async fn update_pools(
                     pools.has_routes = true;
                     break;
                 }
-                () = pools.shared.wait_for_text() => break,
+                () = pools.shared.wait_for_text(), if pools.required.is_none() => break,
                 () = pools.shared.wait_for_stores(), if !has_tried_stores => break,
                 () = sleep_until(recount_at) => {}
                 () = feedback.changed() => {}

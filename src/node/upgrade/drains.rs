@@ -1,49 +1,16 @@
-//! Passes drains between the processes of an upgrade, as text. This module does no I/O.
-//!
-//! The new process learns which applications of this machine are drained. The old one has left the gossip, and learns which
-//! backends drain later: it must end its streams to them.
+//! Tells the old process of an upgrade which backends drain. It has left the gossip, but must end its streams to them.
+//! This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use scrimp_failover::leave;
 use scrimp_model::app::AppState;
 use scrimp_model::backend::{BackendHealth, Condition, Drain, HealthReason};
-use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
 use scrimp_model::tunnel::is_internal;
 
 /// The first word of the line that lists the draining backends.
 pub(super) const WORD: &str = "drains";
-/// The word for drained applications of this machine, among the addresses of the members. Their names follow after commas.
-const DRAINED: &str = "drained";
-
-/// Writes the drained applications of this machine. No names mean all.
-pub(super) fn write_own(drained: Option<&[AppName]>) -> String {
-    let with_names = |names: &[AppName]| names.iter().fold(DRAINED.to_owned(), |text, name| format!("{text},{name}"));
-    drained.map(with_names).unwrap_or_default()
-}
-
-/// Finds the result of [`write_own`] among other words.
-pub(super) fn read_own(text: &str) -> Option<Vec<AppName>> {
-    let names = text.split(' ').find_map(|word| word.strip_prefix(DRAINED))?;
-    Some(names.split(',').filter_map(|name| name.parse().ok()).collect())
-}
-
-/// Writes the progress of `scrimp drain` on the balancer itself, as one more word among the addresses of the members.
-pub(super) fn write_leave(drain: Option<leave::Drain>) -> &'static str {
-    match drain {
-        None => "",
-        Some(leave::Drain::Waiting) => "leaving",
-        Some(leave::Drain::Finished) => "left",
-    }
-}
-
-/// Finds the result of [`write_leave`] among other words.
-pub(super) fn read_leave(text: &str) -> Option<leave::Drain> {
-    let is_there = |drain: &leave::Drain| text.split(' ').any(|word| word == write_leave(Some(*drain)));
-    [leave::Drain::Waiting, leave::Drain::Finished].into_iter().find(is_there)
-}
 
 /// Lists the backends that drain, as in `web@10.0.0.11:8080`. A `!` follows if the drain has reached its deadline.
 /// An internal application whose machine is down has a `?`.
@@ -72,5 +39,29 @@ pub(super) fn apply(text: &str, pools: &Pools, now: Instant) {
             load.set_condition(&Condition { app_state: AppState::Ready, reason: HealthReason::NodeDown, since });
             load.mark_removed();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use scrimp_model::app::Protocol;
+    use scrimp_model::member::{Reach, Roster};
+    use scrimp_model::pool::PoolInputs;
+    use scrimp_model::testing::{Growth, check_text};
+
+    use super::*;
+
+    #[test]
+    fn format_of_the_drains() {
+        let roster =
+            Roster::of_one(([10, 0, 0, 2], 8080).into(), Protocol::Http, "80".parse().unwrap(), Reach::Answers);
+        let pools = Pools::default().next_with(&[], &roster, &PoolInputs::default(), Instant::now());
+        pools.loads().for_each(|load| {
+            load.set_drain(Some(Drain { state: AppState::Closing, since: Instant::now(), is_last: false }));
+        });
+        check_text("handover-drains", Growth::After(b' '), &write(&pools), |text| {
+            apply(text, &pools, Instant::now());
+            Some(pools.loads().next()?.drain()?.state)
+        });
     }
 }

@@ -5,8 +5,8 @@
 //!  old process                               new process
 //!  starts it with all sockets ─────────────► reads its configuration and takes the sockets
 //!                             ◄── prepared ─
-//!  sends the lines of Sites   ─────────────► keeps the routes and the certificates
-//!  pauses its gossip          ── begin ────► joins the cluster and opens its ports
+//!  sends an OldNode           ── node ─────► keeps the routes, certificates and removals
+//!  pauses its gossip          ── begin ────► joins the cluster, checks the result, opens its ports
 //!                             ◄── ready ────
 //!  tells systemd              ── finish ───► is this node now
 //!  finishes its connections   ── open ─────► counts them for backends that drain
@@ -14,6 +14,7 @@
 //! ```
 //!
 //! Until `finish`, the old process can go on as before. The new one may send `failed` with a reason at any time.
+//! Both skip the lines that they do not know.
 
 use std::io;
 use std::os::unix::net::UnixStream as StdStream;
@@ -24,19 +25,8 @@ use tokio::net::UnixStream;
 /// Environment variable of a process that must replace its parent. Its standard input is the connection.
 pub(crate) const VARIABLE: &str = "SCRIMP_REPLACES";
 
-/// Maximum length of a line. All certificates can be one line, with about 4 kB for each.
-const LINE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-
-/// The sites of the old process. The state directory may lack them: its disk can be full, and certificates are written late.
-#[derive(Debug, Default)]
-pub(crate) struct Sites {
-    /// The text of [`Pools::known_routes`](scrimp_model::pool::Pools::known_routes).
-    pub(crate) routes: String,
-    /// The JSON of [`Inbox::object`](scrimp_acme::Inbox::object).
-    pub(crate) certificates: String,
-    /// On a backend, the JSON of a [`Handover`](scrimp_offer::programs::Handover).
-    pub(crate) programs: String,
-}
+/// Maximum length of a line. One has all certificates, routes and removals.
+const LINE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// One end of the connection.
 #[derive(Debug)]

@@ -10,23 +10,20 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use scrimp_failover::leave::Drain;
-use scrimp_model::member::Member;
-use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
+use scrimp_model::version::VERSION;
 use scrimp_offer::feedback::{COUNT_INTERVAL, OpenInOldProcesses};
-use scrimp_report::balancers::BalancerState;
 use scrimp_report::log;
 use scrimp_sys::inherited;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 
-use super::link::{Link, Sites, VARIABLE};
-use super::{drains, vanished};
+use super::link::{Link, VARIABLE};
+use super::{OldNode, drains};
 
 /// The first value of [`VARIABLE`]: the process must detach itself from the old one.
 pub(crate) const ATTACHED: &str = "attached";
@@ -89,23 +86,6 @@ pub(crate) fn is_successor() -> bool {
     env::var(VARIABLE).as_deref() == Ok(DETACHED)
 }
 
-/// The node as the old process knows it.
-pub(crate) struct OldNode {
-    /// The start of the first of all processes that have replaced each other.
-    pub(crate) started: SystemTime,
-    /// The addresses of the members whose applications it knows.
-    pub(crate) members: Vec<SocketAddr>,
-    /// The members that have vanished within the last hour.
-    pub(crate) vanished: Vec<Member>,
-    /// The applications of this machine that are drained until `scrimp undrain`, if any. Empty means all.
-    pub(crate) drained: Option<Vec<AppName>>,
-    /// The progress of `scrimp drain` on the balancer itself.
-    pub(crate) drain: Option<Drain>,
-    /// The state that it has shared with the other balancers.
-    pub(crate) state: BalancerState,
-    pub(crate) sites: Sites,
-}
-
 /// A replacement in progress.
 pub(crate) struct Takeover(Link);
 
@@ -126,36 +106,27 @@ impl Takeover {
     /// Waits until the old process has paused its gossip.
     pub(crate) async fn begin(&mut self) -> anyhow::Result<OldNode> {
         self.0.send("prepared", "").await.context(GONE)?;
-        let mut sites = Sites::default();
-        let text = loop {
-            let (word, text) = self.receive().await?;
-            match word.as_str() {
-                "routes" => sites.routes.extend([&text, "\n"]),
-                "certificates" => sites.certificates += &text,
-                "programs" => sites.programs += &text,
-                "begin" => break text,
-                // A later version may send more.
+        let mut node = None;
+        loop {
+            match self.receive().await? {
+                (word, json) if word == "node" => {
+                    let read = serde_json::from_str(&json);
+                    node = Some(read.with_context(|| {
+                        format!("it is version {VERSION}, and cannot read the state of the old process")
+                    })?);
+                }
+                (word, _) if word == "begin" => {
+                    return node.context("the old process is older than 0.9.0: restart the service");
+                }
                 _ => {}
             }
-        };
-        let (text, state) = text.split_once('\t').unwrap_or((&text, ""));
-        let (started, members) = text.split_once(' ').unwrap_or((text, ""));
-        let started = started.parse().context("the old process does not say when it was started")?;
-        Ok(OldNode {
-            started: SystemTime::UNIX_EPOCH + Duration::from_millis(started),
-            members: members.split(' ').filter_map(|address| address.parse().ok()).collect(),
-            vanished: vanished::read(members),
-            drained: drains::read_own(members),
-            drain: drains::read_leave(members),
-            state: BalancerState::from_json(state.as_bytes()).unwrap_or_default(),
-            sites,
-        })
+        }
     }
 
     /// Takes over from the old process, which finishes its connections from then on.
     pub(crate) async fn finish(&mut self) -> anyhow::Result<()> {
         self.0.send("ready", "").await.context(GONE)?;
-        anyhow::ensure!(self.receive().await?.0 == "finish", GONE);
+        while self.receive().await?.0 != "finish" {}
         inherited::set_predecessor(false);
         OLD_PROCESS.lock().take();
         Ok(())
@@ -186,7 +157,7 @@ impl Takeover {
         loop {
             let lost = tokio::select! {
                 lost = losses.recv() => lost,
-                _ = self.0.receive() => return,
+                line = self.0.receive() => if matches!(line, Ok(Some(_))) { continue } else { return },
             };
             if let Ok(balancer) = lost {
                 let _ = self.0.send("lost", &balancer.to_string()).await;

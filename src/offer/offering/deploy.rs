@@ -43,6 +43,11 @@ impl Offering {
         reports.iter().filter(|report| has(&apps.old, &report.app)).map(port).collect()
     }
 
+    /// Returns the results of the health checks, also before they are offered.
+    pub fn checked(&self) -> Arc<Vec<LocalAppReport>> {
+        self.reports.get()
+    }
+
     /// Returns the newest feedback of the balancers.
     pub fn join_report(&self) -> Arc<JoinReport> {
         self.gossip.join.get()

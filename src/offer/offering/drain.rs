@@ -21,7 +21,7 @@ use scrimp_model::member::Role;
 use scrimp_model::name::AppName;
 use scrimp_report::requests::{BackendAction, BackendError, BackendRequest};
 use scrimp_report::{JoinReport, LocalAppReport, NoticeReport, OfferFeedback, Reaction};
-use scrimp_sys::state_file::StateFile;
+use scrimp_sys::state_file::{StateFile, Stored};
 use scrimp_sys::watch::Watched as _;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
@@ -91,20 +91,26 @@ impl Offering {
     }
 
     /// Continues the drains in `file`, and saves later ones there. Call it before the first offer. A balancer continues only
-    /// those of databases.
+    /// those of databases. If the file is unreadable, all databases are drained: they may have moved.
     #[must_use]
     pub fn with_saved_drains(self, file: StateFile) -> Self {
-        let mut saved = Overrides::from_text(&file.read());
-        if self.own_feedback.is_some() {
+        let mut saved = Overrides::default();
+        let stored = file.load(Overrides::from_text);
+        match &stored {
+            Stored::Missing => {}
+            Stored::Read(read) => saved.clone_from(read),
+            Stored::Unreadable(_) => saved.change(&[], |_| Some(AppState::Draining)),
+        }
+        if self.own_feedback.is_some() || matches!(stored, Stored::Unreadable(_)) {
             let all = std::mem::take(&mut saved);
             for database in self.apps().into_iter().filter(|app| app.app.is_database()) {
                 saved.reset(&[database.app.name], &all);
             }
-            if saved.to_text() != all.to_text() {
+            if saved != all {
                 file.write(&saved.to_text());
             }
         }
-        if !saved.to_text().is_empty() {
+        if saved != Overrides::default() {
             info!("the last `scrimp drain` still holds: `scrimp undrain` ends it");
         }
         self.lasting.send_replace(saved);
@@ -117,11 +123,14 @@ impl Offering {
     /// # Errors
     /// If it would fail its health check.
     pub async fn check_replacement(&self, new: &AppConfig) -> Result<(), String> {
-        let (name, target) = (&new.app.name, target(new));
+        let name = &new.app.name;
         let is_ready = self.offered.get().iter().any(|old| old.app.name == *name && old.state == AppState::Ready);
-        if !is_ready || new.program.is_some() || new.files.is_some() || target.check == Check::None {
+        if !is_ready || new.program.is_some() || new.health == Check::None {
             return Ok(());
         }
+        let trial =
+            crate::files::trial(new).map_err(|error| format!("application {name}: cannot try its files: {error}"))?;
+        let target = target(trial.as_ref().map_or(new, |(_, app)| app));
         let advertised = self.gossip.roster.get().this_node().map(|me| me.address.ip());
         let answer = scrimp_health::probe(&target, advertised, PROBE_TIMEOUT).await;
         answer.map(drop).map_err(|reason| format!("application {name} does not answer with its new settings: {reason}"))
@@ -137,10 +146,22 @@ impl Offering {
     /// A machine with a full disk can still be drained, so an error only says that nothing was saved.
     pub(super) fn set_lasting(&self, names: &[AppName], state: Option<AppState>) -> Result<(), String> {
         self.lasting.send_modify(|lasting| lasting.change(names, |_| state));
-        let text = self.lasting.get().to_text();
-        let Some(file) = self.saved_drains.as_ref().filter(|file| file.read() != text) else { return Ok(()) };
-        let saved = file.write_durably(&text);
-        let saved = saved.or_else(|error| if text.is_empty() { std::fs::remove_file(file.path()) } else { Err(error) });
+        self.save_drains()
+    }
+
+    /// Writes the drains that last, unless the state file has them.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub fn save_drains(&self) -> Result<(), String> {
+        let (Some(file), lasting) = (&self.saved_drains, self.lasting.get()) else { return Ok(()) };
+        let is_empty = lasting == Overrides::default();
+        let saved = match file.load(Overrides::from_text) {
+            Stored::Missing if is_empty => Ok(()),
+            Stored::Read(saved) if saved == lasting => Ok(()),
+            _ => file.write_durably(&lasting.to_text()),
+        };
+        let saved = saved.or_else(|error| if is_empty { std::fs::remove_file(file.path()) } else { Err(error) });
         saved.map_err(|error| format!("cannot write {}: {error}", file.path().display()))
     }
 

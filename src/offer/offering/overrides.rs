@@ -8,7 +8,7 @@ use scrimp_model::name::AppName;
 /// A state for all applications, with exceptions by name. `None` leaves the state to the health check.
 ///
 /// In all methods, an empty list of names stands for all applications, also for future ones.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Overrides {
     all: Option<AppState>,
     named: BTreeMap<AppName, Option<AppState>>,
@@ -46,17 +46,21 @@ impl Overrides {
         }
     }
 
-    /// Lists which applications are drained: `*` for all, and then a line for each exception.
+    /// Lists which applications are drained, in lines like `drained web`. After `drained *`, they are like `serving db`.
     pub(super) fn to_text(&self) -> String {
-        let all = self.all.map(|_| "*\n".to_owned());
-        all.into_iter().chain(self.named.keys().map(|name| format!("{name}\n"))).collect()
+        let all = self.all.map(|_| "drained *\n".to_owned());
+        let word = if self.all.is_some() { "serving" } else { "drained" };
+        all.into_iter().chain(self.named.keys().map(|name| format!("{word} {name}\n"))).collect::<String>() + "end\n"
     }
 
-    /// Reads the result of [`Overrides::to_text`].
-    pub(super) fn from_text(text: &str) -> Self {
-        let all = text.starts_with('*').then_some(AppState::Draining);
-        let exception = all.is_none().then_some(AppState::Draining);
-        Self { all, named: text.lines().filter_map(|line| Some((line.parse().ok()?, exception))).collect() }
+    /// Reads the result of [`Overrides::to_text`]. Fails without its line `end`.
+    pub(super) fn from_text(text: &str) -> Result<Self, String> {
+        text.lines().find(|line| line.split(' ').next() == Some("end")).ok_or(scrimp_model::wire::DAMAGED)?;
+        let mut read = Self::default();
+        for (name, state) in text.lines().filter_map(parse_line) {
+            read.change(name.as_slice(), |_| state);
+        }
+        Ok(read)
     }
 
     /// Whether each of `names` is in a step of a drain.
@@ -75,6 +79,13 @@ impl Overrides {
         let names: Vec<AppName> = present.iter().filter(|name| is_drained(self.of(name)) == wanted).cloned().collect();
         (!names.is_empty()).then_some(names)
     }
+}
+
+/// Returns the application of a line, or `None` for all, and its state. A later version may add words.
+fn parse_line(line: &str) -> Option<(Option<AppName>, Option<AppState>)> {
+    let [word @ ("drained" | "serving"), name, ..] = Vec::from_iter(line.split(' '))[..] else { return None };
+    let name = if name == "*" { None } else { Some(name.parse().ok()?) };
+    Some((name, (word == "drained").then_some(AppState::Draining)))
 }
 
 fn is_drained(state: Option<AppState>) -> bool {
@@ -99,5 +110,17 @@ mod tests {
         assert_eq!(after(&[], Some(AppState::Draining)), (all.clone(), None));
         assert_eq!(after(&[web], None), (only_db, only_web));
         assert_eq!(after(&[], None), (None, all));
+    }
+
+    #[test]
+    fn format_of_the_drains() {
+        use scrimp_model::testing::{Growth, check_text};
+        let all = Overrides { all: Some(AppState::Draining), named: [("db".parse().unwrap(), None)].into() };
+        assert_eq!(
+            check_text("state-drained", Growth::Lines, &all.to_text(), |text| Some(
+                Overrides::from_text(text).ok()?.to_text()
+            )),
+            all.to_text()
+        );
     }
 }

@@ -5,7 +5,8 @@
 //! and then drops its capabilities. It can only send a [`Request`], as JSON in one packet of a socket pair. Before the
 //! launcher acts for another user, it finds the same settings in the configuration files itself.
 //!
-//! After an upgrade, a newer node speaks to this launcher. So requests may be added, but not changed.
+//! After an upgrade, a newer node speaks to this launcher. So requests may be added, but not changed. This
+//! launcher ignores a new setting of a program. A version that adds one must ask for the launcher's version first.
 //!
 //! A [helper](super::helper) does all work for another user. If the launcher hangs all the same, the node ends after 20 s.
 //! The launcher waits for the end of the node on a thread that gives no answers.
@@ -288,4 +289,48 @@ fn receive(socket: &OwnedFd) -> Option<(Vec<u8>, Vec<OwnedFd>)> {
         _ => Vec::new(),
     };
     (length > 0).then_some((packet, sockets))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_the_launcher() {
+        use scrimp_model::testing::{add_fixture, check_json};
+        let (name, port) = (|| "shop".parse::<ProgramName>().unwrap(), Port::new(8080).unwrap());
+        let process = ProcessConfig {
+            command: vec!["serve".into()],
+            directory: Some("/srv".into()),
+            environment_file: Some("/a.env".into()),
+            site_variables: vec!["/b.env".into()],
+            user: Some("shop".into()),
+        };
+        let requests = [
+            Request::Version,
+            Request::Read(name(), process),
+            Request::Keep(name()),
+            Request::Forget(name()),
+            Request::Start { name: name(), is_next: true, ports: vec![("PORT".into(), port)] },
+            Request::DirectoryName { name: name(), is_next: true },
+            Request::Output(name()),
+            Request::Status(7),
+            Request::HasPort(7, port),
+            Request::Terminate { id: 7, spares_jobs: true },
+            Request::Kill(7),
+            Request::Release(7),
+            Request::Hold,
+            Request::IsUnchanged(name()),
+        ];
+        let errors = [
+            CommandError::Config("no".into()),
+            CommandError::Directory("no".into()),
+            CommandError::NotFound("serve".into()),
+        ];
+        let answers: [Answer; 3] = errors.map(|error| (1, Err(error.into())));
+        let all = serde_json::to_vec(&(requests, answers, [Remaining::None, Remaining::Terminated, Remaining::Spared]))
+            .unwrap();
+        add_fixture("launcher.json", &all);
+        check_json::<(Vec<Request>, Vec<Answer>, Vec<Remaining>)>("launcher.json");
+    }
 }

@@ -1,4 +1,6 @@
-//! Answers `scrimp remove`: raises the generation of a name, and waits until the removal is stored and confirmed.
+//! Answers `scrimp admit` and `scrimp remove`.
+//!
+//! A removal raises the generation of a name, and waits until the removal is stored and confirmed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,7 +11,7 @@ use scrimp_model::member::{Member, MemberState, Role, Roster};
 use scrimp_model::name::NodeName;
 use scrimp_model::pass::{IssuedName, Origin, Pass, Removals};
 use scrimp_report::balancers::{Balancers, OtherBalancer};
-use scrimp_report::requests::RemovalRequest;
+use scrimp_report::requests::{RemovalAction, RemovalRequest};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -77,10 +79,15 @@ pub(super) fn serve(
     tasks.spawn(invitations.clone().follow(roster.clone()));
     let remover = Arc::new(Remover { ledger, peers, stores, roster, balancers, invitations });
     tasks.spawn(async move {
-        while let Some(RemovalRequest { name, is_forced, answer }) = received.recv().await {
+        while let Some(RemovalRequest { action, answer }) = received.recv().await {
             // A removal must not wait for the confirmations of another one.
             let remover = Arc::clone(&remover);
-            tokio::spawn(async move { answer.send(remover.remove(&name, is_forced).await) });
+            tokio::spawn(async move {
+                answer.send(match action {
+                    RemovalAction::Remove { name, is_forced } => remover.remove(&name, is_forced).await,
+                    RemovalAction::Admit(exceptions) => remover.admit(&exceptions).await,
+                })
+            });
         }
     });
     requests
@@ -96,6 +103,42 @@ struct Remover {
 }
 
 impl Remover {
+    /// Removes the `exceptions`, and only then ends the wait for the list.
+    async fn admit(&self, exceptions: &[NodeName]) -> Result<String, String> {
+        if self.ledger.is_known.get() {
+            let text = "this balancer has the list of removals, so no backend waits";
+            return if exceptions.is_empty() {
+                Ok(text.to_owned())
+            } else {
+                Err(format!("{text}: use `scrimp remove`"))
+            };
+        }
+        let (keys, roster) = (self.ledger.credentials.get().key_ids(), self.roster.get());
+        let mut removals = Removals::clone(&self.ledger.removals.get());
+        // The generation of a machine that is off is not known. No pass has one as high as the Unix time.
+        let generation = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as u32;
+        for name in exceptions {
+            for key in &keys {
+                removals.merge(&Removals::of(*key, [(name.clone(), generation)]));
+            }
+            removals.merge(&plan(name, true, &roster, &keys, &removals)?.0);
+        }
+        self.ledger.merge(&removals);
+        self.ledger.is_known.send_replace(true);
+        let is_admitted = |pass: &&Pass| is_removable(pass) && !removals.revokes(pass);
+        let passes = roster.members.iter().filter_map(|member| member.pass.as_deref()).filter(is_admitted);
+        let names = list(passes.map(|pass| &pass.node.name).collect::<BTreeSet<_>>());
+        let mut text = Answer {
+            lines: vec![format!("admitted these backends, and those that join later: {names}")],
+            errors: Vec::new(),
+        };
+        let mut stores = self.stores.subscribe();
+        let _ =
+            timeout(CONFIRM_TIMEOUT, stores.wait_for(|all| all.iter().all(|store| store.has_tried(&removals)))).await;
+        text.add_stores(&self.stores.get(), &removals);
+        if text.errors.is_empty() { Ok(text.lines.join("\n")) } else { text.finish() }
+    }
+
     async fn remove(&self, name: &NodeName, is_forced: bool) -> Result<String, String> {
         let unknown =
             "nothing was removed, because this balancer has not loaded the list of removals. See `scrimp status`";

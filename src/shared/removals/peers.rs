@@ -16,7 +16,6 @@ use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tracing::debug;
 
 use super::Ledger;
 use super::stores::Stores;
@@ -31,6 +30,7 @@ const RECHECK: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_
 #[derive(Serialize, Deserialize)]
 struct Index {
     is_known: bool,
+    has_lost_copy: bool,
     /// See [`PeerList::obstacle`].
     obstacle: Option<Remark>,
     /// The cluster keys of the balancer.
@@ -48,6 +48,8 @@ pub(super) struct PeerList {
     pub(super) keys: Vec<KeyId>,
     /// Whether that balancer has loaded the list of removals.
     pub(super) is_known: bool,
+    /// Whether its own copy was unreadable at its start.
+    pub(super) has_lost_copy: bool,
     pub(super) removals: Arc<Removals>,
     /// Why that balancer may still use a backend in `removals`.
     pub(super) obstacle: Option<Remark>,
@@ -97,7 +99,8 @@ async fn offer(ledger: Ledger, stores: Stores, documents: watch::Sender<Arc<Docu
 fn encode(ledger: &Ledger, removals: &Removals, is_known: bool, obstacle: Option<Remark>) -> Documents {
     let (mut documents, pages) = (Documents::default(), pages(ledger, removals));
     let keys = ledger.credentials.get().key_ids();
-    let index = Index { is_known, obstacle, keys, pages: pages.keys().copied().collect() };
+    let index =
+        Index { is_known, has_lost_copy: ledger.has_lost_copy, obstacle, keys, pages: pages.keys().copied().collect() };
     documents.all.extend(pages.into_iter().map(|(digest, page)| (digest, page.into())));
     documents.set_index(serde_json::to_vec(&index).unwrap_or_default());
     documents
@@ -145,19 +148,22 @@ impl Reader for Inbox {
                 Some(page) => page.clone(),
                 None => gossip.fetch(node, Self::TOPIC, Some(digest)).await?,
             };
-            removals.merge(&self.ledger.decode(&page).ok_or("a page is malformed")?);
+            removals.merge(&self.ledger.decode(&page)?);
         }
         // A key may have been deleted during the fetches.
         self.ledger.merge(&super::of_keys(&removals, &self.ledger.credentials.get()));
-        let Index { is_known, obstacle, keys, .. } = index;
-        let list =
-            PeerList { digest: digest_of(bytes), read_with, keys, is_known, removals: Arc::new(removals), obstacle };
+        let Index { is_known, has_lost_copy, obstacle, keys, .. } = index;
+        let list = PeerList {
+            digest: digest_of(bytes),
+            read_with,
+            keys,
+            is_known,
+            has_lost_copy,
+            removals: Arc::new(removals),
+            obstacle,
+        };
         self.lists.send_modify(|lists| drop(lists.insert(node, list)));
         Ok(())
-    }
-
-    fn note_failure(&self, node: NodeId, error: String) {
-        debug!("cannot fetch the removals of {node}: {error}");
     }
 }
 
@@ -180,6 +186,7 @@ mod tests {
         let ledger = Ledger {
             removals: watch::Sender::default(),
             is_known: watch::Sender::default(),
+            has_lost_copy: false,
             effect: super::super::Effect::default(),
             cluster: "test".parse().unwrap(),
             credentials: watch::channel(Arc::new(credentials)).1,
@@ -187,5 +194,19 @@ mod tests {
         let documents = encode(&ledger, &removals, true, None);
         assert_eq!(documents.all.len(), KEYS_MAX * Removals::NAMES_MAX.div_ceil(PAGE_NAMES) + 1);
         assert!(documents.all.values().all(|document| document.len() <= DOCUMENT_BYTES_MAX));
+    }
+
+    #[test]
+    fn format_of_the_index() {
+        use scrimp_model::testing::{add_fixture, check_json};
+        let index = Index {
+            is_known: true,
+            has_lost_copy: true,
+            obstacle: Some(String::from("nginx").into()),
+            keys: vec![KeyId::default()],
+            pages: vec![[1; 16]],
+        };
+        add_fixture("removals-index.json", &serde_json::to_vec(&index).unwrap());
+        check_json::<Index>("removals-index.json");
     }
 }

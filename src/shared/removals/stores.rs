@@ -10,7 +10,7 @@ use scrimp_model::backoff::Backoff;
 use scrimp_model::pass::{Credentials, Removals};
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_seed::{Collection, StoredRemovals};
-use scrimp_sys::state_file::{StateDirectory, StateFile};
+use scrimp_sys::state_file::{StateDirectory, StateFile, Stored};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -32,13 +32,17 @@ impl StoreState<Arc<Removals>> {
     }
 }
 
-fn file(state: &StateDirectory) -> StateFile {
+pub(super) fn file(state: &StateDirectory) -> StateFile {
     state.file("removals")
 }
 
-/// Reads the copy in the state directory. Returns `None` if it is missing or damaged.
-pub(super) fn saved(state: &StateDirectory) -> Option<Removals> {
-    StoredRemovals::from_json(file(state).read().as_bytes()).map(StoredRemovals::unproven)
+pub(super) fn parse(text: &str) -> Result<Removals, String> {
+    StoredRemovals::from_json(text.as_bytes()).map(StoredRemovals::unproven)
+}
+
+/// Reads the copy in the state directory.
+pub(super) fn saved(state: &StateDirectory) -> Stored<Removals> {
+    file(state).load(parse)
 }
 
 /// Starts a task for each store.
@@ -52,7 +56,7 @@ pub(super) fn start(tasks: &mut JoinSet<()>, locations: &Locations, ledger: &Led
     };
     let local = document(Form::Local { former: Removals::default() });
     let keep_file = keep(local, Store::File(file(&locations.state)), &stores);
-    let (has_copy, waiting) = (saved(&locations.state).is_some(), ledger.clone());
+    let (has_copy, waiting) = (saved(&locations.state).content().is_some(), ledger.clone());
     tasks.spawn(async move {
         // A file ends the wait at the next start. So none is created before this wait has ended.
         if !has_copy {
@@ -85,6 +89,7 @@ enum Form {
 impl Document for List {
     const NAME: &'static str = "the list of removed backends";
     const NOT_STORED: Kind = Kind::new("removals-not-stored", Alerting::Local("removals"));
+    const UNREADABLE: Kind = Kind::new("removals-unreadable", Alerting::Local("stored removals"));
     const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
     const RETRY_WRITE: Update = Update::ReadFirst;
     type Version = Arc<Removals>;
@@ -93,15 +98,16 @@ impl Document for List {
         self.ledger.removals.get()
     }
 
-    fn merge(&mut self, object: &[u8]) {
+    fn merge(&mut self, object: &[u8]) -> Result<(), String> {
         match &mut self.form {
-            Form::Proven => self.ledger.merge(&self.ledger.decode(object).unwrap_or_default()),
+            Form::Proven => self.ledger.merge(&self.ledger.decode(object)?),
             Form::Local { former } => {
-                let all = StoredRemovals::from_json(object).map(StoredRemovals::unproven).unwrap_or_default();
+                let all = StoredRemovals::from_json(object)?.unproven();
                 *former =
                     all.only(|key| all.lists().any(|(other, names)| other == key && names.len() <= FORMER_NAMES_MAX));
             }
         }
+        Ok(())
     }
 
     fn encode(&self) -> Option<Vec<u8>> {

@@ -1,6 +1,6 @@
 //! The spares of this node at one balancer.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use scrimp_model::backoff::Backoff;
 use scrimp_model::pass::Credentials;
 use scrimp_model::tunnel::LocalApps;
@@ -40,6 +41,16 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of connections from which the usual limit of 1,024 file descriptors is raised.
 pub(crate) const MANY_CONNECTIONS: usize = 128;
+
+/// The balancers that have accepted the last dial of this process.
+static ACCEPTING: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
+
+/// Whether a balancer has accepted the last dial of this process. In an upgrade, balancers cannot tell that: both processes
+/// have the same pass.
+#[must_use]
+pub fn has_tunnel() -> bool {
+    !ACCEPTING.lock().is_empty()
+}
 
 /// The instructions of the agent for a dialer.
 #[derive(Debug, Clone, Copy, Default)]
@@ -117,6 +128,7 @@ impl Dialer {
 
     /// Closes the spares. Dials in progress end first, because an aborted one would look like the exit of this process.
     async fn finish(mut self) {
+        ACCEPTING.lock().remove(&self.balancer);
         self.spares.drain(..).for_each(Spare::close);
         while let Some(dialed) = self.dials.join_next().await {
             if let Ok(Ok(mut stream)) = dialed {
@@ -167,8 +179,12 @@ impl Dialer {
     fn add(&mut self, dialed: io::Result<Box<Stream>>) {
         match dialed {
             // This ends no pause, because the balancer may still close the spare at once.
-            Ok(stream) => self.spares.push_back(Spare { stream, dialed: Instant::now(), is_doubted: false }),
+            Ok(stream) => {
+                ACCEPTING.lock().insert(self.balancer);
+                self.spares.push_back(Spare { stream, dialed: Instant::now(), is_doubted: false });
+            }
             Err(error) => {
+                ACCEPTING.lock().remove(&self.balancer);
                 debug!("cannot dial a tunnel connection to {}: {error}", self.balancer);
                 if self.orders.is_down {
                     crate::losses::declare(self.balancer);

@@ -62,4 +62,14 @@ mod tests {
             check_frames(&bytes);
         }
     }
+
+    #[test]
+    fn format_of_a_frame() {
+        use scrimp_model::testing::{Growth, check_format};
+        let mut frame = Vec::new();
+        encode(Flow::new(Ipv4Addr::LOCALHOST, 40_000), b"ping", &mut frame);
+        check_format("tunnel-udp", Growth::Never, frame, |mut bytes| {
+            decode(&mut bytes).map(|(flow, data)| (flow, data.to_vec()))
+        });
+    }
 }

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 const STATE: &[u8] = &[3, Topic::State as u8];
 
 fn refusals(lb: &Node) -> f64 {
-    lb.metric("scrimp_gossip_questions_refused_total").unwrap()
+    lb.metric("scrimp_gossip_connections_refused_total").unwrap()
 }
 
 /// Returns the credentials of another machine that has the cluster key.

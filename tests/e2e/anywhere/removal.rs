@@ -512,3 +512,52 @@ fn open_get_of_a_removed_backend_is_retried_and_a_post_is_not() {
     site.lb.expect("remove a", 0, &[]);
     assert_eq!(open.map(|mut wire| wire.response().status()), [200, 502]);
 }
+
+#[test]
+fn unreadable_removals_keep_the_backend_out() {
+    let cluster = Cluster::new();
+    let bind = cluster.listen().to_string();
+    let start = || balancer(&cluster, 1, "", &["--bind", &bind]);
+    let (mut lb, site) = (start(), GoodAndBad::start(&cluster));
+    lb.wait_ready_backends("web", 2);
+    lb.expect("remove bad", 0, &[]);
+    let copies = [state_file(&cluster, 1), cluster.path("seeds/clusters/default/removals/lb-1.json")];
+    let newer = saved(&cluster, 1).replace("\"version\":2", "\"version\":3");
+    let spoil = |copies: &[std::path::PathBuf]| copies.iter().for_each(|copy| fs::write(copy, &newer).unwrap());
+    let are_repaired = || copies.iter().all(|copy| fs::read_to_string(copy).unwrap() != newer);
+
+    // Any readable copy is enough.
+    for copy in copies.chunks(1) {
+        lb.end();
+        spoil(copy);
+        lb = start();
+        site.check_only_good(&cluster, 1, &lb);
+        lb.wait_problem(&["unreadable", "newer version"]);
+        eventually("both copies can be read", are_repaired);
+        let beside = fs::read_dir(copy[0].parent().unwrap()).unwrap();
+        assert!(beside.flatten().any(|file| fs::read_to_string(file.path()).is_ok_and(|text| text == newer)));
+    }
+
+    // A running balancer keeps its list.
+    spoil(&copies);
+    let successor = Successor::of(&mut lb);
+    site.check_only_good(&cluster, 1, &lb);
+    eventually("both copies can be read", are_repaired);
+    drop(successor);
+    eventually("it has ended", || TcpStream::connect(&bind).is_err());
+
+    // Neither an unreadable store nor an empty one makes up for the file.
+    spoil(&copies);
+    for is_empty in [false, true] {
+        lb = cluster.balancer_at(ip(&cluster, 1), "lb-1", "hold = '0s'", &["--bind", &bind]);
+        lb.wait_alive(&["bad", "good", "lb-1"]);
+        lb.wait_problem(&["the list of removals is unreadable", "scrimp admit"]);
+        assert_eq!((site.answer(&cluster, 1), saved(&cluster, 1)), (None, newer.clone()));
+        if !is_empty {
+            lb.end();
+            fs::remove_dir_all(copies[1].parent().unwrap()).unwrap();
+        }
+    }
+    lb.expect("admit --except bad", 0, &[": good"]);
+    site.check_only_good(&cluster, 1, &lb);
+}

@@ -205,7 +205,7 @@ fn status_describes_both_roles() {
     );
     assert_eq!((&view["members"]["backends"], &view["routes"]), (&1.into(), &3.into()));
     assert_eq!(view["problems"], serde_json::json!([]));
-    assert_eq!(view["alone"]["alone"], false);
+    assert_eq!(view["join"]["alone"], false);
 
     setup.lb.kill();
     let text = || status_text(&setup.backend);

@@ -4,6 +4,7 @@
 //! The tests replace only what a reader replaces: the processor, the domain and the invitation.
 
 mod fleet;
+mod versions;
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -56,7 +57,10 @@ fn blocks(page: &'static str) -> Vec<Block> {
 
 /// Boots the balancer and these backends, with nothing of scrimp on them.
 fn empty_machines(backends: &[(&str, &str)]) -> Lab {
-    let lab = Lab::with_release();
+    boot_machines(Lab::with_release(), backends)
+}
+
+fn boot_machines(lab: Lab, backends: &[(&str, &str)]) -> Lab {
     lab.set_dns(DOMAIN, PUBLIC);
     lab.create("lb", &[LB, PUBLIC]);
     for &(name, address) in backends {

@@ -68,7 +68,7 @@ fn machines_with_different_networks_form_one_cluster() {
     let status = lab.node("late").wait_json("/v1/status", "a problem with its address", |status| {
         status["problems"].to_string().contains("no network address yet")
     });
-    assert_eq!(status["alone"]["alone"], true);
+    assert_eq!(status["join"]["alone"], true);
     let seeds = || -> Vec<String> {
         let files = fs::read_dir(lab.cluster.path("seeds/clusters/default/seeds")).unwrap();
         let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());

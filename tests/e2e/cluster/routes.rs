@@ -94,7 +94,7 @@ fn upgrade_keeps_the_port_of_a_silent_tcp_application_and_the_failed_requests() 
     assert_eq!(http_get(http, "shop.example", "/cart").unwrap().0, 500);
 
     backend.signal(Signal::STOP);
-    let _successor = Successor::of(&mut lb);
+    let _successor = Successor::without_backend(&mut lb, "mail");
     lb.expect("errors", 0, &["shop.example/cart"]);
     let client = TcpStream::connect(tcp).unwrap();
     client.set_read_timeout(Some(2 * PATIENCE)).unwrap();

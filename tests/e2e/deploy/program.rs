@@ -36,7 +36,7 @@ fn wait_open(site: &ProgramSite, id: &str) {
 
 /// Returns the process id of the node's program, or `None` while it does not run.
 fn pid(node: &Node) -> Option<Pid> {
-    Pid::from_raw(i32::try_from(node.json("/v1/status")["program"]["pid"].as_i64()?).unwrap())
+    Pid::from_raw(i32::try_from(node.json("/v1/status")["programs"][0]["pid"].as_i64()?).unwrap())
 }
 
 /// Kills the program of a node and waits until the node has noticed.

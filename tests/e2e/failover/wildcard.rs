@@ -83,7 +83,7 @@ fn wait_verified(pebble: &Pebble, lb: &Node, ip: Ipv4Addr) {
 
 /// Waits until the reason why the wildcard has no certificate contains `fragment`.
 fn wait_reason(lb: &Node, fragment: &str) {
-    let reason = || lb.json("/v1/status")["certificates"][0]["waits"].to_string();
+    let reason = || lb.json("/v1/status")["certificates"][0]["missing_reason"].to_string();
     poll_slowly(LIMIT, fragment, reason, || reason().contains(fragment).then_some(()));
 }
 

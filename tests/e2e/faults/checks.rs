@@ -142,6 +142,7 @@ fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violati
     // A program may have written during an outage. The status truly says so for some minutes.
     let problems =
         problems.filter(|problem| world.history.is_planned() || !problem.contains("after their programs had closed"));
+    let problems = problems.filter(|problem| !is_about_cut_state(world, problem));
     // Backends do not learn of a removal. They truly say that the old node is gone.
     let is_about_removed = |problem: &&str| {
         let name = problem.strip_prefix("backend ").and_then(|rest| rest.split(' ').next());
@@ -162,6 +163,12 @@ fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violati
         }
     }
     untrue.iter().map(|text| Invariant::StatusIsTrue.broken(format!("{} says: {text}", machine.host))).collect()
+}
+
+/// A damaged file is truly a problem, until a person has deleted its copy.
+fn is_about_cut_state(world: &World, text: &str) -> bool {
+    world.history.has(Action::Fault(Fault::RebootWithCutState))
+        && (text.contains(".unreadable") || text.contains("/unreadable-"))
 }
 
 fn check_dns(world: &World, statuses: &[(&Machine, Value)]) -> Option<Violation> {
@@ -201,7 +208,7 @@ pub(super) fn wait_recoveries(world: &World) -> Vec<Violation> {
         for line in messages.iter().flat_map(|message| message["text"].as_str().unwrap().lines()) {
             if let Some(subject) = line.strip_suffix(": no problem any more") {
                 open.retain(|alert: &&str| !alert.starts_with(subject));
-            } else {
+            } else if !is_about_cut_state(world, line) {
                 open.insert(line);
             }
         }

@@ -129,7 +129,7 @@ fn upgrades_with_a_frozen_backend_change_no_answer() {
     pebble.pause();
     let _successor = thread::scope(|scope| {
         let upgrades = scope.spawn(|| {
-            let mut successor = Successor::of(&mut lb);
+            let mut successor = Successor::without_backend(&mut lb, "shop");
             (1..short_or_full(2, 100)).for_each(|_| successor.upgrade(&lb));
             successor
         });
@@ -366,7 +366,7 @@ fn status_says_why_a_name_has_no_certificate() {
     write_hosts(&[names[0].clone(), below], &[cluster.ip]);
     let _other = cluster.backend("two", &[&format!("any:{},domain=*.below.test", origin.port())]);
     lb.wait_json("/v1/status", "the CA cannot check wildcards", |status| {
-        let reason = status["certificates"][1]["waits"].as_str();
+        let reason = status["certificates"][1]["missing_reason"].as_str();
         reason.is_some_and(|reason| reason.contains("the CA does not offer dns-persist-01"))
     });
     lb.wait_no_problem();
@@ -391,7 +391,8 @@ fn record_in_the_dns_brings_a_certificate_for_a_wildcard() {
     assert_eq!(http_get((cluster.ip, 80).into(), "a.shop.test", "/").unwrap().0, 200);
     assert!(!pebble.log().contains("Pulled a task"), "the CA has looked for the record: {}", pebble.log());
     let status = lb.json("/v1/status");
-    let record = status["certificates"][0]["waits"].as_str().unwrap().strip_prefix("set the TXT record ").unwrap();
+    let record =
+        status["certificates"][0]["missing_reason"].as_str().unwrap().strip_prefix("set the TXT record ").unwrap();
     let (name, value) = record.split_once(" to ").unwrap();
     pebble.add_text(name, value);
     wait_held(&lb, 1);
@@ -439,7 +440,7 @@ fn proxy_in_front_may_send_the_challenge_to_https() {
 /// Waits until the status says why the first name has no certificate.
 fn wait_reason(lb: &Node, sentence: &str) {
     lb.wait_json("/v1/status", sentence, |status| {
-        status["certificates"][0]["waits"].as_str().is_some_and(|reason| reason.contains(sentence))
+        status["certificates"][0]["missing_reason"].as_str().is_some_and(|reason| reason.contains(sentence))
     });
 }
 
@@ -730,7 +731,7 @@ fn private_cluster_contacts_nobody() {
     lab.start_with("lb", "lb", "[lb.https]\nmode = \"auto\"\n", &[]);
     lab.start_backend("web", &["web,domain=shop.de,domain=wiki.internal,domain=example.com"], &[]);
     let status = lab.node("lb").wait_json("/v1/status", "the name leads to a private address", |status| {
-        let reason = status["certificates"][0]["waits"].as_str();
+        let reason = status["certificates"][0]["missing_reason"].as_str();
         reason.is_some_and(|reason| reason.contains("which is not reachable from the internet"))
     });
     assert_eq!(status["certificates"].as_array().unwrap().len(), 2, "{status:#}");

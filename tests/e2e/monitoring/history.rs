@@ -213,7 +213,7 @@ fn damaged_or_foreign_file_changes_nothing() {
     let state_file = site.cluster.path("default.balancer.lb.history");
     let good = fs::read_to_string(&state_file).unwrap();
     let foreign = good.replace("default.balancer.lb", "other.balancer.lb");
-    let newer = good.replace("\"format\":1", "\"format\":2");
+    let newer = good.replace("\"version\":1", "\"version\":2");
     for text in [&good[..good.len() - 9], &foreign, &newer, &"[".repeat(100_000)] {
         fs::write(&state_file, text).unwrap();
         start_balancer(&mut site);

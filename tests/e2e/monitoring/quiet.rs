@@ -42,7 +42,7 @@ fn release_that_fails_its_smoke_test_reaches_no_visitor() {
 fn crash_starts_the_last_good_release() {
     let site = Site::new("");
     let [machine] = shop(&site, [Framework::Express], "");
-    let process = || Pid::from_raw(machine.node.json("/v1/status")["program"]["pid"].as_i64()?.try_into().ok()?);
+    let process = || Pid::from_raw(machine.node.json("/v1/status")["programs"][0]["pid"].as_i64()?.try_into().ok()?);
     let crash = || {
         let killed = process();
         kill_process(killed.unwrap(), Signal::KILL).unwrap();
@@ -195,7 +195,7 @@ fn release_that_lets_patient_visitors_wait_is_taken_back() {
 fn watched_machine_that_dies_leaves_its_requests_to_another() {
     let site = Site::new("");
     let [watched, _other] = shop(&site, [Framework::Express; 2], "");
-    let pid = || Pid::from_raw(watched.node.json("/v1/status")["program"]["pid"].as_i64().unwrap() as i32).unwrap();
+    let pid = || Pid::from_raw(watched.node.json("/v1/status")["programs"][0]["pid"].as_i64().unwrap() as i32).unwrap();
     let mut old = Some(pid());
     watched.watch(&site, "50s", || {
         let Some(old) = old.take() else { return thread::sleep(Duration::from_millis(50)) };

@@ -57,8 +57,8 @@ impl ProgramSite {
 
     fn pid(&self) -> Pid {
         let status =
-            self.backend.wait_json("/v1/status", "the program runs", |status| status["program"]["pid"].is_i64());
-        Pid::from_raw(status["program"]["pid"].as_i64().unwrap().try_into().unwrap()).unwrap()
+            self.backend.wait_json("/v1/status", "the program runs", |status| status["programs"][0]["pid"].is_i64());
+        Pid::from_raw(status["programs"][0]["pid"].as_i64().unwrap().try_into().unwrap()).unwrap()
     }
 
     /// Asks the balancer `at` for [`BROKEN_PAGE`] until it has answered `count` times with this status. A request right

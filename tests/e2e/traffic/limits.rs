@@ -96,7 +96,7 @@ fn http2_crowd_leaves_descriptors_for_others() {
         std::thread::sleep(Duration::from_millis(100));
     }
     println!("the slowest response to another client took {slowest:?}; {:?} in all", began.elapsed());
-    let refused = lb.metric("scrimp_crowded_out_total{what=\"request-refused\"}").unwrap();
+    let refused = lb.metric("scrimp_shed_total{reason=\"request-refused\"}").unwrap();
     assert!(refused > 0.0, "the balancer refused no request");
     let admin = format!("unix:{}", lb.socket.display());
     for command in ["status", "healthcheck"] {

@@ -34,7 +34,7 @@ fn status_names_a_shortage_of_memory_until_it_ends() {
     let attack: Vec<TcpStream> = (0..500).map(|_| unfinished_head(&site)).collect();
     site.lb.wait_problem(&["memory is short", "16 MiB", &ATTACKER.to_string(), "raise lb.limits.memory"]);
     assert_eq!(tls::get(&mut visitor, "a.example", "/").unwrap().1, "welcome", "the oldest connection stays");
-    assert!(site.lb.metric("scrimp_crowded_out_total{what=\"memory\"}").unwrap() > 0.0);
+    assert!(site.lb.metric("scrimp_shed_total{reason=\"memory\"}").unwrap() > 0.0);
     assert!(site.lb.metric("scrimp_client_memory_bytes").unwrap() > (8 * MIB) as f64);
     drop((attack, visitor));
     site.lb.wait_json("/v1/status", "all memory is free", |status| status["memory"]["used_bytes"] == 0);
@@ -70,7 +70,7 @@ fn crowd_of_visitors_replaces_idle_connections_only() {
         !crowd[0].goaways.is_empty()
     });
     assert!(busy.is_alive());
-    assert_eq!(site.lb.metric("scrimp_crowded_out_total{what=\"memory\"}"), Some(0.0));
+    assert_eq!(site.lb.metric("scrimp_shed_total{reason=\"memory\"}"), Some(0.0));
 }
 
 #[test]

@@ -53,8 +53,12 @@ fn offered_keys(file: &str, apps: &[String]) -> Vec<String> {
     list.split([',', ' ']).filter(|word| !["", "or"].contains(word)).map(str::to_owned).collect()
 }
 
+pub(super) fn app_flag_keys() -> Vec<String> {
+    offered_keys("", &[format!("web:80,{UNKNOWN}=1")])
+}
+
 /// Returns the path of each key and table that the parser knows, such as `lb.timeouts` and `lb.timeouts.idle`.
-fn parser_keys() -> BTreeSet<String> {
+pub(super) fn parser_keys() -> BTreeSet<String> {
     fn walk(headers: &str, prefix: &str, found: &mut BTreeSet<String>) {
         for key in offered_keys(&format!("{headers}{UNKNOWN} = 1\n"), &[]) {
             let path = format!("{prefix}{key}");
@@ -151,7 +155,7 @@ fn reference_has_every_key() {
 
 #[test]
 fn reference_has_every_key_of_the_app_flag() {
-    let (file_keys, keys) = (parser_keys(), offered_keys("", &[format!("web:80,{UNKNOWN}=1")]));
+    let (file_keys, keys) = (parser_keys(), app_flag_keys());
     assert!(keys.len() > 20, "only {} keys were found", keys.len());
     let text = page("settings.md").text;
     let needs_mention = |key: &&String| !file_keys.contains(&format!("app.{key}"));
@@ -173,11 +177,10 @@ fn pages_name_only_keys_that_exist() {
     }));
 }
 
-#[test]
-fn reference_has_exactly_the_variables() {
+pub(super) fn variables() -> BTreeSet<String> {
     /// Variables that systemd, the login or scrimp itself sets. They are not settings.
-    const INTERNAL: [&str; 7] =
-        ["HOME", "JOURNAL_STREAM", "LISTEN_", "NOTIFY_SOCKET", "PATH", "SCRIMP_REPLACES", "WATCHDOG_"];
+    const INTERNAL: [&str; 8] =
+        ["HOME", "JOURNAL_STREAM", "LISTEN_", "NOTIFY_SOCKET", "PATH", "SCRIMP_COMMIT", "SCRIMP_REPLACES", "WATCHDOG_"];
     let sources = sources();
     let mut variables = BTreeSet::new();
     for (_, code) in &sources {
@@ -188,7 +191,13 @@ fn reference_has_exactly_the_variables() {
     }
     variables.retain(|name| !name.starts_with("SCRIMP_TEST_") && !INTERNAL.iter().any(|start| name.starts_with(start)));
     assert!(variables.len() > 15, "only {} variables were found", variables.len());
+    variables.into_iter().map(str::to_owned).collect()
+}
 
+#[test]
+fn reference_has_exactly_the_variables() {
+    let all = variables();
+    let mut variables: BTreeSet<&str> = all.iter().map(String::as_str).collect();
     let settings = page("settings.md").text;
     let documented: BTreeSet<_> = identifiers(&settings, "").collect();
     let mut findings: Vec<_> =
@@ -203,6 +212,20 @@ fn reference_has_exactly_the_variables() {
     assert_none(findings);
 }
 
+pub(super) fn commands(is_documented: impl Fn(&str) -> bool) -> BTreeSet<String> {
+    let mut real = BTreeSet::new();
+    for command in Cli::command().get_subcommands() {
+        let name = format!("scrimp {}", command.get_name());
+        // A hidden command may be documented, but need not be.
+        if !command.is_hide_set() || is_documented(&name) {
+            let flags = command.get_arguments().filter(|flag| !flag.is_hide_set()).filter_map(clap::Arg::get_long);
+            real.extend(flags.map(|flag| format!("{name} --{flag}")));
+            real.insert(name);
+        }
+    }
+    real
+}
+
 /// Each command has a section in commands.md. Its flags are in its table, or in a shared table that it links to.
 #[test]
 fn reference_has_exactly_the_commands_and_flags() {
@@ -210,9 +233,9 @@ fn reference_has_exactly_the_commands_and_flags() {
         let words = first_column(text).filter_map(|span| span.split(' ').next());
         words.filter(|word| word.starts_with("--")).map(str::to_owned).collect()
     };
-    let (commands, settings) = (page("commands.md").prose(), page("settings.md").prose());
+    let (text, settings) = (page("commands.md").prose(), page("settings.md").prose());
     let sections: BTreeMap<_, _> =
-        commands.split("\n#").filter_map(|text| text.trim_start_matches(['#', ' ']).split_once('\n')).collect();
+        text.split("\n#").filter_map(|text| text.trim_start_matches(['#', ' ']).split_once('\n')).collect();
     // A blank line ends the table.
     let node_options = settings.split_once("# Node options\n\n").unwrap().1.split("\n\n").next().unwrap();
     let shared = [
@@ -226,24 +249,14 @@ fn reference_has_exactly_the_commands_and_flags() {
         documented.extend(flags_in(text).into_iter().chain(linked).map(|flag| format!("{heading} {flag}")));
         documented.insert((*heading).to_owned());
     }
-    let mut real = BTreeSet::new();
-    for command in Cli::command().get_subcommands() {
-        let name = format!("scrimp {}", command.get_name());
-        // A hidden command may be documented, but need not be.
-        if !command.is_hide_set() || documented.contains(&name) {
-            let flags = command.get_arguments().filter(|flag| !flag.is_hide_set()).filter_map(clap::Arg::get_long);
-            real.extend(flags.map(|flag| format!("{name} --{flag}")));
-            real.insert(name);
-        }
-    }
+    let real = commands(|name| documented.contains(name));
     let missing = real.difference(&documented).map(|usage| format!("add `{usage}` to deploy/docs/commands.md"));
     let stale = documented.difference(&real).map(|usage| format!("remove `{usage}` from deploy/docs/commands.md"));
     assert_none(missing.chain(stale));
 }
 
 /// The names come from the source, because no single node has all metrics.
-#[test]
-fn reference_has_exactly_the_metrics() {
+pub(super) fn metrics() -> BTreeSet<String> {
     let mut real = BTreeSet::new();
     for (_, code) in sources().iter().filter(|(file, _)| file.starts_with("admin/")) {
         for (at, _) in code.match_indices("\"scrimp_") {
@@ -253,6 +266,12 @@ fn reference_has_exactly_the_metrics() {
         }
     }
     assert!(real.len() > 80, "only {} metrics were found", real.len());
+    real
+}
+
+#[test]
+fn reference_has_exactly_the_metrics() {
+    let real = metrics();
     let documented: BTreeSet<_> = first_column(&page("metrics.md").text).map(str::to_owned).collect();
     let mut findings: Vec<_> =
         real.difference(&documented).map(|name| format!("add {name} to deploy/docs/metrics.md")).collect();

@@ -29,10 +29,10 @@ fn read_object(bytes: &[u8]) {
 }
 
 fn read_removals(bytes: &[u8]) {
-    if let Some(stored) = StoredRemovals::from_json(bytes) {
+    if let Ok(stored) = StoredRemovals::from_json(bytes) {
         let proven = stored.clone().proven(&"default".parse().unwrap(), &[ClusterKey([7; 32])]);
         assert!(proven.is_empty(), "a proof was forged");
-        assert_eq!(StoredRemovals::from_json(stored.to_json().as_bytes()), Some(stored));
+        assert_eq!(StoredRemovals::from_json(stored.to_json().as_bytes()), Ok(stored));
     }
 }
 

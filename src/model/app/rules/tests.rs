@@ -6,6 +6,7 @@ use super::*;
 use crate::app::App;
 use crate::name::Port;
 use crate::path::RequestPath;
+use crate::testing::{Growth, check_format};
 
 /// Returns a well-formed hash whose letters are all `letter`.
 fn hash(letter: &str) -> String {
@@ -323,7 +324,7 @@ fn gossip_carries_all_keys_and_debug_shows_no_hash() {
     let sent = app(&format!(
         "path=/a path=/b canonical=example.com strip-path=true {all} rule=/a/x redirect=/y respond=404 exact=1 extension=a method=A {all}"
     ));
-    let received: App = postcard::from_bytes(&postcard::to_allocvec(&sent).unwrap()).unwrap();
+    let received: App = check_format("application", Growth::Never, crate::wire::encode(&sent), crate::wire::decode);
     assert_eq!(received, sent);
     assert!(!format!("{received:?}").contains("xxx"));
     // The number of fields; tag, mark and length; one rule with its path and one required field.

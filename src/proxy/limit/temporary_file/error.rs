@@ -44,9 +44,9 @@ impl FileError {
             Self::TooLarge | Self::Full | Self::Evicted => {
                 "if such uploads are wanted, raise lb.temporary-files.max-size, or give the application buffer-requests = false"
             }
-            Self::DiskFull => "free some space, or set lb.temporary-files.folder to a directory on a larger disk",
+            Self::DiskFull => "free some space, or set lb.temporary-files.directory to a directory on a larger disk",
             Self::NoDescriptor => "raise the limit (LimitNOFILE= in a systemd unit)",
-            Self::Io(_) => "set lb.temporary-files.folder to a directory on a disk that scrimp may write to",
+            Self::Io(_) => "set lb.temporary-files.directory to a directory on a disk that scrimp may write to",
         };
         let directory = directory.display();
         Problem::new(&directory, format!("a body could not be buffered in {directory}: {self}")).with_remedy(remedy)

@@ -24,6 +24,8 @@ pub(super) struct Facts {
 pub(super) enum OwnCopy {
     Missing,
     Saved,
+    /// It is unreadable, or it is missing and that of a store is unreadable.
+    Lost,
 }
 
 /// The other running balancers. The first variant that applies counts.
@@ -31,7 +33,7 @@ pub(super) enum OwnCopy {
 pub(super) enum Peers {
     /// One of them has loaded the removals, and this balancer has read its list.
     Loaded,
-    /// The list of one of them was not read yet.
+    /// The list of one of them was not read yet, or that balancer has lost it.
     Unread,
     /// All lists were read, but these balancers still wait too.
     Waiting,
@@ -60,10 +62,10 @@ impl Facts {
         match (self.copy, self.stores, self.peers, self.hint) {
             (_, Some(FirstRead::Done), _, _) | (_, _, Peers::Loaded, _) => Some(Duration::ZERO),
             // New balancers without a store have only each other.
-            (_, None, Peers::Waiting, _) => Some(Duration::ZERO),
+            (OwnCopy::Missing | OwnCopy::Saved, None, Peers::Waiting, _) => Some(Duration::ZERO),
             // This may be the first balancer of a new cluster.
             (OwnCopy::Missing, None, Peers::Absent, Hint::LastRun | Hint::Nothing) => Some(PEER_WAIT),
-            (OwnCopy::Missing, ..) => None,
+            (OwnCopy::Missing | OwnCopy::Lost, ..) => None,
             (OwnCopy::Saved, Some(FirstRead::Pending), _, _) | (OwnCopy::Saved, _, Peers::Unread, _) => Some(READ_WAIT),
             (OwnCopy::Saved, _, _, Hint::FixedSeed | Hint::LastRun) => Some(PEER_WAIT),
             (OwnCopy::Saved, _, _, Hint::Nothing) => Some(Duration::ZERO),
@@ -93,6 +95,9 @@ mod tests {
             (Facts { stores: combine(&[Failed]), peers: Peers::Loaded, ..new }, now),
             (Facts { stores: combine(&[Done, Pending]), ..new }, None),
             (Facts { stores: combine(&[Failed, Done]), ..new }, now),
+            (Facts { copy: OwnCopy::Lost, ..new }, None),
+            (Facts { copy: OwnCopy::Lost, peers: Peers::Waiting, ..new }, None),
+            (Facts { copy: OwnCopy::Lost, peers: Peers::Loaded, ..new }, now),
             (old, now),
             (Facts { hint: Hint::LastRun, ..old }, Some(PEER_WAIT)),
             (Facts { hint: Hint::FixedSeed, ..old }, Some(PEER_WAIT)),

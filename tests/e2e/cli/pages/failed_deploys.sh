@@ -19,6 +19,8 @@ echo '[node]' >> scrimp.toml|not known here
 sed -i 's/user = "shop"/user = "root"/' scrimp.toml|root
 sed -i 's/^domains = ./&"other.org", /' scrimp.toml|invite --renew web-1 .*other.org
 sed -i 's/files = "static"/files = "."/' scrimp.toml|would get scrimp.toml
+sed -i 's/files = "static"/files = ".."/' scrimp.toml|would get scrimp.toml
+sed -i 's#files = "static"#&\nhealth = "/missing"#' scrimp.toml|shop-static does not answer with its new settings
 rm -r static|cannot enter /srv/bad/static
 : > scrimp.toml|is empty
 chown shop manage.py|can change /srv/bad/manage.py
@@ -57,7 +59,19 @@ runs_only next
 stop
 diff /dev/null /tmp/failed
 
+echo "== a mistyped login server"
+anew
+echo 'auth = "typo.example.org"' >> /srv/bad/scrimp.toml
+ends_with 1 'knows no login server typo.example.org' deploy bad
+runs_only next
+
+echo "== the rules of one release never apply to another"
+sed -i 's#/srv/next#/srv/good#' /etc/scrimp/sites.d/shop.toml
+ends_with 1 'runs another release than its site has' scrimp reload
+
 echo "== delete"
 scrimp delete shop
 [ -z "$(ls -A /etc/scrimp/sites.d; pgrep -u shop || true)" ]
 ends_with 0 '^shop: unchanged$' scrimp delete shop
+: > /etc/scrimp/sites.d/shop.toml
+ends_with 0 '^shop: deleted$' scrimp delete shop

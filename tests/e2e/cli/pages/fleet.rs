@@ -24,7 +24,7 @@ const IS_PROTECTED: &str =
 
 /// Runs a script with the functions of `fleet.sh`.
 #[track_caller]
-fn run(lab: &Lab, machine: &str, script: &str) -> String {
+pub(super) fn run(lab: &Lab, machine: &str, script: &str) -> String {
     let output = lab.run(machine, &format!("DOMAIN={DOMAIN}\n{}\n{script}", include_str!("fleet.sh")));
     println!("== on {machine}\n{output}");
     output
@@ -32,9 +32,12 @@ fn run(lab: &Lab, machine: &str, script: &str) -> String {
 
 /// Follows the guides up to a site on one or two backends.
 fn shop(backends: usize) -> Lab {
+    shop_on(empty_machines(&BACKENDS[..backends]), backends)
+}
+
+pub(super) fn shop_on(lab: Lab, backends: usize) -> Lab {
     require::file("/usr/bin/django-admin", "python3-django");
     require::file("/usr/bin/pg_ctlcluster", "postgresql");
-    let lab = empty_machines(&BACKENDS[..backends]);
     boot_laptop(&lab);
     let mut guide: Vec<_> = blocks(FIRST_SITE).into_iter().take(3).chain(blocks(DJANGO)).collect();
     for block in guide.iter_mut().filter(|_| backends == 1) {

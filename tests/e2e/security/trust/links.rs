@@ -60,6 +60,8 @@ fn socket_of_an_application_never_leads_to_scrimp() {
     let _application = UnixListener::bind(&socket).unwrap();
     // Between two health checks, only the relay stands in the way.
     let app = format!("name = 'web'\nsocket = {socket:?}\nlisten = {}\nhealth.interval = '10m'", at.port());
+    let checked = cluster.path("checked.sock");
+    let app = format!("{app}\n[[app]]\nname = 'checked'\nsocket = {checked:?}\nlisten = {}", cluster.listen().port());
     let mut lb = cluster.balancer("lb", &format!("hold = '0s'\n[[app]]\n{app}"));
     lb.wait_ready_backends("web", 1);
     fs::remove_file(&socket).unwrap();
@@ -73,8 +75,14 @@ fn socket_of_an_application_never_leads_to_scrimp() {
     };
     assert!(invite().unwrap().starts_with("HTTP/1.1 50"), "{:?}", invite());
     // The new process has got the admin socket from the old one.
+    fs::remove_file(&socket).unwrap();
+    let _application = UnixListener::bind(&socket).unwrap();
     let _successor = Successor::of(&mut lb);
-    lb.wait_problem(&["web", "lb.sock is a socket of scrimp itself"]);
+    fs::remove_file(&socket).unwrap();
+    for link in [&socket, &checked] {
+        symlink(&lb.socket, link).unwrap();
+    }
+    lb.wait_problem(&["checked", "lb.sock is a socket of scrimp itself"]);
     assert!(invite().unwrap().starts_with("HTTP/1.1 50"), "{:?}", invite());
 }
 

@@ -12,7 +12,8 @@ use super::{CHUNKED, EXPECT, PUT, Site, chunk, measuring_origin, uploads};
 fn site_with_files(cluster: Cluster, port: u16, lb: &str, size_max: &str) -> Site {
     let directory = cluster.path("files");
     fs::create_dir(&directory).unwrap();
-    let lb = format!("{lb}\n[lb.temporary-files]\nfolder = \"{}\"\nmax-size = \"{size_max}\"\n", directory.display());
+    let lb =
+        format!("{lb}\n[lb.temporary-files]\ndirectory = \"{}\"\nmax-size = \"{size_max}\"\n", directory.display());
     Site::in_cluster(cluster, &lb).with_backend("web", port)
 }
 
@@ -118,7 +119,7 @@ fn unwritable_directory_gives_503_and_a_problem() {
     let site = site_with_files(Cluster::new(), origin.address.port(), "", "1GiB");
     fs::remove_dir(site.cluster.path("files")).unwrap();
     assert_eq!(end_upload(begin_upload(&site, 1, "", 100_000)).0, 503);
-    site.lb.wait_problem(&["cannot write a temporary file", "lb.temporary-files.folder"]);
+    site.lb.wait_problem(&["cannot write a temporary file", "lb.temporary-files.directory"]);
     eventually("the log names the request", || site.lb.log().contains("503: the body is not buffered"));
     assert!(uploads(&origin).is_empty());
     assert_eq!(end_upload(begin_upload(&site, 1, "", 60_000)).0, 200, "a short body needs no file");

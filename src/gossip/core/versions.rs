@@ -1,0 +1,97 @@
+//! Names the members whose messages this version cannot read. This module does no I/O.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use scrimp_model::Failure;
+use scrimp_model::name::Release;
+use scrimp_model::version::{VERSION, mismatch};
+use scrimp_report::problem::Problem;
+
+use super::{Core, Peer};
+use crate::record::Head;
+
+/// A node that cannot join sends a datagram more often than this.
+const FORGET_AFTER: Duration = Duration::from_secs(20);
+/// Maximum number of remembered senders.
+const SENDERS_MAX: usize = 64;
+
+/// The senders of datagrams with an unknown first byte, and when they sent the last one.
+///
+/// Anybody can send such a datagram. So it is no problem in itself, and only explains the silence of a real node.
+#[derive(Debug, Default)]
+pub(super) struct NewerEnvelopes(BTreeMap<IpAddr, Instant>);
+
+/// The last messages of a member that could not be decoded.
+#[derive(Debug, Default)]
+pub(super) struct Unreadable {
+    pub(super) record: bool,
+    pub(super) feedback: bool,
+    /// The beginning of the last record.
+    pub(super) head: Option<Head>,
+}
+
+impl Core {
+    pub(super) fn note_newer_envelope(&mut self, now: Instant, from: SocketAddr) {
+        let (senders, ip) = (&mut self.newer_envelopes.0, from.ip().to_canonical());
+        if (senders.len() < SENDERS_MAX || senders.contains_key(&ip)) && senders.insert(ip, now).is_none() {
+            self.schedule_publish(now);
+        }
+    }
+
+    pub(super) fn forget_newer_envelopes(&mut self, now: Instant) {
+        if self.newer_envelopes.0.extract_if(.., |_, last| now - *last >= FORGET_AFTER).count() > 0 {
+            self.schedule_publish(now);
+        }
+    }
+
+    /// Like [`Core::explain_silence`], for a seed.
+    pub(super) fn explain_seed(&self, seed: SocketAddr, outcome: Failure) -> Failure {
+        self.explain_silence("that seed", seed.ip(), self.joining.version_of(seed), outcome)
+    }
+
+    /// Returns why the node `name` at `ip` is not heard: a mismatch of the versions, or else `firewall`.
+    pub(super) fn explain_silence(
+        &self,
+        name: &str,
+        ip: IpAddr,
+        version: Option<&Release>,
+        firewall: Failure,
+    ) -> Failure {
+        match self.newer_envelopes.0.contains_key(&ip.to_canonical()) {
+            true => mismatch(name, version).context(format!("cannot read the datagrams of {name}")),
+            false => or_mismatch(firewall, name, version),
+        }
+    }
+}
+
+/// Adds a second possible cause to a failure that blames the firewall, if the node `name` has another version.
+fn or_mismatch(firewall: Failure, name: &str, version: Option<&Release>) -> Failure {
+    if version.is_none_or(|version| version.as_str() == VERSION) {
+        return firewall;
+    }
+    let other = mismatch(name, version);
+    let [first, second] = [&firewall, &other].map(|failure| failure.remedy().unwrap_or_default());
+    Failure::new(format!("{} ({})", firewall.description(), other.description()), format!("{first}, or else {second}"))
+}
+
+impl Peer {
+    /// Returns the problem of an active member whose record or feedback cannot be read.
+    pub(super) fn version_problem(&self) -> Option<Problem> {
+        let Unreadable { record, feedback, head } = &self.unreadable;
+        (self.state.0.is_active() && (*record || *feedback)).then(|| {
+            let proved = self.trust.pass.as_ref().map(|pass| &pass.node.name);
+            let name = proved.or_else(|| head.as_ref().map(|head| &head.name));
+            let name = name.map_or_else(|| self.addr.to_string(), ToString::to_string);
+            let message = if *record { "offer" } else { "feedback" };
+            let cause = mismatch(
+                &name,
+                head.as_ref()
+                    .and_then(|head| head.scrimp_version.as_ref())
+                    .or_else(|| self.record.as_ref()?.scrimp_version.as_ref()),
+            );
+            Problem::new(self.addr, cause.context(format!("cannot read the {message} of {name}")))
+        })
+    }
+}

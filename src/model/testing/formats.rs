@@ -1,0 +1,136 @@
+//! Checks a format against the bytes that a release has written: see `tests/fixtures/formats/README.md`.
+#![expect(clippy::missing_panics_doc, reason = "a check that fails panics")]
+
+use std::fmt::Debug;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+/// Number of random additions for each fixture.
+const CASES: usize = 64;
+/// The JSON objects whose keys are data, and not the names of fields.
+const MAPS: [&str; 9] = ["apps", "closed", "episodes", "joined", "names", "probed_ports", "runs", "silent", "series"];
+
+/// The way in which a later version may extend a format.
+#[derive(Debug, Clone, Copy)]
+pub enum Growth {
+    /// It needs a new first byte or prefix.
+    Never,
+    /// It appends bytes.
+    Bytes,
+    /// It appends this byte, and then a text.
+    After(u8),
+    /// It appends words to lines, and adds lines.
+    Lines,
+    /// It adds fields to objects.
+    Json,
+}
+
+impl Growth {
+    fn extend(self, bytes: &[u8], random: &mut fastrand::Rng) -> Vec<u8> {
+        let word = format!("new={}", random.u64(..));
+        match self {
+            Self::Never => bytes.to_vec(),
+            Self::Bytes => bytes.iter().copied().chain((0..random.usize(1..40)).map(|_| random.u8(..))).collect(),
+            Self::After(separator) => [bytes, &[separator], word.as_bytes()].concat(),
+            Self::Lines => {
+                let longer = String::from_utf8_lossy(bytes).replace('\n', &format!(" {word}\n"));
+                format!("{word} 1\n{longer}{word}\n").into_bytes()
+            }
+            Self::Json => {
+                let mut value = serde_json::from_slice(bytes).expect("JSON");
+                add_fields(&mut value, "", random);
+                value.to_string().into_bytes()
+            }
+        }
+    }
+}
+
+fn add_fields(value: &mut Value, name: &str, random: &mut fastrand::Rng) {
+    match value {
+        Value::Array(list) => list.iter_mut().for_each(|item| add_fields(item, "", random)),
+        Value::Object(fields) => {
+            fields.iter_mut().for_each(|(name, field)| add_fields(field, name, random));
+            // An object with one field is a variant of an enum, unless it has a list. Times belong to serde.
+            let is_struct = fields.len() > 1 || fields.contains_key("pages");
+            if is_struct && !MAPS.contains(&name) && !fields.keys().any(|key| key.starts_with("secs")) && random.bool()
+            {
+                fields.insert(format!("new_{}", random.u16(..)), json!([null, "text", {"number": random.u32(..)}]));
+            }
+        }
+        _ => {}
+    }
+}
+
+fn path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fixtures/formats").join(name)
+}
+
+/// Writes a fixture if it is missing, and `SCRIMP_TEST_NEW_FIXTURES` is set.
+pub fn add_fixture(name: &str, written: &[u8]) {
+    if super::variable("SCRIMP_TEST_NEW_FIXTURES").is_some() && !path(name).exists() {
+        fs::write(path(name), written).expect("the repository can be written");
+    }
+}
+
+fn fixture(name: &str) -> Vec<u8> {
+    fs::read(path(name)).unwrap_or_else(|error| panic!("fixture {name}: {error}: see tests/fixtures/formats/README.md"))
+}
+
+/// Checks that `read` finds the same in the fixture, in random extensions of it, and in the bytes that this build has
+/// `written`. Returns that.
+pub fn check_format<T: PartialEq + Debug>(
+    name: &str,
+    growth: Growth,
+    written: impl AsRef<[u8]>,
+    read: impl Fn(&[u8]) -> Option<T>,
+) -> T {
+    add_fixture(name, written.as_ref());
+    let (old, mut random) = (fixture(name), fastrand::Rng::with_seed(super::test_seed()));
+    let value = read(&old);
+    assert_eq!(read(written.as_ref()), value, "this build writes {name} with another meaning");
+    for _ in 0..CASES {
+        let newer = growth.extend(&old, &mut random);
+        assert_eq!(read(&newer), value, "{name} cannot grow to {}", newer.escape_ascii());
+    }
+    value.unwrap_or_else(|| panic!("this build cannot read the fixture {name}"))
+}
+
+/// Like [`check_format`], for a text.
+pub fn check_text<T: PartialEq + Debug>(
+    name: &str,
+    growth: Growth,
+    written: &str,
+    read: impl Fn(&str) -> Option<T>,
+) -> T {
+    check_format(name, growth, written, |bytes| read(str::from_utf8(bytes).ok()?))
+}
+
+/// Reads a fixture in JSON, also with new fields. Checks that this build writes all its fields again.
+pub fn check_json<T: Serialize + DeserializeOwned>(name: &str) -> T {
+    let old = fixture(name);
+    let value: T =
+        serde_json::from_slice(&old).unwrap_or_else(|error| panic!("cannot read the fixture {name}: {error}"));
+    let again = check_format(name, Growth::Json, &old, |bytes| Some(json!(serde_json::from_slice::<T>(bytes).ok()?)));
+    assert_contains(&again, &serde_json::from_slice(&old).expect("JSON"), name);
+    value
+}
+
+fn assert_contains(new: &Value, old: &Value, path: &str) {
+    match old {
+        Value::Object(fields) => {
+            fields.iter().for_each(|(key, old)| assert_contains(&new[key], old, &format!("{path}.{key}")));
+        }
+        Value::Array(list) => list.iter().enumerate().for_each(|(at, old)| assert_contains(&new[at], old, path)),
+        _ => assert_eq!(new, old, "{path} is lost"),
+    }
+}
+
+/// Returns `one` with each number that no enum has, at the first byte in which it differs from `other`.
+pub fn with_unknown_variants(one: Vec<u8>, other: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
+    let at = one.iter().zip(other).position(|(one, other)| one != other).expect("two encodings");
+    (32..128).map(move |number| [&one[..at], &[number], &one[at + 1..]].concat())
+}

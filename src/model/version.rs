@@ -1,0 +1,40 @@
+//! The version of scrimp, and the words for a mismatch.
+
+use std::fmt::Display;
+
+use crate::Failure;
+
+/// The version of this program, such as `0.9.0`.
+pub const VERSION: &str = env!("CARGO_PKG_VERSION");
+/// Continues "it is" for an invitation, a key or a document whose format this version does not know.
+pub const NEWER: &str = concat!("from a newer version of scrimp than ", env!("CARGO_PKG_VERSION"));
+
+/// Names the versions of the machine `peer` and of this one. The remedy names the one to upgrade.
+pub fn mismatch(peer: impl Display, version: Option<impl Display>) -> Failure {
+    let theirs = version.and_then(|version| semver::Version::parse(&version.to_string()).ok());
+    let is_older = theirs.as_ref().zip(semver::Version::parse(VERSION).ok()).is_some_and(|(theirs, own)| *theirs < own);
+    let theirs = match theirs.map(|theirs| theirs.to_string()) {
+        Some(same) if same == VERSION => format!("another build of version {same}"),
+        Some(other) => format!("version {other}"),
+        None => "a newer version".to_owned(),
+    };
+    let machine = if is_older { peer.to_string() } else { "this machine".to_owned() };
+    Failure::new(
+        format!("{peer} runs {theirs} of scrimp, and this machine runs {VERSION}"),
+        format!("upgrade {machine}"),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mismatch_names_both_versions_and_the_older_machine() {
+        for (version, remedy) in [("0.9.0-rc.1", "upgrade web-1"), ("100.0.0", "upgrade this machine")] {
+            let failure = mismatch("web-1", Some(version));
+            assert!(failure.description().contains(version) && failure.description().ends_with(VERSION));
+            assert_eq!(failure.remedy(), Some(remedy));
+        }
+    }
+}

@@ -1,0 +1,132 @@
+//! Decides whether the new process of an upgrade serves all that the old one does. This module does no I/O.
+
+use std::collections::{BTreeSet, HashSet};
+use std::time::Duration;
+
+use scrimp_config::AppConfig;
+use scrimp_model::app::AppState;
+use scrimp_model::backend::BackendHealth;
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::pass::PassDigest;
+use scrimp_model::pool::{Endpoint, Pools};
+use scrimp_model::tunnel::INTERNAL_LISTEN;
+use scrimp_report::{JoinReport, LocalAppReport, OfferProblem, list_names};
+use serde::{Deserialize, Serialize};
+
+/// The time from the start of the new process's gossip until it gives up. The old one is silent meanwhile, and
+/// balancers keep its offer for 5 s.
+pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The applications of which a balancer reaches a backend.
+#[derive(Default, Clone, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reached {
+    /// Those in its own files. The user may have changed their domains, or deleted them.
+    own: BTreeSet<AppName>,
+    /// Those of other nodes, with each domain. A staging copy has the same name.
+    sites: BTreeSet<(AppName, Option<String>)>,
+    /// The nodes whose tunnels it uses. A new process has not yet found which direct paths are blocked.
+    tunnels: HashSet<PassDigest>,
+}
+
+impl Reached {
+    /// Finds them in the pools of a balancer that has these tunnels, and these applications in its files.
+    pub(crate) fn of(pools: &Pools, tunnels: &HashSet<PassDigest>, configured: &[AppConfig]) -> Self {
+        let works = |one: &Endpoint| {
+            matches!(one.condition.app_state, AppState::Ready | AppState::Busy)
+                && matches!(one.condition.health(), BackendHealth::Healthy | BackendHealth::Busy)
+                && one.tunnel.as_ref().is_none_or(|target| tunnels.contains(&target.node))
+        };
+        let mut sites = BTreeSet::new();
+        for route in &pools.routes {
+            if route.pool.all_backends().filter_map(|backend| pools.endpoints.get(&backend.key())).any(works) {
+                sites.insert((route.pool.app.clone(), route.domain.as_ref().map(ToString::to_string)));
+            }
+        }
+        let internal = pools.endpoints.iter().filter(|(_, one)| one.listen == INTERNAL_LISTEN && works(one));
+        sites.extend(internal.map(|((app, _), _)| (app.clone(), None)));
+        let own = sites.extract_if(.., |(app, _)| is_own(configured, app)).map(|(app, _)| app).collect();
+        let remote = pools.endpoints.iter().filter(|((app, _), one)| works(one) && !is_own(configured, app));
+        Self { own, sites, tunnels: remote.filter_map(|(_, one)| Some(one.tunnel.as_ref()?.node)).collect() }
+    }
+
+    /// Leaves out the applications that the user has deleted from the files. Returns `None` if nothing is left.
+    pub(crate) fn still_wanted(mut self, configured: &[AppConfig]) -> Option<Self> {
+        self.own.retain(|app| is_own(configured, app));
+        (!self.own.is_empty() || !self.sites.is_empty()).then_some(self)
+    }
+
+    /// Checks the pools of the new process. The error names the applications that they lack.
+    pub(crate) fn check(&self, pools: &Pools, tunnels: &HashSet<PassDigest>) -> Result<(), String> {
+        let new = Self::of(pools, tunnels, &[]).sites;
+        let own = self.own.iter().filter(|app| new.iter().all(|(other, _)| other != *app));
+        let missing: BTreeSet<&AppName> = self.sites.difference(&new).map(|(app, _)| app).chain(own).collect();
+        if missing.is_empty() {
+            let has_tunnel = self.tunnels.is_empty() || !self.tunnels.is_disjoint(tunnels);
+            return has_tunnel.then_some(()).ok_or_else(|| "no backend has a tunnel to it".to_owned());
+        }
+        let refusal = pools.refused.iter().find(|refused| missing.contains(&refused.app));
+        let reason = refusal.map(|refused| format!(" ({})", refused.reason)).unwrap_or_default();
+        Err(format!("it reaches no backend of {}{reason}", list_names(missing.iter())))
+    }
+}
+
+fn is_own(configured: &[AppConfig], app: &AppName) -> bool {
+    configured.iter().any(|one| one.app.name == *app && !one.needs_backend())
+}
+
+/// The applications of a backend that are ready and in use, and the balancers that have its offer.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Offered {
+    apps: BTreeSet<AppName>,
+    balancers: BTreeSet<NodeName>,
+    has_tunnel: bool,
+}
+
+impl Offered {
+    pub(crate) fn of(reports: &[LocalAppReport], join: &JoinReport, has_tunnel: bool) -> Self {
+        let ready = reports.iter().filter(|report| report.state == AppState::Ready).map(|report| &report.app.name);
+        let apps = ready.filter(|app| obstacle(join, app).is_none()).cloned().collect();
+        Self {
+            apps,
+            has_tunnel,
+            balancers: join.has_offer.iter().filter(|_| !join.misses_balancers).cloned().collect(),
+        }
+    }
+
+    /// Checks the health checks of the new process.
+    pub(crate) fn check_health(&self, reports: &[LocalAppReport]) -> Result<(), String> {
+        let is_lost = |one: &&LocalAppReport| one.state == AppState::Starting && self.apps.contains(&one.app.name);
+        let Some(LocalAppReport { app, reason, .. }) = reports.iter().find(is_lost) else { return Ok(()) };
+        let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
+        Err(format!("{} fails its health check there{reason}", app.name))
+    }
+
+    /// Checks that the new process reaches the balancers. One of several may have died meanwhile.
+    pub(crate) fn check_contact(&self, join: &JoinReport, lacks_tunnel: bool) -> Result<(), String> {
+        let is_expected = |name: &&NodeName| join.has_offer.is_empty() || join.feedback.contains_key(*name);
+        if let Some(name) = self.balancers.difference(&join.has_offer).find(is_expected) {
+            return Err(format!("its offer does not reach balancer {name}"));
+        }
+        if lacks_tunnel && self.has_tunnel && !self.balancers.is_empty() {
+            return Err("no balancer accepts its tunnel".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Checks the feedback that the new process has got. Requests already fail after an error, so it is final.
+    pub(crate) fn check_feedback(&self, join: &JoinReport) -> Result<(), String> {
+        self.apps.iter().find_map(|app| obstacle(join, app)).map_or(Ok(()), Err)
+    }
+}
+
+/// Returns why a balancer does not serve an application.
+fn obstacle(join: &JoinReport, app: &AppName) -> Option<String> {
+    let (balancer, problem) = join.offer_problems().find(|(_, problem)| match problem {
+        OfferProblem::Refused(name, _) | OfferProblem::Unreachable(name, ..) => name == app,
+        OfferProblem::NotFetched(_) => true,
+        _ => false,
+    })?;
+    Some(format!("balancer {balancer} {problem}"))
+}

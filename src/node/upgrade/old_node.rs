@@ -1,0 +1,107 @@
+//! The state that the old process of an upgrade passes to the new one, as JSON. This module does no I/O.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use scrimp_failover::leave::Drain;
+use scrimp_model::app::Offer;
+use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
+use scrimp_model::name::{AppName, NodeName};
+use scrimp_model::wire;
+use scrimp_model::worker::Worker;
+use scrimp_offer::programs::Handover;
+use scrimp_report::balancers::BalancerState;
+use scrimp_seed::StoredRemovals;
+use serde::{Deserialize, Serialize};
+
+use super::check::{Offered, Reached};
+
+/// Maximum number of absent members.
+const ABSENT_MAX: usize = 256;
+
+/// The node as the old process knows it. The state directory may lack some of this: its disk can be full, or damaged.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct OldNode {
+    /// The start of the first of all processes that have replaced each other.
+    pub(crate) started: Option<SystemTime>,
+    /// The addresses of the members whose applications it knows, those of balancers first.
+    pub(crate) members: Vec<SocketAddr>,
+    #[serde(with = "wire::parts")]
+    pub(crate) absent: Vec<Absent>,
+    /// The applications of this machine that are drained until `scrimp undrain`, if any. Empty means all.
+    pub(crate) drained: Option<Vec<AppName>>,
+    /// The progress of `scrimp drain` on the balancer itself.
+    pub(crate) drain: Option<Drain>,
+    /// The state that it has shared with the other balancers.
+    pub(crate) state: BalancerState,
+    pub(crate) removals: Option<StoredRemovals>,
+    /// The text of [`Pools::known_routes`](scrimp_model::pool::Pools::known_routes).
+    pub(crate) routes: String,
+    /// The JSON of [`Inbox::object`](scrimp_acme::Inbox::object).
+    pub(crate) certificates: Option<String>,
+    pub(crate) programs: Handover,
+    /// The applications that a new balancer must reach too.
+    pub(crate) reached: Reached,
+    /// The applications that a new backend must offer too.
+    pub(crate) offered: Offered,
+}
+
+impl OldNode {
+    pub(super) fn set_members(&mut self, roster: &Roster) {
+        let others = roster.members.iter().filter(|member| member.id != roster.me && member.state.is_active());
+        let mut known: Vec<_> = others.filter(|one| one.role == Some(Role::Balancer) || one.offer.is_some()).collect();
+        known.sort_by_key(|member| member.role != Some(Role::Balancer));
+        self.members = known.iter().map(|member| member.address).collect();
+        let left = roster.last_runs().filter(|member| member.state == MemberState::Left);
+        let absent = roster.vanished().into_iter().chain(left).filter_map(Absent::of);
+        self.absent = absent.filter(|one| !one.has_left || !one.workers.is_empty()).take(ABSENT_MAX).collect();
+    }
+}
+
+/// A member that has vanished, or has left with its workers. Gossip would not tell the new process about it.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Absent {
+    id: NodeId,
+    name: NodeName,
+    role: Role,
+    address: SocketAddr,
+    since: SystemTime,
+    has_left: bool,
+    workers: Vec<Worker>,
+}
+
+impl Absent {
+    fn of(member: &Member) -> Option<Self> {
+        let Member { id, role, address, since, state, .. } = *member;
+        let workers = member.offer.as_ref().map(|offer| offer.workers.clone()).unwrap_or_default();
+        let has_left = state == MemberState::Left;
+        Some(Self { id, name: member.name.clone()?, role: role?, address, since, has_left, workers })
+    }
+}
+
+impl From<Absent> for Member {
+    fn from(Absent { id, name, role, address, since, has_left, workers }: Absent) -> Self {
+        Self {
+            name: Some(name),
+            role: Some(role),
+            state: if has_left { MemberState::Left } else { MemberState::Down },
+            offer: (!workers.is_empty()).then(|| Arc::new(Offer { apps: Vec::new(), workers })),
+            since,
+            ..Self::new(id, address)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn format_of_the_handover() {
+        use scrimp_model::testing::check_json;
+        check_json::<OldNode>("handover-balancer.json");
+        check_json::<OldNode>("handover-backend.json");
+    }
+}

@@ -1,0 +1,75 @@
+//! Upgrades and downgrades a cluster between the first release and this build, with real packages and under load.
+
+use support::systemd::{Lab, RELEASE};
+use support::{program, require};
+
+use super::fleet::{run, shop_on};
+use super::{BACKENDS, LB, boot_machines};
+
+const BALANCERS: [&str; 2] = ["lb", "lb-2"];
+const WEB: &str = BACKENDS[0].0;
+
+/// Asks both balancers for a page that needs the database.
+const VISIT: &str = "visit() { get / && get / --connect-to ::10.0.0.2:; }";
+/// Prints the serial number of each balancer's certificate.
+const SERIALS: &str = "for at in 1 2; do openssl s_client -connect 10.0.0.$at:443 -servername $DOMAIN < /dev/null 2> /dev/null | openssl x509 -noout -serial; done";
+/// Checks a balancer.
+const IS_WELL: &str = r#"wait_for 'scrimp status > /tmp/said'
+scrimp apps --json | python3 -c 'import json, sys
+view = json.load(sys.stdin)
+shop = next(app for app in view["apps"] if app["name"] == "shop")
+assert [(one["node"], one["via"]) for one in shop["backends"]] == [("web-1", "tunnel")], shop
+assert [one["state"] for one in view["workers"][0]["nodes"]] == ["running"], view["workers"]'"#;
+/// Checks that the service runs the installed program.
+const IS_INSTALLED: &str = r#"systemctl show -P MainPID scrimp-lb scrimp-backend | grep '[1-9]' | while read -r pid; do [ "/proc/$pid/exe" -ef /usr/bin/scrimp ]; done"#;
+
+#[test]
+#[ignore = "long: needs the first release, and root for systemd"]
+fn two_versions_share_a_cluster_in_any_order() {
+    let lab = Lab::with_release_of(require::tool("first-release/scrimp").to_str().unwrap());
+    let lab = shop_on(boot_machines(lab, &BACKENDS), 2);
+    lab.create("lb-2", &["10.0.0.2", "198.18.0.2"]);
+    let invitation = lab.run(LB, "scrimp invite --lb 2> /dev/null | grep -o 'scrimp1-[^ ]*'");
+    lab.run("lb-2", &format!("curl -fsSL {RELEASE}/install.sh | sh; scrimp join {} --lb", invitation.trim()));
+    let (new, all) = (lab.pack(&program()), ["lb", "lb-2", "web-1", "web-2"]);
+    for machine in all {
+        lab.copy(machine, &lab.release(), "/root/old");
+        lab.copy(machine, &new, "/root/new");
+    }
+    lab.run(LB, "scrimp remove web-2");
+    run(&lab, "laptop", &format!("{VISIT}; wait_for visit; repeat visit"));
+    let serials = run(&lab, "laptop", SERIALS);
+    let programs = || lab.run(WEB, "pgrep -o gunicorn; pgrep -u shop -of jobs.sh");
+    let first_programs = programs();
+
+    let backends_first = ["web-2", "web-1", "lb-2", "lb"];
+    for (version, order) in [("new", all), ("old", backends_first), ("new", backends_first), ("old", all)] {
+        for machine in order {
+            println!("== {machine} gets the {version} version");
+            run(&lab, machine, &format!("dpkg -i /root/{version}/*.deb; {IS_INSTALLED}"));
+            run(
+                &lab,
+                "laptop",
+                "before=$(wc -l < /tmp/done); wait_for '[ $(wc -l < /tmp/done) -gt $((before + 10)) ]'",
+            );
+            BALANCERS.iter().for_each(|balancer| drop(run(&lab, balancer, IS_WELL)));
+        }
+    }
+    assert_eq!(programs(), first_programs);
+    // This deploy has old balancers, a new backend and an old launcher.
+    lab.run(WEB, "dpkg -i /root/new/*.deb");
+    run(&lab, WEB, "release next; deploy next; runs_only next");
+    run(&lab, "laptop", "stop; diff /dev/null /tmp/failed");
+
+    // Each version starts from the files of the other, without a running balancer.
+    for version in ["new", "old"] {
+        for command in
+            ["systemctl stop scrimp-lb", &format!("dpkg -i /root/{version}/*.deb; systemctl start scrimp-lb")]
+        {
+            BALANCERS.iter().for_each(|balancer| drop(lab.run(balancer, command)));
+        }
+        run(&lab, "laptop", &format!("{VISIT}; wait_for visit"));
+        BALANCERS.iter().for_each(|balancer| drop(run(&lab, balancer, IS_WELL)));
+        assert_eq!(run(&lab, "laptop", SERIALS), serials, "a certificate was ordered again");
+    }
+}

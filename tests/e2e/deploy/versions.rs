@@ -1,0 +1,117 @@
+//! A new process that would serve less than the old one, and messages that this version cannot read.
+
+use std::fs;
+use std::io::Write as _;
+use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::os::unix::fs::symlink;
+use std::os::unix::net::UnixDatagram;
+use std::process::Command;
+use std::thread;
+
+use scrimp_model::version::VERSION;
+use support::application::Application;
+use support::node::{self, Cluster, Via, http_get};
+use support::tls::read_head;
+use support::traffic::{Load, Traffic};
+use support::{Origin, eventually, program};
+
+/// Upgrades the only balancer or the only backend to a program whose datagrams no other node can open.
+fn upgrade_to_a_deaf_process(is_balancer: bool, via: Via, message: &str) {
+    let mut cluster = Cluster::new();
+    let (listen, manager) = (cluster.listen(), cluster.path("notify"));
+    let _notices = UnixDatagram::bind(&manager).unwrap();
+    cluster.env.push(("NOTIFY_SOCKET".to_owned(), manager.display().to_string()));
+    cluster.program = cluster.path("scrimp");
+    symlink(program(), &cluster.program).unwrap();
+    let mut application = Application::new(cluster.directory.path());
+    application.start();
+    // This one closes each connection, so each request needs a new one in the tunnel.
+    let (closing, other) = (
+        Origin::start(|mut stream| {
+            let _ = std::io::Read::read(&mut stream, &mut [0; 4096]);
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        }),
+        cluster.listen(),
+    );
+    let lb = cluster.balancer_at(cluster.ip, "lb", via.setting(), &["--bind", &cluster.listen().to_string()]);
+    let apps = [
+        format!("web:{},listen={}", application.port, listen.port()),
+        format!("closing:{},listen={}", closing.port(), other.port()),
+    ];
+    let (key, bind) = (cluster.invited_key("web-1", &[]), cluster.listen().to_string());
+    let backend =
+        cluster.start("backend", "web-1", "", &["--key", &key, "--bind", &bind, "--app", &apps[0], "--app", &apps[1]]);
+    ["web", "closing"].iter().for_each(|app| lb.wait_ready_backends(app, 1));
+    backend.wait_in_use();
+
+    fs::write(cluster.path("deaf"), format!("#!/bin/sh\nSCRIMP_CLUSTER=other exec {} \"$@\"", program())).unwrap();
+    fs::remove_file(&cluster.program).unwrap();
+    assert!(Command::new("install").arg(cluster.path("deaf")).arg(&cluster.program).status().unwrap().success());
+    let traffic = Traffic::start(&[listen], Load { slow_every: 0, ..Load::light() });
+    traffic.wait_for(100);
+    let node = if is_balancer { &lb } else { &backend };
+    thread::scope(|scope| {
+        let upgrade = scope.spawn(|| {
+            node.expect("reload", 1, &[message, "reboot"]);
+            lb.wait_alive(&["lb", "web-1"]);
+            backend.wait_alive(&["lb", "web-1"]);
+            traffic.wait_for(300);
+        });
+        eventually("the upgrade has ended", || {
+            assert_eq!(http_get(other, "example.com", "/").unwrap().0, 200);
+            upgrade.is_finished()
+        });
+    });
+    let account = traffic.stop(&[application]);
+    println!("{account}");
+    account.check_all_answered();
+    node.wait_problem(&["could not replace this process"]);
+}
+
+#[test]
+fn new_balancer_that_reaches_no_backend_does_not_take_over() {
+    upgrade_to_a_deaf_process(true, Via::Tunnel, "reaches no backend of closing, web");
+}
+
+#[test]
+fn new_backend_that_reaches_no_balancer_does_not_take_over() {
+    upgrade_to_a_deaf_process(false, Via::Tunnel, "does not reach balancer lb");
+}
+
+#[test]
+fn new_envelope_is_called_a_mismatch_and_not_a_firewall() {
+    let cluster = Cluster::new();
+    let lb = cluster.balancer("lb", "");
+    let (real, relay) = (lb.wait_ready().gossip_address(), cluster.listen());
+    let (udp, tcp) = (UdpSocket::bind(relay).unwrap(), TcpListener::bind(relay).unwrap());
+    thread::spawn(move || {
+        let (mut datagram, sender) = ([0; 1500], UdpSocket::bind("127.0.0.1:0").unwrap());
+        while let Ok(length) = udp.recv(&mut datagram) {
+            datagram[0] = 0x60;
+            let _ = sender.send_to(&datagram[..length], real);
+        }
+    });
+    thread::spawn(move || {
+        for client in tcp.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(real) else { return };
+            for (mut from, mut to) in [(client.try_clone().unwrap(), server.try_clone().unwrap()), (server, client)] {
+                thread::spawn(move || std::io::copy(&mut from, &mut to));
+            }
+        }
+    });
+    let _backend = cluster.start("backend", "web-1", "", &["--seed", &relay.to_string(), "--app", "web:9"]);
+    let problems = lb.wait_problem(&["cannot read the datagrams of web-1", VERSION, "upgrade this machine"]);
+    assert!(!problems.contains("allow UDP"), "{problems}");
+}
+
+#[test]
+fn command_names_the_version_of_a_node_that_it_cannot_read() {
+    let newer = Origin::start(|mut stream| {
+        if stream.peek(&mut [0]).is_ok_and(|length| length > 0) {
+            read_head(&mut stream).unwrap();
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nscrimp-version: 7.0.0\r\ncontent-length: 2\r\n\r\n{}");
+        }
+    });
+    let (status, text) = node::run(&["status", "--admin", &format!("127.0.0.1:{}", newer.port())]);
+    assert!(!status.success() && text.contains("version 7.0.0") && text.contains(VERSION), "{text}");
+}
