@@ -112,6 +112,8 @@ pub async fn run(command: Command) -> Result<(), End> {
         | Command::Lb(_)
         | Command::Backend(_)
         | Command::Launcher(_)
+        | Command::Php(_)
+        | Command::Fpm { .. }
         | Command::Helper => Err(anyhow::anyhow!("this command does not belong here").into()),
     }
 }

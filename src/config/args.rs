@@ -43,7 +43,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Deploy and configure", &["deploy", "run", "add", "delete", "restart", "drain", "undrain", "check", "reload"]),
     ("Manage access", &["remove", "admit", "keygen", "password"]),
     ("Run a node in the foreground", &["lb", "backend"]),
-    ("Other tools", &["healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
+    ("Other tools", &["php", "healthcheck", "alert", "seeds", "render", "addresses", "completions"]),
 ];
 
 /// Returns what to do in place of a command that other tools have. clap would suggest one with a similar spelling.
@@ -478,6 +478,23 @@ Examples:
   scrimp admit                     no backend was ever removed
   scrimp admit --except web-3      web-3 stays removed")]
     Admit(Admit),
+    /// Serve a PHP site with PHP-FPM, as the program of a backend
+    #[command(after_help = "\
+It listens at 127.0.0.1 and the port in the variable PORT. Only the scripts directly in DIRECTORY run,
+and those below --scripts. No source and no dot file is sent. index.php gets all unknown paths.
+
+Example:
+  scrimp add blog --app blog:auto,domain=blog.example.com --user blog --directory /srv/blog \\
+    -- scrimp php . --scripts /wp-admin")]
+    Php(Php),
+    /// Become the PHP-FPM of `scrimp php`
+    #[command(hide = true)]
+    Fpm {
+        /// The binary
+        program: PathBuf,
+        /// The directory with its configuration
+        directory: PathBuf,
+    },
     /// Exit with 0 if all nodes on this machine are ready, and with 1 otherwise
     #[command(after_help = "\
 A balancer also fails the check if it knows backends, and each of them is gone or fails its health
@@ -695,6 +712,26 @@ pub struct Undrain {
     /// How to reach the running node.
     #[command(flatten)]
     pub client: Client,
+}
+
+/// Arguments of `php`.
+#[derive(Debug, Clone, Args)]
+pub struct Php {
+    /// The directory with index.php
+    #[arg(value_name = "DIRECTORY", value_hint = ValueHint::DirPath)]
+    pub directory: PathBuf,
+    /// Let the scripts at or below this path run too, such as /wp-admin; can be repeated
+    #[arg(long, value_name = "PATH", value_hint = ValueHint::Other)]
+    pub scripts: Vec<String>,
+    /// Give a script the rest of the path, as in /index.php/admin. A rule for /admin does not cover that
+    #[arg(long)]
+    pub path_info: bool,
+    /// The maximum number of scripts that run at once, from 1 to 256
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..=256), value_hint = ValueHint::Other)]
+    pub workers: u16,
+    /// The binary of PHP-FPM. The default is php-fpm, or else the highest version, such as php-fpm8.2
+    #[arg(long, value_name = "PROGRAM", value_hint = ValueHint::ExecutablePath)]
+    pub fpm: Option<PathBuf>,
 }
 
 /// Arguments of `admit`.

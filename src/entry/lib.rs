@@ -73,6 +73,10 @@ async fn run(command: Command) -> ExitCode {
             done(process::serve_launcher(read).map_err(Into::into))
         }
         Command::Helper => done(process::serve_helper().map_err(Into::into)),
+        Command::Php(args) => php(&args).await,
+        Command::Fpm { program, directory } => {
+            failed(format!("cannot start {}: {}", program.display(), scrimp_php::become_fpm(&program, &directory)))
+        }
         Command::Demo(args) => match demo::run(&args).await {
             Ok(true) => ExitCode::SUCCESS,
             Ok(false) => ExitCode::FAILURE,
@@ -117,6 +121,23 @@ async fn backend(args: args::Backend) -> ExitCode {
     match scrimp_node::run_backend(config, launcher, load).await {
         Ok(status) => ExitCode::from(status),
         Err(error) => error.downcast_ref().map_or_else(|| failed(format!("{error:#}")), cannot_start),
+    }
+}
+
+async fn php(args: &args::Php) -> ExitCode {
+    let (port, path) = (scrimp_cli::environment("PORT"), scrimp_cli::environment("PATH").unwrap_or_default());
+    let options = scrimp_php::Options {
+        directory: &args.directory,
+        scripts: &args.scripts,
+        has_path_info: args.path_info,
+        workers: args.workers,
+        fpm: args.fpm.as_deref(),
+        port: port.as_deref(),
+        path: &path,
+    };
+    match scrimp_php::run(options).await {
+        Err(scrimp_php::Error::Invalid(text)) => invalid(&text),
+        outcome => done(outcome.map_err(Into::into)),
     }
 }
 

@@ -51,7 +51,7 @@ type Hash = [u8; 16];
 
 /// The tags of one directory's files.
 #[derive(Debug, Default)]
-pub(crate) struct Tags {
+pub struct Tags {
     state: Mutex<State>,
     /// Held while a large file is read, so that the disk reads one at a time.
     turn: tokio::sync::Mutex<()>,

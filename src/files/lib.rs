@@ -2,11 +2,15 @@
 //!
 //! [`Site::find`] chooses and opens the file, with `scrimp_sys::paths`, which keeps each path inside the directory. `respond` lets
 //! `tower-http` write the response: media type, 304 and ranges. `etag` hashes the content. [`Server`] accepts the connections.
+//!
+//! `scrimp php` chooses its files itself, and uses [`serve`] and [`send`].
 
 mod etag;
 mod respond;
 mod server;
 mod site;
 
-pub use server::Server;
-pub use site::{Found, Miss, Site, Wanted};
+pub use etag::Tags;
+pub use respond::send;
+pub use server::{Server, listen, serve};
+pub use site::{Found, Miss, Site, Wanted, decode_path, is_hidden, with_slash};

@@ -40,14 +40,12 @@ const REFUSED: Kind = Kind::new("refused-file", Alerting::Never);
 ///
 /// # Errors
 /// If the machine cannot open the file, although it may exist.
-pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, mut request: Request<()>) -> io::Result<Response<Body>> {
-    if request.method() != Method::GET && request.method() != Method::HEAD {
-        let mut response = empty(StatusCode::METHOD_NOT_ALLOWED);
-        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
-        return Ok(response);
+pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, request: Request<()>) -> io::Result<Response<Body>> {
+    if let Some(refusal) = refuse_method(&request) {
+        return Ok(refusal);
     }
     let found = match site.find(wanted(&request)) {
-        Ok(found) => Arc::new(found),
+        Ok(found) => found,
         Err(Miss::Absent | Miss::Refused) => return Ok(not_found(site, &request).await),
         Err(Miss::Directory(path)) => {
             let location = request.uri().query().map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
@@ -67,6 +65,31 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, mut request: Request<
         }
         Err(Miss::Failed(error)) => return Err(error),
     };
+    let is_html = found.name.rsplit_once('.').is_some_and(|(_, extension)| extension.eq_ignore_ascii_case("html"));
+    let mut response = send(found, tags, request).await?;
+    if is_html && site.settings.rules.iter().any(|rule| !rule.extensions.is_empty()) {
+        response.headers_mut().insert(HeaderName::from_static(HTML_FILE_HEADER), HeaderValue::from_static("1"));
+    }
+    Ok(response)
+}
+
+fn refuse_method(request: &Request<()>) -> Option<Response<Body>> {
+    (request.method() != Method::GET && request.method() != Method::HEAD).then(|| {
+        let mut response = empty(StatusCode::METHOD_NOT_ALLOWED);
+        response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+        response
+    })
+}
+
+/// Answers a request with a file: its media type, its ETag, 304 and ranges. Other methods than GET and HEAD get 405.
+///
+/// # Errors
+/// If the file's extension is too long for a URL.
+pub async fn send(found: Found, tags: &Arc<Tags>, mut request: Request<()>) -> io::Result<Response<Body>> {
+    if let Some(refusal) = refuse_method(&request) {
+        return Ok(refusal);
+    }
+    let found = Arc::new(found);
     // The library takes the media type from the path.
     let extension = found.name.rsplit_once('.').map_or("", |(_, extension)| extension);
     let extension = if extension.contains('/') { "" } else { extension };
@@ -85,9 +108,6 @@ pub(crate) async fn respond(site: &Site, tags: &Arc<Tags>, mut request: Request<
     headers.extend(tag.filter(|_| is_about_file).map(|tag| (ETAG, tag)));
     if extension.eq_ignore_ascii_case("html") || extension.eq_ignore_ascii_case("htm") {
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    }
-    if extension.eq_ignore_ascii_case("html") && site.settings.rules.iter().any(|rule| !rule.extensions.is_empty()) {
-        headers.insert(HeaderName::from_static(HTML_FILE_HEADER), HeaderValue::from_static("1"));
     }
     Ok(response)
 }

@@ -8,8 +8,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::{Request, StatusCode};
-use hyper::body::Incoming;
+use http::{Request, Response, StatusCode};
+use hyper::body::{Body, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -57,20 +57,12 @@ impl Server {
     /// # Errors
     /// If the port cannot be opened, or the thread cannot start.
     pub fn start(address: SocketAddr, site: Arc<Site>) -> io::Result<Self> {
-        scrimp_sys::descriptors::raise_limit();
-        let passed = inherited::take(Type::STREAM, &address.into());
-        let listener =
-            passed.map_or_else(|| std::net::TcpListener::bind(address), |passed| Ok(passed.socket.into()))?;
-        listener.set_nonblocking(true)?;
-        rustix::net::listen(&listener, CONNECTIONS_MAX.into())?;
-        // Accepted connections inherit both options.
-        rustix::net::sockopt::set_tcp_nodelay(&listener, true)?;
-        rustix::net::sockopt::set_tcp_user_timeout(&listener, STALL_TIMEOUT_MS)?;
+        let listener = listen(address)?;
         let ((site, sites), (running, runs), copy) = (watch::channel(site), watch::channel(()), listener.try_clone()?);
         std::thread::Builder::new().name("files".to_owned()).spawn(move || {
             // After a failure the port is closed, so the health check reports the application.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            if let Err(error) = runtime.and_then(|runtime| runtime.block_on(accept_all(listener, sites))) {
+            if let Err(error) = runtime.and_then(|runtime| runtime.block_on(serve_site(listener, sites))) {
                 tracing::error!("cannot serve files at {address}: {error}: restart scrimp");
             }
             drop(runs);
@@ -98,55 +90,98 @@ impl Server {
     }
 }
 
-/// Waits until the [`Server`] is dropped.
-async fn dropped(mut sites: watch::Receiver<Arc<Site>>) {
-    while sites.changed().await.is_ok() {}
+/// Opens a port for [`serve`], or takes it from the process that this one replaces.
+///
+/// # Errors
+/// If it is in use.
+pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
+    scrimp_sys::descriptors::raise_limit();
+    let passed = inherited::take(Type::STREAM, &address.into());
+    let listener = passed.map_or_else(|| std::net::TcpListener::bind(address), |passed| Ok(passed.socket.into()))?;
+    listener.set_nonblocking(true)?;
+    rustix::net::listen(&listener, CONNECTIONS_MAX.into())?;
+    // Accepted connections inherit both options.
+    rustix::net::sockopt::set_tcp_nodelay(&listener, true)?;
+    rustix::net::sockopt::set_tcp_user_timeout(&listener, STALL_TIMEOUT_MS)?;
+    Ok(listener)
 }
 
-async fn accept_all(listener: std::net::TcpListener, sites: watch::Receiver<Arc<Site>>) -> io::Result<()> {
+/// Waits until the sender of a channel is dropped.
+async fn dropped<T>(mut channel: watch::Receiver<T>) {
+    while channel.changed().await.is_ok() {}
+}
+
+async fn serve_site(listener: std::net::TcpListener, sites: watch::Receiver<Arc<Site>>) -> io::Result<()> {
+    let (end, tags) = (dropped(sites.clone()), Arc::<Tags>::default());
+    let answer = move |request: Request<Incoming>| {
+        let (site, tags, request) = (sites.get(), Arc::clone(&tags), request.map(drop));
+        async move {
+            respond(&site, &tags, request).await.unwrap_or_else(|error| {
+                log_failure(&site, &error);
+                empty(StatusCode::INTERNAL_SERVER_ERROR)
+            })
+        }
+    };
+    serve(listener, end, answer).await
+}
+
+/// Serves HTTP/1.1 until `end`. Then closes the port, and gives the open requests 30 s.
+///
+/// # Errors
+/// If the runtime cannot use the listener.
+pub async fn serve<F, B>(
+    listener: std::net::TcpListener,
+    end: impl Future<Output = ()>,
+    answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+) -> io::Result<()>
+where
+    F: Future<Output = Response<B>> + Send + 'static,
+    B: Body<Data = hyper::body::Bytes, Error = io::Error> + Send + 'static,
+{
     let listener = TcpListener::from_std(listener)?;
-    let (mut connections, tags) = (JoinSet::new(), Arc::<Tags>::default());
-    let mut end = pin!(dropped(sites.clone()));
+    let (mut connections, open, mut end) = (JoinSet::new(), watch::Sender::new(()), pin!(end));
     loop {
         tokio::select! {
             () = &mut end => break,
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX.into() => match accepted {
-                Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, sites.clone(), Arc::clone(&tags)))),
+                Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, open.subscribe(), answer.clone()))),
                 Err(_) => sleep(ACCEPT_PAUSE).await,
             },
         }
     }
-    drop(listener);
+    drop((listener, open));
     while connections.join_next().await.is_some() {}
     Ok(())
 }
 
 /// Serves one connection. Its errors are not logged, because they only concern the client.
-async fn serve_connection(stream: TcpStream, sites: watch::Receiver<Arc<Site>>, tags: Arc<Tags>) {
-    let end = dropped(sites.clone());
-    let service = service_fn(move |request: Request<Incoming>| {
-        let (site, tags, request) = (sites.get(), Arc::clone(&tags), request.map(drop));
-        async move {
-            Ok::<_, Infallible>(respond(&site, &tags, request).await.unwrap_or_else(|error| {
-                log_failure(&site, &error);
-                empty(StatusCode::INTERNAL_SERVER_ERROR)
-            }))
-        }
+async fn serve_connection<F, B>(stream: TcpStream, open: watch::Receiver<()>, answer: impl Fn(Request<Incoming>) -> F)
+where
+    F: Future<Output = Response<B>>,
+    B: Body<Data = hyper::body::Bytes, Error = io::Error> + 'static,
+{
+    let service = service_fn(move |request| {
+        let response = answer(request);
+        Box::pin(async { Ok::<_, Infallible>(response.await) })
     });
-    let connection = http1::Builder::new()
+    let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), service);
-    let mut connection = pin!(connection);
-    tokio::select! {
+    let outcome = tokio::select! {
         biased;
-        _ = connection.as_mut() => return,
-        () = end => {}
+        outcome = &mut connection => Some(outcome),
+        () = dropped(open) => {
+            Pin::new(&mut connection).graceful_shutdown();
+            timeout(GRACE, &mut connection).await.ok()
+        }
+    };
+    // With HTTP/1.0, only a reset tells the client that a body is incomplete.
+    if outcome.is_none_or(|outcome| outcome.is_err_and(|error| error.is_user())) {
+        let _ = rustix::net::sockopt::set_socket_linger(connection.into_parts().io.inner(), Some(Duration::ZERO));
     }
-    connection.as_mut().graceful_shutdown();
-    let _ = timeout(GRACE, connection).await;
 }
 
 fn log_failure(site: &Site, error: &io::Error) {

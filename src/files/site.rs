@@ -84,7 +84,7 @@ impl Site {
     /// # Errors
     /// If there is no such file, or if it must not be served.
     pub fn find(&self, wanted: Wanted<'_>) -> Result<Found, Miss> {
-        let path = decode(wanted.path).ok_or(Miss::Refused)?;
+        let path = decode_path(wanted.path).ok_or(Miss::Refused)?;
         let names_file = !wanted.path.ends_with('/');
         let has_extension = names_file && path.rsplit('/').next().is_some_and(|last| last.contains('.'));
         let fallback = self.fallback.as_deref().filter(|_| !has_extension || wanted.accepts_html);
@@ -103,7 +103,7 @@ impl Site {
 
     /// Opens `404.html` for a browser, unless a rule keeps that file from this request.
     pub(crate) fn page_for_404(&self, wanted: Wanted<'_>) -> Option<Found> {
-        let path = decode(wanted.path).filter(|_| wanted.accepts_html)?;
+        let path = decode_path(wanted.path).filter(|_| wanted.accepts_html)?;
         self.open_first([("/404", ".html")], &format!("{}{path}", self.prefix(wanted)), wanted).ok()
     }
 
@@ -136,9 +136,7 @@ impl Site {
                 return Err(Miss::Refused);
             }
             if !wanted.path.ends_with('/') && suffix == "/index.html" {
-                // Browsers take `//a` and `/\a` for another host.
-                let path = wanted.path.trim_start_matches('/').replace('\\', "%5C");
-                return Err(Miss::Directory(format!("{}/{path}/", self.prefix(wanted))));
+                return Err(Miss::Directory(format!("{}{}", self.prefix(wanted), with_slash(wanted.path))));
             }
             return Ok(Found { name, file: found.open_regular()?, metadata: found.metadata().clone() });
         }
@@ -171,15 +169,28 @@ impl Site {
 
 /// Decodes a path once, and drops its empty segments: `/a//b%20c/` becomes `/a/b c`, and `/` the empty string. Returns
 /// `None` if a name is hidden, is not UTF-8, or contains a slash or a zero byte.
-fn decode(path: &str) -> Option<String> {
+#[must_use]
+pub fn decode_path(path: &str) -> Option<String> {
     let mut decoded = String::with_capacity(path.len());
     for segment in path.strip_prefix('/')?.split('/').filter(|segment| !segment.is_empty()) {
         let name = percent_decode_str(segment).decode_utf8().ok()?;
-        if name.starts_with('.') && name != WELL_KNOWN || name.contains(['/', '\0']) {
+        if is_hidden(&name) || name.contains(['/', '\0']) {
             return None;
         }
         decoded.push('/');
         decoded.push_str(&name);
     }
     Some(decoded)
+}
+
+/// Whether no visitor may get a file or directory with this name.
+#[must_use]
+pub fn is_hidden(name: &str) -> bool {
+    name.starts_with('.') && name != WELL_KNOWN
+}
+
+/// Returns the `Location` that adds the last slash to a path. Browsers would take `//a` and `/\a` for another host.
+#[must_use]
+pub fn with_slash(path: &str) -> String {
+    format!("/{}/", path.trim_start_matches('/').replace('\\', "%5C"))
 }

@@ -464,8 +464,8 @@ pub fn check_php(directory: &Path, app: &App) -> Result<(), Failure> {
     };
     match scripts.find(|(_, extension)| tops.clone().any(|top| is_open(top, extension))) {
         Some((script, extension)) => Err(Failure::new(
-            format!("{} has the script {:?}, and scrimp runs no PHP", directory.display(), script.to_string_lossy()),
-            format!("follow guides/frameworks.md, or add a rule with extensions = [{extension:?}] and respond = 404"),
+            format!("{} has the script {:?}, and `files` runs no PHP", directory.display(), script.to_string_lossy()),
+            format!("follow guides/php.md, or add a rule with extensions = [{extension:?}] and respond = 404"),
         )),
         None => Ok(()),
     }
@@ -501,7 +501,7 @@ async fn check_http(app: &App, location: &Location) -> Result<(), ProbeError> {
     ask(Request::get("/")).await.map_err(|error| {
         ProbeError::failed(Failure::new(
             format!("{} does not speak HTTP ({error})", location.address),
-            "if it speaks FastCGI or uwsgi, as PHP-FPM does, run a web server as the program: see guides/frameworks.md",
+            "if it speaks FastCGI or uwsgi, as PHP-FPM does, run `scrimp php` or a web server as the program: see guides/php.md",
         ))
     })
 }

@@ -8,6 +8,9 @@ use scrimp_model::redact;
 
 /// The message for settings that are in no table.
 pub(super) const UNKNOWN: &str = "`scrimp migrate` does not know this: see whether your site needs it";
+/// The message for a backend that speaks FastCGI, uwsgi or the like.
+pub(super) const ONLY_HTTP: &str =
+    "scrimp passes on only HTTP and gRPC. For PHP, run `scrimp php DIRECTORY` as the program: see guides/php.md";
 /// Maximum length of a text from the input in a message.
 const SHOWN_CHARS_MAX: usize = 100;
 

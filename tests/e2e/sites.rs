@@ -4,6 +4,7 @@ mod config;
 mod explain;
 mod files;
 mod login;
+mod php;
 mod rules;
 mod sticky;
 mod table;

@@ -64,8 +64,7 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
 
 fn transport(transport: &Json, plan: &mut Plan) -> Option<Protocol> {
     if transport.text_of("protocol") != Some("http") {
-        let message = "scrimp passes on only HTTP: let the application speak it, or a server on its machine";
-        list(plan, transport, message);
+        list(plan, transport, crate::notes::ONLY_HTTP);
         return None;
     }
     let mut protocol = Protocol::Http;

@@ -287,8 +287,7 @@ fn content<'d>(
             Err((pass.line(), NO_BACKEND))
         }
         (Some(pass), None) => {
-            let (protocol, host, uri) =
-                split(pass).ok_or_else(|| (pass.line(), "scrimp passes on only HTTP and gRPC"))?;
+            let (protocol, host, uri) = split(pass).ok_or_else(|| (pass.line(), crate::notes::ONLY_HTTP))?;
             let upstream = upstream(upstreams, pass, host, protocol, plan).ok_or_else(|| (pass.line(), NO_BACKEND))?;
             if protocol.is_tls() {
                 let verify = Setting::Text(if scope.verifies { "on" } else { "off" }.to_owned());

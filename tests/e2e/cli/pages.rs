@@ -4,6 +4,7 @@
 //! The tests replace only what a reader replaces: the processor, the domain and the invitation.
 
 mod fleet;
+mod php;
 mod versions;
 
 use std::collections::VecDeque;
@@ -220,7 +221,7 @@ fn program_that_fills_memory_max_ends_alone() {
 #[test]
 #[ignore = "long: builds a Next.js site; needs root for systemd"]
 fn frameworks_of_the_guide_work() {
-    require::file("/usr/sbin/apache2", "apache2-bin");
+    require::file("/usr/share/doc/php-fpm", "php-fpm");
     let (lab, web) = (machines_with_the_package(&["docs", "store", "wiki", "first-customer"]), BACKENDS[0].1);
     lab.set_dns("first-customer.org", PUBLIC);
     let invitation = lab.run(LB, "scrimp invite 2>/dev/null");

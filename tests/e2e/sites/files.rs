@@ -245,7 +245,7 @@ fn rules_see_the_extension_of_the_file_and_no_php_is_served() {
     );
 
     write(&cluster.path("site"), &["doku.php"]);
-    web.wait_problem(&["doku.php", "scrimp runs no PHP"]);
+    web.wait_problem(&["doku.php", "`files` runs no PHP"]);
     let (is_done, text) = command(&web, "reload");
     assert!(!is_done && text.contains("respond = 404"), "{text}");
     let (status, text) = node::run(&["check", "--bind", "127.0.0.1:0", "--config", web.config.to_str().unwrap()]);

@@ -1,0 +1,98 @@
+//! Translates between HTTP and the variables and headers of CGI (RFC 3875). This module does no I/O.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use http::header::{CONNECTION, CONTENT_TYPE, COOKIE, HOST, TRANSFER_ENCODING};
+use http::uri::{Authority, PathAndQuery};
+use http::{HeaderName, HeaderValue, Response, StatusCode, request};
+
+use crate::root::Script;
+
+/// Maximum size of a script's response head.
+const HEAD_BYTES_MAX: usize = 64 * 1024;
+
+/// Returns the variables for a request whose body has `length` bytes.
+///
+/// Only this machine reaches the port, so `X-Real-IP` and `X-Forwarded-Proto` come from a balancer.
+pub(crate) fn variables(request: &request::Parts, length: u64, root: &Path, script: &Script) -> Vec<(String, Vec<u8>)> {
+    let header = |name: &str| request.headers.get_all(name).iter().next_back()?.to_str().ok();
+    let client = header("x-real-ip").and_then(|ip| ip.parse().ok()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
+    let is_https = header("x-forwarded-proto").is_some_and(|scheme| scheme.eq_ignore_ascii_case("https"));
+    let (scheme, usual_port) = if is_https { ("https", 443) } else { ("http", 80) };
+    let host = header(HOST.as_str()).and_then(|host| host.parse::<Authority>().ok());
+    let mut all = Vec::new();
+    let mut set = |name: &str, value: &dyn AsRef<[u8]>| all.push((name.to_owned(), value.as_ref().to_vec()));
+    set("GATEWAY_INTERFACE", &"CGI/1.1");
+    // WordPress puts `/index.php` into its permalinks unless it knows that the server has a front controller.
+    set("SERVER_SOFTWARE", &"scrimp (like nginx)");
+    set("SERVER_PROTOCOL", &"HTTP/1.1");
+    set("SERVER_ADDR", &"127.0.0.1");
+    set("SERVER_NAME", &host.as_ref().map_or("localhost", Authority::host));
+    set("SERVER_PORT", &host.as_ref().and_then(Authority::port_u16).unwrap_or(usual_port).to_string());
+    set("REMOTE_ADDR", &client.to_string());
+    set("REQUEST_SCHEME", &scheme);
+    set("REQUEST_METHOD", &request.method.as_str());
+    set("REQUEST_URI", &request.uri.path_and_query().map_or("/", PathAndQuery::as_str));
+    set("QUERY_STRING", &request.uri.query().unwrap_or_default());
+    set("CONTENT_LENGTH", &length.to_string());
+    set("DOCUMENT_ROOT", &root.as_os_str().as_bytes());
+    set("SCRIPT_FILENAME", &script.file.as_os_str().as_bytes());
+    set("SCRIPT_NAME", &script.name);
+    if is_https {
+        set("HTTPS", &"on");
+    }
+    if !script.path_info.is_empty() {
+        set("PATH_INFO", &script.path_info);
+    }
+    if let Some(media_type) = request.headers.get(CONTENT_TYPE) {
+        set("CONTENT_TYPE", media_type);
+    }
+    for name in request.headers.keys().filter(|name| is_passed(name.as_str())) {
+        let values: Vec<&[u8]> = request.headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
+        let separator = if name == COOKIE { "; " } else { ", " };
+        set(
+            &format!("HTTP_{}", name.as_str().to_ascii_uppercase().replace('-', "_")),
+            &values.join(separator.as_bytes()),
+        );
+    }
+    all
+}
+
+/// Libraries take `HTTP_PROXY` for their proxy (httpoxy). A name like `X_Real.IP` would get the variable of another header.
+fn is_passed(name: &str) -> bool {
+    name != "proxy" && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+}
+
+/// Parses the beginning of a script's output. Returns the response and the length of its head, or `None` if more must come.
+pub(crate) fn parse_head(output: &[u8]) -> Result<Option<(Response<()>, usize)>, &'static str> {
+    const MALFORMED: &str = "the head of its response is malformed";
+    let allowed = &output[..output.len().min(HEAD_BYTES_MAX)];
+    // PHP ends each line with CRLF. A script can remove all headers.
+    let end = allowed.windows(4).position(|bytes| bytes == b"\r\n\r\n").map(|at| at + 4);
+    let Some(length) = allowed.starts_with(b"\r\n").then_some(2).or(end) else {
+        return if output.len() < HEAD_BYTES_MAX { Ok(None) } else { Err("the head of its response exceeds 64 KiB") };
+    };
+    let mut response = Response::new(());
+    // PHP passes on any line, so one careless plugin would fail each page.
+    for (name, value) in output[..length].split(|byte| *byte == b'\n').filter_map(parse_header) {
+        if name != CONNECTION && name != TRANSFER_ENCODING {
+            response.headers_mut().try_append(name, value).map_err(|_| MALFORMED)?;
+        }
+    }
+    *response.status_mut() = match response.headers_mut().remove("status") {
+        Some(line) => {
+            let status =
+                line.as_bytes().split(|byte| *byte == b' ').next().and_then(|code| StatusCode::from_bytes(code).ok());
+            status.filter(|status| !status.is_informational()).ok_or(MALFORMED)?
+        }
+        None => StatusCode::OK,
+    };
+    Ok(Some((response, length)))
+}
+
+fn parse_header(line: &[u8]) -> Option<(HeaderName, HeaderValue)> {
+    let (name, rest) = line.split_at(line.iter().position(|byte| *byte == b':')?);
+    Some((name.try_into().ok()?, rest[1..].trim_ascii().try_into().ok()?))
+}

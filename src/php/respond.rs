@@ -1,0 +1,122 @@
+//! Answers one request, with a static file or the output of a script.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http::header::{CONTENT_LENGTH, LOCATION};
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::{Body as _, Frame, Incoming};
+use parking_lot::Mutex;
+use scrimp_files::Tags;
+use scrimp_report::log::{self, Limiter};
+
+use crate::cgi;
+use crate::fastcgi::{self, Client, Output};
+use crate::root::{DocumentRoot, Script, Target};
+
+/// Minimum time between two log lines about failed requests.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+type Body = UnsyncBoxBody<Bytes, io::Error>;
+
+pub(crate) struct Site {
+    root: DocumentRoot,
+    fpm: Client,
+    tags: Arc<Tags>,
+    warnings: Mutex<Limiter>,
+}
+
+impl Site {
+    pub(crate) fn new(root: DocumentRoot, fpm: Client) -> Self {
+        Self { root, fpm, tags: Arc::default(), warnings: Mutex::new(Limiter::new(LOG_INTERVAL)) }
+    }
+
+    pub(crate) async fn respond(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
+        // The default health check needs no worker.
+        if request.method() == Method::OPTIONS && request.uri() == "*" {
+            return empty(StatusCode::OK);
+        }
+        let response = match self.root.find(request.uri().path()) {
+            Ok(Target::Script(script)) => Ok(self.run(&script, request).await.unwrap_or_else(|error| {
+                self.fail(StatusCode::BAD_GATEWAY, format_args!("{}: {error}", script.name.escape_debug()))
+            })),
+            Ok(Target::File(found)) => scrimp_files::send(found, &self.tags, request.map(drop))
+                .await
+                .map(|sent| sent.map(BodyExt::boxed_unsync)),
+            Ok(Target::AddSlash) => add_slash(&request),
+            Ok(Target::Nothing) => Ok(empty(StatusCode::NOT_FOUND)),
+            Err(error) => Err(error),
+        };
+        response.unwrap_or_else(|error| self.fail(StatusCode::INTERNAL_SERVER_ERROR, format_args!("{error}")))
+    }
+
+    async fn run(&self, script: &Script, request: Request<Incoming>) -> io::Result<Response<Body>> {
+        let (request, body) = request.into_parts();
+        // FPM would take a chunked body for an empty one.
+        let Some(length) = body.size_hint().exact() else { return Ok(empty(StatusCode::LENGTH_REQUIRED)) };
+        let Some(head) = fastcgi::encode_head(&cgi::variables(&request, length, &self.root.directory, script)) else {
+            return Ok(empty(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE));
+        };
+        let (mut output, mut first) = (self.fpm.send(&head, body).await?, BytesMut::new());
+        loop {
+            first.extend_from_slice(&output.next().await?.ok_or_else(|| io::Error::other("it has sent no response"))?);
+            if let Some((response, length)) = cgi::parse_head(&first).map_err(io::Error::other)? {
+                return Ok(with_body(response, &request.method, first.split_off(length).freeze(), output));
+            }
+        }
+    }
+
+    fn fail(&self, status: StatusCode, cause: std::fmt::Arguments<'_>) -> Response<Body> {
+        if self.warnings.lock().pass("request", Instant::now()).is_some() {
+            log::complain(format_args!("scrimp php: a request gets {}: {cause}", status.as_u16()));
+        }
+        empty(status)
+    }
+}
+
+/// A dead worker or a fatal error aborts the response, so that it does not look complete.
+fn with_body(head: Response<()>, method: &Method, first: Bytes, mut output: Output) -> Response<Body> {
+    let status = head.status();
+    // Such a response can be complete before its script is. Closing the connection would end the script.
+    let ends_early = method == Method::HEAD
+        || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
+        || head.headers().contains_key(CONTENT_LENGTH);
+    let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
+    tokio::spawn(async move {
+        let error = loop {
+            match output.next().await {
+                Ok(Some(bytes)) => {
+                    if sender.send(Ok(bytes)).await.is_err() && !ends_early {
+                        return;
+                    }
+                }
+                Ok(None) if output.has_crashed && !status.is_server_error() => break io::Error::other("a fatal error"),
+                Ok(None) => return,
+                Err(error) => break error,
+            }
+        };
+        let _ = sender.send(Err(error)).await;
+    });
+    let rest = stream::poll_fn(move |context| receiver.poll_recv(context));
+    head.map(|()| StreamBody::new(stream::iter([Ok(first)]).chain(rest).map_ok(Frame::data)).boxed_unsync())
+}
+
+fn add_slash(request: &Request<Incoming>) -> io::Result<Response<Body>> {
+    let is_reading = matches!(*request.method(), Method::GET | Method::HEAD);
+    let mut response = empty(if is_reading { StatusCode::MOVED_PERMANENTLY } else { StatusCode::PERMANENT_REDIRECT });
+    let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+    let location = scrimp_files::with_slash(request.uri().path()) + &query;
+    response.headers_mut().insert(LOCATION, location.try_into().map_err(io::Error::other)?);
+    Ok(response)
+}
+
+fn empty(status: StatusCode) -> Response<Body> {
+    let mut response = Response::default();
+    *response.status_mut() = status;
+    response
+}

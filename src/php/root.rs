@@ -1,0 +1,170 @@
+//! Chooses the file that answers a path. It walks the path's names on the disk, and never searches the text for `.php`.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Mode, OFlags};
+use scrimp_files::{Found, decode_path, is_hidden};
+
+/// The front controller: it gets each path that no file has.
+const INDEX: &str = "/index.php";
+
+/// A directory of scripts and static files.
+#[derive(Debug)]
+pub(crate) struct DocumentRoot {
+    /// Its path without links.
+    pub(crate) directory: PathBuf,
+    /// The paths of `--scripts` below it, with and without links.
+    scripts: Vec<PathBuf>,
+    has_path_info: bool,
+}
+
+/// The answer to a path.
+#[derive(Debug)]
+pub(crate) enum Target {
+    Script(Script),
+    File(Found),
+    /// A directory with an index, whose path lacks the last slash.
+    AddSlash,
+    Nothing,
+}
+
+/// A script that may run.
+#[derive(Debug)]
+pub(crate) struct Script {
+    /// Its path in URLs, such as `/wp-admin/index.php`.
+    pub(crate) name: String,
+    /// Its file without links.
+    pub(crate) file: PathBuf,
+    /// The rest of the request's path. May be empty.
+    pub(crate) path_info: String,
+}
+
+impl DocumentRoot {
+    /// Resolves and checks the directory. An error has its remedy.
+    pub(crate) fn new(given: &Path, scripts: &[String], has_path_info: bool) -> Result<Self, String> {
+        const REMEDY: &str = "name the directory with the index.php of your site, such as public";
+        let directory =
+            given.canonicalize().map_err(|error| format!("cannot open {}: {error}: {REMEDY}", given.display()))?;
+        let mut root = Self { directory, scripts: Vec::new(), has_path_info };
+        for path in scripts {
+            let named = root.join(path);
+            let real = named.canonicalize().map_err(|error| {
+                format!("--scripts: cannot open {}: {error}: name a path like /wp-admin", named.display())
+            })?;
+            if real == root.directory {
+                return Err(format!(
+                    "--scripts {path} would run each upload: name only the directories with scripts, like /wp-admin"
+                ));
+            }
+            if !real.starts_with(&root.directory) {
+                return Err(format!(
+                    "--scripts {path} leads out of {}: copy these scripts into it",
+                    root.directory.display()
+                ));
+            }
+            root.scripts.extend([named, real]);
+        }
+        match root.file(INDEX, "") {
+            Ok(Some(Target::Script(script))) if File::open(&script.file).is_ok() => Ok(root),
+            Ok(None) => Err(format!("{} has no index.php: {REMEDY}", root.directory.display())),
+            _ => Err(format!(
+                "{}{INDEX} cannot run: make it a regular file that this user can read",
+                root.directory.display()
+            )),
+        }
+    }
+
+    /// Returns the answer to a path with its escapes. It blocks while the disk works.
+    pub(crate) fn find(&self, escaped: &str) -> io::Result<Target> {
+        let Some(path) = decode_path(escaped) else { return Ok(Target::Nothing) };
+        let slash = if escaped.ends_with('/') { "/" } else { "" };
+        let mut ends = path.match_indices('/').skip(1).map(|(at, _)| at).chain([path.len()]);
+        let found = match ends.find(|end| !self.join(&path[..*end]).is_dir()) {
+            Some(end) => self.file(&path[..end], &format!("{}{slash}", &path[end..]))?,
+            None => self.index(&path)?.map(|index| if slash.is_empty() { Target::AddSlash } else { index }),
+        };
+        found.map_or_else(|| self.front_controller(&path), Ok)
+    }
+
+    fn front_controller(&self, path: &str) -> io::Result<Target> {
+        let Some(Target::Script(script)) = self.file(INDEX, "")? else {
+            return Err(io::Error::other("index.php is gone"));
+        };
+        // Symfony reads `/index.phpadmin` as `/admin`, which would pass a rule for that path. A link has two such names.
+        let real_name = format!("/{}", script.file.file_name().unwrap_or_default().display());
+        Ok(if path.starts_with(INDEX) || path.starts_with(&real_name) {
+            Target::Nothing
+        } else {
+            Target::Script(script)
+        })
+    }
+
+    fn index(&self, directory: &str) -> io::Result<Option<Target>> {
+        for name in [INDEX, "/index.html"] {
+            if let Some(target @ (Target::Script(_) | Target::File(_))) =
+                self.file(&format!("{directory}{name}"), "")?
+            {
+                return Ok(Some(target));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the answer of the file `name`, with the `rest` of the path behind it. With `None`, the path is not that file's.
+    fn file(&self, name: &str, rest: &str) -> io::Result<Option<Target>> {
+        self.examine(name, rest).or_else(|error| match error.kind() {
+            ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename => Ok(None),
+            ErrorKind::PermissionDenied => Ok(Some(Target::Nothing)),
+            _ if rustix::io::Errno::from_io_error(&error) == Some(rustix::io::Errno::LOOP) => Ok(Some(Target::Nothing)),
+            _ => Err(error),
+        })
+    }
+
+    fn examine(&self, name: &str, rest: &str) -> io::Result<Option<Target>> {
+        let named = self.join(name);
+        let real = named.canonicalize()?;
+        if self.is_below_dot(&real) || !fs::metadata(&real)?.is_file() {
+            return Ok(Some(Target::Nothing));
+        }
+        if self.may_run(&named) && self.may_run(&real) && (rest.is_empty() || self.has_path_info) {
+            return Ok(Some(Target::Script(Script { name: name.to_owned(), file: real, path_info: rest.to_owned() })));
+        }
+        if is_source(&named) || is_source(&real) {
+            return Ok(Some(Target::Nothing));
+        }
+        if !rest.is_empty() {
+            return Ok(None);
+        }
+        // An upload may have become a link or a named pipe meanwhile.
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let file = File::from(rustix::fs::open(&real, flags, Mode::empty())?);
+        Ok(Some(Target::File(Found { name: name[1..].to_owned(), metadata: file.metadata()?, file })))
+    }
+
+    fn join(&self, path: &str) -> PathBuf {
+        self.directory.join(path.trim_start_matches('/'))
+    }
+
+    fn may_run(&self, file: &Path) -> bool {
+        file.extension().is_some_and(|extension| extension == "php")
+            && (file.parent() == Some(&self.directory) || self.scripts.iter().any(|path| file.starts_with(path)))
+    }
+
+    /// Whether a file has a hidden name, or is in a hidden directory. Those above the document root do not count.
+    fn is_below_dot(&self, real: &Path) -> bool {
+        let shared = real.iter().zip(&self.directory).take_while(|(one, other)| one == other).count();
+        real.iter().skip(shared).any(|name| is_hidden(&name.to_string_lossy()))
+    }
+}
+
+/// Whether a file's name says that it has PHP code, also as a backup: `a.phtml`, `a.php.bak`, `a.php~`, `a.inc`.
+fn is_source(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let mut extensions =
+        name.split('.').skip(1).filter_map(|part| part.split(|c: char| !c.is_ascii_alphabetic()).next());
+    // Editors also replace the extension of this file.
+    name.starts_with("wp-config")
+        || extensions.any(|word| word.starts_with("php") || ["inc", "phar", "pht", "phtml"].contains(&word))
+}

@@ -1,0 +1,327 @@
+//! `scrimp php` with a real FPM, in a tree of hostile names and links.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::net::TcpStream;
+use std::os::unix::fs::symlink;
+use std::process::Command;
+use std::thread;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use scrimp_model::testing::test_seed;
+use serde_json::Value;
+use support::{PATIENCE, Running, eventually, free_port, program, promise, require, short_or_full};
+use tempfile::TempDir;
+
+/// The scripts that may run with `--scripts /admin`.
+const ALLOWED: [&str; 4] = ["index.php", "page.php", "admin/index.php", "admin/İ.php"];
+/// Files that must neither run nor be sent.
+const SECRETS: [&str; 24] = [
+    "a.inc~",
+    "wp-config.bak",
+    ".env",
+    ".a.php",
+    ".git/config",
+    "page.php.bak",
+    "page.php~",
+    "#page.php#",
+    "a.PHP",
+    "a.phtml",
+    "a.inc",
+    "a.php ",
+    "admin/.a.php",
+    "admin/a.phar",
+    "admin2/a.php",
+    "up/a.php",
+    "up/index.php",
+    "up/a.php.jpg",
+    "up/a.php5",
+    "dir.php/a.php",
+    "../shared/a.php",
+    "../shared/.env",
+    "../shared/index.php",
+    "../a.php",
+];
+/// Files that may be sent, but must not run.
+const UPLOADS: [&str; 6] =
+    ["a.jpg", "admin/a.jpg", "up/a.jpg", "docs/index.html", ".well-known/a.jpg", "../shared/a.jpg"];
+const LINKS: [(&str, &str); 11] = [
+    ("out", "../shared"),
+    ("admin/out", "../../shared"),
+    ("admin/up", "../up"),
+    ("git", ".git"),
+    ("loop", "loop"),
+    ("link.php", "up/a.php"),
+    ("image.php", "a.jpg"),
+    ("up/env.jpg", "../.env"),
+    ("up/page.jpg", "../page.php"),
+    ("up/index.html", "../page.php"),
+    ("far.php", "../a.php"),
+];
+/// Prints the server's variables, and which file has run.
+const REPORT: &str = "<?php echo json_encode(['ran' => __FILE__] + $_SERVER, JSON_INVALID_UTF8_SUBSTITUTE);";
+
+struct Php {
+    process: Running,
+    port: u16,
+    directory: TempDir,
+}
+
+fn command(directory: &TempDir, arguments: &str) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--map-user=1000", "--map-group=1000", &program(), "php"]).args(arguments.split_whitespace());
+    command.current_dir(directory.path()).env("TMPDIR", directory.path());
+    command
+}
+
+impl Php {
+    fn start(flags: &str) -> Self {
+        require::file("/usr/share/doc/php-fpm", "php-fpm");
+        let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
+        let root = directory.path().join("v1");
+        for name in ALLOWED.iter().chain(&SECRETS).chain(&UPLOADS) {
+            fs::create_dir_all(root.join(name).parent().unwrap()).unwrap();
+            fs::write(
+                root.join(name),
+                format!("{REPORT} // {}", if UPLOADS.contains(name) { "upload" } else { "SECRET" }),
+            )
+            .unwrap();
+        }
+        LINKS
+            .iter()
+            .chain(&[("../current", "v1")])
+            .for_each(|(name, target)| symlink(target, root.join(name)).unwrap());
+        assert!(Command::new("mkfifo").arg(root.join("pipe")).status().unwrap().success());
+        let process =
+            command(&directory, &format!("current --scripts /admin {flags}")).env("PORT", port.to_string()).spawn();
+        eventually("it listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
+        Self { process: Running(process.unwrap()), port, directory }
+    }
+
+    fn add(&self, name: &str, code: &str) {
+        fs::write(self.directory.path().join("v1").join(name), format!("<?php while (@ob_end_flush()); {code}"))
+            .unwrap();
+    }
+
+    fn open(&self, head: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.write_all(format!("{head}\r\nhost: example.com\r\nconnection: close\r\n\r\n").as_bytes()).unwrap();
+        stream
+    }
+
+    fn ask(&self, head: &str) -> String {
+        io::read_to_string(self.open(head)).unwrap()
+    }
+
+    /// Returns the variables of the script that has answered, with its path in `ran`.
+    fn report(&self, response: &str) -> Option<Value> {
+        let mut report: Value = serde_json::from_str(response.split_once("\r\n\r\n")?.1).ok()?;
+        report["ran"] = report["ran"].as_str()?.replace(&format!("{}/v1/", self.directory.path().display()), "").into();
+        Some(report)
+    }
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn each_path_gets_the_file_of_the_reference() {
+    let php = Php::start("");
+    // The link is followed only at the start.
+    fs::remove_file(php.directory.path().join("current")).unwrap();
+    for (expected, paths) in [
+        ("index.php", "/ /index.php /post/1 /up/ /missing.php /a.jpg/x.php /dir.php /out/"),
+        ("admin/index.php", "/admin/ //admin//index.ph%70"),
+        ("200", "/a.jpg /docs/ /.well-known/a.jpg /out/a.jpg"),
+        ("301", "/admin /docs"),
+        (
+            "404",
+            "/index.php/admin /index.phpadmin /page.php/ /up/a.php /up/a.php/x /.env /a%2Fb /a%00 /pipe /loop /link.php /git/config",
+        ),
+    ] {
+        for path in paths.split(' ') {
+            let response = php.ask(&format!("GET {path} HTTP/1.0"));
+            assert_eq!(
+                php.report(&response).map_or_else(|| response[9..12].into(), |report| report["ran"].clone()),
+                expected,
+                "{path}"
+            );
+        }
+    }
+    php.add("large.php", "header('X: ' . str_repeat('a', 70000));");
+    php.add("careless.php", "header('no colon'); header('X Y: 1'); header('Location: /a');");
+    for (head, expected) in [
+        ("GET /careless.php HTTP/1.1", "302 Found"),
+        ("POST //admin?a=1 HTTP/1.1", "308 Permanent Redirect\r\nlocation: /admin/?a=1"),
+        ("POST /a.jpg HTTP/1.1", " 405 "),
+        ("POST / HTTP/1.1\r\ntransfer-encoding: chunked", " 411 "),
+        ("GET /a.jpg HTTP/1.1\r\nrange: bytes=0-1", " 206 "),
+        ("GET /large.php HTTP/1.1", " 502 "),
+        ("OPTIONS * HTTP/1.1", " 200 "),
+        ("GET / HTTP/1.0\r\ncookie: a=1\r\ncookie: b=2", r#""HTTP_COOKIE":"a=1; b=2""#),
+        ("GET / HTTP/1.0\r\nauthorization: Basic YTpi", r#""PHP_AUTH_USER":"a""#),
+        ("GET / HTTP/1.0\r\nx-forwarded-proto: https", r#""HTTPS":"on""#),
+    ] {
+        assert!(php.ask(head).contains(expected), "{head}: {}", php.ask(head));
+    }
+    let php = Php::start("--path-info");
+    let report = php.report(&php.ask("GET /page.php/a%20b//c/?d=%20 HTTP/1.0")).unwrap();
+    assert_eq!(
+        ["SCRIPT_NAME", "PATH_INFO", "QUERY_STRING"].map(|name| &report[name]),
+        ["/page.php", "/a b/c/", "d=%20"]
+    );
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn fuzzed_paths_and_headers_run_only_allowed_scripts() {
+    let mut random = fastrand::Rng::with_seed(test_seed());
+    let whole: Vec<&str> =
+        ALLOWED.into_iter().chain(SECRETS).chain(UPLOADS).chain(LINKS.map(|(name, _)| name)).collect();
+    let names: Vec<&str> =
+        whole.iter().flat_map(|path| path.split('/').chain([*path])).chain(["", ".", "pipe"]).collect();
+    let joints = ["//", "", "%2f", "%00", "%0a", "%3f", "?", ";", "\\", "%20", "%ff", "%252e", ".", "/../"];
+    let headers = [
+        "x-real-ip",
+        "x-forwarded-proto",
+        "proxy",
+        "script-filename",
+        "php-value",
+        "php-admin-value",
+        "remote-addr",
+        "https",
+        "path-info",
+    ];
+    for flags in ["", "--path-info"] {
+        let (php, mut ran) = (Php::start(flags), BTreeSet::new());
+        for _ in 0..short_or_full(3000, 100_000) {
+            let mut path = String::new();
+            for at in 0..random.usize(1..4) {
+                path += if at == 0 || random.u8(..4) > 0 { "/" } else { random.choice(joints).unwrap() };
+                for byte in random.choice(&names).unwrap().bytes() {
+                    let is_plain = byte.is_ascii_graphic() && byte != b'#' && random.u8(..20) > 0;
+                    path += &if is_plain { char::from(byte).to_string() } else { format!("%{byte:02X}") };
+                }
+            }
+            let header =
+                random.choice(headers).unwrap().replace('-', random.choice(["_", ".", "~", "+", "-"]).unwrap());
+            // A balancer replaces its own two headers.
+            let header = if headers[..2].contains(&&*header) { "other".to_owned() } else { header.to_uppercase() };
+            let head =
+                format!("GET {path} HTTP/1.0\r\nx-real-ip: 192.0.2.1\r\nx-forwarded-proto: http\r\n{header}: forged");
+            let response = php.ask(&head);
+            assert!(!response.contains("SECRET") && !response[9..].starts_with('5'), "{head}\n{response}");
+            let Some(report) = php.report(&response) else { continue };
+            assert!(
+                ALLOWED.iter().any(|name| report["ran"] == *name) && report["REMOTE_ADDR"] == "192.0.2.1",
+                "{head}\n{report}"
+            );
+            for (name, _) in
+                report.as_object().unwrap().iter().filter(|(_, value)| value.to_string().contains("forged"))
+            {
+                assert!(
+                    name.starts_with("HTTP_") && !name.starts_with("HTTP_X") && name != "HTTP_PROXY",
+                    "{head}\n{name}"
+                );
+            }
+            ran.insert(report["ran"].to_string());
+        }
+        assert_eq!(ran.len(), ALLOWED.len());
+    }
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn page_of_a_dead_worker_never_looks_complete() {
+    let php = Php::start("--workers 1");
+    php.add("early.php", "posix_kill(getmypid(), 9);");
+    php.add("late.php", "echo 'half'; flush(); usleep(100000); posix_kill(getmypid(), 9);");
+    assert!(php.ask("GET /early.php HTTP/1.1").contains(" 502 "));
+    php.add("fatal.php", "echo 'half'; flush(); missing();");
+    for (script, version) in [("late", "1.0"), ("late", "1.1"), ("fatal", "1.1")] {
+        assert!(io::read_to_string(php.open(&format!("GET /{script}.php HTTP/{version}"))).is_err(), "{script}");
+    }
+    php.add(
+        "after.php",
+        "header('Content-Length: 1'); foreach (range(1, 9) as $n) { echo $n; flush(); usleep(20000); } touch('done');",
+    );
+    assert!(php.ask("GET /after.php HTTP/1.1").ends_with("\n1"));
+    eventually("the script ends after its response", || php.directory.path().join("v1/done").exists());
+    assert!(php.ask("GET / HTTP/1.1").contains(" 200 "));
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn program_and_fpm_end_together() {
+    for (is_fpm, signal, status) in
+        [(false, Signal::TERM, Some(0)), (false, Signal::KILL, None), (true, Signal::KILL, Some(1))]
+    {
+        let mut php = Php::start("");
+        php.add("ids.php", "echo posix_getppid(), ' ', getmypid();");
+        let ids: Vec<i32> =
+            php.ask("GET /ids.php HTTP/1.0").lines().last().unwrap().split(' ').map(|id| id.parse().unwrap()).collect();
+        php.add("slow.php", "flush(); usleep(500000); echo 'whole';");
+        let open = php.open("GET /slow.php HTTP/1.0");
+        open.peek(&mut [0]).unwrap();
+        kill_process(if is_fpm { Pid::from_raw(ids[0]).unwrap() } else { Pid::from_child(&php.process.0) }, signal)
+            .unwrap();
+        assert!(status != Some(0) || io::read_to_string(open).unwrap().ends_with("whole"));
+        assert_eq!(php.process.0.wait().unwrap().code(), status);
+        eventually("FPM has ended", || ids.iter().all(|id| fs::read_link(format!("/proc/{id}/exe")).is_err()));
+    }
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn large_bodies_are_streamed() {
+    const BYTES: u64 = 200_000_000;
+    let php = Php::start("");
+    // This script answers before it reads.
+    php.add("put.php", "echo str_repeat(' ', 1000000); echo stream_copy_to_stream(fopen('php://input', 'r'), fopen('/dev/null', 'w'));");
+    let stream = php.open(&format!("PUT /put.php HTTP/1.0\r\ncontent-length: {BYTES}"));
+    thread::scope(|scope| {
+        scope.spawn(|| io::copy(&mut io::repeat(7).take(BYTES), &mut &stream).unwrap());
+        assert!(io::read_to_string(&stream).unwrap().ends_with(&format!(" {BYTES}")));
+    });
+    php.add("get.php", "for ($i = 0; $i < 2000; $i++) echo str_repeat('a', 100000);");
+    let mut stream = php.open("GET /get.php HTTP/1.0");
+    support::tls::read_head(&mut stream).unwrap();
+    for _ in 0..200 {
+        stream.read_exact(&mut vec![0; 1_000_000]).unwrap();
+        thread::sleep(Duration::from_millis(20));
+    }
+    assert_eq!(stream.read(&mut [0]).unwrap(), 0);
+    let status = fs::read_to_string(format!("/proc/{}/status", php.process.0.id())).unwrap();
+    let peak: f64 = status.split("VmHWM:").nth(1).unwrap().split_whitespace().next().unwrap().parse().unwrap();
+    promise::at_most("peak memory of scrimp php", peak, 30e6 / 1024.0, "KiB");
+}
+
+#[test]
+#[ignore = "interop: needs PHP-FPM"]
+fn bad_input_ends_before_fpm_starts() {
+    let php = Php::start("");
+    let check = |command: &mut Command, status, text: &str| {
+        let output = command.output().unwrap();
+        assert!(
+            output.status.code() == Some(status) && String::from_utf8_lossy(&output.stderr).contains(text),
+            "{output:?}"
+        );
+    };
+    for (arguments, status, text) in [
+        ("v1/docs", 78, "has no index.php"),
+        ("v2", 78, "cannot open v2"),
+        ("v1 --fpm missing", 78, "--fpm"),
+        ("v1 --scripts /", 78, "each upload"),
+        ("v1 --scripts /admin/..", 78, "each upload"),
+        ("v1 --scripts /out", 78, "leads out"),
+        ("v1 --scripts /missing", 78, "cannot open"),
+        ("v1 --workers 257", 2, "--workers"),
+        ("v1 --fpm false", 1, "PHP-FPM has ended"),
+        ("v1", 1, "cannot listen"),
+    ] {
+        check(command(&php.directory, arguments).env("PORT", php.port.to_string()), status, text);
+    }
+    check(command(&php.directory, "v1").env_remove("PORT"), 78, "PORT");
+    check(Command::new(program()).args(["php", "v1"]).current_dir(&php.directory).env("PORT", "1"), 78, "as root");
+}
