@@ -12,11 +12,12 @@ mod steps;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use meter::Meter;
+pub(crate) use meter::OwnResponses;
 use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
 use serde::{Deserialize, Serialize};
@@ -85,9 +86,9 @@ pub(super) struct Record {
 }
 
 impl History {
-    /// Reads the counters of all backends at `now`. `unanswered` counts the responses 5xx of the balancer itself.
+    /// Reads the counters of all backends at `now`.
     /// Returns whether there was traffic since the last sample.
-    pub(super) fn sample(&mut self, pools: &Pools, unanswered: BTreeMap<AppName, u64>, now: SystemTime) -> bool {
+    pub(super) fn sample(&mut self, pools: &Pools, own: OwnResponses, now: SystemTime) -> bool {
         let elapsed = self.sampled_at.replace(now).map_or(Some(Duration::ZERO), |last| now.duration_since(last).ok());
         let elapsed = elapsed.filter(|elapsed| *elapsed <= PAUSE_MAX).unwrap_or(STEP);
         // A sample belongs to the step in which its period began. So a late sample leaves no gap.
@@ -97,7 +98,7 @@ impl History {
             *millis = millis.saturating_add((elapsed.as_secs_f64() * 1000.0).round() as u32);
         }
         self.record.follow(pools);
-        let traffic = self.meter.read(pools, unanswered);
+        let traffic = self.meter.read(pools, own);
         for series in &mut self.record.series {
             if let Some(traffic) = traffic.get(&series.key) {
                 series.add(traffic, began);

@@ -24,8 +24,8 @@ use scrimp_model::name::AppName;
 use scrimp_model::pool::Pools;
 use scrimp_model::tunnel::is_internal;
 use scrimp_report::{
-    CertificateReport, CertificateState, Counter, GenerateCounters, GossipCounters, ProxyCounters, RuleStep,
-    SeedCounters, log,
+    CacheResult, CertificateReport, CertificateState, Counter, GenerateCounters, GossipCounters, ProxyCounters,
+    RuleStep, SeedCounters, log,
 };
 use scrimp_sys::watch::Watched;
 use scrimp_sys::{heartbeat, procfs};
@@ -459,6 +459,14 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
         let labels = |class: &str| vec![("app", (*app).to_owned()), ("class", class.to_owned())];
         ["1xx", "2xx", "3xx", "4xx", "5xx"].map(labels).into_iter().zip(*classes)
     });
+    let mut cached = BTreeMap::new();
+    for (counts, result) in counters.iter().flat_map(|counters| &counters.cache).zip(CacheResult::ALL) {
+        for (app, count) in &counts.get() {
+            *cached
+                .entry(vec![("app", totals.label(app).to_owned()), ("result", result.as_str().to_owned())])
+                .or_default() += count;
+        }
+    }
     vec![
         counter_family("scrimp_app_requests", "Requests and connections begun to backends", requests),
         counter_family("scrimp_app_failures", "Requests and connections that failed on the backend's side", failures),
@@ -472,6 +480,11 @@ fn traffic(totals: &mut RequestTotals, counters: Option<&ProxyCounters>) -> Vec<
             help: "Time from a complete request to the head of the response, with queue, connecting and retries",
             samples: Samples::Times(times),
         },
+        counter_family(
+            "scrimp_app_cache_requests",
+            "Requests for paths with the key cache",
+            cached.into_iter().collect(),
+        ),
         gauges("scrimp_app_requests_open", "Requests and connections open to backends now", active),
     ]
 }

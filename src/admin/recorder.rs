@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use scrimp_model::wire;
+use scrimp_report::CacheResult;
 use scrimp_report::events::{EventView, EventsView};
 use scrimp_report::failed_requests::FailedRequest;
 use scrimp_sys::state_file::{StateDirectory, StateFile};
@@ -15,7 +16,7 @@ use scrimp_sys::watch::Watched as _;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::history::{Record, STEP};
+use super::history::{OwnResponses, Record, STEP};
 use super::{NodeInfo, Sources};
 
 /// Minimum time between two regular writes of the file. A crash loses at most this much.
@@ -92,8 +93,11 @@ impl Recorder {
     /// Reads the counters, if this node forwards requests itself.
     fn sample(&self) {
         if let (Some(pools), Some(counters)) = (&self.sources.pools, &self.sources.proxy_counters) {
-            let has_traffic =
-                self.sources.history.lock().sample(&pools.get(), counters.unanswered.get(), SystemTime::now());
+            let own = OwnResponses {
+                unanswered: counters.unanswered.get(),
+                hits: counters.cache[CacheResult::Hit as usize].get(),
+            };
+            let has_traffic = self.sources.history.lock().sample(&pools.get(), own, SystemTime::now());
             self.has_unsaved_traffic.fetch_or(has_traffic, Ordering::Relaxed);
         }
     }

@@ -16,7 +16,8 @@ use scrimp_model::pass::Origin;
 use scrimp_model::pool::{AutoHttps, Path, Pool, Pools, Refused, Route, Unreachable};
 use scrimp_model::tunnel::{INTERNAL_LISTEN, LocalAddress};
 use scrimp_report::{
-    Availability, CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, LocalAppReport, UseReport,
+    AppCounters, Availability, CertificateReport, ConfigReport, GenerateReport, JoinReport, KeyReport, LocalAppReport,
+    UseReport,
 };
 use scrimp_sys::time::Time;
 use scrimp_sys::watch::Watched;
@@ -24,9 +25,9 @@ use scrimp_sys::watch::Watched;
 use super::seeds::seed_stores;
 use super::service::{Service, ready, served};
 use super::view::{
-    AppView, AppsView, BackendView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView, MemberView,
-    MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView, StatusView,
-    WorkerNodeView, WorkerView,
+    AppView, AppsView, BackendView, CacheView, EmptyRouteView, HistoryView, KeyView, LocalAppView, MemberCountsView,
+    MemberView, MembersView, MemoryView, NodeView, OverviewView, PathCountsView, ReadinessView, RefusedView,
+    StatusView, WorkerNodeView, WorkerView,
 };
 use super::{Lifecycle, Sources, outliers, problems, readiness};
 
@@ -223,6 +224,12 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
         let (backends, _) = entries.entry((&route.pool.app, route.listen, protocol, domains, paths)).or_default();
         backends.extend(route.nodes.iter().map(machine));
     }
+    let cached = sources.proxy_counters.as_ref().map(|counters| counters.cache.each_ref().map(AppCounters::get));
+    let cache = |app: &AppName| {
+        let [hit, stale, miss, bypass] =
+            cached.as_ref()?.each_ref().map(|counts| counts.get(app).copied().unwrap_or(0));
+        Some(CacheView { hit, stale, miss, bypass }).filter(|view| *view != CacheView::default())
+    };
     let apps = entries.into_iter().map(|((name, listen, protocol, domains, paths), (backends, lists))| AppView {
         name: name.to_string(),
         protocol: protocol.to_string(),
@@ -233,6 +240,7 @@ pub(super) fn apps(sources: &Sources) -> AppsView {
             && routes_of(pools.as_deref(), name, domains, paths).any(|route| route.https == AutoHttps::Copy),
         maintenance: listen != INTERNAL_LISTEN
             && routes_of(pools.as_deref(), name, domains, paths).any(|route| route.pool.is_in_maintenance()),
+        cache: cache(name),
         turned_away: routes_of(pools.as_deref(), name, domains, paths)
             .find_map(|route| Some(route.pool.limited_app(&[])?.recently_turned_away(Instant::now())))
             .filter(|count| *count > 0),

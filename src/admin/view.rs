@@ -317,6 +317,19 @@ pub struct WorkerNodeView {
     pub release: Option<String>,
 }
 
+/// The requests of one application since the balancer's start, by their [`CacheResult`](scrimp_report::CacheResult).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CacheView {
+    /// Requests that a fresh copy has answered.
+    pub hit: u64,
+    /// Requests that a stale copy has answered.
+    pub stale: u64,
+    /// Other anonymous requests.
+    pub miss: u64,
+    /// Requests that were not anonymous.
+    pub bypass: u64,
+}
+
 /// One application, as one or more backends offer it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AppView {
@@ -341,6 +354,9 @@ pub struct AppView {
     /// The HTTP requests of the last minute that found all backends full. Left out of the JSON if there were none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub turned_away: Option<u64>,
+    /// The requests for its paths with the key `cache`. Left out of the JSON if there were none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<CacheView>,
     /// The hosts that it serves. Empty means any host, unless `domains_hidden` is set.
     pub domains: Vec<String>,
     /// Whether this node is a backend that does not offer it, and so does not learn its hosts. Left out of the JSON if not.

@@ -16,7 +16,8 @@ use comfy_table::CellAlignment;
 use comfy_table::presets::NOTHING;
 pub use overview::{Choice, event, explain, period, top};
 use scrimp_admin::view::{
-    AppView, AppsView, BackendView, BalancerView, ErrorsView, KeyView, MemberView, MembersView, StatusView, WorkerView,
+    AppView, AppsView, BackendView, BalancerView, CacheView, ErrorsView, KeyView, MemberView, MembersView, StatusView,
+    WorkerView,
 };
 use scrimp_model::name::{NodeName, Release};
 use scrimp_model::tunnel::SOCKET_PORT;
@@ -291,6 +292,14 @@ fn app(app: &AppView, now: SystemTime, width: usize) -> String {
     }
     if let Some(clients) = &app.clients {
         head += &wrap("  ", &format!("clients: {clients}"), width);
+    }
+    if let Some(CacheView { hit, stale, miss, bypass }) = app.cache {
+        let share = 100 * (hit + stale) / (hit + stale + miss + bypass).max(1);
+        head += &wrap(
+            "  ",
+            &format!("cache: {share} % hits ({hit} fresh, {stale} stale, {miss} missed, {bypass} bypassed)"),
+            width,
+        );
     }
     if let Some(count) = app.turned_away {
         head += &wrap("  ", &format!("requests that found no room in the last minute: {count}"), width);
@@ -690,6 +699,7 @@ mod tests {
             https: false,
             maintenance: false,
             turned_away: None,
+            cache: None,
             internal: false,
             used_by: None,
             domains: Vec::new(),

@@ -288,6 +288,7 @@ fn read_settings<'n>(
     let denies_dotfiles =
         section.take_or("dotfiles", false, |node| value::choice(node, &[("allow", false), ("deny", true)]));
     let auth_path = section.take("auth-path", value::word);
+    let cache_ignore = section.take_list("cache-ignore", value::word).into_iter().flatten().collect();
     let smoke_test = smoke_test(section);
     let root = rule_reader.values(section);
     let rules = rule_reader.rules(section);
@@ -314,6 +315,7 @@ fn read_settings<'n>(
         keeps_location: !rewrites_location?,
         denies_dotfiles: denies_dotfiles?,
         auth_path,
+        cache_ignore,
         rules,
         smoke_test,
         ..AppSettings::default()

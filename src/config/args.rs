@@ -192,6 +192,11 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
              (default: no limit)
   bandwidth  bytes per second for all clients together (default: no limit)
   backend    only with `scrimp lb`: a backend that runs no scrimp; repeatable
+  cache      how long balancers reuse a page for anonymous visitors, such as 10s
+             (default: off)
+  cache-ignore
+             a cookie or request header that makes no page personal, such as
+             _ga*; repeatable
   max-body   largest request body, such as 25MB (default: off)
   response-timeout
              how long balancers wait for a response, such as 2m
@@ -208,7 +213,7 @@ SPEC is NAME:PORT[/PROTOCOL][,key=value]...
   auth-path  makes this a login server, which answers checks at that path
   rule       begins a rule for a path; repeatable; the keys after it hold for
              that path: client, users, auth, rate, burst, max-body, header,
-             request-header, response-timeout, challenge, and the keys below
+             request-header, response-timeout, challenge, cache, and these:
   exact      only in a rule; true: not for the paths below
   extension  only in a rule: for files like css; repeatable
   method     only in a rule: for a method like OPTIONS; repeatable

@@ -322,6 +322,7 @@ fn read_limits(mut section: Section<'_>) -> Limits {
         app_connections: section.take("app-connections", connections).unwrap_or(default.app_connections),
         udp_flows: section.take("udp-flows", connections).flatten().unwrap_or(default.udp_flows),
         memory: section.take("memory", |node| bytes(node, Limits::MEMORY_MIN as u64..=1 << 40)),
+        cache: section.take("cache", |node| bytes(node, 4 << 20..=1 << 40)).unwrap_or(default.cache),
         header_bytes: section
             .take("header-bytes", |node| bytes(node, 1024..=1024 * 1024))
             .unwrap_or(default.header_bytes),

@@ -1,5 +1,6 @@
 //! Applications as backends advertise them ("offers"), and their settings.
 
+mod cache;
 mod clients;
 mod encoding;
 mod keys;
@@ -12,6 +13,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+pub use cache::{CACHE_TIME_MAX, IgnoredName};
 pub use clients::{ClientRange, Clients, PRIVATE_NETWORKS};
 use encoding::EncodedApp;
 pub use encoding::RawField;

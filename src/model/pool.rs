@@ -60,6 +60,7 @@ mod known;
 mod limited;
 mod local_ports;
 mod offers;
+mod origin;
 mod pace;
 mod paths;
 mod primary;
@@ -92,6 +93,7 @@ use limited::LimitedOffers;
 pub use local_ports::{LocalApp, LocalPorts, RESTART};
 use offers::Offers;
 pub use offers::ProgramPair;
+pub use origin::{Origin, Validity};
 pub use pace::OfferPace;
 use paths::Paths;
 pub use paths::{Addresses, Path};
@@ -252,6 +254,13 @@ impl Pool {
     #[must_use]
     pub fn scope(&self) -> Scope<'_> {
         (&self.app, self.site.as_ref())
+    }
+
+    /// Whether a path of the route has the key `cache`.
+    #[inline]
+    #[must_use]
+    pub fn has_cache(&self) -> bool {
+        self.rules.as_ref().is_some_and(|table| table.has_cache)
     }
 
     /// Whether the user has taken the application out of service, so that no request waits for a backend.

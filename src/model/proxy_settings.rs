@@ -170,6 +170,8 @@ pub struct Limits {
     /// The memory budget: how many bytes all clients together can make the proxy hold. Without it, a quarter of the
     /// memory of the machine or of the cgroup.
     pub memory: Option<usize>,
+    /// The size of the cache in bytes. At most half of the memory budget is used. Default: 32 MiB.
+    pub cache: usize,
     /// Maximum length of a request's head in bytes. Default: 32 KiB.
     pub header_bytes: usize,
     /// Maximum number of headers in a request. Default: 100.
@@ -191,6 +193,7 @@ impl Default for Limits {
             // About 40 MB of memory, most of it the kernel's.
             udp_flows: 10_000,
             memory: None,
+            cache: 32 << 20,
             header_bytes: 32 * 1024,
             header_fields: 100,
             target_bytes: 8 * 1024,

@@ -380,12 +380,16 @@ impl Backend {
         let opened = new.uses.iter().filter(|one| !used.contains(one));
         remarks.extend(opened.map(|one| format!("{} leads to {}", one.address, one.app)));
         offering.note_users(&[programs.configs(), new.programs.clone()].concat());
+        offering.hold_file_releases();
         offering.replace_apps(apps, retired.clone()).await;
         remarks.extend(programs.apply(&new, &running, &retired));
         let remarks = remarks.iter().fold(String::new(), |text, remark| text + "; " + remark);
-        let refused = feedback::refusals(&node.gossip).await;
+        let mut refused = feedback::refusals(&node.gossip).await;
         // Only now do the balancers have the rules that protect a new directory.
         file_servers.replace(servers);
+        if offering.publish_file_releases().await {
+            refused = feedback::refusals(&node.gossip).await;
+        }
         let plural = if count == 1 { "" } else { "s" };
         Ok(format!("{word} {count} application{plural} offered{keys}{remarks}{refused}"))
     }

@@ -90,6 +90,8 @@ struct Apps {
     left_to_backend: Vec<(AppName, Port)>,
     /// The run of a program at each port.
     runs: BTreeMap<Port, Run>,
+    /// The releases that the file servers still have, while `running` names the next ones.
+    served_releases: Option<BTreeMap<AppName, Release>>,
     /// See [`Offering::note_users`].
     has_several_users: bool,
     /// The programs without applications.
@@ -111,6 +113,11 @@ pub struct Run {
 }
 
 impl Apps {
+    fn file_releases(&self) -> BTreeMap<AppName, Release> {
+        let of_files = |own: &AppConfig| Some((own.app.name.clone(), own.files.as_ref()?.release.clone()?));
+        self.running.iter().filter_map(of_files).collect()
+    }
+
     fn all(&self) -> impl Iterator<Item = &AppConfig> {
         self.running.iter().chain(&self.next).chain(&self.old).chain(&self.containers)
     }
@@ -418,8 +425,7 @@ impl Offering {
             (report.state, report.reason) = (state, None);
         }
         let lasting = self.lasting.get();
-        let of_files = |own: &AppConfig| Some((own.app.name.clone(), own.files.as_ref()?.release.clone()?));
-        let file_releases: BTreeMap<_, _> = apps.running.iter().filter_map(of_files).collect();
+        let file_releases = apps.served_releases.clone().unwrap_or_else(|| apps.file_releases());
         for LocalAppReport { app, location, has_wrong_status, .. } in &mut reports {
             let needs_check = apps.has_several_users && app.protocol != Protocol::Udp;
             app.settings_mut().is_local_only =

@@ -22,11 +22,12 @@
 //! An attempt (`attempt`) runs the exchange of the backend's HTTP version (`http1`, `http2`), whose timeouts are in
 //! `progress`. `compress` and `bandwidth` are body filters (`filter`). `queue` holds a request while no backend can take
 //! it, and `backlog` buffers the response for a slow client. `stream` ends endless responses during a drain.
-//! `fallback` asks the old program during a watched deploy.
+//! `fallback` asks the old program during a watched deploy. `cached` answers with copies.
 
 pub(crate) mod attempt;
 mod backlog;
 mod bandwidth;
+pub(crate) mod cached;
 mod challenge;
 pub(crate) mod client;
 mod compress;
@@ -53,6 +54,7 @@ use std::rc::Rc;
 
 use scrimp_model::backend::Lease;
 use scrimp_model::name::PathPrefix;
+use scrimp_model::pool::Pool;
 use scrimp_report::RuleStep;
 
 use crate::forward::attempt::{AttemptError, OtherRequests};
@@ -138,6 +140,7 @@ pub(super) fn run_phases<S: Server>(
         request.shrink();
     }
 
+    let has_cache = pool.is_ok_and(Pool::has_cache);
     let (client, mut route) = (Rc::clone(client), route.ok());
     async move |server: &mut S, others: Option<OtherRequests<'_>>| {
         let panic_log = PanicLog { client: &client, request: &mut request };
@@ -184,6 +187,9 @@ pub(super) fn run_phases<S: Server>(
 
             // 6. Attempt. The pools may have changed while the request waited for the beginning of its body.
             let route = route.filter(|route| route.changes_seen == client.worker.changes.notifications());
+            if has_cache {
+                break 'forward Box::pin(cached::answer(client, others, server, request, route)).await;
+            }
             retry::until_answered(client, others, server, request, route).await
         };
 

@@ -17,6 +17,7 @@
 //! | `limit`, `log`, `io` | resource limits, the request and failure logs, sockets and buffers |
 
 mod access;
+mod cache;
 mod forward;
 mod http;
 mod http2;
@@ -106,6 +107,7 @@ impl Proxy {
             some => some,
         };
         let memory = memory::limit(&config.limits);
+        let budget = Budget::new(memory, &counters);
         let shared = Arc::new(Shared {
             tls: tls::Tls::new(&config)?,
             tunnels,
@@ -113,7 +115,8 @@ impl Proxy {
             failures: FailureLog::default(),
             reconfigured: Notify::new(),
             admission: Arc::new(Admission::new(&config.limits, memory, worker_count)),
-            memory: Budget::new(memory, &counters),
+            cache: cache::Cache::new(&budget, config.limits.cache),
+            memory: budget,
             rates: Rates::new(Instant::now().into()),
             logins: Logins::new()?,
             login_turns: rules::Turns::default(),
@@ -179,6 +182,7 @@ impl Proxy {
         let old = self.shared.config.load_full();
         let memory = memory::limit(&config.limits);
         self.shared.memory.set_limit(memory);
+        self.shared.cache.set_limit(config.limits.cache);
         self.shared.admission.set_limits(&config.limits, memory);
         self.shared.config.store(Arc::new(Config { bind: old.bind.clone(), workers: old.workers, ..config }));
         self.shared.reconfigured.notify_one();

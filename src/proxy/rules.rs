@@ -44,6 +44,7 @@ use scrimp_model::backend::Backend;
 use scrimp_model::pool::Pool;
 
 use crate::forward::attempt::OtherRequests;
+use crate::forward::cached::Forwarding;
 use crate::forward::client::Client;
 use crate::forward::route::Target;
 use crate::http::answer::Answer;
@@ -76,6 +77,8 @@ pub(crate) struct AppRules {
     user: Option<User>,
     /// The consent of a login server. A later route that names the same server does not ask again.
     login: Option<Rc<auth::Login>>,
+    /// The part of the cache in the request. It stays for later routes.
+    pub(crate) forwarding: Option<Rc<Forwarding>>,
 }
 
 impl AppRules {
@@ -97,6 +100,7 @@ impl AppRules {
             authority: None,
             user: None,
             login: None,
+            forwarding: None,
         })
     }
 
@@ -117,6 +121,22 @@ impl AppRules {
     /// Like [`Self::response`], for an HTML file of `files`.
     fn response_of_html(&self) -> Option<&BackendValues> {
         Some(self.at(self.html_entry?).of_backend(self.backend.as_deref()))
+    }
+
+    /// Whether the request's path has `users` or `auth`.
+    pub(crate) fn needs_login(&self) -> bool {
+        [self.at(self.guard), self.values()].iter().any(|values| values.users.is_some() || values.auth.is_some())
+    }
+
+    /// Returns the values for a cached response of `backend`.
+    pub(crate) fn with_backend(self, backend: &Backend) -> Self {
+        Self { backend: Some(Arc::clone(&backend.settings)), ..self }
+    }
+
+    /// Keeps the `Host` of a request that no backend gets, for `strip-path`.
+    pub(crate) fn with_authority(self, request: &Request) -> Self {
+        let authority = request.authority().filter(|_| !self.table.prefix.is_root());
+        Self { authority: authority.map(|authority| String::from_utf8_lossy(authority).into()), ..self }
     }
 
     /// Returns the values for a response of the proxy, which no backend has made.
@@ -182,6 +202,7 @@ pub(crate) async fn on_route(
 ) -> Verdict {
     request.restore_head();
     auth::remove_identity(client, request);
+    let forwarding = request.rules.as_mut().and_then(|earlier| earlier.forwarding.take());
     let Some(rules) = AppRules::find(pool, request) else {
         request.rules = None;
         // A request whose head was freed cannot be checked.
@@ -191,7 +212,7 @@ pub(crate) async fn on_route(
             Verdict::Continue(())
         };
     };
-    let earlier = request.rules.replace(Box::new(rules.clone()));
+    let earlier = request.rules.replace(Box::new(AppRules { forwarding, ..rules.clone() }));
     let (user, login) = earlier.map_or((None, None), |earlier| (earlier.user, earlier.login));
     let found = Found { guard: rules.at(rules.guard), values: rules.values() };
     let route = &RouteContext { client, pool, table: &rules.table, found, others };
@@ -227,6 +248,9 @@ pub(crate) fn on_response<'a>(response: &ResponseContext<'a>) -> Headers<'a> {
     hsts::apply(response, &mut headers);
     if let Some(rules) = response.rules {
         strip_path::restore_location(rules, response.fields, &mut headers);
+        if let Some(status) = rules.forwarding.as_deref().and_then(Forwarding::status) {
+            headers.add("cache-status", status);
+        }
         headers::apply(rules, response, &mut headers);
         if let Some(login) = &rules.login {
             auth::add_cookies(login, response.fields, &mut headers);

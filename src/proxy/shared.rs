@@ -13,6 +13,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::cache::Cache;
 use crate::limit::admission::Admission;
 use crate::limit::logins::Logins;
 use crate::limit::memory::Budget;
@@ -37,6 +38,7 @@ pub(super) struct Shared {
     pub(super) reconfigured: Notify,
     pub(super) admission: Arc<Admission>,
     pub(super) memory: Arc<Budget>,
+    pub(super) cache: Arc<Cache>,
     pub(super) rates: Rates,
     pub(super) logins: Arc<Logins>,
     pub(super) login_turns: Turns,

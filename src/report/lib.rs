@@ -210,6 +210,8 @@ pub struct ProxyCounters {
     pub loops: Counter,
     /// Responses 5xx of the proxy by application, because its backends could not answer.
     pub unanswered: AppCounters,
+    /// Requests for paths with the key `cache`. The index is the [`CacheResult`].
+    pub cache: [AppCounters; CacheResult::ALL.len()],
     /// The last requests that a client saw fail.
     pub failed_requests: failed_requests::FailedRequests,
     /// The last requests that a later attempt has saved. They have their own list, so that they push out no failed one.
@@ -248,6 +250,30 @@ pub struct ProxyCounters {
     pub udp_unsent: Counter,
     /// Datagrams dropped: their source address cannot be answered.
     pub udp_unanswerable: Counter,
+}
+
+/// How a request for a path with the key `cache` was answered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CacheResult {
+    /// With a fresh copy.
+    Hit,
+    /// With a stale copy, because no backend could answer in time.
+    Stale,
+    /// Without a copy, although the request is anonymous.
+    Miss,
+    /// Without a copy, because the request is not anonymous.
+    Bypass,
+}
+
+impl CacheResult {
+    /// All results.
+    pub const ALL: [Self; 4] = [Self::Hit, Self::Stale, Self::Miss, Self::Bypass];
+
+    /// Returns its name in the request log and in metrics.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        ["hit", "stale", "miss", "bypass"][self as usize]
+    }
 }
 
 /// A key of an application that can answer an HTTP request in place of a backend.

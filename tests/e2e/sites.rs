@@ -1,5 +1,6 @@
 //! The keys of an application that a real site needs: rules for paths, static files and sticky sessions.
 
+mod cache;
 mod config;
 mod explain;
 mod files;

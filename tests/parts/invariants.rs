@@ -147,6 +147,8 @@ fn paths_are_opened_in_one_place() {
         "sys/http_client.rs",
         // Commands have the rights of the user who gives them the path.
         "cli/",
+        // `scrimp php` has only the rights of the site.
+        "php/",
     ];
     let mut sources = sources();
     sources.retain(|(file, _)| !allowed.iter().any(|start| file.starts_with(start)));

@@ -99,7 +99,9 @@ impl Site {
 
     /// Returns the argument of `--app` for `web`. `app` is its port and what follows it, such as `8000/h2c,health=/up`.
     pub fn web(&self, app: impl Display) -> String {
-        format!("web:{app},listen={}", self.listen.port())
+        let app = app.to_string();
+        let (own, rules) = app.split_at(app.find(",rule=").unwrap_or(app.len()));
+        format!("web:{own},listen={}{rules}", self.listen.port())
     }
 
     /// Starts a backend that the test keeps, and does not wait for it. `app` is as for [`Site::web`].

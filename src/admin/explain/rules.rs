@@ -1,5 +1,7 @@
 //! Explains the values of an application's keys for one URL, in the order in which the proxy applies them.
 
+use std::time::Duration;
+
 use scrimp_model::app::{Case, FixedHeader, LoginServer, Place, RateLimit, RuleTable};
 use scrimp_model::path::RequestPath;
 use scrimp_model::pool::Pools;
@@ -53,6 +55,9 @@ pub(super) fn notes(
         if let Some(bytes) = values.max_body {
             add("max-body", format!("allows {}; larger bodies get 413", size(bytes.get())));
         }
+        if let Some(time) = values.cache {
+            add("cache", cache(time, method, guard.users.is_some() || guard.auth.is_some()));
+        }
         if let Some(rest) = path.rest(&rules.prefix).filter(|_| rules.strip_path) {
             if rest.is_empty() && matches!(method, "GET" | "HEAD") {
                 let query = path.query().map(|query| format!("?{query}")).unwrap_or_default();
@@ -79,6 +84,19 @@ pub(super) fn notes(
         notes.push(format!("the backends of this route differ in {}", rules.differences.join(", ")));
     }
     notes
+}
+
+fn cache(time: Duration, method: &str, needs_login: bool) -> String {
+    if needs_login {
+        "does not apply, because the path needs a login".to_owned()
+    } else if !matches!(method, "GET" | "HEAD") {
+        "applies only to GET and HEAD".to_owned()
+    } else {
+        let time = humantime::format_duration(time);
+        format!(
+            "answers anonymous requests with a copy for up to {time}, and longer in an outage; see the header Cache-Status"
+        )
+    }
 }
 
 /// Describes the requests of a case, for the end of a sentence. Empty for all requests.

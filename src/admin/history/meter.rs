@@ -26,7 +26,16 @@ pub(super) struct Traffic {
 pub(super) struct Meter {
     /// The backends, by the address of their load in memory. A backend that comes back has a new load.
     backends: HashMap<usize, Backend>,
-    unanswered: BTreeMap<AppName, u64>,
+    own: OwnResponses,
+}
+
+/// The responses that no backend has made, since the balancer's start.
+#[derive(Debug, Default)]
+pub(crate) struct OwnResponses {
+    /// The requests that no backend could answer.
+    pub(crate) unanswered: BTreeMap<AppName, u64>,
+    /// The fresh copies from the cache.
+    pub(crate) hits: BTreeMap<AppName, u64>,
 }
 
 #[derive(Debug)]
@@ -50,9 +59,8 @@ struct Counters {
 }
 
 impl Meter {
-    /// Returns the traffic since the last call. Applications and backends without traffic are left out. `unanswered`
-    /// counts the responses 5xx of the balancer itself.
-    pub(super) fn read(&mut self, pools: &Pools, unanswered: BTreeMap<AppName, u64>) -> HashMap<Key, Traffic> {
+    /// Returns the traffic since the last call. Applications and backends without traffic are left out.
+    pub(super) fn read(&mut self, pools: &Pools, own: OwnResponses) -> HashMap<Key, Traffic> {
         for ((app, address), endpoint) in &pools.endpoints {
             let is_http = endpoint.protocol.transport() == Transport::Http;
             let new = || Backend {
@@ -73,12 +81,17 @@ impl Meter {
             backend.read(&mut traffic);
             stays
         });
-        for (app, count) in &unanswered {
-            if let new @ 1.. = count.saturating_sub(self.unanswered.get(app).copied().unwrap_or(0)) {
-                traffic.entry((app.clone(), None)).or_default().add(new, new, &ResponseTimes::default());
+        for (counts, last, is_error) in
+            [(&own.unanswered, &self.own.unanswered, true), (&own.hits, &self.own.hits, false)]
+        {
+            for (app, count) in counts {
+                if let new @ 1.. = count.saturating_sub(last.get(app).copied().unwrap_or(0)) {
+                    let errors = if is_error { new } else { 0 };
+                    traffic.entry((app.clone(), None)).or_default().add(new, errors, &ResponseTimes::default());
+                }
             }
         }
-        self.unanswered = unanswered;
+        self.own = own;
         traffic
     }
 }

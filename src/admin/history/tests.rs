@@ -1,5 +1,6 @@
 //! Tests of the history, with a clock of their own.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,7 +46,11 @@ impl Balancer {
     /// Takes one sample after `time`.
     fn wait(&mut self, time: Duration) {
         self.now += time;
-        self.history.sample(&self.pools, self.unanswered.clone(), self.now);
+        self.history.sample(
+            &self.pools,
+            OwnResponses { unanswered: self.unanswered.clone(), ..OwnResponses::default() },
+            self.now,
+        );
     }
 
     /// Returns the traffic of the application `web`, or of its backend with this port.

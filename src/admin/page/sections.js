@@ -120,7 +120,7 @@ function appHead(app) {
 }
 
 /** Returns the large numbers of an application. A number that is not known is left out. */
-function figureList({ figures, history, backends, isHttp, unit }) {
+function figureList({ routes: [{ cache }], figures, history, backends, isHttp, unit }) {
   const figure = (title, value, period, classes = "") =>
     html("div", "", html("dt", "", title), html("dd", classes, value, html("small", "", period)));
   const { rate, errorShare, p50, p99 } = figures;
@@ -129,6 +129,7 @@ function figureList({ figures, history, backends, isHttp, unit }) {
     !history.isEmpty && figure(capitalize(unit), formatRate(rate), "now"),
     !isHttp && figure("Open", formatNumber(open), "now"),
     errorShare != null && figure("Errors", formatShare(errorShare), "last minute", errorClass(figures)),
+    cache && figure("Cache hits", formatShare((cache.hit + cache.stale) / sum(Object.values(cache))), "since the start"),
     isHttp && p50 != null && figure("p50 (median)", formatMillis(p50), "last minute"),
     isHttp && p99 != null && figure("p99", formatMillis(p99), "last minute"),
     history.successShare != null && figure("Success", formatSuccess(history.successShare), `last ${history.name}`),

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use scrimp_model::app::{
-    App, ClientRange, Clients, FixedHeader, FixedHeaders, FixedResponse, Rate, Rule, RuleError, Switch, Users,
+    App, CACHE_TIME_MAX, ClientRange, Clients, FixedHeader, FixedHeaders, FixedResponse, Rate, Rule, RuleError, Switch,
+    Users,
 };
 use scrimp_model::name::{Hostname, PathPrefix};
 
@@ -70,6 +71,7 @@ impl<'n> RuleReader<'n> {
             users: section.take("users", |node| self.users(node)),
             auth: section.take("auth", auth),
             challenge: section.take("challenge", value::boolean),
+            cache_ms: section.take("cache", cache),
             ..Rule::default()
         }
     }
@@ -101,6 +103,14 @@ pub(super) fn is_off(node: &Node) -> bool {
 
 fn rate(node: &Node) -> Result<Switch<Rate>, String> {
     value::text(node, "requests with a unit, like \"20/s\", \"5/m\" or \"100/h\", or \"off\"")?.parse()
+}
+
+fn cache(node: &Node) -> Result<Switch<u32>, String> {
+    match value::text(node, "a time like \"10s\", or \"off\"")? {
+        "off" => Ok(Switch::Off),
+        "0" => Err("0 has no unit: write \"off\", or \"0s\" for copies that answer only in an outage".to_owned()),
+        _ => value::duration(node, Duration::ZERO..=CACHE_TIME_MAX).map(|time| Switch::On(time.as_millis() as u32)),
+    }
 }
 
 fn auth(node: &Node) -> Result<Switch<Hostname>, String> {

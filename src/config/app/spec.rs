@@ -7,7 +7,7 @@ use crate::section::unknown;
 use crate::tree::{Entry, Node, Value, quote};
 
 /// The keys that only the application has. They come before the first `rule=`.
-const APP_KEYS: [&str; 29] = [
+const APP_KEYS: [&str; 30] = [
     "listen",
     "internal",
     "program",
@@ -19,6 +19,7 @@ const APP_KEYS: [&str; 29] = [
     "rewrite-location",
     "dotfiles",
     "auth-path",
+    "cache-ignore",
     "files",
     "fallback",
     "weight",
@@ -39,13 +40,14 @@ const APP_KEYS: [&str; 29] = [
     "bandwidth",
 ];
 /// The keys that a rule can have. Those before `rule` are also keys of the application.
-const RULE_KEYS: [&str; 16] = [
+const RULE_KEYS: [&str; 17] = [
     "client",
     "users",
     "auth",
     "rate",
     "burst",
     "challenge",
+    "cache",
     "max-body",
     "response-timeout",
     "header",
@@ -168,7 +170,7 @@ impl Table {
             "domain" | "backend" | "client" | "extension" | "method" => {
                 append(&mut self.entries, &format!("{key}s"), node)
             }
-            "path" | "smoke-test" => append(&mut self.entries, key, node),
+            "path" | "smoke-test" | "cache-ignore" => append(&mut self.entries, key, node),
             "health" => insert(&mut self.health, "path", node),
             "health-port" => insert(&mut self.health, "port", node),
             "health-status" => append(&mut self.health, "status", node),

@@ -88,7 +88,7 @@ const UNNEEDED: &[(&str, &str)] = &[
 /// Unsupported directives, grouped by remedy.
 const LISTED: &[(&str, &str)] = &[
     (
-        "scrimp has no cache: the application gets all requests. If it needs a cache, put that in front of it",
+        "the application gets all requests. The key `cache` has other rules: see guides/cache.md",
         "proxy_cache fastcgi_cache proxy_store",
     ),
     (

@@ -141,6 +141,9 @@ pub struct Rule {
     /// Whether clients without a visitor's cookie wait behind the others while all backends are full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub challenge: Option<bool>,
+    /// The key `cache`, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache_ms: Option<Switch<u32>>,
     /// The response that clients get instead. `Off` also ends the `redirect` of a less specific rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub respond: Option<Switch<FixedResponse>>,
@@ -202,6 +205,7 @@ impl Rule {
             users,
             auth,
             challenge,
+            cache_ms,
             respond,
             redirect,
             unknown: _,
@@ -209,7 +213,7 @@ impl Rule {
         let is_open = clients.as_ref().is_some_and(Clients::is_any);
         let (has_no_limit, has_no_rate) = (*max_body == Some(Switch::Off), *rate == Some(Switch::Off));
         let (has_no_users, has_no_auth) = (*users == Some(Switch::Off), *auth == Some(Switch::Off));
-        let has_no_challenge = *challenge == Some(false);
+        let (has_no_challenge, has_no_cache) = (*challenge == Some(false), *cache_ms == Some(Switch::Off));
         vec![
             Field::required(8, "clients", clients, &Protocol::ALL).off_if(is_open),
             Field::optional(13, "max-body", max_body, HTTP).off_if(has_no_limit),
@@ -226,6 +230,7 @@ impl Rule {
             Field::required(33, "request-headers", request_headers, HTTP),
             Field::required(34, "auth", auth, HTTP).off_if(has_no_auth),
             Field::optional(38, "challenge", challenge, HTTP).off_if(has_no_challenge),
+            Field::optional(43, "cache", cache_ms, HTTP).off_if(has_no_cache),
         ]
     }
 }

@@ -17,13 +17,14 @@
 //! 5. Act on it in the proxy: see `proxy/rules.rs`.
 //! 6. Describe it in `deploy/docs/settings.md`, and give it a sample in `tests/parts/generate/keys.rs`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::encoding::{Field, HTTP, RawField};
-use super::{AppLimits, Clients, PolicyName, Promotion, Protocol, ProxyProtocol, Rule};
+use super::{AppLimits, Clients, IgnoredName, PolicyName, Promotion, Protocol, ProxyProtocol, Rule};
 use crate::name::{Hostname, PathPrefix, Release, SmokePath};
 
 /// Default of `drain-grace`. A stopping balancer gives its last clients 5 s, and their streams must end before that.
@@ -73,6 +74,9 @@ pub struct AppSettings {
     /// The path at which the application answers the checks of `auth`, as a login server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth_path: Option<SmokePath>,
+    /// The cookies and request headers that make no page personal.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub cache_ignore: BTreeSet<IgnoredName>,
     /// Other values for paths inside the application, in the order of the configuration.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "with_paths")]
     pub rules: Vec<Rule>,
@@ -136,6 +140,7 @@ impl AppSettings {
             keeps_location,
             denies_dotfiles,
             auth_path,
+            cache_ignore,
             rules,
             serves_files,
             smoke_test,
@@ -160,7 +165,7 @@ impl AppSettings {
             Field::optional(7, "buffer-requests", buffer_requests, HTTP),
             Field::required(10, "local-only", is_local_only, &Protocol::ALL).not_for_templates(),
             Field::optional(12, "drain-grace", drain_grace_ms, &Protocol::ALL),
-            // `Rule::fields` has 8, 13 to 19, 29 to 34 and 38, and 20 is `MORE_PATHS`.
+            // `Rule::fields` has 8, 13 to 19, 29 to 34, 38 and 43, and 20 is `MORE_PATHS`.
             Field::optional(21, "canonical", canonical, HTTP),
             Field::required(22, "strip-path", strip_path, HTTP),
             Field::rules(23, "rule", rules, HTTP),
@@ -180,6 +185,8 @@ impl AppSettings {
             Field::optional(40, "wrong-status", has_wrong_status, &Protocol::ALL).not_for_templates(),
             Field::optional(41, "health-port", has_health_port, &[Tcp]).not_for_templates(),
             Field::optional(42, "promotion", promotion, &[Http, Tcp]).not_for_templates(),
+            // It has no effect without `cache`.
+            Field::optional(44, "cache-ignore", cache_ignore, HTTP).not_for_templates(),
         ];
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
         fields
@@ -221,6 +228,11 @@ impl AppSettings {
             serves_files: serving.iter().any(|settings| settings.serves_files),
             // Each backend gets the checks at its own path.
             auth_path: offered.iter().filter_map(|settings| settings.auth_path.clone()).min(),
+            cache_ignore: offered
+                .iter()
+                .map(|settings| settings.cache_ignore.clone())
+                .reduce(|all, one| &all & &one)
+                .unwrap_or_default(),
             // The pool's `RuleTable` has these, and the other keys of `root`.
             canonical: None,
             strip_path: false,

@@ -122,7 +122,9 @@ impl Prices {
             node,
             app,
             routes: claimed_routes(app),
-            values: self.of_rule(own) + rules().map(with_inherited).max().unwrap_or(0),
+            values: self.of_rule(own)
+                + app.settings.cache_ignore.len() * self.item
+                + rules().map(with_inherited).max().unwrap_or(0),
             rates: rules().chain([own]).filter(|rule| matches!(rule.rate, Some(Switch::On(_)))).count(),
         }
     }

@@ -352,6 +352,8 @@ impl<'a> Assignment<'a> {
             // would otherwise get its requests. A maintenance outlasts nodes that have left, too.
             let (over, kept) = match drained_since {
                 Some(_) => (&present, MAINTENANCE_KEPT),
+                // A spot instance leaves in good order. Its copies must answer until the next one is there.
+                None if route.pool.has_cache() => (&present, known::KEPT),
                 None if route.nodes.iter().any(|node| heard.contains(node)) => (&heard, known::KEPT),
                 // The roster has already kept these nodes for an hour.
                 None if route.ends_at.is_none() && route.transport != Transport::Http => continue,

@@ -70,6 +70,11 @@ fn sites(member: &Member, app: &App) -> Vec<Site> {
 }
 
 impl Endpoint {
+    /// Whether both serve a common domain, or have none.
+    pub(super) fn shares_site(&self, other: &Self) -> bool {
+        self.sites.iter().any(|site| other.sites.contains(site))
+    }
+
     /// Returns the address that people see: that of the node if `address`, the one in its key, is an alias.
     #[must_use]
     pub fn shown_address(&self, address: SocketAddr) -> SocketAddr {

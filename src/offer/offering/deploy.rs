@@ -70,6 +70,20 @@ impl Offering {
         self.apps.send_modify(|all| all.has_several_users = differ);
     }
 
+    /// Keeps the present releases of `files` in the offer, until [`Self::publish_file_releases`]. Otherwise a balancer
+    /// could cache an old file as one of the new release.
+    pub fn hold_file_releases(&self) {
+        self.apps.send_modify(|all| all.served_releases = Some(all.file_releases()));
+    }
+
+    /// Offers the releases of `files` that the servers have now. Returns whether they have changed.
+    pub async fn publish_file_releases(&self) -> bool {
+        let mut has_changed = false;
+        self.apps.send_modify(|all| has_changed = all.served_releases.take() != Some(all.file_releases()));
+        self.publish().await;
+        has_changed
+    }
+
     /// Notes the run that serves `apps`. Its release is named from the next offer on.
     pub fn set_run(&self, apps: &[AppConfig], run: &Run) {
         self.change_apps(|all| {

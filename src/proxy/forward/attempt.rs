@@ -20,6 +20,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use crate::forward::bandwidth::Bandwidth;
+use crate::forward::cached;
 use crate::forward::challenge;
 use crate::forward::client::Client;
 use crate::forward::compress::{Compression, accepted_coding};
@@ -324,6 +325,7 @@ impl<'a> Attempt<'a> {
     fn take_idle(&self, server_name: Option<&str>, now: Instant) -> Option<Box<Upstream>> {
         let (private, backend) = (&self.client.private_connections, self.lease.backend());
         if !private.is_empty()
+            && cached::fetch_of(self.request).is_none()
             && let Some(upstream) = private.take(self.request.client, backend, server_name)
         {
             return Some(upstream);
@@ -358,7 +360,7 @@ impl<'a> Attempt<'a> {
         }
         // The limit is nearer to the client, so that it counts compressed bytes.
         if backend.limits.has_bandwidth() {
-            limited = Filtered::new(downstream, Bandwidth::new(self.client.throttles(self.request, backend)));
+            limited = Filtered::new(downstream, Bandwidth::new(self.client.throttles(self.request.client, backend)));
             downstream = &mut limited;
         }
         if backend.settings.compress {
@@ -391,6 +393,11 @@ impl<'a> Attempt<'a> {
         mut length: Length,
     ) -> Output {
         self.pool = None;
+        if let Some(rules) = &self.request.rules
+            && let Some(forwarding) = &rules.forwarding
+        {
+            forwarding.on_response(self.client, rules, self.lease.backend(), head);
+        }
         let mut head = *head;
         if matches!(length, Length::Chunked | Length::UntilClose) {
             self.stream = stream::recognize(&head);

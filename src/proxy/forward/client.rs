@@ -86,10 +86,10 @@ impl Client {
         self.is_trusted && forwarded::has_used_tls(fields) == Some(true)
     }
 
-    /// Creates the throttles for a request to `backend` and for its response.
-    pub(crate) fn throttles(&self, request: &Request, backend: &Backend) -> [Throttle; 2] {
+    /// Creates the throttles for a request from `address` to `backend` and for its response.
+    pub(crate) fn throttles(&self, address: IpAddr, backend: &Backend) -> [Throttle; 2] {
         // A trusted proxy that names no client forwards requests of many.
-        let client = Some(request.client).filter(|client| !self.config.trusts(*client));
+        let client = Some(address).filter(|client| !self.config.trusts(*client));
         let [up, down] = self.paces.get_or_init(Default::default);
         [(Way::Up, up), (Way::Down, down)].map(|(way, pace)| Throttle::new(backend, way, client, Arc::clone(pace)))
     }

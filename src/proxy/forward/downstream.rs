@@ -37,6 +37,9 @@ pub(crate) trait Server: Downstream {
     /// # Errors
     /// The body is malformed, or the client is gone.
     async fn begin_body(&mut self, request: &mut Request) -> Result<(), AttemptError>;
+
+    /// Makes the client use another connection for its next request, if that would have to wait for this one.
+    fn end_keep_alive(&mut self) {}
 }
 
 /// The client's side of a request: an HTTP/1 connection, or a stream of an HTTP/2 connection.

@@ -18,7 +18,7 @@ use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::queue::{self, Hold, HoldEnd};
 use crate::forward::route::{self, Route};
-use crate::forward::{Outcome, Upgrade, challenge, fallback, incidents, sticky, stream};
+use crate::forward::{Outcome, Upgrade, cached, challenge, fallback, incidents, sticky, stream};
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::log::requests::Entry;
@@ -86,6 +86,11 @@ pub(super) async fn until_answered<F: Downstream>(
                 return Ok(Outcome::Answer(answer));
             }
             has_filters |= request.is_streamed && BodyLimit::of(request).is_some();
+            if cached::fetch_of(request).is_some() {
+                // The cache needs the whole response as it is. It applies the conditions and the filters itself.
+                request.remove_headers(&["if-none-match", "if-modified-since"]);
+                has_filters = false;
+            }
         }
         let timeout = retries.attempts.connect_timeout(&client.worker, &client.config, &route.pool, lease.backend());
         let mut attempt = retries.begin_attempt(client, others, request, &lease, route, timeout);
@@ -160,7 +165,10 @@ impl Retries {
         if !self.attempts.may_wait() || !self.failed.as_ref().is_none_or(FailedAttempt::is_transient) {
             return Err(self.give_up(client, request, Page::BadGateway));
         }
-        self.hold = self.hold.take().or_else(|| Hold::begin(client, request, self.attempts.deadline()));
+        // A stale copy answers in place of the queue.
+        if cached::fetch_of(request).is_none_or(|fetch| fetch.stale().is_none()) {
+            self.hold = self.hold.take().or_else(|| Hold::begin(client, request, self.attempts.deadline()));
+        }
         let Some(hold) = &mut self.hold else {
             queue::record_if_full(client, request);
             let page = if self.attempts.is_empty() { Page::NoBackend } else { Page::BadGateway };

@@ -96,7 +96,7 @@ pub(super) async fn receive<F: Downstream>(
         downstream = &mut bounded;
     }
     if let Some(backend) = limited {
-        throttled = Filtered::new(downstream, Bandwidth::new(client.throttles(request, backend)));
+        throttled = Filtered::new(downstream, Bandwidth::new(client.throttles(request.client, backend)));
         downstream = &mut throttled;
     }
     let received = Upload::new(client, request, downstream).receive().await;

@@ -10,13 +10,22 @@ pub(crate) fn put_date(out: &mut Vec<u8>) {
     thread_local! {
         static LAST: RefCell<(u64, String)> = const { RefCell::new((u64::MAX, String::new())) };
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+    let now = unix_seconds();
     LAST.with_borrow_mut(|(second, text)| {
         if *second != now {
             (*second, *text) = (now, http_date(now));
         }
         put_field(out, b"date", text.as_bytes());
     });
+}
+
+/// Returns the value of a `Date` header for this moment.
+pub(crate) fn now() -> String {
+    http_date(unix_seconds())
+}
+
+fn unix_seconds() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 /// Formats a time in seconds since 1970 as HTTP does (RFC 9110, 5.6.7).

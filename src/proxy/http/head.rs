@@ -9,6 +9,7 @@
 pub(crate) mod checks;
 mod fields;
 mod host;
+mod owned;
 pub(crate) mod raw_bytes;
 mod request;
 mod response;
@@ -16,6 +17,7 @@ mod response;
 pub(crate) use fields::{Expectation, parse_decimal};
 pub(crate) use host::{Host, lower_case};
 use memchr::memchr2;
+pub(crate) use owned::OwnedHead;
 pub(crate) use request::{parse_request, parse_request_with_raw_bytes};
 #[cfg(test)]
 pub(crate) use response::parse_response;

@@ -214,6 +214,30 @@ impl Budget {
     }
 }
 
+/// Memory that belongs to no connection, such as a cached response. It counts until this is dropped.
+#[derive(Debug)]
+pub(crate) struct SharedCharge {
+    budget: Arc<Budget>,
+    bytes: usize,
+}
+
+impl SharedCharge {
+    pub(crate) fn new(budget: &Arc<Budget>, bytes: usize) -> Self {
+        budget.report(0, bytes);
+        Self { budget: Arc::clone(budget), bytes }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+impl Drop for SharedCharge {
+    fn drop(&mut self) {
+        self.budget.report(self.bytes, 0);
+    }
+}
+
 /// Replaces the part `before` of a sum by `after`, and returns the new sum.
 fn replace_part(sum: &AtomicUsize, before: usize, after: usize) -> usize {
     // Wraps around to a subtraction if `after` is lower.

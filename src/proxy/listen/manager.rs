@@ -174,6 +174,7 @@ impl Manager {
             self.take_managed();
         }
         let next = self.source.get_and_update();
+        self.shared.cache.follow(&next);
         let last = self.pools.send_replace(Arc::clone(&next));
         last.update_loads(&next);
         self.shared.loads_updated.send_replace(());

@@ -17,7 +17,8 @@ use std::time::{Duration, SystemTime};
 
 pub(crate) use line::{Facts, RuleAnswer};
 use scrimp_model::backend::Backend;
-use scrimp_report::{Counter, ProxyCounters};
+use scrimp_model::name::AppName;
+use scrimp_report::{CacheResult, Counter, ProxyCounters};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep};
 pub(crate) use writer::run as write_all;
@@ -132,6 +133,7 @@ pub(crate) struct Entry {
     backend: Option<Arc<Backend>>,
     attempts: u32,
     rule: Option<Box<RuleAnswer>>,
+    cache: Option<Box<(AppName, CacheResult)>>,
     /// 0 until the response begins.
     status: u16,
     /// When the response began.
@@ -155,6 +157,7 @@ impl Entry {
             backend: None,
             attempts: 0,
             rule: None,
+            cache: None,
             status: 0,
             first_byte: None,
             bytes: 0,
@@ -186,8 +189,18 @@ impl Entry {
 
     /// Records that the client gets a response that the proxy generates itself.
     pub(crate) fn set_page(&mut self, status: u16, bytes: usize) {
-        (self.status, self.bytes) = (status, bytes as u64);
+        self.set_response(status, bytes);
         self.complete();
+    }
+
+    /// Records what the client has got, whatever a backend has sent.
+    pub(crate) fn set_response(&mut self, status: u16, bytes: usize) {
+        (self.status, self.bytes) = (status, bytes as u64);
+    }
+
+    /// Records the part of the cache in the response.
+    pub(crate) fn set_cache(&mut self, app: AppName, result: CacheResult) {
+        self.cache = Some(Box::new((app, result)));
     }
 
     /// Records that a key of the application has refused or redirected the request.
@@ -223,6 +236,7 @@ impl Drop for Entry {
             backend: self.backend.as_deref(),
             attempts: self.attempts,
             rule: self.rule.as_deref(),
+            cache: self.cache.as_deref(),
             // After a protocol upgrade, the connection ends when either side wants that.
             is_incomplete: self.duration.is_none() && status != 101,
         };

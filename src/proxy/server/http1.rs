@@ -430,6 +430,10 @@ fn is_broken(stream: &Stream) -> bool {
 impl Server for Connection {
     const IS_MULTIPLEXED: bool = false;
 
+    fn end_keep_alive(&mut self) {
+        self.keeps_alive = false;
+    }
+
     async fn begin_body(&mut self, request: &mut Request) -> Result<(), AttemptError> {
         // Refuse a malformed body before a backend gets the request.
         let ready = self.body.ready(&mut self.input).map_err(AttemptError::InvalidRequestBody)?;

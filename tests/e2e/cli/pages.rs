@@ -3,6 +3,7 @@
 //!
 //! The tests replace only what a reader replaces: the processor, the domain and the invitation.
 
+mod cache;
 mod fleet;
 mod php;
 mod versions;

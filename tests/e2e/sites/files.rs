@@ -363,7 +363,7 @@ fn files_follow_the_directory_and_reloads_beside_a_program() {
 }
 
 /// Returns the processor time of the children of the process whose id is in `pid_file`.
-fn cpu_time_of_workers(pid_file: &Path) -> Duration {
+pub(super) fn cpu_time_of_workers(pid_file: &Path) -> Duration {
     let pid = fs::read_to_string(pid_file).unwrap().trim().to_owned();
     let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
     let used = |child: &str| {

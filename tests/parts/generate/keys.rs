@@ -29,6 +29,7 @@ const SAMPLES: &[(&str, &str, &str)] = &[
     ("clients", DB, "client=private"),
     ("users", WEB, "users=USERS"),
     ("users", WEB, "rule=/a/in,users=USERS"),
+    ("cache", WEB, "cache=10s"),
     ("max-body", WEB, "max-body=1MB"),
     ("response-timeout", WEB, "response-timeout=7s"),
     ("headers", WEB, "header=A:b"),

@@ -7,7 +7,7 @@ use super::cases::{Cases, count_cases};
 use super::conditions::{RuleInput, is_among};
 use super::redirect::host_and_port;
 use super::{FixedHeaders, Rate, Rule, Switch, is_identity_header};
-use crate::app::{App, AppLimits, Protocol};
+use crate::app::{App, AppLimits, IgnoredName, Protocol};
 use crate::name::{DomainPattern, PathPrefix};
 
 /// Maximum number of paths of one application.
@@ -75,6 +75,13 @@ impl App {
             let message =
                 "it needs a limit at which requests wait: set connections to about twice the application's threads";
             note(rule.filter(|_| settings.root.challenge != Some(true)), "challenge", message.to_owned());
+        }
+        if settings.cache_ignore.len() > IgnoredName::COUNT_MAX {
+            note(
+                None,
+                "cache-ignore",
+                format!("it has more than {} names: use prefixes like \"_ga*\"", IgnoredName::COUNT_MAX),
+            );
         }
         if settings.keeps_location && !settings.strip_path {
             note(None, "rewrite-location", "only strip-path rewrites Location: remove rewrite-location".to_owned());
@@ -254,6 +261,9 @@ impl App {
             }
             _ => {}
         }
+        if matches!(rule.cache_ms, Some(Switch::On(_))) && rule.needs_login() {
+            note("cache", "a path with users or auth is never cached: remove cache here".to_owned());
+        }
         if let Some(Switch::On(users)) = &rule.users
             && let Err(message) = users.check()
         {
@@ -305,6 +315,7 @@ impl Rule {
         let others = [
             ("rate", both(|rule| rule.rate.is_some())),
             ("challenge", both(|rule| rule.challenge.is_some())),
+            ("cache", both(|rule| rule.cache_ms.is_some())),
             ("max-body", both(|rule| rule.max_body.is_some())),
             ("response-timeout", both(|rule| rule.response_timeout_ms.is_some())),
             ("redirect or respond", both(|rule| rule.redirect.is_some() || rule.respond.is_some())),

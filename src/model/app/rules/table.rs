@@ -6,6 +6,7 @@
 //! | `auth` | one backend protects a path for all; the login server of most backends counts, and a tie admits no client |
 //! | `respond`, `dotfiles` | those of one backend hold for all |
 //! | `max-body`, `rate`, `burst` | the smallest |
+//! | `cache` | the shortest time of the ready backends; off if one of them has none |
 //! | `canonical`, `redirect` | apply when all ready backends agree, because browsers remember a 301 |
 //! | `strip-path`, `rewrite-location`, `headers`, `request-headers`, `response-timeout` | those of the chosen backend |
 //!
@@ -23,7 +24,7 @@ use super::cases::{Case, Cases, Place, count_cases};
 use super::check::CASES_MAX;
 use super::conditions::{Chain, RuleInput, extension};
 use super::{FixedHeaders, FixedResponse, RULES_MAX, Rate, Redirect, Rule, Users};
-use crate::app::{AppSettings, Clients};
+use crate::app::{AppSettings, CACHE_TIME_MAX, Clients};
 use crate::name::{Hostname, PathPrefix};
 use crate::path::{FOLDED_LETTERS, RequestPath};
 
@@ -46,6 +47,9 @@ pub struct RuleTable {
     /// Like `has_users`, for a login server.
     #[serde(default)]
     pub has_auth: bool,
+    /// Whether an entry has `cache`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_cache: bool,
     /// Whether a rule has `extensions` or `methods`.
     #[serde(default)]
     pub has_conditions: bool,
@@ -87,6 +91,9 @@ pub struct PathValues {
     pub redirect: Option<RuleRedirect>,
     /// The largest body of a request, in bytes.
     pub max_body: Option<NonZeroU64>,
+    /// The longest time for which a copy is fresh.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cache: Option<Duration>,
     /// The values of most ready backends.
     usual_response: BackendValues,
     /// The values of the other backends.
@@ -211,6 +218,7 @@ impl RuleTable {
             strip_path: merger.most_common(&strip_path),
             has_users: variants.iter().any(|variant| variant.settings.has_users()),
             has_auth,
+            has_cache: base.cache.is_some() || below.iter().any(|values| values.cache.is_some()),
             has_conditions: rules.iter().any(|rule| !rule.extensions.is_empty() || !rule.methods.is_empty()),
             denies_dotfiles: dotfiles.contains(&true),
             depth: deepest.unwrap_or(0).max(usize::from(has_auth || !rules.is_empty())),
@@ -438,6 +446,7 @@ impl Merger<'_> {
         let burst = rates.iter().flatten().map(|limit| limit.burst).min();
         let slowest = rates.into_iter().flatten().max_by_key(|limit| limit.rate.interval());
         let max_bodies = self.column("max-body", each().map(max_body));
+        let caches = self.column("cache", each().map(cache)).into_iter().zip(variants);
         let redirects = self.column("redirect", each().map(|chain| redirect(chain, request)));
         let fixed = self.column("respond", each().map(|chain| chain.respond(request)));
         let responses: Vec<BackendValues> = each().map(response).collect();
@@ -451,6 +460,7 @@ impl Merger<'_> {
             users: Users::merge(users.into_iter().flatten()),
             rate: slowest.zip(burst).map(|(limit, burst)| RateLimit { burst, ..limit }),
             max_body: max_bodies.into_iter().flatten().min(),
+            cache: caches.filter(|(_, variant)| variant.votes > 0).map(|(time, _)| time).min().flatten(),
             auth: match self.leaders(&servers)[..] {
                 [] => None,
                 [only] => Some(LoginServer::At(only.clone())),
@@ -502,6 +512,11 @@ impl Merger<'_> {
 
 fn max_body(chain: &Chain<'_>) -> Option<NonZeroU64> {
     chain.rules().find_map(|rule| rule.max_body)?.on().copied()
+}
+
+fn cache(chain: &Chain<'_>) -> Option<Duration> {
+    let ms = *chain.rules().find_map(|rule| rule.cache_ms)?.on()?;
+    Some(Duration::from_millis(ms.into()).min(CACHE_TIME_MAX))
 }
 
 fn rate(chain: &Chain<'_>) -> Option<RateLimit> {

@@ -188,6 +188,7 @@ mod tests {
         app_connections: None,
         udp_flows: 0,
         memory: None,
+        cache: 0,
         header_bytes: 2000,
         header_fields: 20,
         target_bytes: 200,

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use scrimp_model::backend::Backend;
 use scrimp_model::name::{AppName, PathPrefix};
 use scrimp_model::redact;
-use scrimp_report::RuleStep;
+use scrimp_report::{CacheResult, RuleStep};
 use scrimp_sys::time::Time;
 
 use crate::io::decimal::{put_decimal, put_three_digits};
@@ -55,6 +55,7 @@ pub(super) struct Outcome<'a> {
     pub(super) backend: Option<&'a Backend>,
     pub(super) attempts: u32,
     pub(super) rule: Option<&'a RuleAnswer>,
+    pub(super) cache: Option<&'a (AppName, CacheResult)>,
     pub(super) is_incomplete: bool,
 }
 
@@ -130,8 +131,13 @@ pub(super) fn put_outcome(format: RequestLogFormat, outcome: &Outcome<'_>, out: 
     if let Some(backend) = outcome.backend {
         put_text(out, "app", backend.app.as_str().as_bytes());
         put_text(out, "backend", backend.node_name.as_str().as_bytes());
-    } else if let Some(app) = outcome.rule.and_then(|rule| rule.app.as_ref()) {
+    } else if let Some(app) =
+        outcome.rule.and_then(|rule| rule.app.as_ref()).or_else(|| outcome.cache.map(|(app, _)| app))
+    {
         put_text(out, "app", app.as_str().as_bytes());
+    }
+    if let Some((_, result)) = outcome.cache {
+        put_text(out, "cache", result.as_str().as_bytes());
     }
     if let Some(RuleAnswer { step, rule, .. }) = outcome.rule {
         put_text(out, "rule", rule.as_str().as_bytes());
@@ -252,6 +258,7 @@ mod tests {
             backend: None,
             attempts: 1,
             rule: None,
+            cache: None,
             is_incomplete: false,
         };
         put_outcome(format, &outcome, &mut out);

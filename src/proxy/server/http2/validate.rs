@@ -153,6 +153,7 @@ mod tests {
         app_connections: None,
         udp_flows: 0,
         memory: None,
+        cache: 0,
         header_bytes: 2000,
         header_fields: 5,
         target_bytes: 20,

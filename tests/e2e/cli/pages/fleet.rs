@@ -31,8 +31,15 @@ pub(super) fn run(lab: &Lab, machine: &str, script: &str) -> String {
 }
 
 /// Follows the guides up to a site on one or two backends.
-fn shop(backends: usize) -> Lab {
+pub(super) fn shop(backends: usize) -> Lab {
     shop_on(empty_machines(&BACKENDS[..backends]), backends)
+}
+
+/// Joins the balancer `lb-2` at 10.0.0.2.
+pub(super) fn add_second_balancer(lab: &Lab) {
+    lab.create("lb-2", &["10.0.0.2", "198.18.0.2"]);
+    let invitation = lab.run(LB, "scrimp invite --lb 2> /dev/null | grep -o 'scrimp1-[^ ]*'");
+    lab.run("lb-2", &format!("curl -fsSL {RELEASE}/install.sh | sh; scrimp join {} --lb", invitation.trim()));
 }
 
 pub(super) fn shop_on(lab: Lab, backends: usize) -> Lab {

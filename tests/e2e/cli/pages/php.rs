@@ -6,13 +6,13 @@ use support::{promise, repository, require};
 use super::fleet::run;
 use super::{BACKENDS, LB, blocks, boot_laptop, machines_with_the_package, paste, wait_for_page};
 
-const GUIDE: &str = include_str!("../../../../deploy/docs/guides/php.md");
+pub(super) const GUIDE: &str = include_str!("../../../../deploy/docs/guides/php.md");
 const NGINX: &str = include_str!("../../../../deploy/docs/nginx.md");
 const WEB: &str = BACKENDS[0].0;
 const BROWSE: &str = "TOOLS=/root/browser node /root/php-sites.mjs";
 
 /// Boots a balancer, a backend and a laptop with a browser.
-fn machines() -> Lab {
+pub(super) fn machines() -> Lab {
     require::file("/usr/share/wordpress", "wordpress");
     let lab = machines_with_the_package(&["store", "wiki"]);
     lab.run(WEB, &lab.run(LB, "scrimp invite 2>/dev/null"));
@@ -25,7 +25,7 @@ fn machines() -> Lab {
 }
 
 /// Publishes a post with an image, and returns the image's URL. Checks that WordPress stores the address of a visitor.
-fn publish(lab: &Lab, title: &str) -> String {
+pub(super) fn publish(lab: &Lab, title: &str) -> String {
     let image = run(lab, "laptop", &format!("export $(cat blog/blog.env); {BROWSE} wordpress https://$DOMAIN {title}"));
     let form = format!("comment_post_ID=1&author={title}&email=a@example.org&comment={title}");
     run(

@@ -1,9 +1,9 @@
 //! Upgrades and downgrades a cluster between the first release and this build, with real packages and under load.
 
-use support::systemd::{Lab, RELEASE};
+use support::systemd::Lab;
 use support::{program, require};
 
-use super::fleet::{run, shop_on};
+use super::fleet::{add_second_balancer, run, shop_on};
 use super::{BACKENDS, LB, boot_machines};
 
 const BALANCERS: [&str; 2] = ["lb", "lb-2"];
@@ -28,9 +28,7 @@ const IS_INSTALLED: &str = r#"systemctl show -P MainPID scrimp-lb scrimp-backend
 fn two_versions_share_a_cluster_in_any_order() {
     let lab = Lab::with_release_of(require::tool("first-release/scrimp").to_str().unwrap());
     let lab = shop_on(boot_machines(lab, &BACKENDS), 2);
-    lab.create("lb-2", &["10.0.0.2", "198.18.0.2"]);
-    let invitation = lab.run(LB, "scrimp invite --lb 2> /dev/null | grep -o 'scrimp1-[^ ]*'");
-    lab.run("lb-2", &format!("curl -fsSL {RELEASE}/install.sh | sh; scrimp join {} --lb", invitation.trim()));
+    add_second_balancer(&lab);
     let (new, all) = (lab.pack(&program()), ["lb", "lb-2", "web-1", "web-2"]);
     for machine in all {
         lab.copy(machine, &lab.release(), "/root/old");
@@ -72,4 +70,12 @@ fn two_versions_share_a_cluster_in_any_order() {
         BALANCERS.iter().for_each(|balancer| drop(run(&lab, balancer, IS_WELL)));
         assert_eq!(run(&lab, "laptop", SERIALS), serials, "a certificate was ordered again");
     }
+
+    // The first release serves a site with later keys, but without their effect.
+    lab.run(LB, "dpkg -i /root/new/*.deb");
+    let keys = "cache = '1h'\ncache-ignore = ['_ga*']\nrule = [{ path = '/admin', cache = 'off' }]";
+    run(&lab, WEB, &format!("release cached; echo \"{keys}\" >> /srv/cached/scrimp.toml; deploy cached"));
+    let ask = "for at in 1 1 2 2; do get / --connect-to ::10.0.0.$at: -o /dev/null -w '%header{cache-status}|'; done";
+    assert!(run(&lab, "laptop", ask).ends_with("scrimp; hit|||"));
+    run(&lab, "lb-2", "wait_for 'ends_with 3 \"does not understand\" scrimp status --json'");
 }

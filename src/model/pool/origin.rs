@@ -1,0 +1,90 @@
+//! Decides from the pools alone whether the cached responses of a backend still count. So a deploy needs no purge message.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::{Endpoint, Pools};
+use crate::app::AppState;
+use crate::backend::{Backend, BackendHealth};
+use crate::name::Release;
+
+/// The validity of a backend's cached responses, the best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Validity {
+    /// The backend is ready, with the same settings.
+    Current,
+    /// They may answer only while no backend can.
+    Stale,
+    /// Their release was replaced, or their machine was removed from the cluster.
+    Purged,
+}
+
+/// A backend at the time when it made a response.
+#[derive(Debug)]
+pub struct Origin {
+    /// The backend.
+    pub backend: Arc<Backend>,
+    endpoint: Endpoint,
+    /// The releases of the application at that time. Machines may have different names for one release.
+    releases: BTreeSet<Option<Release>>,
+}
+
+impl Origin {
+    /// Returns `None` if the backend is gone, or if a deploy of its application is watched.
+    #[must_use]
+    pub fn new(backend: &Arc<Backend>, pools: &Pools) -> Option<Self> {
+        let endpoint = pools.endpoints.get(&backend.key())?.clone();
+        let mut origin = Self { backend: Arc::clone(backend), endpoint, releases: BTreeSet::new() };
+        origin.releases = origin.ready_peers(pools).map(|peer| peer.settings.release.clone()).collect();
+        (!origin.is_watched(pools)).then_some(origin)
+    }
+
+    /// Whether both are one backend with the same settings.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.backend.load, &other.backend.load) && self.backend.settings == other.backend.settings
+    }
+
+    /// Returns the validity in these pools. The caller keeps the worst one that it has seen.
+    #[must_use]
+    pub fn validity(&self, pools: &Pools) -> Validity {
+        let Backend { node, node_name, settings, load, .. } = &*self.backend;
+        let of_machine = pools.endpoints.values().filter(|one| one.node_name == *node_name);
+        if of_machine.map(|one| &one.load).chain([load]).any(|load| load.expelled.is_cancelled()) {
+            return Validity::Purged;
+        }
+        if self.is_watched(pools) {
+            return Validity::Stale;
+        }
+        let is_unchanged =
+            |now: &Endpoint| Arc::ptr_eq(&now.load, load) && (now.node, &now.settings) == (*node, settings);
+        if pools.endpoints.get(&self.backend.key()).is_some_and(|now| is_ready(now) && is_unchanged(now)) {
+            return Validity::Current;
+        }
+        let (own, others): (Vec<_>, Vec<_>) = self.ready_peers(pools).partition(|peer| peer.node_name == *node_name);
+        let differs = |peer: &&Endpoint| peer.settings.release != settings.release;
+        let is_replaced = match own.is_empty() {
+            false => own.iter().all(differs),
+            true => {
+                others.iter().all(differs) && others.iter().any(|peer| !self.releases.contains(&peer.settings.release))
+            }
+        };
+        if is_replaced { Validity::Purged } else { Validity::Stale }
+    }
+
+    fn is_watched(&self, pools: &Pools) -> bool {
+        pools.watched.iter().any(|pair| Arc::ptr_eq(pair.new.load.app(), self.backend.load.app()))
+    }
+
+    /// Returns the ready backends of the same application and site.
+    fn ready_peers<'p>(&self, pools: &'p Pools) -> impl Iterator<Item = &'p Endpoint> {
+        let named = pools.endpoints.iter().filter(|((app, _), _)| *app == self.backend.app).map(|(_, peer)| peer);
+        named.filter(|peer| {
+            is_ready(peer) && peer.condition.health() != BackendHealth::Down && peer.shares_site(&self.endpoint)
+        })
+    }
+}
+
+fn is_ready(endpoint: &Endpoint) -> bool {
+    endpoint.condition.app_state == AppState::Ready
+}

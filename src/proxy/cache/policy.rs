@@ -1,0 +1,279 @@
+//! Decides which requests are anonymous, which responses are stored, and for how long (RFC 9111). This module does no I/O.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use scrimp_model::app::{CACHE_TIME_MAX, IgnoredName};
+
+use crate::http::head::{Field, Length, ResponseHead};
+use crate::http::names::{is_token_byte, tokens};
+
+/// Maximum size of a stored body.
+pub(crate) const BODY_BYTES_MAX: usize = 2 << 20;
+/// Maximum number of names in `Vary`. Each is compared with each header of a request.
+const VARY_MAX: usize = 16;
+
+/// The headers that an anonymous request may have. It lists what may pass, because no list of secrets is complete.
+const ANONYMOUS: [&str; 18] = [
+    "x-forwarded-for",
+    "x-forwarded-proto",
+    "x-forwarded-host",
+    "x-real-ip",
+    "cdn-loop",
+    "x-request-id",
+    "accept",
+    "user-agent",
+    "referer",
+    "sec-gpc",
+    "dnt",
+    "priority",
+    "te",
+    "upgrade-insecure-requests",
+    "cache-control",
+    "pragma",
+    "if-none-match",
+    "if-modified-since",
+];
+const ANONYMOUS_PREFIXES: [&str; 3] = ["accept-", "sec-fetch-", "sec-ch-"];
+
+/// The beginnings of the media types that are stored without a lifetime. JSON is often polled.
+const PAGE_TYPES: [&str; 12] = [
+    "text/html",
+    "text/css",
+    "text/javascript",
+    "image/",
+    "font/",
+    "application/xhtml+xml",
+    "application/javascript",
+    "application/x-javascript",
+    "application/font-",
+    "application/rss+xml",
+    "application/atom+xml",
+    "application/feed+json",
+];
+
+/// The name and value of a request's header.
+pub(crate) type Line<'a> = (&'a [u8], &'a [u8]);
+
+/// The name of something that may make a response personal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Personal<'a> {
+    Header(&'a [u8]),
+    /// The request differs from an anonymous one only by its cookies.
+    Cookie(&'a [u8]),
+}
+
+/// Returns `None` if a request with these headers is anonymous.
+pub(crate) fn find_personal<'a>(
+    lines: impl Iterator<Item = Line<'a>>,
+    ignored: &BTreeSet<IgnoredName>,
+) -> Option<Personal<'a>> {
+    let mut cookie = None;
+    for (name, value) in lines {
+        if name.eq_ignore_ascii_case(b"cookie") {
+            let mut pairs = value.split(|byte| *byte == b';').map(<[u8]>::trim_ascii).filter(|pair| !pair.is_empty());
+            cookie = cookie.or_else(|| pairs.find_map(|pair| personal_cookie(pair, ignored)));
+        } else if !is_anonymous(name) && !ignored.iter().any(|one| one.covers_header(name)) {
+            return Some(Personal::Header(name));
+        }
+    }
+    cookie.map(Personal::Cookie)
+}
+
+fn is_anonymous(name: &[u8]) -> bool {
+    ANONYMOUS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+        || ANONYMOUS_PREFIXES.iter().any(|prefix| begins_with(name, prefix))
+}
+
+/// Returns the name of a cookie, unless it is ignored.
+fn personal_cookie<'a>(pair: &'a [u8], ignored: &BTreeSet<IgnoredName>) -> Option<&'a [u8]> {
+    let name = &pair[..memchr::memchr(b'=', pair).unwrap_or(0)];
+    // Some programs find a second cookie behind a comma or a space.
+    let mut rest = pair.iter().skip_while(|byte| byte.is_ascii_graphic() && **byte != b',');
+    let is_ignored =
+        name.starts_with(b"scrimp-") || name == b"scrimp_visitor" || ignored.iter().any(|one| one.covers_cookie(name));
+    (!is_ignored || rest.any(|byte| *byte == b'=')).then_some(name)
+}
+
+fn begins_with(text: &[u8], prefix: &str) -> bool {
+    text.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix.as_bytes()))
+}
+
+fn values<'f, 'b>(fields: &'f [Field<'b>], name: &'static str) -> impl Iterator<Item = &'b [u8]> + use<'f, 'b> {
+    fields.iter().filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
+}
+
+/// Whether a stale copy may replace a response with this status (RFC 5861, 4).
+pub(crate) fn is_outage(status: u16) -> bool {
+    matches!(status, 500 | 502..=504)
+}
+
+/// How a stored response may be used.
+#[derive(Debug)]
+pub(crate) struct Terms {
+    /// Its age when it arrived.
+    pub(crate) age: Duration,
+    /// Whether a request with cookies may use it.
+    pub(crate) is_public: bool,
+    /// The rest of its own lifetime when it arrived.
+    lifetime: Option<Duration>,
+    /// For how long it may be used after its lifetime.
+    stale_for: Duration,
+    /// The names of the request headers that select it.
+    vary: Vec<Box<[u8]>>,
+}
+
+impl Terms {
+    /// Reads the response to an anonymous GET, which has arrived at `now`. `is_file` means that `files` has sent it.
+    ///
+    /// # Errors
+    /// Why it must not be stored, as a `detail` of `Cache-Status`.
+    pub(crate) fn of(head: &ResponseHead<'_, '_>, is_file: bool, now: SystemTime) -> Result<Self, &'static str> {
+        let all = |name| values(head.fields, name);
+        let has = |name| all(name).next().is_some();
+        let own = Directives::parse(all("cache-control").filter(|_| !is_file))?;
+        let for_cdn = Directives::parse(all("cdn-cache-control"))?;
+        let lifetime = for_cdn.lifetime().or_else(|| own.lifetime()).or_else(|| expires(head.fields, now));
+        let media_type = all("content-type").last().unwrap_or_default();
+        let is_page = PAGE_TYPES.iter().any(|known| begins_with(media_type, known))
+            || media_type.is_empty() && matches!(head.status, 301 | 308);
+        let mut vary: Vec<Box<[u8]>> = all("vary").flat_map(tokens).take(VARY_MAX + 1).map(Box::from).collect();
+        let refusals = [
+            ("set-cookie", has("set-cookie")),
+            ("no-cache", !has("cache-control") && all("pragma").any(|value| begins_with(value, "no-cache"))),
+            ("status", matches!(head.status, 206 | 304 | 429 | 500..) || head.challenges_connection()),
+            ("status", lifetime.is_none() && !matches!(head.status, 200 | 301 | 308 | 404 | 410)),
+            ("content-type", lifetime.is_none() && !is_page),
+            (
+                "content-type",
+                begins_with(media_type, "text/event-stream") || begins_with(media_type, "multipart/x-mixed"),
+            ),
+            ("vary", vary.len() > VARY_MAX || vary.iter().flatten().any(|byte| *byte == b'*' || !is_token_byte(*byte))),
+            ("trailers", has("trailer")),
+            ("too-large", matches!(head.length, Length::Known(bytes) if bytes > BODY_BYTES_MAX as u64)),
+        ];
+        if let Some((reason, _)) = refusals.into_iter().find(|(_, applies)| *applies) {
+            return Err(reason);
+        }
+        // Many programs forget this.
+        vary.extend(has("content-encoding").then(|| Box::from(&b"accept-encoding"[..])));
+        let age = all("age").flat_map(tokens).next().and_then(seconds).unwrap_or_default();
+        let usual = if own.forbids_stale || for_cdn.forbids_stale { Duration::ZERO } else { CACHE_TIME_MAX };
+        Ok(Self {
+            age,
+            is_public: own.is_public || for_cdn.is_public,
+            lifetime: lifetime.map(|lifetime| lifetime.saturating_sub(age)),
+            stale_for: for_cdn.stale_if_error.or(own.stale_if_error).unwrap_or(usual),
+            vary,
+        })
+    }
+
+    /// Returns for how long the copy is fresh. `limit` is the value of the key `cache`.
+    pub(crate) fn fresh_for(&self, limit: Duration) -> Duration {
+        self.lifetime.map_or(limit, |lifetime| lifetime.min(limit))
+    }
+
+    /// Whether the copy may answer in an outage, this long after it was stored.
+    pub(crate) fn allows_stale(&self, elapsed: Duration, limit: Duration) -> bool {
+        !self.stale_for.is_zero() && elapsed < CACHE_TIME_MAX.min(self.lifetime.unwrap_or(limit) + self.stale_for)
+    }
+
+    /// Returns the values of the headers in `Vary`. Only requests with the same result share the copy.
+    pub(crate) fn variant(&self, lines: &[Line<'_>]) -> Vec<u8> {
+        let mut variant = Vec::new();
+        for wanted in &self.vary {
+            // Some programs read `A_B` as `A-B`, and others do not.
+            for (name, value) in lines.iter().filter(|(name, _)| scrimp_model::app::is_same_header(name, wanted)) {
+                variant.extend(name.iter().map(u8::to_ascii_lowercase));
+                variant.extend_from_slice(value);
+                variant.push(b'\n');
+            }
+        }
+        variant
+    }
+}
+
+/// The directives of `Cache-Control` that allow storing.
+#[derive(Default)]
+struct Directives {
+    max_age: Option<Duration>,
+    shared_max_age: Option<Duration>,
+    stale_if_error: Option<Duration>,
+    is_public: bool,
+    forbids_stale: bool,
+}
+
+impl Directives {
+    /// Of repeated times, the shortest counts. The error is like that of [`Terms::of`].
+    fn parse<'b>(lines: impl Iterator<Item = &'b [u8]>) -> Result<Self, &'static str> {
+        const MALFORMED: &str = "malformed-cache-control";
+        let mut all = Self::default();
+        for directive in lines.flat_map(tokens) {
+            let (name, rest) = directive.split_at(memchr::memchr(b'=', directive).unwrap_or(directive.len()));
+            let (name, value) = (name.to_ascii_lowercase(), rest.get(1..).unwrap_or_default());
+            if let Some(reason) = ["private", "no-store", "no-cache"].into_iter().find(|one| one.as_bytes() == name) {
+                return Err(reason);
+            }
+            let quoted = value
+                .strip_prefix(b"\"")
+                .and_then(|rest| rest.strip_suffix(b"\""))
+                .filter(|text| !text.contains(&b'"'));
+            if !name.iter().chain(if quoted.is_some() { &[] } else { value }).all(|byte| is_token_byte(*byte)) {
+                return Err(MALFORMED);
+            }
+            all.is_public |= name == b"public";
+            all.forbids_stale |= matches!(&name[..], b"must-revalidate" | b"proxy-revalidate" | b"s-maxage");
+            let time = match &name[..] {
+                b"max-age" => &mut all.max_age,
+                b"s-maxage" => &mut all.shared_max_age,
+                b"stale-if-error" => &mut all.stale_if_error,
+                _ => continue,
+            };
+            *time = Some(seconds(quoted.unwrap_or(value)).ok_or(MALFORMED)?.min(time.unwrap_or(Duration::MAX)));
+        }
+        Ok(all)
+    }
+
+    fn lifetime(&self) -> Option<Duration> {
+        self.shared_max_age.or(self.max_age)
+    }
+}
+
+/// Parses a number of seconds. One that is too large counts as the largest (RFC 9111, 1.2.2).
+fn seconds(text: &[u8]) -> Option<Duration> {
+    let digits = str::from_utf8(text).ok().filter(|_| !text.is_empty() && text.iter().all(u8::is_ascii_digit))?;
+    Some(Duration::from_secs(digits.parse().unwrap_or(u32::MAX).into()))
+}
+
+fn date(text: &[u8]) -> Option<SystemTime> {
+    httpdate::parse_http_date(str::from_utf8(text).ok()?).ok()
+}
+
+/// Returns the lifetime that `Expires` gives. An invalid or repeated one is in the past (RFC 9111, 4.2.1 and 5.3).
+fn expires(fields: &[Field<'_>], now: SystemTime) -> Option<Duration> {
+    let mut lines = values(fields, "expires");
+    let end = date(lines.next()?).filter(|_| lines.next().is_none());
+    let made = values(fields, "date").find_map(date).unwrap_or(now);
+    Some(end.and_then(|end| end.duration_since(made).ok()).unwrap_or_default())
+}
+
+/// Whether the conditions of a request say that its client has this response (RFC 9110, 13.2.2).
+pub(crate) fn is_not_modified(lines: &[Line<'_>], head: &ResponseHead<'_, '_>) -> bool {
+    fn weak(tag: &[u8]) -> &[u8] {
+        tag.strip_prefix(b"W/").unwrap_or(tag)
+    }
+    let asked = |wanted: &'static [u8]| {
+        lines.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| *value)
+    };
+    if head.status != 200 {
+        return false;
+    }
+    if asked(b"if-none-match").next().is_some() {
+        let own = values(head.fields, "etag").next().map(weak);
+        return asked(b"if-none-match").flat_map(tokens).any(|tag| tag == b"*" || Some(weak(tag)) == own);
+    }
+    // Only the same date counts, as in nginx. A rollback brings files with earlier ones.
+    asked(b"if-modified-since")
+        .find_map(date)
+        .is_some_and(|since| values(head.fields, "last-modified").find_map(date) == Some(since))
+}

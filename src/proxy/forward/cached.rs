@@ -1,0 +1,228 @@
+//! The attempt phase for an application with the key `cache`.
+//!
+//! ```text
+//!  rules ──► anonymous? ──no──► retry ─────────────────────────────────► client
+//!               ├── a fresh copy ──────────────────────────► deliver ──► client
+//!               ├── another request fetches ──► wait ──────────┤
+//!               └── retry ──► fetch: fills the copy ───────────┘
+//! ```
+//!
+//! A fetch is an ordinary request, so the judge sees its result even if the client gets a stale copy.
+
+mod deliver;
+mod fetch;
+
+use std::future::poll_fn;
+use std::ops::ControlFlow::Break;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use deliver::Recipient;
+use fetch::Fetch;
+use scrimp_model::backend::Backend;
+use scrimp_model::pool::Pool;
+use scrimp_report::CacheResult;
+use tokio::time::{Instant, sleep_until};
+
+use crate::cache::Turn;
+use crate::cache::policy::{self, Line, Personal};
+use crate::forward::attempt::OtherRequests;
+use crate::forward::client::Client;
+use crate::forward::downstream::Server;
+use crate::forward::route::{self, Route};
+use crate::forward::{Outcome, retry};
+use crate::http::head::ResponseHead;
+use crate::http::names::is_token_byte;
+use crate::http::page::Page;
+use crate::http::request::Request;
+use crate::rules::{self, AppRules};
+
+/// How long a request with a stale copy waits for another request's fetch.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+/// How long one without a copy waits. Also how long a fetch may take to begin, before its client gets a stale copy.
+const LONG_WAIT: Duration = Duration::from_secs(5);
+/// Maximum length of the name of a header or cookie in `Cache-Status`.
+const NAME_BYTES_MAX: usize = 64;
+
+/// The cache's part in a request that goes to a backend.
+pub(crate) enum Forwarding {
+    /// The response is not stored.
+    Bypass {
+        /// The value of `Cache-Status`, if the path has the key.
+        status: Option<String>,
+        /// The key of the copies that a success makes stale.
+        changes: Option<Vec<u8>>,
+    },
+    Fetch(Rc<Fetch>),
+}
+
+impl Forwarding {
+    /// Returns the value of `Cache-Status` (RFC 9211).
+    pub(crate) fn status(&self) -> Option<String> {
+        match self {
+            Self::Bypass { status, .. } => status.clone(),
+            Self::Fetch(fetch) => Some(fetch.status()),
+        }
+    }
+
+    /// Takes note of a backend's head, before any rule has changed it.
+    #[cold]
+    pub(super) fn on_response(
+        &self,
+        client: &Client,
+        rules: &AppRules,
+        backend: &Arc<Backend>,
+        head: &ResponseHead<'_, '_>,
+    ) {
+        match self {
+            Self::Bypass { changes: Some(key), .. } if head.status < 400 => client.worker.shared.cache.invalidate(key),
+            Self::Bypass { .. } => {}
+            Self::Fetch(fetch) => fetch.on_response(&client.worker.shared.cache, rules, backend, head),
+        }
+    }
+}
+
+/// Returns the fetch that a request is part of.
+pub(super) fn fetch_of(request: &Request) -> Option<&Fetch> {
+    match request.rules.as_ref()?.forwarding.as_deref()? {
+        Forwarding::Fetch(fetch) => Some(fetch),
+        Forwarding::Bypass { .. } => None,
+    }
+}
+
+/// Like [`retry::until_answered`], but a copy may answer.
+pub(super) async fn answer<S: Server>(
+    client: &Client,
+    others: Option<OtherRequests<'_>>,
+    server: &mut S,
+    request: &mut Request,
+    route: Option<Route>,
+) -> Result<Outcome, Page> {
+    let pool = route.map_or_else(|| route::find_again(client, request), Ok)?.pool;
+    if let Break(answer) = rules::on_route(client, others, request, &pool).await {
+        return Ok(Outcome::Answer(answer));
+    }
+    let lines: Vec<Line<'_>> = request.headers().collect();
+    let key = key(client, request, &lines, &pool);
+    let mut status = None;
+    if let Some(recipient) = Recipient::new(client, request) {
+        let (obstacle, personal) = (
+            obstacle(client, request, &pool),
+            policy::find_personal(lines.iter().copied(), &pool.settings.cache_ignore),
+        );
+        if obstacle.is_none()
+            && !matches!(personal, Some(Personal::Header(_)))
+            && let Some(copy) = client.worker.shared.cache.find(&key, &lines)
+            && copy.is_fresh(recipient.limit, Instant::now())
+            && (personal.is_none() || copy.response.terms.is_public)
+        {
+            let sent = recipient.send_copy(server, &lines, copy, CacheResult::Hit).await;
+            return Ok(sent.record(client, request, &pool));
+        }
+        let Some(detail) = obstacle.map(str::to_owned).or_else(|| personal.map(describe)) else {
+            return Box::pin(miss(&recipient, others, server, request, &pool, &key)).await;
+        };
+        let reason = if request.is_get_or_head() { "bypass" } else { "method" };
+        status = Some(format!("scrimp; fwd={reason}; detail={detail}"));
+        count(client, request, &pool, CacheResult::Bypass);
+    }
+    let is_safe = matches!(request.method(), Some(b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE"));
+    begin_forwarding(request, Forwarding::Bypass { status, changes: (!is_safe).then_some(key) });
+    Box::pin(retry::until_answered(client, others, server, request, None)).await
+}
+
+/// Answers an anonymous request that has found no fresh copy.
+async fn miss<S: Server>(
+    recipient: &Recipient<'_>,
+    others: Option<OtherRequests<'_>>,
+    server: &mut S,
+    request: &mut Request,
+    pool: &Pool,
+    key: &[u8],
+) -> Result<Outcome, Page> {
+    let Recipient { client, limit, .. } = *recipient;
+    let (cache, began) = (&client.worker.shared.cache, Instant::now());
+    let lines: Vec<Line<'_>> = request.headers().collect();
+    let find_stale = || cache.find(key, &lines).filter(|copy| copy.allows_stale(limit));
+    let is_out = pool.is_last_resort || pool.backends.is_empty();
+    let mut may_wait = !limit.is_zero();
+    let (copy, result) = loop {
+        let mut failure = match cache.take_turn(key, &lines, limit, may_wait) {
+            Turn::Hit(copy) => break (copy, CacheResult::Hit),
+            Turn::Wait(failure) => failure,
+            Turn::Fetch(fill) => {
+                let fetch = Fetch::new(recipient, pool, &lines, Some(fill).filter(|_| !request.is_head), find_stale());
+                begin_forwarding(request, Forwarding::Fetch(Rc::clone(&fetch)));
+                let stale_at = if is_out { began } else { began + LONG_WAIT };
+                return Box::pin(fetch.run(recipient, others, server, request, pool, stale_at)).await;
+            }
+        };
+        let wait = match find_stale() {
+            Some(_) if is_out => Duration::ZERO,
+            Some(_) => SHORT_WAIT,
+            None => LONG_WAIT,
+        };
+        may_wait = tokio::select! {
+            failed = failure.changed() => failed.is_err(),
+            () = sleep_until(began + wait) => false,
+            () = poll_fn(|cx| server.poll_client_gone(cx)) => return Ok(Outcome::ClientGone),
+        };
+        if !may_wait && let Some(copy) = find_stale().filter(|copy| !copy.is_fresh(limit, Instant::now())) {
+            break (copy, CacheResult::Stale);
+        }
+    };
+    let sent = recipient.send_copy(server, &lines, copy, result).await;
+    Ok(sent.record(client, request, pool))
+}
+
+/// Returns the key of a request's URL. A trusted proxy names scheme and host, and may pass on a forged one.
+fn key(client: &Client, request: &Request, lines: &[Line<'_>], pool: &Pool) -> Vec<u8> {
+    let (_, line) = request.host_and_line().unwrap_or_default();
+    let target = &line[request.method().map_or(0, <[u8]>::len)..];
+    let forwarded = lines.iter().filter(|(name, _)| matches!(*name, b"x-forwarded-proto" | b"x-forwarded-host"));
+    let parts = [pool.app.as_str().as_bytes(), request.authority().unwrap_or_default(), target];
+    let mut key = Vec::with_capacity(128);
+    key.extend(client.port.get().to_be_bytes());
+    for part in parts.into_iter().chain(forwarded.map(|(_, value)| *value)) {
+        key.extend_from_slice(part);
+        key.push(b'\n');
+    }
+    key
+}
+
+/// Returns why a request cannot use the cache, whatever its headers are.
+fn obstacle(client: &Client, request: &Request, pool: &Pool) -> Option<&'static str> {
+    // After NTLM, the connection itself is logged in.
+    let is_logged_in = request.has_identity() || !client.private_connections.is_empty();
+    let obstacles = [
+        ("method", !request.is_get_or_head()),
+        ("body", request.length.has_body() || request.framing().expects_continue),
+        ("stream", request.is_upgrade() || request.awaits_stream()),
+        ("login", is_logged_in || request.rules.as_deref().is_some_and(AppRules::needs_login)),
+        ("maintenance", pool.is_in_maintenance()),
+    ];
+    obstacles.into_iter().find_map(|(detail, applies)| applies.then_some(detail))
+}
+
+/// Returns a `detail` such as `cookie:sessionid`.
+fn describe(personal: Personal<'_>) -> String {
+    let (kind, name) = match personal {
+        Personal::Header(name) => ("header", name.to_ascii_lowercase()),
+        Personal::Cookie(name) => ("cookie", name.to_vec()),
+    };
+    let name: String =
+        name.into_iter().take(NAME_BYTES_MAX).take_while(|byte| is_token_byte(*byte)).map(char::from).collect();
+    format!("{kind}:{name}")
+}
+
+fn begin_forwarding(request: &mut Request, forwarding: Forwarding) {
+    if let Some(rules) = &mut request.rules {
+        rules.forwarding = Some(Rc::new(forwarding));
+    }
+}
+
+fn count(client: &Client, request: &mut Request, pool: &Pool, result: CacheResult) {
+    client.worker.shared.counters.cache[result as usize].inc(&pool.app);
+    request.log(|entry| entry.set_cache(pool.app.clone(), result));
+}

@@ -1,0 +1,223 @@
+//! Sends a copy, or a response that is being fetched, to one client.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use scrimp_model::backend::Backend;
+use scrimp_model::pool::Pool;
+use scrimp_report::CacheResult;
+use tokio::time::Instant;
+
+use crate::cache::Cached;
+use crate::cache::policy::{self, Line};
+use crate::forward::attempt::AttemptError;
+use crate::forward::bandwidth::Bandwidth;
+use crate::forward::client::Client;
+use crate::forward::compress::{Compression, accepted_coding};
+use crate::forward::downstream::Downstream;
+use crate::forward::filter::Filtered;
+use crate::forward::{Outcome, challenge};
+use crate::http::head::{Field, Length, ResponseHead};
+use crate::http::request::Request;
+use crate::http::request_id::REQUEST_ID;
+use crate::limit::memory::Charge;
+use crate::rules::{self, AppRules, ResponseContext};
+use crate::tcp::relay::TURN_BYTES;
+
+/// The least and the most bytes that a client is offered at once. A server may copy them.
+const PIECE_BYTES: (usize, usize) = (1024, 64 * 1024);
+
+/// The body of a response on its way to a client.
+pub(super) struct Outbox {
+    /// The bytes from a backend, unless `copy` has them.
+    pub(super) buffer: Vec<u8>,
+    pub(super) copy: Option<Arc<Cached>>,
+    /// How many of these bytes the client has taken.
+    pub(super) sent: usize,
+    /// The trailers, or why the body is incomplete. `None` while more can arrive.
+    pub(super) end: Option<Result<Vec<u8>, AttemptError>>,
+    pub(super) charge: Charge,
+}
+
+impl Outbox {
+    pub(super) fn new(client: &Client, copy: Option<Arc<Cached>>) -> RefCell<Self> {
+        let end = copy.is_some().then(|| Ok(Vec::new()));
+        RefCell::new(Self { buffer: Vec::new(), copy, sent: 0, end, charge: client.account.charge(0) })
+    }
+
+    pub(super) fn unsent(&self) -> &[u8] {
+        self.copy.as_ref().map_or(&self.buffer[..], |copy| &copy.body).get(self.sent..).unwrap_or_default()
+    }
+
+    /// Updates the charge. The clients of a copy share its size, because they keep it in memory after its eviction.
+    pub(super) fn count_memory(&self) {
+        let share = self.copy.as_ref().map_or(0, |copy| copy.body.len() / Arc::strong_count(copy));
+        self.charge.set(self.buffer.capacity() + share);
+    }
+
+    /// Ready when the client has all bytes so far. Returns whether the body has ended.
+    fn poll_send(&mut self, cx: &mut Context<'_>, client: &mut dyn Downstream) -> Poll<Result<bool, AttemptError>> {
+        let (gone, turn_end) = (|_| AttemptError::ClientGone, self.sent + TURN_BYTES);
+        while let bytes @ [_, ..] = self.unsent() {
+            if self.sent >= turn_end {
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            let room = ready!(client.poll_room(cx)).map_err(gone)?.clamp(PIECE_BYTES.0, PIECE_BYTES.1);
+            self.sent += ready!(client.poll_send(cx, bytes.get(..room).unwrap_or(bytes))).map_err(gone)?;
+        }
+        match &self.end {
+            Some(Ok(trailers)) => client.poll_finish(cx, trailers).map_ok(|()| true).map_err(gone),
+            Some(Err(error)) => client.poll_flush(cx).map(|_| Err(*error)),
+            None => client.poll_flush(cx).map_ok(|()| false).map_err(gone),
+        }
+    }
+}
+
+/// A response as its client has got it.
+pub(super) struct Sent {
+    pub(super) result: CacheResult,
+    pub(super) end: Result<(), AttemptError>,
+    status: u16,
+    bytes: usize,
+}
+
+impl Sent {
+    /// Counts and logs the response.
+    pub(super) fn record(self, client: &Client, request: &mut Request, pool: &Pool) -> Outcome {
+        super::count(client, request, pool, self.result);
+        request.log(|entry| entry.set_response(self.status, self.bytes));
+        self.end.map_or_else(Outcome::Interrupted, |()| Outcome::Complete)
+    }
+}
+
+/// The facts of a request that its response needs. A fetch has the request itself meanwhile.
+pub(super) struct Recipient<'a> {
+    pub(super) client: &'a Client,
+    /// The value of the key `cache`.
+    pub(super) limit: Duration,
+    rules: AppRules,
+    address: IpAddr,
+    id: Box<[u8]>,
+    is_head: bool,
+}
+
+impl<'a> Recipient<'a> {
+    /// Returns `None` if the request's path has no cache.
+    pub(super) fn new(client: &'a Client, request: &Request) -> Option<Self> {
+        let rules = request.rules.as_deref()?;
+        let limit = rules.values().cache?;
+        let rules = rules.clone().with_authority(request);
+        Some(Self {
+            client,
+            limit,
+            rules,
+            address: request.client,
+            id: request.id_bytes().into(),
+            is_head: request.is_head,
+        })
+    }
+
+    /// Applies the response rules to a copy, and sends it. `lines` are the headers of the request.
+    pub(super) async fn send_copy(
+        &self,
+        server: &mut dyn Downstream,
+        lines: &[Line<'_>],
+        copy: Arc<Cached>,
+        result: CacheResult,
+    ) -> Sent {
+        let (response, elapsed) = (&copy.response, copy.stored_at.elapsed());
+        let (stored, rules) = (response.head.fields(), self.rules.clone().with_backend(copy.backend()));
+        let context =
+            ResponseContext { client: self.client, rules: Some(&rules), status: response.head.status, fields: &stored };
+        let added = rules::on_response(&context);
+        let (mut digits, stale_status);
+        let (mut fields, mut status) = (added.replace_in(&stored), "scrimp; hit");
+        if result == CacheResult::Stale {
+            fields.retain(|field| !challenge::controls_caches(field.name));
+            fields.push(Field { name: "cache-control", value: b"no-cache" });
+            let overdue = elapsed.saturating_sub(response.terms.fresh_for(self.limit));
+            stale_status = format!("{status}; ttl=-{}", overdue.as_secs().max(1));
+            status = &stale_status;
+        }
+        digits = itoa::Buffer::new();
+        let own = [("age", digits.format((response.terms.age + elapsed).as_secs())), ("cache-status", status)];
+        fields.extend(
+            own.into_iter()
+                .filter(|(name, _)| !added.has(name))
+                .map(|(name, value)| Field { name, value: value.as_bytes() }),
+        );
+        let mut head = response.head.with(&fields, Length::Known(copy.body.len() as u64));
+        head.request_id = Some(&*self.id).filter(|_| !added.has(REQUEST_ID));
+        let outbox = Outbox::new(self.client, Some(Arc::clone(&copy)));
+        Sent { result, ..self.send(server, lines, Some(copy.backend()), head, &outbox).await }
+    }
+
+    /// Sends a response through the body filters of `backend`, or 304 if the client has it already.
+    pub(super) async fn send(
+        &self,
+        server: &mut dyn Downstream,
+        lines: &[Line<'_>],
+        backend: Option<&Backend>,
+        mut head: ResponseHead<'_, '_>,
+        outbox: &RefCell<Outbox>,
+    ) -> Sent {
+        let (mut limited, mut compressed);
+        let mut client: &mut dyn Downstream = server;
+        if let Some(backend) = backend.filter(|backend| backend.limits.has_bandwidth()) {
+            limited = Box::new(Filtered::new(client, Bandwidth::new(self.client.throttles(self.address, backend))));
+            client = &mut *limited;
+        }
+        if backend.is_some_and(|backend| backend.settings.compress) {
+            let accepted = lines.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"accept-encoding"));
+            let coding = accepted_coding(accepted.map(|(_, value)| *value));
+            compressed = Box::new(Filtered::new(client, Compression::new(coding, &self.client.account)));
+            client = &mut *compressed;
+        }
+        if policy::is_not_modified(lines, &head) {
+            (head.status, head.reason, head.length) = (304, b"Not Modified", Length::None);
+        }
+        let has_body = !self.is_head && !matches!(head.status, 204 | 304);
+        client.begin_response(&head, if has_body { head.length } else { Length::None });
+        let empty = Outbox::new(self.client, None);
+        empty.borrow_mut().end = Some(Ok(Vec::new()));
+        let (end, bytes) = self.send_body(client, if has_body { outbox } else { &empty }).await;
+        Sent { result: CacheResult::Miss, end, status: head.status, bytes }
+    }
+
+    /// Also returns the number of bytes that the client has taken.
+    async fn send_body(
+        &self,
+        client: &mut dyn Downstream,
+        outbox: &RefCell<Outbox>,
+    ) -> (Result<(), AttemptError>, usize) {
+        let (mut bytes, mut blocked_since) = (0, None);
+        let end = poll_fn(|cx| {
+            let mut outbox = outbox.borrow_mut();
+            let before = outbox.sent;
+            let polled = outbox.poll_send(cx, client);
+            bytes += outbox.sent - before;
+            if polled? == Poll::Ready(true) {
+                return Poll::Ready(Ok(()));
+            }
+            outbox.count_memory();
+            if outbox.sent > before && outbox.end.is_none() {
+                // The fetch may wait for room.
+                cx.waker().wake_by_ref();
+            }
+            if client.has_written() || outbox.sent > before || polled.is_ready() {
+                blocked_since = None;
+            }
+            if polled.is_ready() {
+                return client.poll_client_gone(cx).map(|()| Err(AttemptError::ClientGone));
+            }
+            let deadline = *blocked_since.get_or_insert_with(Instant::now) + self.client.config.timeouts.body_progress;
+            client.poll_deadline(cx, deadline).map(|()| Err(AttemptError::ClientTimeout))
+        });
+        (end.await, bytes)
+    }
+}

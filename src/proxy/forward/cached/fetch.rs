@@ -1,0 +1,355 @@
+//! Fetches a response for the cache and for one client, each at its own speed.
+//!
+//! The attempts write into a [`Fetch`] in place of the client. The same task then passes on what has arrived, so a change
+//! by the attempts needs no wake-up.
+
+use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, SystemTime};
+
+use scrimp_model::backend::Backend;
+use scrimp_model::name::AppName;
+use scrimp_model::pool::Pool;
+use scrimp_report::CacheResult;
+use tokio::time::{Instant, Sleep};
+
+use super::deliver::{Outbox, Recipient, Sent};
+use crate::cache::policy::{self, BODY_BYTES_MAX, Line, Terms};
+use crate::cache::{Cache, Cached, Fill, Storable};
+use crate::forward::attempt::{AttemptError, OtherRequests};
+use crate::forward::downstream::{Downstream, Server};
+use crate::forward::{Outcome, retry};
+use crate::http::chunked::Output;
+use crate::http::date;
+use crate::http::head::{Length, OwnedHead, ResponseHead};
+use crate::http::page::Page;
+use crate::http::request::Request;
+use crate::http::request_id::REQUEST_ID;
+use crate::io::alarm::Alarm;
+use crate::io::buffer::BUFFER_BYTES;
+use crate::limit::memory::Charge;
+use crate::rules::AppRules;
+
+/// The memory of a fetch besides its texts.
+const STATE_BYTES: usize = 4 * 1024;
+
+/// How far the client is.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientState {
+    Reading,
+    /// The client has its answer without the body: a stale copy, or 304. The fetch goes on for the cache.
+    Answered,
+    Gone,
+}
+
+/// The state that the attempts of a request share with the delivery of its response.
+pub(crate) struct Fetch {
+    app: AppName,
+    limit: Duration,
+    /// The headers of the request before any rule has changed them.
+    lines: Vec<(Vec<u8>, Vec<u8>)>,
+    stale: Option<Arc<Cached>>,
+    /// `None` when nothing is left to store.
+    fill: RefCell<Option<Fill>>,
+    storable: Cell<Option<Storable>>,
+    /// Why the response is not stored.
+    refusal: Cell<Option<&'static str>>,
+    /// Stays `None` if a later route has no rules. The attempt then applies the body filters itself.
+    backend: Cell<Option<Arc<Backend>>>,
+    /// The head for the client, with its length and [`ResponseHead::may_trail`].
+    head: Cell<Option<(OwnedHead, Length, bool)>>,
+    outbox: RefCell<Outbox>,
+    client: Cell<ClientState>,
+    charge: Charge,
+}
+
+impl Fetch {
+    /// Without `fill`, the response is not stored.
+    pub(super) fn new(
+        recipient: &Recipient<'_>,
+        pool: &Pool,
+        lines: &[Line<'_>],
+        fill: Option<Fill>,
+        stale: Option<Arc<Cached>>,
+    ) -> Rc<Self> {
+        let texts: usize = lines.iter().map(|(name, value)| name.len() + value.len()).sum();
+        Rc::new(Self {
+            app: pool.app.clone(),
+            limit: recipient.limit,
+            lines: lines.iter().map(|(name, value)| (name.to_vec(), value.to_vec())).collect(),
+            stale,
+            refusal: Cell::new(Some(if fill.is_some() { "no-response" } else { "method" })),
+            fill: RefCell::new(fill),
+            storable: Cell::default(),
+            backend: Cell::default(),
+            head: Cell::default(),
+            outbox: Outbox::new(recipient.client, None),
+            client: Cell::new(ClientState::Reading),
+            charge: recipient.client.account.charge(STATE_BYTES + texts),
+        })
+    }
+
+    /// Returns the copy that answers if no backend can.
+    pub(crate) fn stale(&self) -> Option<Arc<Cached>> {
+        self.stale.clone().filter(|copy| copy.allows_stale(self.limit))
+    }
+
+    /// Returns the value of `Cache-Status`.
+    pub(super) fn status(&self) -> String {
+        let (reason, cause) = if self.stale.is_some() { ("stale", "expired") } else { ("miss", "no-copy") };
+        match self.refusal.get() {
+            Some(detail) => format!("scrimp; fwd={reason}; detail={detail}"),
+            None => format!("scrimp; fwd={reason}; stored; detail={cause}"),
+        }
+    }
+
+    fn lines(&self) -> Vec<Line<'_>> {
+        self.lines.iter().map(|(name, value)| (&name[..], &value[..])).collect()
+    }
+
+    /// Decides whether a backend's response is stored.
+    pub(super) fn on_response(
+        &self,
+        cache: &Cache,
+        rules: &AppRules,
+        backend: &Arc<Backend>,
+        head: &ResponseHead<'_, '_>,
+    ) {
+        self.backend.set(Some(Arc::clone(backend)));
+        let Some(fill) = self.fill.take() else { return };
+        // The request may have got another route since it arrived.
+        let has_cache = backend.app == self.app && rules.values().cache.is_some() && !rules.needs_login();
+        // The end of an HTTP/1 connection may also be a crash.
+        let has_end = head.length != Length::UntilClose || head.status == 204 || backend.protocol.is_http2();
+        let terms = Terms::of(head, backend.settings.serves_files, SystemTime::now());
+        let terms = terms.and_then(|terms| has_end.then_some(terms).ok_or("no-length"));
+        self.refusal.set(Some(terms.as_ref().err().copied().unwrap_or("deploy")));
+        match (terms, cache.source(backend).filter(|_| has_cache)) {
+            (_, None) => fill.pass(),
+            _ if policy::is_outage(head.status) => fill.fail(),
+            _ if matches!(head.status, 429 | 500..) => fill.pass(),
+            (Err(_), _) => fill.delete(&self.lines()),
+            (Ok(terms), Some(source)) => {
+                self.storable.set(Some(Storable { head: stored_head(head), terms, source }));
+                self.refusal.set(None);
+                self.fill.replace(Some(fill));
+            }
+        }
+    }
+
+    /// Runs the attempts, and answers the client. From `stale_at` on, that gets a stale copy if no response has begun.
+    pub(super) async fn run<S: Server>(
+        &self,
+        recipient: &Recipient<'_>,
+        others: Option<OtherRequests<'_>>,
+        server: &mut S,
+        request: &mut Request,
+        pool: &Pool,
+        stale_at: Instant,
+    ) -> Result<Outcome, Page> {
+        let client = recipient.client;
+        let attempts = async {
+            let mut sink = Sink { fetch: self, timer: Alarm::boxed(stale_at) };
+            let outcome = retry::until_answered(client, others, &mut sink, request, None).await;
+            if let Some(fill) = self.fill.take().filter(|_| self.client.get() != ClientState::Gone)
+                && matches!(outcome, Err(_) | Ok(Outcome::Interrupted(_)))
+            {
+                fill.fail();
+            }
+            let error =
+                if let Ok(Outcome::Interrupted(error)) = outcome { error } else { AttemptError::ConnectionLost };
+            self.outbox.borrow_mut().end.get_or_insert(Err(error));
+            outcome
+        };
+        let delivery = async {
+            let sent = self.deliver(recipient, server, stale_at).await;
+            let is_answered = sent.as_ref().is_some_and(|sent| sent.end.is_ok());
+            self.client.set(if is_answered { ClientState::Answered } else { ClientState::Gone });
+            if self.outbox.borrow().end.is_none() {
+                // The attempts must notice that.
+                tokio::task::yield_now().await;
+            }
+            sent
+        };
+        let (outcome, mut sent) = tokio::join!(biased; attempts, delivery);
+        if let (None, Err(Page::NoBackend | Page::Busy | Page::BadGateway | Page::GatewayTimeout), Some(copy)) =
+            (&sent, &outcome, self.stale())
+        {
+            sent = Some(recipient.send_copy(server, &self.lines(), copy, CacheResult::Stale).await);
+        }
+        if let Some(sent) = sent {
+            return Ok(sent.record(client, request, pool));
+        }
+        super::count(client, request, pool, CacheResult::Miss);
+        // A response may have arrived just after the client had left.
+        if self.head.take().is_some() { Ok(Outcome::ClientGone) } else { outcome }
+    }
+
+    /// Returns `None` if nothing was sent: the attempts have brought no response, or the client is gone.
+    async fn deliver<S: Server>(&self, recipient: &Recipient<'_>, server: &mut S, stale_at: Instant) -> Option<Sent> {
+        let first = poll_fn(|cx| {
+            if let Some(response) = self.head.take() {
+                return Poll::Ready(Some(
+                    self.stale().filter(|_| policy::is_outage(response.0.status)).ok_or(response),
+                ));
+            }
+            if self.outbox.borrow().end.is_some() || server.poll_client_gone(cx).is_ready() {
+                return Poll::Ready(None);
+            }
+            let Some(copy) = self.stale().filter(|_| server.poll_deadline(cx, stale_at).is_ready()) else {
+                return Poll::Pending;
+            };
+            // The fetch goes on, so that a slow page gets a new copy too. The client's next request must not wait for that.
+            server.end_keep_alive();
+            Poll::Ready(Some(Ok(copy)))
+        });
+        let (first, lines) = (first.await?, self.lines());
+        Some(match first {
+            Ok(copy) => {
+                self.client.set(ClientState::Answered);
+                recipient.send_copy(server, &lines, copy, CacheResult::Stale).await
+            }
+            Err((head, length, may_trail)) => {
+                let (fields, backend) = (head.fields(), self.backend.take());
+                recipient
+                    .send(
+                        server,
+                        &lines,
+                        backend.as_deref(),
+                        ResponseHead { may_trail, ..head.with(&fields, length) },
+                        &self.outbox,
+                    )
+                    .await
+            }
+        })
+    }
+
+    /// Accepts bytes of the body. Those for a copy never wait for the client.
+    fn accept(&self, bytes: &[u8]) -> Poll<usize> {
+        let mut outbox = self.outbox.borrow_mut();
+        let length = outbox.buffer.len() + bytes.len();
+        if let Some(fill) = self.fill.take() {
+            if length > BODY_BYTES_MAX {
+                fill.delete(&self.lines());
+            } else if length > outbox.buffer.capacity().max(BUFFER_BYTES) && length > self.charge.account().spare() {
+                fill.pass();
+            } else {
+                self.fill.replace(Some(fill));
+            }
+        }
+        if self.fill.borrow().is_none() {
+            if !outbox.unsent().is_empty() {
+                return Poll::Pending;
+            }
+            (outbox.buffer, outbox.sent) = (Vec::new(), 0);
+        }
+        outbox.buffer.extend_from_slice(bytes);
+        outbox.count_memory();
+        Poll::Ready(bytes.len())
+    }
+
+    /// Ends the body, and stores the copy.
+    fn finish(&self, trailers: &[u8]) {
+        let mut outbox = self.outbox.borrow_mut();
+        outbox.end = Some(Ok(trailers.to_vec()));
+        match self.fill.take().zip(self.storable.take()) {
+            Some((fill, response)) if trailers.is_empty() => {
+                // The allocator would not shrink the buffer.
+                let body = std::mem::take(&mut outbox.buffer)[..].into();
+                outbox.copy = Some(fill.store(&self.lines(), response, body));
+            }
+            Some((fill, _)) => fill.delete(&self.lines()),
+            None => {}
+        }
+    }
+}
+
+/// Returns a head without the headers that differ between hits, and with a date (RFC 9110, 6.6.1).
+fn stored_head(head: &ResponseHead<'_, '_>) -> OwnedHead {
+    let mut head = OwnedHead::new(head);
+    head.fields.retain(|(name, _)| !name.eq_ignore_ascii_case("age") && !name.eq_ignore_ascii_case(REQUEST_ID));
+    if !head.fields.iter().any(|(name, _)| name.eq_ignore_ascii_case("date")) {
+        head.fields.push(("date".into(), date::now().as_bytes().into()));
+    }
+    head
+}
+
+/// Takes the place of the client in the attempts. The request has no body, and interim responses are dropped.
+struct Sink<'a> {
+    fetch: &'a Fetch,
+    timer: Alarm<Box<Sleep>>,
+}
+
+impl Downstream for Sink<'_> {
+    fn poll_body(&mut self, _cx: &mut Context<'_>) -> Poll<Result<&[u8], AttemptError>> {
+        Poll::Ready(Ok(&[]))
+    }
+
+    fn consume_body(&mut self, _count: usize) {}
+
+    fn is_body_done(&self) -> bool {
+        true
+    }
+
+    fn trailers(&self) -> &[u8] {
+        &[]
+    }
+
+    fn awaits_continue(&self) -> bool {
+        false
+    }
+
+    fn poll_client_gone(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
+        match self.fetch.client.get() {
+            ClientState::Reading => Poll::Pending,
+            ClientState::Answered if self.fetch.fill.borrow().is_some() => Poll::Pending,
+            ClientState::Answered | ClientState::Gone => Poll::Ready(()),
+        }
+    }
+
+    fn poll_client_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.poll_client_gone(cx)
+    }
+
+    fn send_interim(&mut self, _head: &ResponseHead<'_, '_>) {}
+
+    fn begin_response(&mut self, head: &ResponseHead<'_, '_>, _length: Length) -> Output {
+        let (Fetch { charge, .. }, owned) = (self.fetch, OwnedHead::new(head));
+        if self.fetch.refusal.get().is_some() {
+            self.fetch.fill.take();
+        }
+        // The copy has a head of its own.
+        charge.set(charge.bytes() + 2 * owned.memory());
+        let length = if head.length == Length::Chunked { Length::UntilClose } else { head.length };
+        self.fetch.head.set(Some((owned, length, head.may_trail)));
+        Output::Plain
+    }
+
+    fn send_upgrade(&mut self, _head: &ResponseHead<'_, '_>) {}
+
+    fn poll_send(&mut self, _cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.fetch.accept(bytes).map(Ok)
+    }
+
+    /// The delivery has the timeout for a slow client.
+    fn has_written(&mut self) -> bool {
+        self.fetch.fill.borrow().is_none() && !self.fetch.outbox.borrow().unsent().is_empty()
+    }
+
+    fn poll_flush(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_finish(&mut self, _cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>> {
+        self.fetch.finish(trailers);
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_deadline(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+        self.timer.poll(cx, deadline)
+    }
+}

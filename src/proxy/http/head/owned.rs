@@ -1,0 +1,50 @@
+//! A response head that outlives the buffer from which it was parsed.
+
+use crate::http::head::{Field, Length, ResponseHead};
+use crate::http::write::put_response_fields;
+
+/// The memory of a header besides its text.
+const FIELD_BYTES: usize = 64;
+
+/// The status and the end-to-end headers of a response.
+#[derive(Debug)]
+pub(crate) struct OwnedHead {
+    pub(crate) status: u16,
+    pub(crate) fields: Vec<(Box<str>, Box<[u8]>)>,
+    reason: Box<[u8]>,
+}
+
+impl OwnedHead {
+    pub(crate) fn new(head: &ResponseHead<'_, '_>) -> Self {
+        let mut fields = Vec::with_capacity(head.fields.len());
+        put_response_fields(head, |field| fields.push((field.name.into(), field.value.into())));
+        Self { status: head.status, fields, reason: head.reason.into() }
+    }
+
+    /// Returns its memory in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        let texts: usize = self.fields.iter().map(|(name, value)| name.len() + value.len()).sum();
+        self.reason.len() + self.fields.capacity() * FIELD_BYTES + texts
+    }
+
+    pub(crate) fn fields(&self) -> Vec<Field<'_>> {
+        self.fields.iter().map(|(name, value)| Field { name, value }).collect()
+    }
+
+    /// Returns a head with this status, and these headers.
+    pub(crate) fn with<'h>(&'h self, fields: &'h [Field<'h>], length: Length) -> ResponseHead<'h, 'h> {
+        ResponseHead {
+            status: self.status,
+            reason: &self.reason,
+            text: &[],
+            fields,
+            has_connection_options: false,
+            length,
+            may_trail: false,
+            keeps_alive: true,
+            upgrade: None,
+            request_id: None,
+            added: &[],
+        }
+    }
+}

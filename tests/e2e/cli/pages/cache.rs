@@ -1,0 +1,48 @@
+//! WordPress and Django with the keys of guides/cache.md.
+
+use support::{promise, short_or_full};
+
+use super::fleet::{add_second_balancer, run, shop};
+use super::{BACKENDS, LB, blocks, paste, php};
+
+const GUIDE: &str = include_str!("../../../../deploy/docs/guides/cache.md");
+const FUNCTIONS: &str = r#"status() { get "$@" -o /dev/null -w '%header{cache-status}\n'; }
+is_hit() { [ "$(status "$@")" = 'scrimp; hit' ]; }"#;
+
+#[test]
+#[ignore = "long: needs root for systemd"]
+fn cached_django_keeps_logins_apart_and_outlasts_its_machines() {
+    let lab = shop(2);
+    add_second_balancer(&lab);
+    run(&lab, "laptop", &format!("{FUNCTIONS}\n{}", include_str!("cached_django.sh")));
+    run(&lab, "lb-2", "collect_alerts");
+    run(&lab, LB, "collect_alerts");
+    BACKENDS.iter().for_each(|(machine, _)| lab.power_off(machine));
+    run(&lab, "laptop", "visit() { get /release && get /release --connect-to ::10.0.0.2:; }; repeat visit");
+    std::thread::sleep(std::time::Duration::from_secs(short_or_full(30, 600)));
+    run(&lab, "laptop", &format!("{FUNCTIONS}; stop; diff /dev/null /tmp/failed; status /release | grep ttl=-"));
+    // Only the replaced release has made a copy of this page.
+    run(&lab, "laptop", "ends_with 22 'error: 50' get '/release?two'");
+    run(&lab, LB, "ends_with 3 'do not answer' scrimp status");
+    assert_eq!(
+        [LB, "lb-2"].map(|machine| run(&lab, machine, "grep -v RESOLVED /tmp/alerts || true")).concat().lines().count(),
+        1
+    );
+}
+
+#[test]
+#[ignore = "benchmark: needs WordPress, and root for systemd"]
+fn cached_wordpress_keeps_logins_apart_and_serves_100_times_the_pages() {
+    let lab = php::machines();
+    paste(&lab, &blocks(php::GUIDE)[..1]);
+    let rate = |count: u32| -> f64 {
+        let output = run(&lab, "laptop", &format!("h2load -c 8 -n {count} https://$DOMAIN/hello-world/"));
+        assert!(output.contains(&format!("status codes: {count} 2xx")));
+        output.split(" req/s").next().unwrap().rsplit(' ').next().unwrap().parse().unwrap()
+    };
+    let without = rate(100).max(rate(200));
+    paste(&lab, &blocks(GUIDE));
+    run(&lab, "laptop", &format!("{FUNCTIONS}\n{}", include_str!("cached_wordpress.sh")));
+    promise::at_most("pages a second without the cache", 100.0 * without / rate(50_000), 1.0, "% of those with it");
+    php::publish(&lab, "first");
+}
