@@ -1,7 +1,7 @@
 //! Runs the commands of the README and of some guides as they stand there. Each `sh` block runs on the machines that
 //! the comment above it names, such as `<!-- on 10.0.0.11 10.0.0.12 -->`. They have a real systemd and get the real package.
 //!
-//! The tests replace only what a reader replaces: the processor, the domain and the invitation.
+//! The tests replace only what a reader replaces: the processor, the domain, the bucket and the invitation.
 
 mod cache;
 mod fleet;
@@ -23,6 +23,9 @@ const SEVERAL: &str = include_str!("../../../deploy/docs/guides/several-programs
 const FRAMEWORKS: &str = include_str!("../../../deploy/docs/guides/frameworks.md");
 const CONTAINERS: &str = include_str!("../../../deploy/docs/guides/containers.md");
 const BACKUP: &str = include_str!("../../../deploy/docs/guides/backup.md");
+const TWO_PROVIDERS: &str = include_str!("../../../deploy/docs/guides/two-providers.md");
+const CUSTOMER_DOMAINS: &str = include_str!("../../../deploy/docs/guides/customer-domains.md");
+const SEED_STORES: &str = include_str!("../../../deploy/docs/seed-stores.md");
 
 /// The reader's domain. scrimp orders no certificate for `example.com`.
 const DOMAIN: &str = "my-first-site.com";
@@ -55,6 +58,12 @@ fn blocks(page: &'static str) -> Vec<Block> {
         above = line;
     }
     blocks
+}
+
+/// Returns the README's blocks for the first cluster, and those for the cluster with a bucket.
+fn readme_clusters() -> (Vec<Block>, Vec<Block>) {
+    let (first, second) = README.split_once("## A cluster from an S3 bucket").unwrap();
+    (blocks(first), blocks(second))
 }
 
 /// Boots the balancer and these backends, with nothing of scrimp on them.
@@ -134,9 +143,29 @@ fn first_cluster_of_the_readme_works_and_survives_a_reboot() {
     let backends = &BACKENDS[..1];
     let lab = empty_machines(backends);
     boot_laptop(&lab);
-    let output = paste(&lab, &blocks(README));
+    let output = paste(&lab, &readme_clusters().0);
     assert!(output.contains("Hello from web-1\n") && output.contains(&format!(" for {DOMAIN}\n")));
     visit_around_a_reboot(&lab, backends);
+}
+
+#[test]
+#[ignore = "interop: needs root for systemd"]
+fn bucket_cluster_of_the_readme_serves_through_nginx() {
+    let backends = &BACKENDS[..1];
+    let lab = empty_machines(backends);
+    lab.create("store", &["10.0.0.50"]);
+    lab.copy("store", &require::tool("moto"), "/opt/moto");
+    lab.run("store", include_str!("pages/bucket.sh"));
+    for machine in [LB, BACKENDS[0].1] {
+        lab.run(machine, &format!("curl -fsSL {RELEASE}/install.sh | sh"));
+    }
+    paste(&lab, &blocks(SEED_STORES));
+    let mut cluster = readme_clusters().1;
+    let store = "endpoint=http://10.0.0.50:9000&credentials=/etc/scrimp/s3.credentials&region=";
+    cluster[0].script = cluster[0].script.replace("region=", store);
+    assert!(paste(&lab, &cluster).contains("write, list, read and delete work"));
+    visit_around_a_reboot(&lab, backends);
+    lab.run(LB, "ss -ltnp sport 443 | grep nginx");
 }
 
 #[test]
@@ -240,9 +269,10 @@ fn frameworks_of_the_guide_work() {
     wait_for_page(&lab, "https://store.example.com/", "Hello from Next.js");
     wait_for_page(&lab, "https://wiki.example.com/", "Hello from PHP 8");
 
-    // The last blocks of the deploy guide need a machine that may offer any domain.
+    // SSH through the tunnel and customers' domains need a machine that may offer any domain.
     lab.create("laptop", &["198.19.0.7"]);
-    let mut guide = blocks(DEPLOY);
+    let mut guide = blocks(TWO_PROVIDERS);
+    guide.extend(blocks(CUSTOMER_DOMAINS));
     guide.retain(|block| ["2201", "set-domains"].iter().any(|word| block.script.contains(word)));
     assert!(paste(&lab, &guide).contains("This is web-1\n"));
     wait_for_page(&lab, "https://first-customer.org/", "Hello from PHP 8");
@@ -266,7 +296,7 @@ fn backup_of_the_guide_restores_the_site_at_a_new_address() {
     install(BACKENDS[0].1);
     lab.run(LB, "scrimp init");
     paste(&lab, &guide[..1]);
-    let mut first_cluster = blocks(README);
+    let mut first_cluster = readme_clusters().0;
     first_cluster.retain(|block| block.script.contains("scrimp invite") || block.script.contains(INVITATION));
     paste(&lab, &first_cluster);
     lab.create("visitor", &["198.19.0.7"]);

@@ -156,7 +156,7 @@ fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violati
     }
     for balancer in status["balancers"].as_array().into_iter().flatten() {
         let reason = balancer["not_ready_reason"].as_str().unwrap_or_default();
-        // By failover.md, a balancer waits 20 s or longer after it has lost its record twice.
+        // By how-failover-works.md, a balancer waits 20 s or longer after it has lost its record twice.
         let wait = reason.strip_prefix("it has been able to serve for less than ");
         if balancer["ready"] != true && wait.is_none_or(|wait| ["3 s", "10 s"].contains(&wait)) {
             untrue.push(format!("{} is not ready: {reason}", balancer["name"]));

@@ -276,7 +276,7 @@ fn upgrade(machine: &Machine) -> Result<String, String> {
     retry(PATIENCE / 2, || is_done().ok_or_else(|| format!("no process has replaced {}", node.name)))
 }
 
-/// Follows "Rotating the cluster key" in operations.md. `inviter` prints the invitations.
+/// Follows "Rotating the cluster key" in machines.md. `inviter` prints the invitations.
 fn rotate_key(world: &World, inviter: &Machine) -> Result<(), String> {
     let set_keys = |keys: &str| {
         world.machines.iter().try_for_each(|machine| {

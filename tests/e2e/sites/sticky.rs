@@ -110,7 +110,7 @@ fn socket_io_clients_keep_their_machine() {
             moved_kinds.insert(old.kind.as_str());
         }
     }
-    assert!(moved_kinds.contains("node"), "the default client of Node.js now keeps cookies: update settings.md");
+    assert!(moved_kinds.contains("node"), "the default client of Node.js now keeps cookies: update routing.md");
 }
 
 #[test]
