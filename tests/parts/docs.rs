@@ -4,6 +4,7 @@ mod compatibility;
 mod links;
 mod protocol;
 mod reference;
+mod schema;
 mod words;
 
 use std::fs;
