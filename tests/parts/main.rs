@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 mod admin;
+mod check_provider;
 mod clock;
 mod config;
 mod contributor;

@@ -303,3 +303,17 @@ async fn missing_ca_certificates_cause_no_panic() {
     let error = fake.client("digitalocean", TOKEN).list(&a(ZONE)).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, "certificate", SECRET);
 }
+
+#[tokio::test]
+#[ignore = "needs namespaces"]
+async fn check_provider_passes_and_leaves_no_record() {
+    let Some(fake) = Fake::start("check_provider_passes_and_leaves_no_record") else { return };
+    for provider in providers() {
+        fake.state().api = Api::new(provider);
+        fake.state().api.add(ZONE, "A", "192.0.2.1", None);
+        let before = fake.state().api.records.len();
+        let settings = format!("provider = '{provider}'\ntoken = '{}'", fake.authority.write("token", TOKEN).display());
+        assert_eq!(crate::check_provider::run_dns(&settings, "yes").await, Ok(()));
+        assert_eq!(fake.state().api.records.len(), before);
+    }
+}

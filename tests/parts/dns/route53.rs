@@ -174,3 +174,16 @@ async fn refusals_are_explained_without_credentials() {
         assert_error(&error, kind, part, SECRET);
     }
 }
+
+#[tokio::test]
+#[ignore = "interop: needs moto"]
+async fn check_provider_passes_and_leaves_no_record() {
+    if !has_environment("route53::check_provider_passes_and_leaves_no_record", &ENVIRONMENT) {
+        return;
+    }
+    let moto = Moto::start();
+    let zone = moto.add_zone(ZONE, false);
+    let settings = format!("provider = 'route53'\nendpoint = '{}'", moto.endpoint());
+    assert_eq!(crate::check_provider::run_dns(&settings, "yes").await, Ok(()));
+    assert!(!moto.route53("GET", &format!("{zone}/rrset"), "").contains("check."));
+}
