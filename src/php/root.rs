@@ -161,10 +161,12 @@ impl DocumentRoot {
 
 /// Whether a file's name says that it has PHP code, also as a backup: `a.phtml`, `a.php.bak`, `a.php~`, `a.inc`.
 fn is_source(file: &Path) -> bool {
+    const DRUPAL: [&str; 5] = [".module", ".install", ".theme", ".profile", ".engine"];
     let name = file.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
     let mut extensions =
         name.split('.').skip(1).filter_map(|part| part.split(|c: char| !c.is_ascii_alphabetic()).next());
     // Editors also replace the extension of this file.
     name.starts_with("wp-config")
+        || DRUPAL.iter().any(|end| name.ends_with(end))
         || extensions.any(|word| word.starts_with("php") || ["inc", "phar", "pht", "phtml"].contains(&word))
 }

@@ -18,7 +18,8 @@ use tempfile::TempDir;
 /// The scripts that may run with `--scripts /admin`.
 const ALLOWED: [&str; 4] = ["index.php", "page.php", "admin/index.php", "admin/İ.php"];
 /// Files that must neither run nor be sent.
-const SECRETS: [&str; 24] = [
+const SECRETS: [&str; 25] = [
+    "a.module",
     "a.inc~",
     "wp-config.bak",
     ".env",
