@@ -136,7 +136,7 @@ fn interrupt(faults: impl IntoIterator<Item = ((&'static str, u8), bool)>) {
 }
 
 #[test]
-#[ignore = "interop: needs root for systemd"]
+#[ignore = "long: needs root for systemd"]
 fn killed_deploy_leaves_one_whole_site() {
     let all = STEPS.map(|step| (step, false));
     interrupt(short_or_full(vec![all[4], (STEPS[6], true)], all.to_vec()));
