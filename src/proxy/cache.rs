@@ -37,7 +37,7 @@ const PROTECTED_SHARE: f64 = 0.75;
 #[derive(Debug)]
 pub(crate) struct Source {
     origin: Origin,
-    /// It only gets worse.
+    /// The worst validity so far.
     validity: Mutex<Validity>,
 }
 
@@ -52,7 +52,9 @@ impl Source {
 pub(crate) struct Storable {
     pub(crate) head: OwnedHead,
     pub(crate) terms: Terms,
-    pub(crate) source: Arc<Source>,
+    pub(crate) backend: Arc<Backend>,
+    /// With `None`, only the requests that wait for it get it.
+    pub(crate) source: Option<Arc<Source>>,
 }
 
 /// A copy of a response.
@@ -71,13 +73,13 @@ pub(crate) struct Cached {
 impl Cached {
     /// Returns the backend that has made it.
     pub(crate) fn backend(&self) -> &Arc<Backend> {
-        &self.response.source.origin.backend
+        &self.response.backend
     }
 
     /// Whether it answers without a backend. `limit` is the value of the key `cache`.
     pub(crate) fn is_fresh(&self, limit: Duration, now: Instant) -> bool {
         now - self.stored_at < self.response.terms.fresh_for(limit)
-            && self.response.source.is(Validity::Current)
+            && self.response.source.as_ref().is_some_and(|source| source.is(Validity::Current))
             && !self.is_outdated.load(Relaxed)
     }
 
@@ -87,11 +89,12 @@ impl Cached {
     }
 
     fn is_purged(&self) -> bool {
-        self.response.source.is(Validity::Purged)
+        self.response.source.as_ref().is_none_or(|source| source.is(Validity::Purged))
     }
 
-    fn fits(&self, lines: &[Line<'_>]) -> bool {
-        self.response.terms.variant(lines) == self.variant && !self.is_purged()
+    /// Whether `Vary` selects it for a request with these headers.
+    pub(crate) fn fits(&self, lines: &[Line<'_>]) -> bool {
+        self.response.terms.variant(lines) == self.variant
     }
 }
 
@@ -113,8 +116,8 @@ type FillId = (u64, u64, u64);
 /// A [`Fill`] as other requests see it.
 #[derive(Debug, Default)]
 struct Pending {
-    /// Sends if no backend could answer. Closes when the fill ends.
-    failure: watch::Sender<()>,
+    /// Sends the new copy, or `None` if no backend could answer. Only closes if each request needs a response of its own.
+    result: watch::Sender<Option<Arc<Cached>>>,
     /// See [`Cached::is_outdated`].
     is_outdated: bool,
 }
@@ -133,7 +136,7 @@ struct State {
 
 impl State {
     fn find(&self, key: &[u8], lines: &[Line<'_>]) -> Option<Arc<Cached>> {
-        self.copies.get(key)?.iter().find(|copy| copy.fits(lines)).cloned()
+        self.copies.get(key)?.iter().find(|copy| copy.fits(lines) && !copy.is_purged()).cloned()
     }
 
     /// Replaces or deletes the copies that a request would get.
@@ -152,8 +155,8 @@ impl State {
 pub(crate) enum Turn {
     /// One has arrived meanwhile.
     Hit(Arc<Cached>),
-    /// Another request fetches one: see [`Pending::failure`].
-    Wait(watch::Receiver<()>),
+    /// Another request fetches one: see [`Pending::result`].
+    Wait(watch::Receiver<Option<Arc<Cached>>>),
     Fetch(Fill),
 }
 
@@ -241,7 +244,7 @@ impl Cache {
             && state.passes.get(&url).is_none_or(|end| *end <= now)
             && let Some((_, pending)) = state.fills.range((url, variant, 0)..(url, variant, u64::MAX)).next_back()
         {
-            return Turn::Wait(pending.failure.subscribe());
+            return Turn::Wait(pending.result.subscribe());
         }
         state.last_serial += 1;
         let id = (url, variant, state.last_serial);
@@ -271,6 +274,11 @@ pub(crate) struct Fill {
 }
 
 impl Fill {
+    /// Whether other requests wait for it.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.cache.state.lock().fills.get(&self.id).is_some_and(|pending| !pending.result.is_closed())
+    }
+
     /// Stores a complete response.
     pub(crate) fn store(self, lines: &[Line<'_>], response: Storable, body: Box<[u8]>) -> Arc<Cached> {
         let (variant, now) = (response.terms.variant(lines), Instant::now());
@@ -282,10 +290,11 @@ impl Fill {
         if !copy.is_purged() {
             state.replace(&self.key, lines, Some(Arc::clone(&copy)));
         }
-        if copy.is_fresh(self.limit, now) {
-            state.passes.remove(&self.id.0);
-        } else if !copy.is_outdated.load(Relaxed) {
+        if copy.response.terms.fresh_for(self.limit).is_zero() {
             state.passes.insert(self.id.0, now + PASS_TIME);
+        } else if let Some(pending) = state.fills.get(&self.id).filter(|pending| !pending.is_outdated) {
+            pending.result.send_replace(Some(Arc::clone(&copy)));
+            state.passes.remove(&self.id.0);
         }
         copy
     }
@@ -304,7 +313,7 @@ impl Fill {
     /// Tells the waiting requests that no backend could answer.
     pub(crate) fn fail(self) {
         if let Some(pending) = self.cache.state.lock().fills.get(&self.id) {
-            pending.failure.send_replace(());
+            pending.result.send_replace(None);
         }
     }
 }

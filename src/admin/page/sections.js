@@ -111,6 +111,7 @@ function appHead(app) {
   const notes = present([
     items.length > SHORT.routes && `and ${items.length - SHORT.routes} more`,
     routes[0].clients && `Clients: ${formatNames(routes[0].clients)}`,
+    routes[0].cache && cacheNote(routes[0].cache),
   ]);
   return [
     html("ul", "routes", items.slice(0, SHORT.routes), notes.map((note) => html("li", "", note))),
@@ -119,8 +120,13 @@ function appHead(app) {
   ];
 }
 
+function cacheNote({ hit, stale, miss, bypass }) {
+  const share = formatShare((hit + stale) / (hit + stale + miss + bypass));
+  return `Cache hits: ${share}${stale ? `, with ${plural(stale, "stale answer")}` : ""}`;
+}
+
 /** Returns the large numbers of an application. A number that is not known is left out. */
-function figureList({ routes: [{ cache }], figures, history, backends, isHttp, unit }) {
+function figureList({ figures, history, backends, isHttp, unit }) {
   const figure = (title, value, period, classes = "") =>
     html("div", "", html("dt", "", title), html("dd", classes, value, html("small", "", period)));
   const { rate, errorShare, p50, p99 } = figures;
@@ -129,7 +135,6 @@ function figureList({ routes: [{ cache }], figures, history, backends, isHttp, u
     !history.isEmpty && figure(capitalize(unit), formatRate(rate), "now"),
     !isHttp && figure("Open", formatNumber(open), "now"),
     errorShare != null && figure("Errors", formatShare(errorShare), "last minute", errorClass(figures)),
-    cache && figure("Cache hits", formatShare((cache.hit + cache.stale) / sum(Object.values(cache))), "since the start"),
     isHttp && p50 != null && figure("p50 (median)", formatMillis(p50), "last minute"),
     isHttp && p99 != null && figure("p99", formatMillis(p99), "last minute"),
     history.successShare != null && figure("Success", formatSuccess(history.successShare), `last ${history.name}`),

@@ -108,6 +108,18 @@ pub(crate) fn is_outage(status: u16) -> bool {
     matches!(status, 500 | 502..=504)
 }
 
+/// Whether a status says nothing about the page. Any client can cause such a 4xx, for example with a long header.
+pub(crate) fn keeps_copy(status: u16) -> bool {
+    matches!(status, 400 | 406 | 408 | 413 | 414 | 429 | 431 | 500..)
+}
+
+/// Whether a header is the `Origin` of the site itself, which browsers send for fonts and JavaScript modules.
+pub(crate) fn is_own_origin((name, value): Line<'_>, authority: Option<&[u8]>) -> bool {
+    name.eq_ignore_ascii_case(b"origin")
+        && authority.is_some()
+        && value.strip_prefix(b"https://").or_else(|| value.strip_prefix(b"http://")) == authority
+}
+
 /// How a stored response may be used.
 #[derive(Debug)]
 pub(crate) struct Terms {
@@ -141,7 +153,7 @@ impl Terms {
         let refusals = [
             ("set-cookie", has("set-cookie")),
             ("no-cache", !has("cache-control") && all("pragma").any(|value| begins_with(value, "no-cache"))),
-            ("status", matches!(head.status, 206 | 304 | 429 | 500..) || head.challenges_connection()),
+            ("status", matches!(head.status, 206 | 304) || keeps_copy(head.status) || head.challenges_connection()),
             ("status", lifetime.is_none() && !matches!(head.status, 200 | 301 | 308 | 404 | 410)),
             ("content-type", lifetime.is_none() && !is_page),
             (
@@ -155,7 +167,8 @@ impl Terms {
         if let Some((reason, _)) = refusals.into_iter().find(|(_, applies)| *applies) {
             return Err(reason);
         }
-        // Many programs forget this.
+        // Many programs forget these two.
+        vary.push(b"origin"[..].into());
         vary.extend(has("content-encoding").then(|| Box::from(&b"accept-encoding"[..])));
         let age = all("age").flat_map(tokens).next().and_then(seconds).unwrap_or_default();
         let usual = if own.forbids_stale || for_cdn.forbids_stale { Duration::ZERO } else { CACHE_TIME_MAX };

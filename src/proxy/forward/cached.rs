@@ -19,10 +19,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use deliver::Recipient;
-use fetch::Fetch;
+pub(super) use fetch::Fetch;
 use scrimp_model::backend::Backend;
 use scrimp_model::pool::Pool;
 use scrimp_report::CacheResult;
+use scrimp_sys::watch::Watched as _;
 use tokio::time::{Instant, sleep_until};
 
 use crate::cache::Turn;
@@ -107,10 +108,9 @@ pub(super) async fn answer<S: Server>(
     let key = key(client, request, &lines, &pool);
     let mut status = None;
     if let Some(recipient) = Recipient::new(client, request) {
-        let (obstacle, personal) = (
-            obstacle(client, request, &pool),
-            policy::find_personal(lines.iter().copied(), &pool.settings.cache_ignore),
-        );
+        let unproven = lines.iter().copied().filter(|line| !policy::is_own_origin(*line, request.authority()));
+        let personal = policy::find_personal(unproven, &pool.settings.cache_ignore);
+        let obstacle = obstacle(client, request, &pool);
         if obstacle.is_none()
             && !matches!(personal, Some(Personal::Header(_)))
             && let Some(copy) = client.worker.shared.cache.find(&key, &lines)
@@ -145,12 +145,12 @@ async fn miss<S: Server>(
     let (cache, began) = (&client.worker.shared.cache, Instant::now());
     let lines: Vec<Line<'_>> = request.headers().collect();
     let find_stale = || cache.find(key, &lines).filter(|copy| copy.allows_stale(limit));
-    let is_out = pool.is_last_resort || pool.backends.is_empty();
+    let is_out = pool.is_last_resort || pool.backends.is_empty() || pool.are_backends_full();
     let mut may_wait = !limit.is_zero();
     let (copy, result) = loop {
-        let mut failure = match cache.take_turn(key, &lines, limit, may_wait) {
+        let mut fetched = match cache.take_turn(key, &lines, limit, may_wait) {
             Turn::Hit(copy) => break (copy, CacheResult::Hit),
-            Turn::Wait(failure) => failure,
+            Turn::Wait(fetched) => fetched,
             Turn::Fetch(fill) => {
                 let fetch = Fetch::new(recipient, pool, &lines, Some(fill).filter(|_| !request.is_head), find_stale());
                 begin_forwarding(request, Forwarding::Fetch(Rc::clone(&fetch)));
@@ -164,10 +164,13 @@ async fn miss<S: Server>(
             None => LONG_WAIT,
         };
         may_wait = tokio::select! {
-            failed = failure.changed() => failed.is_err(),
+            sent = fetched.changed() => sent.is_err() || fetched.get().is_some(),
             () = sleep_until(began + wait) => false,
             () = poll_fn(|cx| server.poll_client_gone(cx)) => return Ok(Outcome::ClientGone),
         };
+        if let Some(copy) = fetched.get().filter(|copy| copy.fits(&lines)) {
+            break (copy, CacheResult::Hit);
+        }
         if !may_wait && let Some(copy) = find_stale().filter(|copy| !copy.is_fresh(limit, Instant::now())) {
             break (copy, CacheResult::Stale);
         }

@@ -14,6 +14,7 @@ use scrimp_report::failed_requests::{ABANDONED, FailedRequest};
 use tokio::time::Instant;
 
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttempt, OtherRequests};
+use crate::forward::cached::Fetch;
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::queue::{self, Hold, HoldEnd};
@@ -165,8 +166,7 @@ impl Retries {
         if !self.attempts.may_wait() || !self.failed.as_ref().is_none_or(FailedAttempt::is_transient) {
             return Err(self.give_up(client, request, Page::BadGateway));
         }
-        // A stale copy answers in place of the queue.
-        if cached::fetch_of(request).is_none_or(|fetch| fetch.stale().is_none()) {
+        if cached::fetch_of(request).is_none_or(Fetch::may_queue) {
             self.hold = self.hold.take().or_else(|| Hold::begin(client, request, self.attempts.deadline()));
         }
         let Some(hold) = &mut self.hold else {

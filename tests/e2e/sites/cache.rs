@@ -178,6 +178,9 @@ fn hits_get_rules_conditions_and_compression_and_are_counted() {
     blog.answer_with(&format!("{HTML}\r\ncache-control: public"));
     blog.expect("/size/5000", "", "expired");
     blog.expect("/size/5000", "cookie: id=2\r\n", "hit");
+    for (origin, end) in [("a", "no-copy"), ("a", "hit"), ("b", "header:origin")] {
+        blog.expect("/size/5000", &format!("origin: http://{origin}.example\r\n"), end);
+    }
 }
 
 #[test]
@@ -197,7 +200,7 @@ fn one_request_fills_the_copy_for_1000_clients() {
 }
 
 #[test]
-fn waiting_requests_take_over_and_share_no_private_page() {
+fn waiting_requests_share_no_private_page() {
     let blog = Blog::start("", "cache=1h");
     blog.answer_with(&format!("{HTML}\r\nset-cookie: a=b"));
     let gate = blog.app.gate.write().unwrap();
@@ -206,11 +209,35 @@ fn waiting_requests_take_over_and_share_no_private_page() {
     let others = [(); 3].map(|()| blog.send("GET /", ""));
     blog.wait_received(4);
     drop(first);
-    blog.wait_count(2);
     drop(gate);
     let mut pages = others.map(|mut client| client.response().text().to_owned());
     pages.sort();
     assert_eq!(pages, ["2", "3", "4"]);
+}
+
+#[test]
+fn fetch_outlasts_its_client_and_waits_for_a_full_backend() {
+    let blog = Blog::start("hold = '1m'", "cache=1h,connections=1");
+    let gate = blog.app.gate.write().unwrap();
+    let mut first = blog.site.http2([127, 0, 0, 1]);
+    first.get(1, "/");
+    blog.wait_count(1);
+    first.get(3, "/");
+    blog.wait_received(2);
+    first.reset(1, 8);
+    assert!(first.is_alive() && first.is_alive());
+    drop(gate);
+    assert_eq!(first.answer(3).text(), "1");
+
+    blog.send("DELETE /", "").response();
+    let gate = blog.app.gate.write().unwrap();
+    let _user = blog.send("GET /", "cookie: id=1\r\n");
+    blog.wait_count(3);
+    let mut client = blog.send("GET /", "");
+    assert!(is_stale(&client.response()));
+    drop(gate);
+    client.rest().unwrap();
+    assert_eq!(blog.expect("/", "", "hit").text(), "4");
 }
 
 #[test]
@@ -222,6 +249,8 @@ fn stale_copy_answers_for_a_failing_or_slow_backend() {
         blog.answer_with(&format!("{HTML}\r\ncache-control: {directive}"));
         blog.get(path, "");
     }
+    blog.answer_with("400 Long header");
+    assert_eq!(blog.get("/", "").status(), 400);
     blog.answer_with("503 No");
     assert!(is_stale(&blog.get("/", "")));
     assert_eq!(blog.site.lb.json("/v1/apps")["apps"][0]["backends"][0]["errors"], 1);
@@ -229,6 +258,9 @@ fn stale_copy_answers_for_a_failing_or_slow_backend() {
         [("/strict", ""), ("/secret", ""), ("/", "cookie: id=1\r\n")].map(|(path, more)| blog.get(path, more).status()),
         [503; 3]
     );
+
+    blog.answer_with(&format!("{HTML}\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\nbroken\r\n"));
+    assert!(is_stale(&blog.get("/", "")));
 
     blog.answer_with(&format!("{HTML}\r\nx-late: 1"));
     let gate = blog.app.gate.write().unwrap();

@@ -36,6 +36,8 @@ use crate::rules::AppRules;
 
 /// The memory of a fetch besides its texts.
 const STATE_BYTES: usize = 4 * 1024;
+/// How often a fetch without a client checks that others still wait for it.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How far the client is.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -53,9 +55,11 @@ pub(crate) struct Fetch {
     /// The headers of the request before any rule has changed them.
     lines: Vec<(Vec<u8>, Vec<u8>)>,
     stale: Option<Arc<Cached>>,
+    /// Whether it renews the copy of a site whose backends are all full.
+    renews_in_overload: bool,
     /// `None` when nothing is left to store.
     fill: RefCell<Option<Fill>>,
-    storable: Cell<Option<Storable>>,
+    storable: RefCell<Option<Storable>>,
     /// Why the response is not stored.
     refusal: Cell<Option<&'static str>>,
     /// Stays `None` if a later route has no rules. The attempt then applies the body filters itself.
@@ -82,9 +86,10 @@ impl Fetch {
             limit: recipient.limit,
             lines: lines.iter().map(|(name, value)| (name.to_vec(), value.to_vec())).collect(),
             stale,
+            renews_in_overload: fill.is_some() && !recipient.limit.is_zero() && pool.are_backends_full(),
             refusal: Cell::new(Some(if fill.is_some() { "no-response" } else { "method" })),
             fill: RefCell::new(fill),
-            storable: Cell::default(),
+            storable: RefCell::default(),
             backend: Cell::default(),
             head: Cell::default(),
             outbox: Outbox::new(recipient.client, None),
@@ -93,18 +98,20 @@ impl Fetch {
         })
     }
 
+    /// Whether the request may wait for a backend. Otherwise a stale copy answers in place of the queue.
+    pub(crate) fn may_queue(&self) -> bool {
+        self.renews_in_overload || self.stale().is_none()
+    }
+
     /// Returns the copy that answers if no backend can.
-    pub(crate) fn stale(&self) -> Option<Arc<Cached>> {
+    fn stale(&self) -> Option<Arc<Cached>> {
         self.stale.clone().filter(|copy| copy.allows_stale(self.limit))
     }
 
     /// Returns the value of `Cache-Status`.
     pub(super) fn status(&self) -> String {
         let (reason, cause) = if self.stale.is_some() { ("stale", "expired") } else { ("miss", "no-copy") };
-        match self.refusal.get() {
-            Some(detail) => format!("scrimp; fwd={reason}; detail={detail}"),
-            None => format!("scrimp; fwd={reason}; stored; detail={cause}"),
-        }
+        format!("scrimp; fwd={reason}; detail={}", self.refusal.get().unwrap_or(cause))
     }
 
     fn lines(&self) -> Vec<Line<'_>> {
@@ -127,17 +134,21 @@ impl Fetch {
         let has_end = head.length != Length::UntilClose || head.status == 204 || backend.protocol.is_http2();
         let terms = Terms::of(head, backend.settings.serves_files, SystemTime::now());
         let terms = terms.and_then(|terms| has_end.then_some(terms).ok_or("no-length"));
-        self.refusal.set(Some(terms.as_ref().err().copied().unwrap_or("deploy")));
-        match (terms, cache.source(backend).filter(|_| has_cache)) {
-            (_, None) => fill.pass(),
-            _ if policy::is_outage(head.status) => fill.fail(),
-            _ if matches!(head.status, 429 | 500..) => fill.pass(),
-            (Err(_), _) => fill.delete(&self.lines()),
-            (Ok(terms), Some(source)) => {
-                self.storable.set(Some(Storable { head: stored_head(head), terms, source }));
-                self.refusal.set(None);
+        let source = cache.source(backend).filter(|_| has_cache);
+        self.refusal.set(terms.as_ref().err().copied().or_else(|| source.is_none().then_some("deploy")));
+        match terms {
+            Ok(terms) if has_cache => {
+                self.storable.replace(Some(Storable {
+                    head: stored_head(head),
+                    terms,
+                    backend: Arc::clone(backend),
+                    source,
+                }));
                 self.fill.replace(Some(fill));
             }
+            _ if policy::is_outage(head.status) => fill.fail(),
+            _ if policy::keeps_copy(head.status) || source.is_none() => fill.pass(),
+            _ => fill.delete(&self.lines()),
         }
     }
 
@@ -192,10 +203,13 @@ impl Fetch {
     /// Returns `None` if nothing was sent: the attempts have brought no response, or the client is gone.
     async fn deliver<S: Server>(&self, recipient: &Recipient<'_>, server: &mut S, stale_at: Instant) -> Option<Sent> {
         let first = poll_fn(|cx| {
-            if let Some(response) = self.head.take() {
-                return Poll::Ready(Some(
-                    self.stale().filter(|_| policy::is_outage(response.0.status)).ok_or(response),
-                ));
+            // With a stale copy, the client waits for the end of the new one. That may still break off.
+            if (self.fill.borrow().is_none() || self.stale().is_none())
+                && let Some(response) = self.head.take()
+            {
+                let has_failed = policy::is_outage(response.0.status)
+                    || self.refusal.get().is_none() && matches!(self.outbox.borrow().end, Some(Err(_)));
+                return Poll::Ready(Some(self.stale().filter(|_| has_failed).ok_or(response)));
             }
             if self.outbox.borrow().end.is_some() || server.poll_client_gone(cx).is_ready() {
                 return Poll::Ready(None);
@@ -215,15 +229,11 @@ impl Fetch {
             }
             Err((head, length, may_trail)) => {
                 let (fields, backend) = (head.fields(), self.backend.take());
-                recipient
-                    .send(
-                        server,
-                        &lines,
-                        backend.as_deref(),
-                        ResponseHead { may_trail, ..head.with(&fields, length) },
-                        &self.outbox,
-                    )
-                    .await
+                let head = ResponseHead { may_trail, ..head.with(&fields, length) };
+                if self.fill.borrow().is_some() && policy::is_not_modified(&lines, &head) {
+                    server.end_keep_alive();
+                }
+                recipient.send(server, &lines, backend.as_deref(), head, &self.outbox).await
             }
         })
     }
@@ -303,10 +313,14 @@ impl Downstream for Sink<'_> {
         false
     }
 
-    fn poll_client_gone(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self.fetch.client.get() {
             ClientState::Reading => Poll::Pending,
             ClientState::Answered if self.fetch.fill.borrow().is_some() => Poll::Pending,
+            // If each client gave up before the page is made, no copy would ever exist.
+            ClientState::Gone if self.fetch.fill.borrow().as_ref().is_some_and(Fill::is_awaited) => {
+                self.timer.poll(cx, Instant::now() + CHECK_INTERVAL)
+            }
             ClientState::Answered | ClientState::Gone => Poll::Ready(()),
         }
     }
@@ -319,7 +333,7 @@ impl Downstream for Sink<'_> {
 
     fn begin_response(&mut self, head: &ResponseHead<'_, '_>, _length: Length) -> Output {
         let (Fetch { charge, .. }, owned) = (self.fetch, OwnedHead::new(head));
-        if self.fetch.refusal.get().is_some() {
+        if self.fetch.storable.borrow().is_none() {
             self.fetch.fill.take();
         }
         // The copy has a head of its own.

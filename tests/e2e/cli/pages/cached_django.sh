@@ -2,9 +2,11 @@
 cd ~/shop
 sed -i '/^port = "auto"/a cache = "1h"' scrimp.toml
 cat >> shop/urls.py <<'END'
+import time
 from django.urls import re_path
 urlpatterns += [
     re_path("^me", lambda request: HttpResponse(str(request.user))),
+    path("slow", lambda request: HttpResponse(time.sleep(2) or str(time.time()))),
     path("release", lambda request: HttpResponse(open("release").read())),
 ]
 END
@@ -30,6 +32,13 @@ for path in /me /me/a.css /me; do
     [ "$(get $path)" = AnonymousUser ]
     is_hit $path
 done
+
+echo "== a watch stores nothing, but a crowd still shares one request"
+ssh root@10.0.0.11 scrimp restart shop --watch 20s &
+wait_for 'status /release | grep detail=deploy'
+status /release | grep detail=deploy
+[ "$(h2load -n 20 -c 20 -v "https://$DOMAIN/slow" | grep -c 'scrimp; hit')" -ge 15 ]
+wait $!
 
 repeat visit
 echo "== a copy hides no broken release"
