@@ -485,7 +485,7 @@ Examples:
     Admit(Admit),
     /// Serve a PHP site with PHP-FPM, as the program of a backend
     #[command(after_help = "\
-It listens at 127.0.0.1 and the port in the variable PORT. Only the scripts directly in DIRECTORY run,
+It listens at 127.0.0.1 and the port in $PORT. Only the scripts directly in DIRECTORY run,
 and those below --scripts. No source and no dot file is sent. index.php gets all unknown paths.
 
 Example:

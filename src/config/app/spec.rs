@@ -237,6 +237,7 @@ mod tests {
              request-header=priority:1,rule=/a/x,exact=true,method=GET,respond=204,rule=/a/y,extension=php,\
              challenge=false,respond=off,rule=/a/z,redirect=/a/x",
             "login:8080,domain=login.example,auth-path=/check",
+            "blog:8080,cache=10s,cache-ignore=_ga*,cache-ignore=CF-*,rule=/live,cache=off",
             "db:5432/tcp,internal=true",
             "mail:25/tcp,proxy-protocol=v2",
             "old:8080,backend=10.0.0.1",

@@ -512,7 +512,8 @@ fn feedback_fits_a_datagram_and_is_forgotten() {
     assert_eq!(core.traffic()[&other.node].1, traffic);
     assert_eq!(problems.last(), Some(&OfferProblem::More(99)), "{problems:?}");
     assert!(problems[0].to_string().starts_with("refuses application shop: é é é"), "{problems:?}");
-    for garbage in [&message[..], &[], &[1, 1, 9]] {
+    let Message::Feedback(body) = message::decode(message).unwrap().1 else { panic!("expected feedback") };
+    for garbage in [&body[..body.len() - 1], &[], &[1, 1, 9]] {
         assert_eq!(receive(&mut core, now, other, Message::Feedback(garbage)), Err(Dropped::Invalid));
     }
     core.handle(now + Duration::from_secs(21), Input::Wake).unwrap();
