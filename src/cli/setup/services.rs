@@ -164,7 +164,11 @@ pub(crate) fn program_variables() -> Vec<(OsString, OsString)> {
 
 /// Waits until a balancer has its final address, and prints it. The balancer may be alone.
 async fn wait_until_started(node: &Client, name: &str) -> Result<(), End> {
-    let view = wait(node, name, |view| view.node.address.is_some() && is_settled(&view.seeds, view.join.alone)).await?;
+    let has_started = |view: &StatusView| {
+        let has_generated = view.generate.as_ref().is_none_or(|file| file.ok || file.error.is_some());
+        has_generated && view.node.address.is_some() && is_settled(&view.seeds, view.join.alone)
+    };
+    let view = wait(node, name, has_started).await?;
     let address = view.node.address.as_deref().unwrap_or("an unknown address");
     print(&format!("{name} runs as the balancer {} at {address}{}", view.node.name, problems(&view)))
 }

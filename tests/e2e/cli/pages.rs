@@ -163,7 +163,8 @@ fn bucket_cluster_of_the_readme_serves_through_nginx() {
     let mut cluster = readme_clusters().1;
     let store = "endpoint=http://10.0.0.50:9000&credentials=/etc/scrimp/s3.credentials&region=";
     cluster[0].script = cluster[0].script.replace("region=", store);
-    assert!(paste(&lab, &cluster).contains("write, list, read and delete work"));
+    let output = paste(&lab, &cluster);
+    assert!(output.contains("write, list, read and delete work") && !output.contains("not written yet"));
     visit_around_a_reboot(&lab, backends);
     lab.run(LB, "ss -ltnp sport 443 | grep nginx");
 }
