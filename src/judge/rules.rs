@@ -1,4 +1,4 @@
-//! The numbers of the rules. `deploy/docs/guides/deploy.md` has the rules as a table, and `simulation` tests them.
+//! The numbers of the rules. `deploy/docs/judging.md` has the rules as a table, and `simulation` tests them.
 
 use std::time::Duration;
 

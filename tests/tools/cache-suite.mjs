@@ -16,6 +16,7 @@ const REASONS = [
   [/^304-|^conditional-etag-vary-headers|^cc-resp-must-revalidate-stale/, "scrimp fetches the whole response, and does not revalidate"],
   [/^stale-while-revalidate/, "a stale copy answers only if no backend does"],
   [/^status-5/, "a 5xx is never stored"],
+  [/^status-400/, "a client can provoke a 400, so it is never stored"],
   [/^partial-/, "no range comes from a copy"],
   [/^headers-store-Set-Cookie$/, "a response with a cookie is never stored"],
   [/^headers-store-Transfer-Encoding$/, "the proxy refuses an unknown transfer coding"],

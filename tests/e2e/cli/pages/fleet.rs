@@ -212,3 +212,35 @@ fn backend_from_cloud_init_serves_the_release_in_the_bucket() {
     run(&lab, "spot", &format!("cat > user-data <<'DATA'\n{data}DATA{FIRST_BOOT}"));
     run(&lab, "laptop", IS_PROTECTED);
 }
+
+#[test]
+#[ignore = "benchmark: needs root for systemd"]
+fn cluster_in_use_takes_little_memory() {
+    let lab = shop(2);
+    // The guides have made three applications: Django, its static files and Postgres.
+    let domains = ["blog", "docs", "help", "news", "wiki"].map(|name| {
+        let domain = format!("{name}.{DOMAIN}");
+        lab.set_dns(&domain, super::PUBLIC);
+        let renew = format!("ssh root@{LB} scrimp invite --renew {WEB} --domain {domain} | scrimp join --renew");
+        let page = format!("mkdir /srv/{name}; seq 5000 > /srv/{name}/index.html");
+        run(
+            &lab,
+            WEB,
+            &format!("{renew}; {page}; scrimp add {name} --app {name}:auto,domain={domain},files=/srv/{name}"),
+        );
+        domain
+    });
+    for domain in domains.iter().map(String::as_str).chain([DOMAIN]) {
+        let load = "h2load -c 8 -n 1000 -H 'accept-encoding: gzip, br, zstd' https://$DOMAIN/";
+        let output = run(&lab, "laptop", &format!("DOMAIN={domain}; wait_for 'get / -o /dev/null'; {load}"));
+        assert!(output.contains("status codes: 1000 2xx"));
+    }
+    lab.run(LB, "scrimp status; scrimp apps");
+    // The proportional set size counts the pages of the binary once for all processes.
+    let sum = "for pid in $(pgrep -x scrimp); do cat /proc/$pid/smaps_rollup; done | awk '/^Pss:/ { sum += $2 } END { print sum }'";
+    for (machine, limit) in [("lb", 64.0), (WEB, 64.0), ("web-2", 64.0)] {
+        run(&lab, machine, "ps -e -o comm,rss,args | grep scrimp");
+        let kib: f64 = lab.run(machine, sum).trim().parse().unwrap();
+        promise::at_most(&format!("memory of scrimp on {machine}"), kib * 1024.0 / 1e6, limit, "MB");
+    }
+}
