@@ -261,7 +261,11 @@ impl Change<'_> {
         }
         let first = new.programs.iter().find(|program| program.site.as_ref() == Some(&self.site.name));
         if let Some(program) = first.filter(|_| !self.migration.is_empty()) {
-            log::complain(format_args!("running {} like the program {}", self.migration[0].display(), program.name));
+            log::complain(format_args!(
+                "running {} with the user and variables of {}",
+                self.migration[0].display(),
+                program.name
+            ));
             *migration = "The migration has not finished, and its changes are not undone.";
             run::migrate(&self.site.name, &program.name, self.migration, &files.lock)
                 .await

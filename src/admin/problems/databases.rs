@@ -20,8 +20,10 @@ fn problem(app: &AppName, Database { waiting, .. }: &Database) -> Option<Problem
     let (text, remedy) = match &waiting.first()?.behind {
         Some(primary) => (
             format!("{primary} has the database {app}, so its second offer by {nodes} gets no connections"),
-            "delete that offer, or move the database (guides/database.md), or set `policy` on all its machines"
-                .to_owned(),
+            format!(
+                "delete that offer, or move the database (guides/database.md), or set `policy` on all its machines. \
+                 If the first machine is lost, restore the data on the new one, and run `scrimp undrain {app} --force` there"
+            ),
         ),
         None if waiting.len() > 1 => (
             format!("several machines offer the database {app}, so none gets connections: {nodes}"),

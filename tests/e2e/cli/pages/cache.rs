@@ -24,10 +24,11 @@ fn cached_django_keeps_logins_apart_and_outlasts_its_machines() {
     // Only the replaced release has made a copy of this page.
     run(&lab, "laptop", "ends_with 22 'error: 50' get '/release?two'");
     run(&lab, LB, "ends_with 3 'do not answer' scrimp status");
-    assert_eq!(
-        [LB, "lb-2"].map(|machine| run(&lab, machine, "grep -v RESOLVED /tmp/alerts || true")).concat().lines().count(),
-        1
-    );
+    let alerts = [LB, "lb-2"].map(|machine| run(&lab, machine, "cat /tmp/alerts")).concat();
+    // The worker has a problem of its own, which may come in the same message.
+    let topics = ["application shop ", "no machine runs the worker"];
+    assert_eq!(topics.map(|topic| alerts.lines().filter(|alert| alert.contains(topic)).count()), [1, 1]);
+    assert!(alerts.lines().all(|alert| topics.iter().any(|topic| alert.contains(topic))));
 }
 
 #[test]

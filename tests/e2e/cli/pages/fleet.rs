@@ -79,8 +79,8 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
     lab.power_off("web-2");
     lab.create("new", &["10.0.0.13"]);
     let guide = blocks(REPLACE);
-    assert!(guide.len() == 1 && guide[0].script.lines().count() <= 5);
-    paste(&lab, &guide);
+    assert!(guide[0].script.lines().count() <= 5);
+    paste(&lab, &guide[..1]);
 
     // The site outlasts web-1, but its own worker does not.
     run(&lab, WEB, "scrimp add mail --user shop --directory / -- sleep 1000");
@@ -93,6 +93,9 @@ fn script_deploys_to_two_backends_and_to_a_replacement() {
     );
     run(&lab, "laptop", IS_PROTECTED);
     assert_eq!(run(&lab, LB, "grep -iv resolved /tmp/alerts").lines().count(), 1);
+
+    paste(&lab, &guide[1..]);
+    lab.run("new", "! pgrep -u shop");
 }
 
 #[test]
