@@ -241,9 +241,8 @@ fn cluster_in_use_takes_little_memory() {
     lab.run(LB, "scrimp status; scrimp apps");
     // The proportional set size counts the pages of the binary once for all processes.
     let sum = "for pid in $(pgrep -x scrimp); do cat /proc/$pid/smaps_rollup; done | awk '/^Pss:/ { sum += $2 } END { print sum }'";
-    for (machine, limit) in [("lb", 64.0), (WEB, 64.0), ("web-2", 64.0)] {
-        run(&lab, machine, "ps -e -o comm,rss,args | grep scrimp");
+    for machine in ["lb", WEB, "web-2"] {
         let kib: f64 = lab.run(machine, sum).trim().parse().unwrap();
-        promise::at_most(&format!("memory of scrimp on {machine}"), kib * 1024.0 / 1e6, limit, "MB");
+        promise::at_most(&format!("memory of scrimp on {machine}"), kib * 1024.0 / 1e6, 36.0, "MB");
     }
 }
