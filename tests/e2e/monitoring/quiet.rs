@@ -281,7 +281,8 @@ fn page_that_fails_in_both_releases_undoes_no_deploy_and_ejects_nothing() {
     });
     assert!(status == 0 && text.contains("not judged") && text.contains("GET /broken: "), "{text}");
     assert!(!site.lb.log().contains("is ejected"), "{}", site.lb.log());
-    let (tests, most) = (machines[1].smoke_tests(), began.elapsed().as_secs() as usize / 5 + 1);
+    // Each of the three programs is checked at most every 5 s. Outside the watch, `web-2` is the others' reference.
+    let (tests, most) = (machines[1].smoke_tests(), 3 * (began.elapsed().as_secs() as usize / 5 + 1));
     assert!((1..=most).contains(&tests), "{tests} smoke tests for {count} requests in {:?}", began.elapsed());
 }
 
