@@ -32,6 +32,7 @@ DIRECTORY = Path(tempfile.mkdtemp())
 BATCH = 20
 # The body of a configured 404 or 405. Its length tells them from the answers for files, also for HEAD.
 REFUSAL = "refused"
+ERRORS, NO_INDEX = DIRECTORY / "nginx-errors", "x-no-index"
 # A body with each escape of nginx, and with backslashes that stay.
 BODY = r'"a\nb\tc\r\\n\"\ \d"'
 # The password is `second`.
@@ -175,10 +176,20 @@ def run_nginx(configs):
     results = []
     for config in configs:
         text = nginx_text(config)
-        marked = re.sub(r"return 40[45]", rf"\g<0> {REFUSAL}", text)
+        marked = re.sub(r"return 40[45]", rf"\g<0> {REFUSAL}", text).replace("error_log stderr emerg", f"error_log {ERRORS}")
         with running(nginx_command("nginx.conf", marked)) as process:
-            results.append((text, ask_all(config)) if wait_for_port(config.port, process) else None)
+            is_accepted = wait_for_port(config.port, process)
+            results.append((text, [ask_nginx(config.port, one) for one in config.requests]) if is_accepted else None)
     return results
+
+
+def ask_nginx(port, request):
+    """Like `ask`, but marks the 403 for a directory without an index file. Only nginx's log tells that from a refusal."""
+    ERRORS.write_bytes(b"")
+    status, headers, body = ask(port, request)
+    if b"directory index of" in ERRORS.read_bytes():
+        headers[NO_INDEX] = []
+    return status, headers, body
 
 
 # ---- Caddy
@@ -370,7 +381,7 @@ def is_opened(old, new, text):
     has_files = f"{DIRECTORY}/files" in text
     is_returned = old[1].get("content-length") == [str(len(REFUSAL))]
     is_refused = (old[0] in (0, 401, 403, 410) or old[0] in (404, 405) and (not has_files or is_returned)) and not is_passed(old)
-    return is_refused and is_passed(new) or is_same_backend and is_forged(new) and not is_forged(old)
+    return is_refused and NO_INDEX not in old[1] and is_passed(new) or is_same_backend and is_forged(new) and not is_forged(old)
 
 
 # ---- scrimp
