@@ -613,7 +613,9 @@ fn every_command_has_help() {
         }
     }
     assert!(!all.contains("demo-app"), "{all}");
-    assert_eq!(run_scrimp("--version"), (0, format!("scrimp {}\n", env!("CARGO_PKG_VERSION"))));
+    // The packages' program adds its commit.
+    let (status, version) = run_scrimp("--version");
+    assert!(status == 0 && version.split_whitespace().take(2).eq(["scrimp", env!("CARGO_PKG_VERSION")]), "{version}");
 }
 
 #[test]
