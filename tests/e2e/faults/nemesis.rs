@@ -220,6 +220,10 @@ fn perform(world: &World, machine: &Machine, work: Work) -> Result<(), String> {
         Work::Reload => attempt(world, || world.command(machine, "reload")),
         Work::Upgrade => {
             attempt(world, || upgrade(machine))?;
+            // A fault can fail the new process's check. That stays a problem until the operator reloads.
+            if machine.node().log().contains("could not replace this process") {
+                insist(world, || world.command(machine, "reload"))?;
+            }
             attempt(world, || retry(Duration::from_secs(5), || is_in_use(world, machine)))
         }
         Work::Drain => {
