@@ -112,6 +112,14 @@ fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
         http_get(site.listen, "paths.test", "/").is_ok_and(|(status, _)| status == 200)
     });
 
+    let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream.set_read_timeout(Some(2 * LENGTH)).unwrap();
+    let query = || (&stream).write_all(b"?").and_then(|()| (&stream).read_exact(&mut [0])).unwrap();
+    // A balancer chooses no machine for a database in its first 3 s. That wait is not the attacker's work.
+    let asked = Instant::now();
+    query();
+    println!("the first query took {:?}", asked.elapsed());
+
     let began = Instant::now();
     let rounds = || (0..1_000_000).take_while(|_| began.elapsed() < LENGTH);
     let (requests, queries) = thread::scope(|scope| {
@@ -135,9 +143,7 @@ fn worst_offers_and_paths_of_one_key_delay_no_other_site() {
             });
         }
         let requests = scope.spawn(|| p99(|| assert_eq!(http_get(site.listen, "shop.test", "/").unwrap().0, 200)));
-        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(2 * LENGTH)).unwrap();
-        let queries = p99(|| (&stream).write_all(b"?").and_then(|()| (&stream).read_exact(&mut [0])).unwrap());
+        let queries = p99(query);
         (requests.join().unwrap(), queries)
     });
     promise::time("p99 of another site's requests", requests, Duration::from_millis(50));
