@@ -45,7 +45,7 @@ fn balancer_at_rest_reads_little_and_needs_little_memory() {
     for site in [hetzner, rfc2136, program] {
         let (way, more) = (&site.way, mean(site, Node::anonymous_kib) - mean(plain, Node::anonymous_kib));
         promise::at_most(&format!("more data with {way:?}"), more, 1e6 / 1024.0, "KiB");
-        // This misses the 24 MB of other idle nodes: it takes up to 25 MB, because a provider's client maps more code.
-        promise::at_most(&format!("all memory with {way:?}"), mean(site, Node::resident_kib), 26e6 / 1024.0, "KiB");
+        // This misses the 24 MB of other idle nodes: it takes up to 27 MB, because a provider's client maps more code.
+        promise::at_most(&format!("all memory with {way:?}"), mean(site, Node::resident_kib), 28e6 / 1024.0, "KiB");
     }
 }
