@@ -76,7 +76,9 @@ impl Peer {
         let addr = self.address();
         // The port of a NAT router is random, and the backend behind it sends first.
         let port = if self.is_behind_nat() && self.is_backend() { me.port() } else { addr.port() };
-        (self.state.0 == MemberState::Alive && self.is_silent() && !self.unreadable.record).then(|| {
+        // A node that was down before the next roster still has its initial state.
+        let is_alive = self.was_in_roster && self.state.0 == MemberState::Alive;
+        (is_alive && self.is_silent() && !self.unreadable.record).then(|| {
             let text = format!("{name} at {addr} does not answer this node, but other members hear it");
             let mut remedy = allow_udp(port);
             if addr.is_ipv4() != me.is_ipv4() {

@@ -159,14 +159,14 @@ impl Core {
         let peer = self.peers.get_mut(&node).filter(|peer| !peer.trust.is_expelled)?;
         let has_left = peer.record.as_ref().is_some_and(|record| record.presence == Presence::Leaving);
         let state = if has_left { MemberState::Left } else { state };
-        if !state.is_active() && (!peer.was_in_roster || peer.record.is_none()) {
+        if !state.is_active() && !peer.was_in_roster {
             return None;
         }
         peer.was_in_roster = true;
         if peer.state.0 != state {
             peer.state = (state, wall);
         }
-        if !state.is_active() && peer.is_expired(wall) {
+        if !state.is_active() && (peer.record.is_none() || peer.is_expired(wall)) {
             peer.echo = None;
             return None;
         }

@@ -103,6 +103,23 @@ fn five_nodes_form_cluster_within_a_second() {
     }
 }
 
+/// The newcomer learns of the dead member from the others, and never gets its record.
+#[test]
+fn member_that_died_just_before_a_join_is_no_firewall_problem() {
+    for seed in testing::seeds(100) {
+        let mut sim = cluster(seed, 6);
+        // Without jitter no distance changes, so a suspicion can pass between two rosters.
+        sim.network.delay = (MS / 10, MS / 10);
+        sim.run(SECOND);
+        sim.crash(6);
+        let (seeds, offer) = (Seeds::Fixed(vec![1]), offer(1, 1, 100));
+        sim.start(Start { host: 7, role: Role::Balancer, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
+        sim.run(30 * SECOND);
+        let problems = &sim.node(7).join.as_ref().unwrap().problems;
+        assert!(problems.is_empty(), "seed {seed}: {problems:?}");
+    }
+}
+
 #[test]
 fn lone_node_keeps_trying_its_seed() {
     let mut sim = Simulation::ours(1);
