@@ -370,7 +370,9 @@ mod tests {
         }
 
         fn encode(&self) -> Option<Vec<u8>> {
-            Some(self.0.get().into_iter().collect())
+            // Letters are not written beside JSON. As another format, they would stop a pruning that lists them in time.
+            let letters = self.0.get();
+            (!letters.contains(&b'{')).then(|| letters.into_iter().collect())
         }
 
         async fn changed(&mut self) -> Update {
