@@ -53,11 +53,15 @@ pub(super) fn receive(core: &mut Core, now: Instant, from: Identity, message: Me
 
 /// Encodes a packet of foca that names these members.
 pub(super) fn packet(from: Identity, kind: foca::Message<Identity>, members: &[Identity]) -> Vec<u8> {
+    packet_with_states(from, kind, &members.iter().copied().map(Member::alive).collect::<Vec<_>>())
+}
+
+fn packet_with_states(from: Identity, kind: foca::Message<Identity>, members: &[Member<Identity>]) -> Vec<u8> {
     let header = Header { src: from, src_incarnation: 0, dst: identity(7, 1), message: kind };
     let mut packet = BytesMut::with_capacity(1 << 16);
     Codec.encode_header(&header, &mut packet).unwrap();
     packet.put_u16(members.len() as u16);
-    members.iter().for_each(|id| Codec.encode_member(&Member::alive(*id), &mut packet).unwrap());
+    members.iter().for_each(|member| Codec.encode_member(member, &mut packet).unwrap());
     packet.to_vec()
 }
 
@@ -127,6 +131,19 @@ fn core_drops_turn_undead_to_active_members() {
         matches!(core.next_effect(), Some(Effect::Send { to, .. }) if to == dead.addr),
         "a dead member was not told that it is dead"
     );
+}
+
+#[test]
+fn member_that_is_down_before_its_first_roster_is_no_firewall_problem() {
+    let (start, one, dead) = (Instant::now(), identity(1, 1), identity(3, 1));
+    let mut core = balancer(start);
+    introduce(&mut core, start, one, &[identity(2, 1), dead]).unwrap();
+    let down = packet_with_states(one, foca::Message::Gossip, &[Member::new(dead, 0, State::Down)]);
+    receive(&mut core, start, one, Message::Swim(&down)).unwrap();
+    roster(&mut core, start);
+    core.peers.values_mut().for_each(|peer| peer.ignores_record = true);
+    let problems = format!("{:?}", core.join_report().problems);
+    assert!(problems.contains(&one.addr.to_string()) && !problems.contains(&dead.addr.to_string()), "{problems}");
 }
 
 /// Returns whether exactly one [`Effect::Renewed`] was emitted since the last call.
