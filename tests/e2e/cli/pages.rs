@@ -184,7 +184,7 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
         .map(|page| page.split_whitespace().last().unwrap().parse::<u32>().unwrap());
     assert!(after > before, "{before} visits before the reboot, and {after} after it");
 
-    // Three deploys take 30 s.
+    // Four deploys take 35 s.
     if short_or_full(false, true) {
         let guide = blocks(DEPLOY);
         for (block, greeting) in guide.chunks(1).zip(["Welcome from web-", "Hello from web-"]) {
@@ -195,6 +195,9 @@ fn first_site_of_the_guide_works_and_survives_a_reboot() {
         lab.set_dns(&format!("www.{DOMAIN}"), PUBLIC);
         assert!(paste(&lab, &guide[2..5]).contains("web-2 shop["));
         wait_for_page(&lab, "https://www.example.com/", "Welcome from web-");
+        lab.set_dns(&format!("blog.{DOMAIN}"), PUBLIC);
+        paste(&lab, &guide[5..6]);
+        wait_for_page(&lab, "https://blog.example.com/", "Hello from the blog");
     }
 }
 
