@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use scrimp_model::testing::test_seed;
 use support::frames::{self, END_HEADERS, END_STREAM, HEADERS};
 use support::node::{Cluster, Node};
 use support::recorder::{Gate, Recorder, Step};
@@ -50,6 +51,9 @@ fn get(http: Http, source: [u8; 4], to: SocketAddr, cookie: &str) -> (u16, Optio
 }
 
 /// Sends `factor` times the capacity while `work` runs, for at most 2 minutes. Each request has a new address.
+///
+/// The requests of each second come at random times. At fixed intervals, their phase would decide whether a rate limit
+/// serves nearly all of a visitor's requests or none.
 fn flood<T>(http: Http, balancers: &[SocketAddr], factor: u32, work: impl FnOnce() -> T) -> T {
     struct End<'a>(&'a AtomicBool);
     impl Drop for End<'_> {
@@ -57,15 +61,17 @@ fn flood<T>(http: Http, balancers: &[SocketAddr], factor: u32, work: impl FnOnce
             self.0.store(true, Ordering::Relaxed);
         }
     }
-    let (is_over, began, rate) = (AtomicBool::new(false), Instant::now(), CAPACITY * factor);
+    let (mut random, rate) = (fastrand::Rng::with_seed(test_seed()), CAPACITY * factor);
+    let time_of = |number| Duration::from_secs_f64(f64::from(number / rate) + random.f64());
+    let mut times: Vec<Duration> = (0..120 * rate).map(time_of).collect();
+    times.sort();
+    let (is_over, began) = (AtomicBool::new(false), Instant::now());
     thread::scope(|scope| {
-        let numbers = (0..120 * rate).take_while(|_| !is_over.load(Ordering::Relaxed));
+        let requests = times.into_iter().enumerate().take_while(|_| !is_over.load(Ordering::Relaxed));
         scope.spawn(move || {
-            for number in numbers {
-                thread::sleep(
-                    (began + Duration::from_secs(1) * number / rate).saturating_duration_since(Instant::now()),
-                );
-                let ([.., high, low], to) = (number.to_be_bytes(), balancers[number as usize % balancers.len()]);
+            for (number, time) in requests {
+                thread::sleep(time.saturating_sub(began.elapsed()));
+                let ([.., high, low], to) = (number.to_be_bytes(), balancers[number % balancers.len()]);
                 let crawl = move || drop(get(http, [127, 200, high, low], to, "a=b"));
                 thread::Builder::new().stack_size(256 << 10).spawn_scoped(scope, crawl).unwrap();
             }
@@ -92,10 +98,11 @@ fn visit(http: Http, balancers: &[SocketAddr], count: usize) -> (usize, Duration
         first.push(ask(balancers[0]));
     }
     let mut times: Vec<Duration> = first.iter().copied().flatten().collect();
+    let mut random = fastrand::Rng::with_seed(test_seed());
     thread::scope(|scope| {
         let start = |to: &SocketAddr| {
             let (ask, to) = (&ask, *to);
-            thread::sleep(Duration::from_millis(250));
+            thread::sleep(Duration::from_millis(random.u64(225..275)));
             scope.spawn(move || ask(to))
         };
         let requests: Vec<_> = balancers.iter().cycle().take(count - first.len()).map(start).collect();
