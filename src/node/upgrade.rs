@@ -127,7 +127,8 @@ impl Node {
         let mut new = Successor::start(program, &sockets, self, describe).await?;
         self.save_history();
         let process = new.process();
-        notify_systemd(&[sd_notify::NotifyState::MainPid(process)]);
+        // A process sends its first message to the watchdog after 15 s, and may be replaced before that.
+        notify_systemd(&[sd_notify::NotifyState::MainPid(process), sd_notify::NotifyState::Watchdog]);
         new.finish().await?;
         inherited::set_successor();
         Ok((process, new))

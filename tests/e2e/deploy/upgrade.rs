@@ -133,14 +133,14 @@ impl Service {
         service
     }
 
-    /// Waits until the manager is told a value, and returns the rest of its line.
+    /// Waits for a message with a line that has this start, and returns the whole message.
     fn wait_notice(&self, start: &str) -> String {
         loop {
             let mut bytes = [0; 1000];
             let length = self.notices.recv(&mut bytes).unwrap_or_else(|error| panic!("no {start}: {error}"));
             let text = String::from_utf8_lossy(&bytes[..length]).into_owned();
-            if let Some(rest) = text.lines().find_map(|line| line.strip_prefix(start)) {
-                return rest.to_owned();
+            if text.lines().any(|line| line.starts_with(start)) {
+                return text;
             }
         }
     }
@@ -160,7 +160,10 @@ impl Service {
 
     /// Waits until a new process is the service.
     fn wait_upgraded(&mut self) {
-        let process = self.wait_notice("MAINPID=").parse().ok().and_then(Pid::from_raw).unwrap();
+        let notice = self.wait_notice("MAINPID=");
+        assert!(notice.contains("WATCHDOG=1"), "upgrades in quick succession would starve the watchdog: {notice}");
+        let process =
+            notice.lines().find_map(|line| Pid::from_raw(line.strip_prefix("MAINPID=")?.parse().ok()?)).unwrap();
         assert_ne!(process, self.process);
         self.process = process;
         self.wait_notice("READY=1");
