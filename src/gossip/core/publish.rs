@@ -23,6 +23,10 @@ const KEPT_AFTER_MESSAGE: Duration = Duration::from_secs(60);
 /// A replaced run stays in the roster until the offer of the new one arrives. This is the timeout of that wait.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 
+fn has_apps(member: &Member) -> bool {
+    member.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty())
+}
+
 impl Core {
     pub(super) fn schedule_publish(&mut self, now: Instant) {
         if !self.publish_due {
@@ -110,9 +114,9 @@ impl Core {
                 || !in_use.contains(&member.address)
         });
         let mut predecessors = self.predecessors(wall, &seen);
-        // After an upgrade, the new run has no offer for a round trip. The old run keeps its place until then,
-        // or a balancer would cut the node's open requests.
-        for member in members.iter_mut().filter(|member| member.state.is_active() && member.offer.is_none()) {
+        // After an upgrade, the new run has no offer for a round trip, and an empty one until its first health checks.
+        // The old run keeps its place until then, or a balancer would cut the node's open connections.
+        for member in members.iter_mut().filter(|member| member.state.is_active() && !has_apps(member)) {
             let Some((id, _)) = seen.get(&member.id) else { continue };
             let keys = [id.member_key(), MemberKey::Address(member.address)];
             if let Some(old) = keys.iter().find_map(|key| predecessors.remove(key)) {
@@ -134,14 +138,13 @@ impl Core {
         let Some(last) = self.published.0.as_ref().filter(|_| self.settings.role == Role::Balancer) else {
             return HashMap::new();
         };
-        let has_apps = |old: &&Member| old.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty());
         let recent_entry = |old: &Member| {
             let peer = self.peers.get(&old.id).filter(|peer| !peer.trust.is_expelled)?;
             let age = wall.duration_since(peer.state.1).ok()?;
             (age < HANDOVER_MAX).then(|| (peer.member_key(), old.clone()))
         };
         let gone = last.members.iter().filter(|old| old.state.is_active() && !seen.contains_key(&old.id));
-        gone.filter(has_apps).filter_map(recent_entry).collect()
+        gone.filter(|old| has_apps(old)).filter_map(recent_entry).collect()
     }
 
     /// Returns the keys in foca's list, and the addresses at which their nodes are reached. An expelled node replaces

@@ -232,6 +232,36 @@ fn restarted_node_replaces_its_old_run() {
     }
 }
 
+/// A new process joins before its health checks have answered, and offers nothing until then.
+#[test]
+fn replaced_balancer_stays_until_the_new_run_offers_applications() {
+    let start = |sim: &mut Simulation| {
+        let (seeds, offer) = (Seeds::Fixed(vec![1]), Offer::default());
+        sim.start(Start { host: 4, role: Role::Balancer, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
+        sim.run(2 * SECOND);
+        Some(secret_of(sim.runs).node())
+    };
+    let listed = |sim: &Simulation| {
+        let members = &sim.node(1).roster.as_ref().unwrap().members;
+        members.iter().find(|member| member.address == address_of(4)).map(|member| member.id)
+    };
+    for (seed, has_offer) in testing::seeds(20).flat_map(|seed| [(seed, true), (seed, false)]) {
+        let mut sim = cluster(seed, 3);
+        let old = start(&mut sim);
+        sim.input(4, Input::Offer(offer(1, 1, 100)));
+        sim.run(SECOND);
+        sim.crash(4);
+        let new = start(&mut sim);
+        assert_eq!(listed(&sim), old, "seed {seed}");
+
+        if has_offer {
+            sim.input(4, Input::Offer(offer(1, 1, 100)));
+        }
+        let limit = if has_offer { SECOND } else { 5 * SECOND };
+        sim.until(limit, "the balancer lists the new run", |sim| listed(sim) == new);
+    }
+}
+
 #[test]
 fn packet_loss_marks_no_member_down() {
     for seed in testing::seeds(2) {

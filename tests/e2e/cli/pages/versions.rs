@@ -57,6 +57,10 @@ fn two_versions_share_a_cluster_in_any_order() {
     // This deploy has old balancers, a new backend and an old launcher.
     lab.run(WEB, "dpkg -i /root/new/*.deb");
     run(&lab, WEB, "release next; deploy next; runs_only next");
+    // A visitor's error has its cause on the other machines.
+    for machine in [WEB, LB, "lb-2"] {
+        run(&lab, machine, "journalctl -o short-precise -u 'scrimp-*'");
+    }
     run(&lab, "laptop", "stop; diff /dev/null /tmp/failed");
 
     // Each version starts from the files of the other, without a running balancer.
