@@ -25,7 +25,7 @@ const IS_INSTALLED: &str = r#"systemctl show -P MainPID scrimp-lb scrimp-backend
 
 #[test]
 #[ignore = "long: needs the first release, and root for systemd"]
-fn two_versions_share_a_cluster_in_any_order() {
+fn two_versions_share_a_cluster() {
     let lab = Lab::with_release_of(require::tool("first-release/scrimp").to_str().unwrap());
     let lab = shop_on(boot_machines(lab, &BACKENDS), 2);
     add_second_balancer(&lab);
@@ -40,8 +40,15 @@ fn two_versions_share_a_cluster_in_any_order() {
     let programs = || lab.run(WEB, "pgrep -o gunicorn; pgrep -u shop -of jobs.sh");
     let first_programs = programs();
 
-    let backends_first = ["web-2", "web-1", "lb-2", "lb"];
-    for (version, order) in [("new", all), ("old", backends_first), ("new", backends_first), ("old", all)] {
+    // Balancers and backends each go first, in both directions. `lb` has the database, so it changes only while `lb-2`
+    // is new: the upgrade guide names that defect of 0.9.0.
+    let rounds = [
+        ("new", ["lb-2", "lb", "web-1", "web-2"]),
+        ("old", ["web-2", "web-1", "lb", "lb-2"]),
+        ("new", ["web-2", "web-1", "lb-2", "lb"]),
+        ("old", ["lb", "lb-2", "web-1", "web-2"]),
+    ];
+    for (version, order) in rounds {
         for machine in order {
             println!("== {machine} gets the {version} version");
             run(&lab, machine, &format!("dpkg -i /root/{version}/*.deb; {IS_INSTALLED}"));
