@@ -262,6 +262,7 @@ impl Simulation {
             is_leaving: false,
             has_left: false,
             roster: None,
+            indexes: Arc::default(),
             join: None,
             times_heard: 0,
             store_reads: matches!(start.seeds, Seeds::Store).then_some(0),
@@ -589,7 +590,8 @@ impl Simulation {
                 node.roster = Some(roster);
                 self.update_views(host);
             }
-            Action::Core(Effect::Indexes(_) | Effect::KeyReport(_) | Effect::DialSpares(_)) => {}
+            Action::Core(Effect::Indexes(indexes)) => node.indexes = indexes,
+            Action::Core(Effect::KeyReport(_) | Effect::DialSpares(_)) => {}
             Action::Core(Effect::Join(join)) => {
                 let has_become_alone = join.alone && node.join.as_ref().is_some_and(|last| !last.alone);
                 node.join = Some(join);

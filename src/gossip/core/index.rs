@@ -57,10 +57,14 @@ impl Core {
         }
     }
 
-    /// Publishes the indexes of the active balancers if they have changed.
+    /// Publishes the indexes of the active balancers if they have changed. A replaced run counts while the roster lists it:
+    /// without its votes, a database with a rival would take no connections.
     pub(super) fn publish_indexes(&mut self) {
+        let members = self.published.0.as_ref().map(|roster| roster.members.as_slice()).unwrap_or_default();
+        let is_listed = |node: NodeId| members.iter().any(|member| member.id == node && member.state.is_active());
+        let balancers = self.peers.iter().filter(|(_, peer)| peer.is_balancer());
         let mut all: BTreeMap<Topic, Indexes> = BTreeMap::new();
-        for (node, peer) in self.peers.iter().filter(|(_, peer)| peer.is_active_balancer()) {
+        for (node, peer) in balancers.filter(|(node, peer)| peer.is_active_balancer() || is_listed(**node)) {
             for (topic, digest) in &peer.indexes {
                 all.entry(*topic).or_default().insert(*node, *digest);
             }

@@ -119,7 +119,10 @@ impl Core {
         for member in members.iter_mut().filter(|member| member.state.is_active() && !has_apps(member)) {
             let Some((id, _)) = seen.get(&member.id) else { continue };
             let keys = [id.member_key(), MemberKey::Address(member.address)];
-            if let Some(old) = keys.iter().find_map(|key| predecessors.remove(key)) {
+            let Some(old) = keys.iter().find_map(|key| predecessors.remove(key)) else { continue };
+            // The old entry must not hide that the new run has died, or that it has ended a silence.
+            let is_upgrade = old.reach != Reach::Silent && member.reach != Reach::Silent;
+            if is_upgrade || member.offer.is_none() {
                 *member = old;
                 // No event marks the end of its time.
                 self.schedule_publish(now);

@@ -1,6 +1,6 @@
 //! A simulated host: its node, when it may run, and how it sees the other hosts.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::app::AppState;
 use scrimp_model::backend::{BackendHealth, HealthReason};
+use scrimp_model::document::{Indexes, Topic};
 use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
 use scrimp_model::pool::{PoolInputs, Pools};
 use scrimp_report::JoinReport;
@@ -262,6 +263,7 @@ pub(super) struct Host {
     pub(super) is_leaving: bool,
     pub(super) has_left: bool,
     pub(super) roster: Option<Arc<Roster>>,
+    pub(super) indexes: Arc<BTreeMap<Topic, Indexes>>,
     pub(super) join: Option<Arc<JoinReport>>,
     pub(super) times_heard: u32,
     /// The number of reads of the seed store while alone. `None` if the node does not use the store.

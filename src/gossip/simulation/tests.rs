@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use scrimp_model::app::AppState;
-use scrimp_model::member::Roster;
+use scrimp_model::document::Topic;
+use scrimp_model::member::{Member, Reach, Roster};
 use scrimp_model::testing::{self, quick_or_usual};
 
 use super::scenario::{self, Measure, Setup, offer};
@@ -232,33 +233,66 @@ fn restarted_node_replaces_its_old_run() {
     }
 }
 
-/// A new process joins before its health checks have answered, and offers nothing until then.
+/// Starts a balancer on host 4, and waits for 2 s. It offers nothing, like a process whose health checks have not answered.
+fn start_second_balancer(sim: &mut Simulation) -> NodeId {
+    let (seeds, offer) = (Seeds::Fixed(vec![1]), Offer::default());
+    sim.start(Start { host: 4, role: Role::Balancer, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
+    sim.run(2 * SECOND);
+    secret_of(sim.runs).node()
+}
+
+/// Returns the entry of host 4 in the roster of the first balancer.
+fn second_balancer(sim: &Simulation) -> &Member {
+    let members = &sim.node(1).roster.as_ref().unwrap().members;
+    members.iter().find(|member| member.address == address_of(4)).unwrap()
+}
+
+/// Returns a cluster whose second balancer had an application and routes, and has just ended. Also returns that run.
+fn cluster_after_the_end_of_a_balancer(seed: u64) -> (Simulation, NodeId) {
+    let mut sim = cluster(seed, 3);
+    let old = start_second_balancer(&mut sim);
+    sim.input(4, Input::Offer(offer(1, 1, 100)));
+    sim.input(4, Input::Index(Topic::Routes, [1; 16]));
+    sim.run(SECOND);
+    sim.crash(4);
+    (sim, old)
+}
+
 #[test]
 fn replaced_balancer_stays_until_the_new_run_offers_applications() {
-    let start = |sim: &mut Simulation| {
-        let (seeds, offer) = (Seeds::Fixed(vec![1]), Offer::default());
-        sim.start(Start { host: 4, role: Role::Balancer, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
-        sim.run(2 * SECOND);
-        Some(secret_of(sim.runs).node())
-    };
-    let listed = |sim: &Simulation| {
-        let members = &sim.node(1).roster.as_ref().unwrap().members;
-        members.iter().find(|member| member.address == address_of(4)).map(|member| member.id)
-    };
+    let has_routes =
+        |sim: &Simulation, run| sim.node(1).indexes.get(&Topic::Routes).is_some_and(|all| all.contains_key(&run));
     for (seed, has_offer) in testing::seeds(20).flat_map(|seed| [(seed, true), (seed, false)]) {
-        let mut sim = cluster(seed, 3);
-        let old = start(&mut sim);
-        sim.input(4, Input::Offer(offer(1, 1, 100)));
-        sim.run(SECOND);
-        sim.crash(4);
-        let new = start(&mut sim);
-        assert_eq!(listed(&sim), old, "seed {seed}");
+        let (mut sim, old) = cluster_after_the_end_of_a_balancer(seed);
+        let new = start_second_balancer(&mut sim);
+        assert_eq!(second_balancer(&sim).id, old, "seed {seed}");
+        assert!(has_routes(&sim, old), "seed {seed}: the votes of a listed balancer are missing");
 
         if has_offer {
             sim.input(4, Input::Offer(offer(1, 1, 100)));
         }
         let limit = if has_offer { SECOND } else { 5 * SECOND };
-        sim.until(limit, "the balancer lists the new run", |sim| listed(sim) == new);
+        sim.until(limit, "only the new run counts", |sim| second_balancer(sim).id == new && !has_routes(sim, old));
+    }
+}
+
+#[test]
+fn replaced_balancer_does_not_hide_the_death_of_the_new_run() {
+    for seed in testing::seeds(20) {
+        let (mut sim, _) = cluster_after_the_end_of_a_balancer(seed);
+        start_second_balancer(&mut sim);
+        sim.crash(4);
+        sim.until(SECOND * 5 / 2, "the balancer is silent", |sim| second_balancer(sim).reach == Reach::Silent);
+    }
+}
+
+#[test]
+fn silent_balancer_does_not_hide_the_new_run() {
+    for seed in testing::seeds(20) {
+        let (mut sim, _) = cluster_after_the_end_of_a_balancer(seed);
+        sim.until(3 * SECOND, "the balancer is silent", |sim| second_balancer(sim).reach == Reach::Silent);
+        let new = start_second_balancer(&mut sim);
+        assert_eq!(second_balancer(&sim).id, new, "seed {seed}");
     }
 }
 
@@ -309,8 +343,7 @@ fn lone_node_joins_after_address_change() {
 fn authentic_random_bytes_change_nothing() {
     let mut sim = cluster(7, 3);
     // Echoes change the distances meanwhile.
-    let plain =
-        |member: &scrimp_model::member::Member| scrimp_model::member::Member { distance: None, ..member.clone() };
+    let plain = |member: &Member| Member { distance: None, ..member.clone() };
     let before: Vec<_> = sim.node(1).roster.as_ref().unwrap().members.iter().map(plain).collect();
     for length in 0..200_usize {
         let bytes: Vec<u8> = (0..length).map(|_| sim.rng.random()).collect();
