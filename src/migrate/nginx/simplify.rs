@@ -42,7 +42,8 @@ fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mu
         notes.advise(&location.position, &location.text(), message);
     }
     let mut known = outer.to_vec();
-    known.extend(inner.iter().filter(|one| one.name == "set").map(|one| one.arg(0).to_owned()));
+    let always_run = inner.iter().take_while(|one| !may_break(one));
+    known.extend(always_run.filter(|one| one.name == "set").map(|one| one.arg(0).to_owned()));
     for directive in inner.iter_mut() {
         match (directive.name.as_str(), directive.args.first_mut()) {
             ("proxy_pass" | "grpc_pass", Some(url)) => {
@@ -54,6 +55,16 @@ fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mu
             ("location", _) => block(directive, all, if is_server { &known } else { outer }, notes),
             _ => {}
         }
+    }
+}
+
+/// Whether a directive can make nginx skip the `set` directives that follow it in its block.
+fn may_break(directive: &Directive) -> bool {
+    match directive.name.as_str() {
+        "break" => true,
+        "rewrite" => ["break", "last"].contains(&directive.arg(2)),
+        "if" => directive.inner().iter().any(may_break),
+        _ => false,
     }
 }
 

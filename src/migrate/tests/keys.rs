@@ -128,6 +128,10 @@ fn roundabout_forms_of_nginx_are_read() {
         ("set $a 10.0.0.5; if ($cookie_a) { set $a gate; } location / { proxy_pass http://$a; }", false),
         ("if ($cookie_a) { set $a 10.0.0.5; } location / { proxy_pass http://$a; }", false),
         ("set $a 10.0.0.5; location / { proxy_pass http://$a/; }", false),
+        ("location / { set $a 10.0.0.5; break; proxy_pass http://$a; }", true),
+        ("location / { break; set $a 10.0.0.5; proxy_pass http://$a; }", false),
+        ("break; set $a 10.0.0.5; location / { proxy_pass http://$a; }", false),
+        ("location /a/ { rewrite ^/a/(.*) /$1 break; set $a 10.0.0.5; proxy_pass http://$a; }", false),
         (&format!("location / {{ if ($cookie_a) {{ {PASS} }} }}"), false),
         (&format!("location ^~ /a/ {{ root /srv; }} location ~ ^/a/b/ {{ {PASS} }}"), false),
     ] {
