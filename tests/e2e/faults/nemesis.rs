@@ -277,7 +277,8 @@ fn upgrade(machine: &Machine) -> Result<String, String> {
     kill_process(Pid::from_raw(newest).unwrap(), Signal::USR2).map_err(|error| error.to_string())?;
     drop(power);
     let is_done = || node.log()[log.len()..].contains(REPLACED).then(String::new);
-    retry(PATIENCE / 2, || is_done().ok_or_else(|| format!("no process has replaced {}", node.name)))
+    // After a backend has got a new key, a balancer with nginx first waits for up to 15 s until its old aliases have closed.
+    retry(PATIENCE, || is_done().ok_or_else(|| format!("no process has replaced {}", node.name)))
 }
 
 /// Follows "Rotating the cluster key" in machines.md. `inviter` prints the invitations.
