@@ -121,12 +121,14 @@ impl Core {
             let keys = [id.member_key(), MemberKey::Address(member.address)];
             let Some(old) = keys.iter().find_map(|key| predecessors.remove(key)) else { continue };
             // The old entry must not hide that the new run has died, or that it has ended a silence.
-            let is_upgrade = old.reach != Reach::Silent && member.reach != Reach::Silent;
-            if is_upgrade || member.offer.is_none() {
-                *member = old;
-                // No event marks the end of its time.
-                self.schedule_publish(now);
-            }
+            let reach = match member.reach {
+                Reach::Silent => Reach::Silent,
+                Reach::Answers if member.address == old.address => Reach::Answers,
+                Reach::Answers | Reach::Unknown => old.reach,
+            };
+            *member = Member { reach, ..old };
+            // No event marks the end of its time.
+            self.schedule_publish(now);
         }
         members.sort_by(|a, b| (&a.name, a.address, a.id).cmp(&(&b.name, b.address, b.id)));
         Roster { cluster: self.settings.cluster.clone(), me: me.node, members }

@@ -279,20 +279,22 @@ fn replaced_balancer_stays_until_the_new_run_offers_applications() {
 #[test]
 fn replaced_balancer_does_not_hide_the_death_of_the_new_run() {
     for seed in testing::seeds(20) {
-        let (mut sim, _) = cluster_after_the_end_of_a_balancer(seed);
+        let (mut sim, old) = cluster_after_the_end_of_a_balancer(seed);
         start_second_balancer(&mut sim);
         sim.crash(4);
         sim.until(SECOND * 5 / 2, "the balancer is silent", |sim| second_balancer(sim).reach == Reach::Silent);
+        assert_eq!(second_balancer(&sim).id, old, "seed {seed}: a short stall would close its connections");
     }
 }
 
 #[test]
-fn silent_balancer_does_not_hide_the_new_run() {
+fn slow_upgrade_ends_the_silence_and_keeps_the_entry() {
     for seed in testing::seeds(20) {
-        let (mut sim, _) = cluster_after_the_end_of_a_balancer(seed);
+        let (mut sim, old) = cluster_after_the_end_of_a_balancer(seed);
         sim.until(3 * SECOND, "the balancer is silent", |sim| second_balancer(sim).reach == Reach::Silent);
-        let new = start_second_balancer(&mut sim);
-        assert_eq!(second_balancer(&sim).id, new, "seed {seed}");
+        start_second_balancer(&mut sim);
+        let entry = second_balancer(&sim);
+        assert_eq!((entry.id, entry.reach), (old, Reach::Answers), "seed {seed}");
     }
 }
 
