@@ -130,6 +130,8 @@ fn roundabout_forms_of_nginx_are_read() {
         ("set $a 10.0.0.5; location / { proxy_pass http://$a/; }", false),
         ("location / { set $a 10.0.0.5; break; proxy_pass http://$a; }", true),
         ("location / { break; set $a 10.0.0.5; proxy_pass http://$a; }", false),
+        ("location / { if ($request_method = POST) { break; } set $a 10.0.0.5; proxy_pass http://$a; }", false),
+        ("rewrite ^/a/(.*) /$1 last; set $a 10.0.0.5; location / { proxy_pass http://$a; }", false),
         ("break; set $a 10.0.0.5; location / { proxy_pass http://$a; }", false),
         ("location /a/ { rewrite ^/a/(.*) /$1 break; set $a 10.0.0.5; proxy_pass http://$a; }", false),
         (&format!("location / {{ if ($cookie_a) {{ {PASS} }} }}"), false),
