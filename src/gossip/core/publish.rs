@@ -153,9 +153,13 @@ impl Core {
     }
 
     /// Returns the keys in foca's list, and the addresses at which their nodes are reached. An expelled node replaces
-    /// no other: a thief may have taken the entry of a balancer that still runs.
+    /// no other: a thief may have taken the entry of a balancer that still runs. Nor does a run that died before its
+    /// record arrived. It has no name, so only the former run can show that the node is down.
     fn taken_member_keys(&self, seen: &HashMap<NodeId, (Identity, MemberState)>) -> HashSet<MemberKey> {
-        let known = seen.values().filter_map(|(id, _)| Some((id, self.peers.get(&id.node)?)));
+        let known = seen.values().filter_map(|(id, state)| {
+            let peer = self.peers.get(&id.node)?;
+            (state.is_active() || peer.record.is_some()).then_some((id, peer))
+        });
         let accepted = known.filter(|(_, peer)| !peer.trust.is_expelled);
         accepted.flat_map(|(id, peer)| [id.member_key(), MemberKey::Address(peer.address())]).collect()
     }

@@ -235,9 +235,13 @@ fn restarted_node_replaces_its_old_run() {
 
 /// Starts a balancer on host 4, and waits for 2 s. It offers nothing, like a process whose health checks have not answered.
 fn start_second_balancer(sim: &mut Simulation) -> NodeId {
+    run_second_balancer(sim, 2 * SECOND)
+}
+
+fn run_second_balancer(sim: &mut Simulation, time: Duration) -> NodeId {
     let (seeds, offer) = (Seeds::Fixed(vec![1]), Offer::default());
     sim.start(Start { host: 4, role: Role::Balancer, seeds, offer, clock_back: Duration::ZERO, twin_of: None });
-    sim.run(2 * SECOND);
+    sim.run(time);
     secret_of(sim.runs).node()
 }
 
@@ -284,6 +288,26 @@ fn replaced_balancer_does_not_hide_the_death_of_the_new_run() {
         sim.crash(4);
         sim.until(SECOND * 5 / 2, "the balancer is silent", |sim| second_balancer(sim).reach == Reach::Silent);
         assert_eq!(second_balancer(&sim).id, old, "seed {seed}: a short stall would close its connections");
+    }
+}
+
+#[test]
+fn balancer_that_dies_while_it_joins_again_is_shown_as_down() {
+    let is_shown = |member: &Member| {
+        member.address == address_of(4)
+            && member.name.is_some()
+            && !member.state.is_active()
+            && member.reach == Reach::Silent
+    };
+    for seed in testing::seeds(20) {
+        let (mut sim, _) = cluster_after_the_end_of_a_balancer(seed);
+        // The join and the record take a few round trips.
+        let lifetime = MS * sim.rng.random_range(0..100);
+        run_second_balancer(&mut sim, lifetime);
+        sim.crash(4);
+        sim.until(40 * SECOND, "the balancer is down", |sim| {
+            sim.node(1).roster.as_ref().unwrap().members.iter().any(is_shown)
+        });
     }
 }
 
