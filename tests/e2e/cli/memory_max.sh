@@ -17,7 +17,8 @@ else
     # On a computer with version 1 of cgroups, this systemd cannot limit memory. The kernel does the same here.
     mount --mkdir -t cgroup -o memory memory /run/memory
     limited=$(mktemp -d /run/memory/scrimp-test.XXXXXX)
-    trap 'xargs -n1 < $limited/cgroup.procs > /run/memory/cgroup.procs; rmdir $limited' EXIT
+    # The hog starts and ends again and again, so the list of processes can be out of date.
+    trap 'wait_for "xargs -n1 < $limited/cgroup.procs > /run/memory/cgroup.procs; rmdir $limited"' EXIT
     echo 300M > "$limited/memory.limit_in_bytes"
     echo 0 > "$limited/memory.swappiness"
     xargs -n1 < /sys/fs/cgroup/system.slice/scrimp-backend.service/cgroup.procs > "$limited/cgroup.procs"
