@@ -64,7 +64,7 @@ fn unclear(depth: usize) -> String {
 
 /// Returns a pattern for the paths for which `RequestPath::names` is true.
 fn named(path: &str) -> String {
-    format!(r"^{}(?i:[/;?\n]|{ESCAPED_END})", written(path))
+    format!(r"^(?:{}(?i:[/;?\n]|{ESCAPED_END})|[^\n]*+\n{}\n)", written(path), literal(path))
 }
 
 /// Returns a pattern for the beginning of an undecoded path that names `path`.

@@ -179,14 +179,16 @@ impl<'t> RequestPath<'t> {
             || self.resolved().split('/').skip(1).take(depth).any(has_escaped_word_byte)
     }
 
-    /// Whether the undecoded path begins with `prefix`, also for servers that cut off the part behind a `;`.
+    /// Whether the undecoded path begins with `prefix`, also for servers that cut off the part behind a `;`. So does a
+    /// decoded path with a line feed behind `prefix`: in a regular expression, `$` can match there.
     #[must_use]
     pub fn names(&self, prefix: &PathPrefix) -> bool {
-        self.behind(prefix, str::eq).is_some()
+        let rest = self.resolved().strip_prefix(prefix.as_str().trim_end_matches('/'));
+        rest.is_some_and(|rest| rest.starts_with('\n')) || self.behind(prefix, str::eq).is_some()
     }
 
-    /// Returns what follows `prefix` in the undecoded path, without the query. Matches like [`RequestPath::names`], but in
-    /// any case. The result is empty or begins with `/`, `;` or an escape.
+    /// Returns what follows `prefix` in the undecoded path, without the query. Matches in any case, and skips the part of a
+    /// segment behind a `;`. The result is empty or begins with `/`, `;` or an escape.
     #[must_use]
     pub fn rest(&self, prefix: &PathPrefix) -> Option<&str> {
         self.behind(prefix, str::eq_ignore_ascii_case)

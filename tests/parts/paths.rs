@@ -123,6 +123,11 @@ const CASES: &[(&str, &str, &str)] = &[
     (RULES, "/./admin", "400"),
     (RULES, "/public/%2570rivate", "400"),
     (RULES, "/public;x/private", "400"),
+    (RULES, "/admin%0a", "400"),
+    (RULES, "/%61dmin%0A/x", "400"),
+    (RULES, "/./public%2fprivate%0a", "400"),
+    (RULES, "/adminx%0a", "root"),
+    (RULES, "/admin/%0a", "admin"),
     // Malformed paths.
     (RULES, "/100%", "400"),
     (RULES, "/public/%zz", "400"),
