@@ -165,10 +165,10 @@ fn check_status(world: &World, machine: &Machine, status: &Value) -> Vec<Violati
     untrue.iter().map(|text| Invariant::StatusIsTrue.broken(format!("{} says: {text}", machine.host))).collect()
 }
 
-/// A damaged file is truly a problem, until a person has deleted its copy.
+/// A damaged file is truly a problem, until a person has deleted its copy. A long alert is cut before the name of that copy.
 fn is_about_cut_state(world: &World, text: &str) -> bool {
     world.history.has(Action::Fault(Fault::RebootWithCutState))
-        && (text.contains(".unreadable") || text.contains("/unreadable-"))
+        && [".unreadable", "/unreadable-", " was unreadable: "].iter().any(|mark| text.contains(mark))
 }
 
 fn check_dns(world: &World, statuses: &[(&Machine, Value)]) -> Option<Violation> {
