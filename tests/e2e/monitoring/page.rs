@@ -227,8 +227,9 @@ fn page_is_not_green_while_some_requests_fail() {
     let site = Site::with_page("");
     let requests = AtomicUsize::new(0);
     let origin = Origin::http(move |request| {
-        // A health check must not get one of the failures.
-        let fails = request.line.starts_with("GET") && requests.fetch_add(1, Ordering::Relaxed) % 25 == 24;
+        // Health checks and page checks must not get one of the failures. Only they send a user agent.
+        let is_visitor = request.field("user-agent").is_none();
+        let fails = is_visitor && requests.fetch_add(1, Ordering::Relaxed) % 25 == 24;
         Some(if fails { FAILURE.to_vec() } else { ok("web") })
     });
     let _backend = site.backend("web-1", shop(origin.port()));
