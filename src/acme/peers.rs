@@ -5,7 +5,7 @@ use std::sync::Arc;
 use scrimp_gossip::Gossip;
 use scrimp_model::document::{DocumentDigest, Indexes, Topic, digest_of};
 use scrimp_model::member::NodeId;
-use scrimp_shared::Reader;
+use scrimp_replication::Reader;
 use scrimp_sys::watch::Watched as _;
 use tracing::warn;
 

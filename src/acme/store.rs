@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use scrimp_model::backoff::Backoff;
 use scrimp_model::document::DocumentDigest;
+use scrimp_replication::store::{Document, FirstRead, Locations, StoreStates, Update, keep};
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_seed::Collection;
-use scrimp_shared::store::{Document, FirstRead, Locations, StoreStates, Update, keep};
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

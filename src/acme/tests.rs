@@ -12,7 +12,7 @@ use scrimp_model::document::Documents;
 use scrimp_model::key::ClusterKey;
 use scrimp_model::member::{Member, NodeId, Role, Roster};
 use scrimp_model::testing::{quick_or_usual, test_seed};
-use scrimp_shared::Reader as _;
+use scrimp_replication::Reader as _;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 

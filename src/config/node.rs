@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use scrimp_model::member::Role;
 use scrimp_model::name::NodeName;
-use scrimp_notice::{Cloud, Endpoint, Setting, Source};
+use scrimp_spot::{Cloud, Endpoint, Setting, Source};
 use scrimp_sys::address::{AddressError, Advertise};
 
 use super::section::Section;

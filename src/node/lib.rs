@@ -42,10 +42,10 @@ use scrimp_model::member::Role;
 use scrimp_offer::offering::{Offering, OwnFeedback};
 pub use scrimp_offer::program::ReadConfig;
 use scrimp_offer::{DRAIN_TIMEOUT, notices};
+use scrimp_replication::store::Locations;
 use scrimp_report::balancers::Balancers;
 use scrimp_report::events::EventLog;
 use scrimp_report::{ConfigReport, GossipCounters, NoticeReport, SeedCounters, SeedReport, changes, problem};
-use scrimp_shared::store::Locations;
 use scrimp_sys::address::resolve;
 use scrimp_sys::inherited::PassedSocket;
 use supervisor::Supervisor;
@@ -154,7 +154,7 @@ impl Node {
             None => None,
         };
         let gossip = Arc::new(bound.start(advertise, counters)?);
-        scrimp_shared::removals::restore(
+        scrimp_replication::removals::restore(
             &gossip,
             &config.state,
             old.as_ref().and_then(|(_, node)| node.removals.clone()),
@@ -233,7 +233,10 @@ impl Node {
         }
         if role == Role::Balancer {
             node.start_tunnels();
-            node.spawn_until_closed(scrimp_shared::exchange_states(Arc::clone(&node.gossip), node.balancers.clone()));
+            node.spawn_until_closed(scrimp_replication::exchange_states(
+                Arc::clone(&node.gossip),
+                node.balancers.clone(),
+            ));
         }
         Ok(node)
     }

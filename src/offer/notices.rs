@@ -6,9 +6,9 @@ use std::time::{Duration, SystemTime};
 use rustix::time::{ClockId, clock_gettime};
 use scrimp_model::Failure;
 use scrimp_model::member::{Role, Roster};
-use scrimp_notice::{Heard, Notice, Planner, Source, has_stand_in};
 use scrimp_report::problem::{Alerting, Kind, Problem};
 use scrimp_report::{NoticeReport, Reaction};
+use scrimp_spot::{Heard, Notice, Planner, Source, has_stand_in};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -35,7 +35,7 @@ pub async fn run(
     info!("notices that this machine stops come from {source}");
     let (heard, heard_rx) = watch::channel(Heard::default());
     tokio::select! {
-        _ = scrimp_notice::watch(&source, &heard) => {}
+        _ = scrimp_spot::watch(&source, &heard) => {}
         () = react(role, roster, heard_rx, report) => {}
         () = closed.cancelled() => {}
     }

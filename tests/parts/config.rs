@@ -16,9 +16,9 @@ use scrimp_model::app::{App, AppSettings, PolicyName, Protocol};
 use scrimp_model::member::Role;
 use scrimp_model::name::{PathPrefix, Port, Weight};
 use scrimp_model::pool::{Allow, AllowRule};
-use scrimp_notice::{Cloud, Setting, Source};
 use scrimp_proxy::{Limits, OnRemoval, RequestLog, RequestLogFormat, Timeouts};
 use scrimp_report::log::LogFormat;
+use scrimp_spot::{Cloud, Setting, Source};
 use scrimp_sys::address::Advertise;
 
 /// A directory like `/etc/scrimp`, with keys, certificates and a template, but without a configuration.

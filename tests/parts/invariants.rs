@@ -104,9 +104,9 @@ fn crates_avoid_the_forbidden_imports() {
         ("config", "proxy"),
         ("acme", "proxy"),
         ("acme", "generate"),
-        // `acme` imports `shared`.
-        ("shared", "proxy"),
-        ("shared", "generate"),
+        // `acme` imports `replication`.
+        ("replication", "proxy"),
+        ("replication", "generate"),
     ];
     let is_found = |(name, used): &(&str, &str)| dependencies(name).contains_key(&format!("scrimp-{used}"));
     let found: Vec<_> = forbidden.into_iter().filter(is_found).collect();
@@ -129,7 +129,7 @@ fn paths_are_opened_in_one_place() {
         // Fixed paths of the system: /proc, /sys, /etc/hosts, /etc/resolv.conf and the journal.
         "sys/procfs.rs",
         "sys/dns.rs",
-        "notice/watch.rs",
+        "spot/watch.rs",
         "discovery/admission.rs",
         "offer/process/family.rs",
         "offer/process/output.rs",

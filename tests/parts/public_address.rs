@@ -1,6 +1,6 @@
 //! The public address of a machine, from the metadata service of its cloud.
 
-use scrimp_notice::{Cloud, PublicAddress, Source};
+use scrimp_spot::{Cloud, PublicAddress, Source};
 use serde_json::json;
 use support::metadata::Metadata;
 

@@ -51,7 +51,7 @@ pub(crate) fn start(
             .restore(certificates.as_bytes())
             .map_err(|reason| anyhow::anyhow!("it cannot read the list of certificates: {reason}"))?;
     }
-    node.spawn_until_closed(scrimp_shared::exchange(Arc::clone(&node.gossip), documents, inbox.clone()));
+    node.spawn_until_closed(scrimp_replication::exchange(Arc::clone(&node.gossip), documents, inbox.clone()));
     node.spawn_until_closed(store::run(node.locations(), inbox));
     let mut settings = failover.settings.subscribe();
     let (provider, dns) = watch::channel(settings.get().dns.map(|dns| dns.provider));

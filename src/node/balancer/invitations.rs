@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use scrimp_admin::InvitationRequest;
 use scrimp_model::invitation::Terms;
-use scrimp_shared::removals::SeenInvitations;
+use scrimp_replication::removals::SeenInvitations;
 use scrimp_sys::address::reachable_addresses;
 use scrimp_sys::watch::Watched as _;
 use tokio::sync::mpsc;
