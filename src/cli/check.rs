@@ -12,7 +12,7 @@ use scrimp_generate::Generator;
 use scrimp_generate::workers::Program;
 use scrimp_model::member::Role;
 use scrimp_model::tunnel::{LocalAddress, Use};
-use scrimp_offer::process;
+use scrimp_supervisor::process;
 use scrimp_sys::users;
 
 use super::service::Unit;

@@ -12,8 +12,8 @@ use rustix::process::Signal;
 use scrimp_admin::LEAVING_NAME;
 use scrimp_config::args;
 use scrimp_model::name::{AppName, ProgramName};
-use scrimp_offer::process;
 use scrimp_report::log;
+use scrimp_supervisor::process;
 use scrimp_sys::procfs;
 use tokio::signal::unix::{self, SignalKind};
 

@@ -14,9 +14,10 @@ use files::SiteFiles;
 use scrimp_config::{Config, ETC, ProgramConfig, Purpose, SiteFile, args};
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
-use scrimp_offer::{DRAIN_TIMEOUT, process};
+use scrimp_offer::DRAIN_TIMEOUT;
 use scrimp_report::log;
 use scrimp_report::requests::{DeployStep, UNCHANGED};
+use scrimp_supervisor::process;
 use scrimp_sys::users::PROGRAM_USER;
 
 use super::client::{Client, ClientError};

@@ -15,8 +15,8 @@ use scrimp_config::{Config, ConfigErrors, Purpose, Sources, args};
 use scrimp_model::member::Role;
 use scrimp_model::redact;
 use scrimp_node::ReadWithSite;
-use scrimp_offer::process::{self, CommandError};
 use scrimp_report::log;
+use scrimp_supervisor::process::{self, CommandError};
 
 /// Runs the program, and returns its exit status.
 pub fn main() -> ExitCode {

@@ -1,6 +1,7 @@
-//! The applications of this machine: runs the user's programs, offers the applications to the cluster, and drains them.
+//! Maintains this node's offer: the applications that it advertises to the cluster, with their health and drain state.
 //!
-//! On a balancer, [`listed`] makes the offers for backends that run no scrimp and come from service discovery.
+//! [`offering`] holds the offer. The other modules feed it. On a balancer, [`listed`] makes the offers for backends
+//! that run no scrimp and come from service discovery.
 
 pub mod containers;
 pub mod feedback;
@@ -8,11 +9,8 @@ pub mod files;
 pub mod listed;
 pub mod notices;
 pub mod offering;
-pub mod process;
-pub mod program;
-pub mod programs;
 
 use std::time::Duration;
 
-/// Timeout of a graceful shutdown: for a node to finish open requests.
+/// Time that open requests get to finish in a graceful shutdown.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);

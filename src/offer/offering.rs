@@ -38,7 +38,7 @@ use tokio_util::sync::CancellationToken;
 /// Timeout of one probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The answer to `scrimp restart` without a program.
-pub(crate) const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
+pub const NO_PROGRAM: &str = "this node runs no program that it could restart: use `scrimp drain -- COMMAND` with \
     the command that restarts yours, or let scrimp start it, with [program] in its configuration";
 /// Capacity of the channel for drain and restart requests.
 pub const REQUESTS_MAX: usize = 1;
@@ -105,11 +105,11 @@ struct Apps {
 #[serde(default)]
 pub struct Run {
     /// The name of its release.
-    pub(crate) release: Option<Release>,
+    pub release: Option<Release>,
     /// The id of its user.
-    pub(crate) user: Option<u32>,
+    pub user: Option<u32>,
     /// Whether it has ended by itself.
-    pub(crate) has_exited: bool,
+    pub has_exited: bool,
 }
 
 impl Apps {
@@ -466,7 +466,7 @@ impl Offering {
     }
 
     /// Returns the names of the applications, sorted.
-    pub(crate) fn names(&self) -> BTreeSet<AppName> {
+    pub fn names(&self) -> BTreeSet<AppName> {
         self.apps.get().all().map(|app| app.app.name.clone()).collect()
     }
 

@@ -101,6 +101,8 @@ fn crates_avoid_the_forbidden_imports() {
     let forbidden = [
         ("offer", "admin"),
         ("offer", "generate"),
+        ("supervisor", "admin"),
+        ("supervisor", "generate"),
         ("config", "proxy"),
         ("acme", "proxy"),
         ("acme", "generate"),
@@ -131,8 +133,8 @@ fn paths_are_opened_in_one_place() {
         "sys/dns.rs",
         "spot/watch.rs",
         "discovery/admission.rs",
-        "offer/process/family.rs",
-        "offer/process/output.rs",
+        "supervisor/process/family.rs",
+        "supervisor/process/output.rs",
         // The node's own directories: for its state, for its admin socket, and that of the generated file.
         "sys/state_file.rs",
         "admin/bind.rs",
@@ -142,7 +144,7 @@ fn paths_are_opened_in_one_place() {
         "generate/haproxy.rs",
         "generate/workers.rs",
         // This one reads with the rights of the program's user.
-        "offer/process/environment.rs",
+        "supervisor/process/environment.rs",
         // Whoever can replace the socket of a container engine can start any container anyway.
         "sys/http_client.rs",
         // Commands have the rights of the user who gives them the path.

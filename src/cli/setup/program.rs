@@ -6,8 +6,8 @@ use anyhow::{Context as _, bail, ensure};
 use scrimp_config::{ProcessConfig, SiteFile, args};
 use scrimp_model::member::Role;
 use scrimp_model::name::SiteName;
-use scrimp_offer::process::{self, CommandError};
 use scrimp_report::log;
+use scrimp_supervisor::process::{self, CommandError};
 use scrimp_sys::users::{self, PROGRAM_USER};
 
 use super::services::{Manager, program_variables};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use scrimp_config::SiteFile;
 use scrimp_model::name::SiteName;
-use scrimp_offer::process::{VARIABLES_BYTES_MAX, parse_variables};
+use scrimp_supervisor::process::{VARIABLES_BYTES_MAX, parse_variables};
 use scrimp_sys::permissions::{Untrusted, changeable_part, is_writable_by_others};
 
 /// Returns the release's directory without links, and its `scrimp.toml`.

@@ -9,7 +9,7 @@
 
 use std::os::fd::RawFd;
 
-use scrimp_offer::process::Launcher;
+use scrimp_supervisor::process::Launcher;
 use scrimp_sys::inherited;
 use scrimp_tunnel::UseListeners;
 use sd_notify::NotifyState::{FdName, FdStore, FdStoreRemove};

@@ -10,9 +10,9 @@ use scrimp_model::member::{Member, MemberState, NodeId, Role, Roster};
 use scrimp_model::name::{AppName, NodeName};
 use scrimp_model::wire;
 use scrimp_model::worker::Worker;
-use scrimp_offer::programs::Handover;
 use scrimp_report::balancers::BalancerState;
 use scrimp_seed::StoredRemovals;
+use scrimp_supervisor::programs::Handover;
 use serde::{Deserialize, Serialize};
 
 use super::check::{Offered, Reached};

@@ -8,7 +8,7 @@ use scrimp_judge::deploy::{SmokeStep, SmokeTrial};
 use scrimp_model::smoke::{Answer, Page, SmokeTest};
 use tokio::time::sleep;
 
-use crate::offering::Offering;
+use scrimp_offer::offering::Offering;
 
 /// A page that the new program does not serve, and no old program either.
 pub(super) struct Remark {

@@ -22,9 +22,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::{ProgramSupervisor, RestartRequest, Target, choose_ports, describe, exit_status, smoke, variables};
-use crate::feedback::COUNT_INTERVAL;
-use crate::offering::Offering;
 use crate::process::{CommandError, Program};
+use scrimp_offer::feedback::COUNT_INTERVAL;
+use scrimp_offer::offering::Offering;
 
 /// Timeout for an unused new program to exit after SIGTERM.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(5);

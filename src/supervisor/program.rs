@@ -27,9 +27,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::DRAIN_TIMEOUT;
-use crate::offering::{Offering, Run};
 use crate::process::{self, CommandError, Launcher, Program};
+use scrimp_offer::DRAIN_TIMEOUT;
+use scrimp_offer::offering::{Offering, Run};
 
 /// Backoff before a program that has exited is started again.
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));

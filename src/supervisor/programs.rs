@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
-use crate::DRAIN_TIMEOUT;
-use crate::offering::{NO_PROGRAM, Offering, Run};
 use crate::process::{CommandError, Launcher, kill_orphans};
 use crate::program::{End, ProgramSupervisor, RestartRequest, Shared, Target};
+use scrimp_offer::DRAIN_TIMEOUT;
+use scrimp_offer::offering::{NO_PROGRAM, Offering, Run};
 
 /// Number of restarts that can wait for the one of the same program.
 const WAITING_MAX: usize = 8;
