@@ -254,7 +254,8 @@ fn not_served(pools: &Pools, target: &Target, certificates: &[CertificateReport]
         _ => false,
     };
     let is_redirected = |one: &CertificateReport| one.state.why_missing().is_none() && one.no_redirect.is_none();
-    if at_tls && serves_tls && pools.https_redirect && covering(certificates, host).is_some_and(is_redirected) {
+    if at_tls && serves_tls && pools.settings.https_redirect && covering(certificates, host).is_some_and(is_redirected)
+    {
         return format!("{target}: clients are sent to https://{host}{path}");
     }
     match pools.stream(*port) {

@@ -352,7 +352,7 @@ fn http_ports(
     let is_tcp = |listen| routes.iter().any(|r| r.listen.get() == listen && r.transport == Transport::Tcp);
     let is_local =
         |listen| pools.local_ports.keys().any(|(port, protocol)| port.get() == listen && *protocol == IpProtocol::Tcp);
-    for listen in standing_ports(tables.is_empty() || pools.keeps_port_80, environment) {
+    for listen in standing_ports(tables.is_empty() || pools.settings.keeps_port_80, environment) {
         if !is_tcp(listen) && !is_local(listen) {
             tables.entry(listen).or_default();
         }

@@ -1,51 +1,62 @@
 //! The routing table: computes the routes and their backend pools from the roster.
 //!
-//! A route is a listen port, a host and a path prefix. Its pool holds the backends that offer it. Backends of one
-//! application may offer different routes; each serves its own. If several applications claim one route, it belongs to
-//! the one that had it first, or else to the one with the smallest name. The others are listed in [`Pools::refused`].
+//! A route is a listen port, a host and a path prefix. Its [`Pool`] holds the backends that offer it. Backends of one
+//! application may offer different routes; each serves its own.
+//!
+//! # From the roster to the pools
+//!
+//! [`Pools::next_with`] takes the last pools, the roster of the gossip and the [`PoolInputs`], and runs these steps:
+//!
+//! 1. **Read the offers** (`offers.rs`). Applications from service discovery ([`ListedApp`]) are read like offered ones.
+//!    - `verdicts.rs` validates the settings, and `budget.rs` limits the memory that they take.
+//!    - `limited.rs` checks the node's pass, `destination.rs` the address, and `allow.rs` the setting `lb.allow`.
+//!    - `paths.rs` chooses the direct [`Path`] or the tunnel. `alias.rs` gives a tunnelled application its address.
+//!    - `endpoint.rs` creates the [`Endpoint`], with its health and its load counters.
+//!    - The application then *claims* each of its routes.
+//! 2. **Elect one machine for each database** (`primary.rs`).
+//! 3. **Reserve ports.** The balancer leaves ports to the applications on its own machine (`local_ports.rs`),
+//!    and reserves ports 80 and 443 for the ready path (`ready_port.rs`) and for automatic HTTPS (`https.rs`).
+//! 4. **Assign each route to one application, and build its pool** (`claims.rs`). Among rival claims, the application
+//!    that had the route first wins, or else the one with the smallest name. `ejection.rs` takes [outliers](Ejection) out
+//!    of the pool, and `slow_start.rs` gives a new backend its full share of requests only after 10 s.
+//! 5. **Keep the routes that have lost their backends** (`claims.rs`), so that clients get 503 and not 404. An HTTP route
+//!    stays for a minute, or for a week [in maintenance](Pool::is_in_maintenance). Balancers share and save their routes
+//!    (`known.rs`).
+//! 6. **Add automatic HTTPS** (`https.rs`): copy the routes of port 80 to port 443 for the [`SecureHosts`], and redirect
+//!    their clients.
+//! 7. **Build the pools of internal applications** (`claims.rs`), which have no routes ([`Pools::internal`]).
+//! 8. **Index the routes** by port, host and path (`routes.rs`).
+//!
+//! [`Pools::refused`] lists the offers that a step has refused, with the reasons.
+//!
+//! The result is immutable. Values that connections change (counters, the position of round robin) are atomics behind
+//! `Arc`s, which the next pools take over.
+//!
+//! A request then finds its pool in [`Pools::ports`], must pass the setting `clients` (`access.rs`) and the
+//! [rules](Pool::rules) of its path, and gets a backend from [`Pool::pick`].
+//!
+//! Three files are not part of these steps: `pace.rs` limits how often changed offers reach them, `origin.rs` decides
+//! whether a cached response is still valid, and `snapshot.rs` serializes the routes.
+//!
+//! # Which backends get requests
 //!
 //! The [`Condition`](crate::backend::Condition) of an endpoint decides whether it gets requests:
 //!
 //! - A state that the backend reports itself (starting, draining, leaving) takes effect immediately.
-//! - A backend is suspected while it does not answer this balancer's probes. It is down if gossip also reports its node
-//!   as down. Data that it sent within the last second ([`EVIDENCE`]) outweighs both.
-//! - A backend is also suspected while this balancer cannot connect to the application.
-//! - A backend is busy while its health check times out, or while the application answers nothing.
+//! - A backend is suspected while it does not respond to this balancer's probes. It is down if gossip also reports its
+//!   node as down. Data that it sent within the last second ([`EVIDENCE`]) outweighs both.
+//! - A backend is also suspected while this balancer cannot connect to the application, or while it lacks a tunnel that
+//!   it needs.
+//! - A backend is busy while its health check times out, or while the application responds to nothing.
 //! - If a route has no healthy backend left, the busy ones serve it as a last resort, or else the suspected ones, or else
-//!   those that are down and have the tunnel. On the direct path, the address of a node that is down may be a stranger's.
+//!   those that are down and use the tunnel. A node that is down is never tried directly, because its address may belong
+//!   to someone else by now.
 //!
 //! A backend that begins to drain still serves the routes that have no other working backend, while its open requests
 //! finish ([`AppState::Finishing`]).
 //!
-//! Among these, the backends with the smallest priority number serve. The others are backups: a request fails over to
-//! one of them if it cannot be sent to any of the first.
-//!
-//! A backend that fails requests which the others serve is ejected ([`Ejection`]).
-//!
-//! A backend that joins others gets its full share of requests only after 10 s (`slow_start`).
-//!
-//! An application whose backends run no scrimp is served like the others ([`ListedApp`]).
-//!
-//! An HTTP route of port 80 is copied to port 443 if there is a certificate for its host ([`SecureHosts`]). These
-//! copies, the redirects on port 80 and the ACME challenges there are protected like an offered route.
-//!
-//! An HTTP route stays for a minute after its last backend has left, so that clients get 503 and not 404. Balancers
-//! share and save all routes (`known`). A route in maintenance stays for a week: see [`Pool::is_in_maintenance`].
-//!
-//! An internal application has a pool, but no route ([`Pools::internal`]). That of a database has one machine (`primary`).
-//!
-//! A backend is reached directly or through the tunnel ([`Path`]). It is suspected while it lacks a tunnel that it needs.
-//!
-//! Offers are also refused if they lead to an address that a balancer must not connect to (`destination`), if
-//! `lb.allow` or the node's pass (`limited`) forbids them, if they require a setting that this version does not know, if an
-//! application on the balancer's own machine has the listen port ([`Pools::local_ports`]), or if they take too much memory
-//! (`budget`).
-//!
-//! The setting `clients` decides who may use a pool ([`Pools::admits`]). The keys that can differ by path are in
-//! [`Pool::rules`].
-//!
-//! [`Pools`] is immutable. Values that connections change (counters, the position of round robin) are atomics behind
-//! `Arc`s. [`Pools::next`] carries them over.
+//! Among the usable backends, those with the smallest priority number serve. The others are backups: a request fails
+//! over to a backup if it cannot be sent to any serving backend.
 
 mod access;
 mod alias;
@@ -84,18 +95,15 @@ use claims::{Assignment, Tables};
 use destination::ClusterMap;
 pub use destination::{Machine, forbidden, plain, receives};
 pub use ejection::{Choice, Ejection};
-use endpoint::Endpoints;
 pub use endpoint::{ConnectFailures, EVIDENCE, Endpoint, EndpointKey, Unreachable};
 pub use https::{AutoHttps, SecureHosts};
 use ipnet::IpNet;
 pub use known::read_known_routes;
-use limited::LimitedOffers;
 pub use local_ports::{LocalApp, LocalPorts, RESTART};
 use offers::Offers;
 pub use offers::ProgramPair;
 pub use origin::{Origin, Validity};
 pub use pace::OfferPace;
-use paths::Paths;
 pub use paths::{Addresses, Path};
 pub use primary::{Database, Elections, Votes, WaitingOffer};
 pub use routes::{HttpRoutes, PathRoutes, PortRoutes, Route, TcpRoutes};
@@ -106,7 +114,7 @@ use verdicts::Verdicts;
 use crate::app::{App, AppKey, AppSettings, AppState, IpProtocol, PRIVATE_NETWORKS, PolicyName, RuleTable, Transport};
 use crate::backend::{AppLoad, Backend, BackendHealth, ConnectFailure, Drain, HealthReason, Lease, Load};
 use crate::balance::{Balancer, CookieKey};
-use crate::member::{Member, NodeId, Role, Roster};
+use crate::member::{Member, NodeId, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, Port};
 use crate::outlier::Findings;
 use crate::pass::{Pass, PassDigest};
@@ -410,16 +418,8 @@ pub struct Pools {
     pub watched: Vec<ProgramPair>,
     /// See [`PoolInputs::cookie_key`].
     pub cookie_key: CookieKey,
-    /// See [`PoolSettings::lacks_queue`].
-    pub lacks_queue: bool,
-    /// See [`PoolSettings::keeps_port_80`].
-    pub keeps_port_80: bool,
-    /// See [`PoolSettings::buffered_bytes_max`].
-    pub buffered_bytes_max: Option<u64>,
-    /// See [`PoolSettings::trusts_any_proxy`].
-    pub trusts_any_proxy: bool,
-    /// See [`PoolSettings::https_redirect`].
-    pub https_redirect: bool,
+    /// The settings with which these pools were computed.
+    pub settings: PoolSettings,
     /// Whether these pools only stand in for the first ones, which wait for the offers of all members.
     pub is_provisional: bool,
     /// Whether a new balancer still waits for the routes of the others. A request without a route then gets 503, not 404.
@@ -505,96 +505,84 @@ impl Pools {
     }
 
     /// Like [`Pools::next`], with `learned` routes of other balancers or of the last process: see [`read_known_routes`].
+    ///
+    /// The [module documentation](self) explains the numbered steps.
     #[must_use]
     pub fn next_with(&self, learned: &[Route], roster: &Roster, inputs: &PoolInputs, now: Instant) -> Self {
+        // 1. Read the offers.
         let map = ClusterMap::new(roster, &inputs.machine);
-        let own_address = roster.this_node().map(|me| me.address.ip());
+        let mut offers = Offers::read(self, roster, &map, inputs, now);
+
+        // 2. Elect one machine for each database.
+        let (elections, databases) = self.elections.next(&offers.candidates, roster, &inputs.votes, &inputs.removed);
+
+        // 3. Reserve ports.
         let mut local_ports = local_ports::find(&self.local_ports, roster, &map, now);
-        let endpoints = Endpoints::new(&self.endpoints, &inputs.connect_failures, now);
-        let members = offers::members(roster);
-        let mut offers = Offers {
-            paths: Paths::new(self, inputs, roster.this_node()),
-            addresses: Addresses::new(),
-            allow: &inputs.settings.allow,
-            limited: LimitedOffers::new(inputs, &members),
-            can_hold: inputs.settings.can_hold,
-            map,
-            endpoints,
-            claims: BTreeMap::new(),
-            internal: BTreeMap::new(),
-            candidates: BTreeMap::new(),
-            refused: Vec::new(),
-            watched: Vec::new(),
-            balancers: roster.active(Role::Balancer),
-        };
-        let verdicts = self.verdicts.next(&members, inputs.settings.prices());
-        offers.add_all(&members, &verdicts);
-        offers.add_listed(&inputs.listed, roster.me);
         let known = known::merge(&self.routes, learned);
         let mut assignment = Assignment::new(self, known, &offers.claims, inputs, offers.refused, now);
-        let (hosts, https_redirect) = (&inputs.secure_hosts, inputs.settings.https_redirect);
-        let keeps_port_80 = inputs.settings.keeps_port_80;
-        if keeps_port_80 {
-            ready_port::refuse_rivals(&mut assignment, &mut offers.claims, &mut local_ports);
-        }
-        hosts.refuse_rivals(self, &mut assignment, &mut offers.claims, &mut local_ports, https_redirect);
+        assignment.reserve_web_ports(&mut offers.claims, &mut local_ports);
+
+        // 4. Assign each route to one application, and build its pool.
         assignment.add_routes(offers.claims, &local_ports);
-        assignment.keep_routes(roster, &local_ports, inputs);
-        let (elections, databases) = self.elections.next(&offers.candidates, roster, &inputs.votes, &inputs.removed);
+
+        // 5. Keep the routes that have lost their backends.
+        assignment.keep_routes(roster, &local_ports);
+
+        // 6. Add automatic HTTPS.
+        assignment.add_https(&local_ports);
+
+        // 7. Build the pools of internal applications.
         let internal = assignment.internal_pools(offers.internal, &databases);
-        let Assignment { mut routes, mut refused, recheck_at: grows_at, tables, .. } = assignment;
-        hosts.add_copies(&mut routes, &local_ports);
-        if https_redirect {
-            refused.extend(hosts.add_redirects(&mut routes));
-        }
-        refused.sort();
-        refused.dedup();
-        let (endpoints, recheck_at) = offers.endpoints.finish();
-        let former_loads = self.former_loads(&endpoints, &offers.addresses);
-        let is_public =
-            |key: &&EndpointKey| endpoints.get(*key).is_some_and(|one| one.path == Path::Tunnel { is_public: true });
-        let mut exposed: Vec<EndpointKey> = inputs.open_ports.iter().filter(is_public).cloned().collect();
-        exposed.sort();
-        let route_ends = routes.iter().filter_map(|route| route.ends_at);
-        let times = local_ports.values().filter_map(LocalApp::free_at).chain(route_ends);
-        let recheck_at = times.chain(recheck_at).chain(grows_at).min();
-        let (ports, listed) = (routes::by_port(&routes, keeps_port_80), Arc::clone(&inputs.listed));
-        let name = roster.this_node().and_then(|me| me.name.clone());
+
+        // 8. Index the routes.
+        let assigned = assignment.finish();
+        let ports = routes::by_port(&assigned.routes, inputs.settings.keeps_port_80);
+
+        let ports_free_at = local_ports.values().filter_map(LocalApp::free_at);
+        let recheck_at = ports_free_at.chain(offers.recheck_at).chain(assigned.recheck_at).min();
+        let clients_changed = access::lists_differ(&self.routes, &assigned.routes);
+
         Self {
             revision: self.revision + 1,
-            roster: Weak::new(),
-            members: access::member_addresses(roster),
+            clients_revision: self.clients_revision + u64::from(clients_changed),
+            recheck_at,
+
+            // Routes and pools.
+            ports,
+            routes: assigned.routes,
+            refused: assigned.refused,
+            tables: assigned.tables,
+            local_ports,
             internal,
             databases,
             elections,
-            remote_members: access::remote_members(roster, &offers.map, &inputs.settings.direct),
-            node_addresses: roster.members.iter().map(|member| (member.id, member.address.ip())).collect(),
-            clients_revision: self.clients_revision + u64::from(access::lists_differ(&self.routes, &routes)),
-            ports,
-            routes,
-            refused,
-            local_ports,
-            own_address,
-            identity: name.map(|node| Identity { cluster: roster.cluster.clone(), node }),
-            cookie_key: inputs.cookie_key.clone(),
-            lacks_queue: inputs.settings.lacks_queue,
-            keeps_port_80,
-            buffered_bytes_max: inputs.settings.buffered_bytes_max,
-            trusts_any_proxy: inputs.settings.trusts_any_proxy,
-            aliases: offers.paths.finish(&endpoints),
-            endpoints,
+
+            // Endpoints.
+            former_loads: self.former_loads(&offers.endpoints, &offers.addresses),
+            exposed: exposed_endpoints(&offers.endpoints, &inputs.open_ports),
+            endpoints: offers.endpoints,
             addresses: offers.addresses,
-            exposed,
-            former_loads,
-            listed,
-            findings: Arc::clone(&inputs.findings),
+            aliases: offers.aliases,
             watched: offers.watched,
-            https_redirect,
+            verdicts: offers.verdicts,
+
+            // Facts about the members.
+            own_address: roster.this_node().map(|me| me.address.ip()),
+            identity: own_identity(roster),
+            members: access::member_addresses(roster),
+            remote_members: access::remote_members(roster, &map, &inputs.settings.direct),
+            node_addresses: roster.members.iter().map(|member| (member.id, member.address.ip())).collect(),
+
+            // Inputs that the users of the pools need too.
+            settings: inputs.settings.clone(),
+            cookie_key: inputs.cookie_key.clone(),
+            listed: Arc::clone(&inputs.listed),
+            findings: Arc::clone(&inputs.findings),
+
+            // The node sets these fields where it needs other values.
+            roster: Weak::new(),
             is_provisional: false,
             may_lack_routes: false,
-            recheck_at,
-            verdicts,
-            tables,
         }
     }
 
@@ -771,6 +759,26 @@ impl Pools {
             }
         }
     }
+}
+
+/// Returns the names of this balancer and its cluster, or `None` if the roster has no name for this node.
+fn own_identity(roster: &Roster) -> Option<Identity> {
+    let node = roster.this_node()?.name.clone()?;
+    Some(Identity { cluster: roster.cluster.clone(), node })
+}
+
+/// Returns the tunnelled endpoints whose port is also open at a public address, sorted.
+fn exposed_endpoints(
+    endpoints: &HashMap<EndpointKey, Endpoint>,
+    open_ports: &HashSet<EndpointKey>,
+) -> Vec<EndpointKey> {
+    let is_public = |key: &&EndpointKey| {
+        endpoints.get(*key).is_some_and(|endpoint| endpoint.path == Path::Tunnel { is_public: true })
+    };
+
+    let mut exposed: Vec<EndpointKey> = open_ports.iter().filter(is_public).cloned().collect();
+    exposed.sort();
+    exposed
 }
 
 /// Returns the name of an endpoint's application if that is internal.

@@ -44,7 +44,7 @@ fn idle_challenges(pools: &Pools) -> Vec<Problem> {
         pool.all_backends().find(|backend| backend.settings.has_challenge())?;
         let (cause, remedy) = match pool.all_backends().find(|backend| backend.limits.connections.is_none()) {
             Some(backend) => (format!("its backend {} has no limit", backend.node_name), "set `connections` there too"),
-            None if pools.lacks_queue => ("no request may wait".to_owned(), "remove lb.hold = \"0s\""),
+            None if pools.settings.lacks_queue => ("no request may wait".to_owned(), "remove lb.hold = \"0s\""),
             None => return None,
         };
         let text = format!("`challenge` of application {app} has no effect, because {cause}");
@@ -75,10 +75,9 @@ fn missing_login_servers(pools: &Pools) -> Vec<Problem> {
 
 /// Returns one problem for each application whose `max-body` this balancer cannot reach.
 fn body_conflicts(pools: &Pools) -> Vec<Problem> {
-    let conflicts = pools
-        .endpoints
-        .iter()
-        .filter_map(|((app, _), endpoint)| Some((app, endpoint.settings.body_conflict(pools.buffered_bytes_max?)?)));
+    let conflicts = pools.endpoints.iter().filter_map(|((app, _), endpoint)| {
+        Some((app, endpoint.settings.body_conflict(pools.settings.buffered_bytes_max?)?))
+    });
     let problem = |(app, text): (&AppName, String)| Problem::new(app, format!("application {app}: {text}"));
     conflicts.collect::<BTreeMap<_, _>>().into_iter().map(problem).collect()
 }
@@ -121,7 +120,8 @@ fn unknown(roster: &Roster, ((app, _), endpoint): (&EndpointKey, &Endpoint)) -> 
 fn forgeable(pools: &Pools) -> Vec<Problem> {
     let needs_address = |values: &PathValues| values.clients.is_some() || values.rate.is_some();
     let is_affected = |route: &&Route| {
-        pools.trusts_any_proxy && route.pool.rules.as_ref().is_some_and(|rules| rules.entries().any(needs_address))
+        pools.settings.trusts_any_proxy
+            && route.pool.rules.as_ref().is_some_and(|rules| rules.entries().any(needs_address))
     };
     let apps: BTreeSet<&AppName> = pools.routes.iter().filter(is_affected).map(|route| &route.pool.app).collect();
     let problem = |app: &AppName| {

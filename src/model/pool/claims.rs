@@ -6,14 +6,15 @@ use std::time::{Duration, Instant};
 
 use super::destination::{CHOOSE_PORT, Refusal};
 use super::local_ports::LocalPorts;
-use super::{AutoHttps, Database, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, known, slow_start};
+use super::{
+    AutoHttps, Database, Ejection, Pool, PoolInputs, Pools, PortRoutes, Refused, Route, known, ready_port, slow_start,
+};
 use crate::app::{AppSettings, PolicyName, RuleTable, Transport};
 use crate::backend::{Backend, BackendHealth};
-use crate::balance::{Balancer, CookieKey};
+use crate::balance::Balancer;
 use crate::distance;
 use crate::member::{Member, MemberState, NodeId, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
-use crate::outlier::Findings;
 
 /// How long an HTTP route stays without any member that offers it.
 const ROUTE_KEPT: Duration = Duration::from_secs(60);
@@ -97,31 +98,37 @@ type MergedRules = (RuleSources, Option<Arc<RuleTable>>);
 /// The tables that were merged, by application. The domains of an application mostly share one.
 pub(super) type Tables = HashMap<AppName, Vec<MergedRules>>;
 
+/// The result of an [`Assignment`].
+pub(super) struct Assigned {
+    /// All routes, sorted by port, host and path.
+    pub(super) routes: Vec<Route>,
+    /// All refused offers, sorted.
+    pub(super) refused: Vec<Refused>,
+    pub(super) tables: Tables,
+    /// The next time at which a kept route expires, or the share of a new backend grows.
+    pub(super) recheck_at: Option<Instant>,
+}
+
 /// Turns claims into routes.
 pub(super) struct Assignment<'a> {
     last: &'a Pools,
-    /// The routes of `last`, with those that this balancer has learned since.
+    /// The routes of the last pools, and those that this balancer has learned since.
     known: BTreeMap<RouteKey, &'a Route>,
-    /// See [`PoolInputs::removed`].
-    removed: &'a BTreeSet<NodeName>,
-    /// The policy of applications that name none.
-    policy: PolicyName,
-    findings: &'a Findings,
-    cookie_key: &'a CookieKey,
+    inputs: &'a PoolInputs,
     now: Instant,
-    /// The pools of `last`, each once, by application.
+    /// The distinct pools of each application in the last pools.
     last_pools: HashMap<&'a AppName, Vec<&'a Arc<Pool>>>,
-    /// The pools of `routes`, each once, by application.
+    /// The distinct pools of each application that this assignment has handed out so far.
     pools: HashMap<AppName, Vec<Arc<Pool>>>,
-    pub(super) tables: Tables,
-    /// The nodes that claim a route for an application, also if that is not ready.
+    tables: Tables,
+    /// Each application with each node that claims a route for it, even if the application is not ready there.
     claimants: HashSet<(AppName, NodeName)>,
     /// The ports that the balancer needs for HTTP, even without a claim. No TCP route is kept there.
     pub(super) http_ports: Vec<Port>,
-    pub(super) routes: Vec<Route>,
+    routes: Vec<Route>,
     pub(super) refused: Vec<Refused>,
-    /// Time at which the share of a new backend grows next.
-    pub(super) recheck_at: Option<Instant>,
+    /// The next time at which slow start raises the share of a new backend.
+    recheck_at: Option<Instant>,
 }
 
 impl<'a> Assignment<'a> {
@@ -140,28 +147,54 @@ impl<'a> Assignment<'a> {
                 pools.push(last);
             }
         }
-        let (pools, mut claimants, routes) = (HashMap::new(), HashSet::new(), Vec::new());
+
+        let mut claimants = HashSet::new();
         for (app, claim) in claims.values().flatten() {
             claimants.extend(claim.names.iter().map(|node| (app.clone(), node.clone())));
         }
-        let (policy, findings) = (inputs.settings.policy, &*inputs.findings);
+
         Self {
             last,
             known,
-            removed: &inputs.removed,
-            policy,
-            findings,
-            cookie_key: &inputs.cookie_key,
+            inputs,
             now,
             last_pools,
-            pools,
+            pools: HashMap::new(),
             tables: HashMap::new(),
             claimants,
             http_ports: Vec::new(),
-            routes,
+            routes: Vec::new(),
             refused,
             recheck_at: None,
         }
+    }
+
+    /// Removes and refuses the claims and local applications that would take port 80 or 443 from the ready path or from
+    /// automatic HTTPS.
+    pub(super) fn reserve_web_ports(&mut self, claims: &mut BTreeMap<RouteKey, Claims>, local_ports: &mut LocalPorts) {
+        let PoolInputs { settings, secure_hosts, .. } = self.inputs;
+        if settings.keeps_port_80 {
+            ready_port::refuse_rivals(self, claims, local_ports);
+        }
+        secure_hosts.refuse_rivals(self.last, self, claims, local_ports, settings.https_redirect);
+    }
+
+    /// Copies the routes of hosts with a certificate from port 80 to port 443, and marks those that redirect to HTTPS.
+    pub(super) fn add_https(&mut self, local_ports: &LocalPorts) {
+        let PoolInputs { settings, secure_hosts, .. } = self.inputs;
+        secure_hosts.add_copies(&mut self.routes, local_ports);
+        if settings.https_redirect {
+            self.refused.extend(secure_hosts.add_redirects(&mut self.routes));
+        }
+    }
+
+    pub(super) fn finish(self) -> Assigned {
+        let Self { routes, mut refused, tables, recheck_at, .. } = self;
+        refused.sort();
+        refused.dedup();
+
+        let recheck_at = routes.iter().filter_map(|route| route.ends_at).chain(recheck_at).min();
+        Assigned { routes, refused, tables, recheck_at }
     }
 
     /// Adds a route for each claim that this balancer can serve, and refuses the others.
@@ -263,7 +296,8 @@ impl<'a> Assignment<'a> {
         // The stop of the last backend that serves begins no maintenance, although only drained ones are left.
         let is_outage = is_drained
             && was_drained.is_none()
-            && own.is_some_and(|own| own.nodes.difference(&claim.names).any(|gone| !self.removed.contains(gone)));
+            && own
+                .is_some_and(|own| own.nodes.difference(&claim.names).any(|gone| !self.inputs.removed.contains(gone)));
         claim.drained_since = (is_drained && !is_outage).then(|| was_drained.unwrap_or(now));
         // A balancer that never met the lost machines needs their names to tell an outage from a maintenance.
         let has_lost_nodes = !claim.is_in_service && claim.drained_since.is_none();
@@ -315,7 +349,7 @@ impl<'a> Assignment<'a> {
 
     /// Keeps the [`Self::orphans`], unless something else needs their port. They count for the budget of their first
     /// node, which could otherwise multiply it by changing its offer.
-    pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts, inputs: &PoolInputs) {
+    pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts) {
         let (now, mut kept) = (self.now, self.orphans());
         kept.retain(|route| !local_ports.contains_key(&(route.listen, route.transport.ip_protocol())));
         kept.retain(|route| route.transport != Transport::Tcp || !self.http_ports.contains(&route.listen));
@@ -333,7 +367,7 @@ impl<'a> Assignment<'a> {
             let is_its = |route: &Route| route.nodes.first() == node;
             let all: Vec<&Route> =
                 self.routes.iter().chain(kept.iter().copied()).filter(|route| is_its(route)).collect();
-            if !inputs.settings.prices().allows(&all) {
+            if !self.inputs.settings.prices().allows(&all) {
                 kept.retain(|route| !is_its(route));
             }
         }
@@ -360,9 +394,9 @@ impl<'a> Assignment<'a> {
                 None => (&heard, ROUTE_KEPT),
             };
             let end = route.ends_at.unwrap_or(now + kept);
-            let nodes = match inputs.removed.is_empty() {
+            let nodes = match self.inputs.removed.is_empty() {
                 true => Arc::clone(&route.nodes),
-                false => Arc::new(&*route.nodes - &inputs.removed),
+                false => Arc::new(&*route.nodes - &self.inputs.removed),
             };
             let ends_soon = nodes.iter().all(|node| over.contains(node));
             // A closed port tells a client as much as a 503. A user who removes a machine that is gone needs no grace period.
@@ -410,7 +444,8 @@ impl<'a> Assignment<'a> {
             claim.ready.append(&mut claim.draining);
         }
         // If all backends with a priority are outliers, the next priority serves too, and the outliers are ejected.
-        let is_outlier = |backend: &Backend| self.findings.outliers.contains_key(&(app.clone(), backend.address));
+        let is_outlier =
+            |backend: &Backend| self.inputs.findings.outliers.contains_key(&(app.clone(), backend.address));
         let class = |ready: &ReadyBackend| (ready.health, is_outlier(&ready.backend), ready.backend.priority);
         let (health, _, priority) = claim.ready.iter().map(class).min().unwrap_or_default();
         let is_last_resort = health != BackendHealth::Healthy;
@@ -423,13 +458,16 @@ impl<'a> Assignment<'a> {
         let mut backups: Vec<Arc<Backend>> = backups.into_iter().map(|ready| ready.backend).collect();
         backups.sort_by_key(|backup| backup.priority);
         let serving: Vec<&AppSettings> = ready.iter().map(|ready| &*ready.backend.settings).collect();
-        let settings = AppSettings::of_pool(&claim.offered, &serving, self.policy);
-        let policy = settings.policy.unwrap_or(self.policy);
+        let settings = AppSettings::of_pool(&claim.offered, &serving, self.inputs.settings.policy);
+        let policy = settings.policy.unwrap_or(self.inputs.settings.policy);
         if policy == PolicyName::Cookie {
-            self.cookie_key.assign(ready.iter_mut().map(|ready| &mut ready.backend));
+            self.inputs.cookie_key.assign(ready.iter_mut().map(|ready| &mut ready.backend));
         }
-        let ejection =
-            if is_last_resort { Ejection::default() } else { Ejection::apply(self.findings, policy, &mut ready) };
+        let ejection = if is_last_resort {
+            Ejection::default()
+        } else {
+            Ejection::apply(&self.inputs.findings, policy, &mut ready)
+        };
         if policy == PolicyName::Nearest {
             self.mark_far(&app, &mut ready);
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use super::claims::{Claim, Claims, ReadyBackend, RouteKey};
 use super::destination::{self, ClusterMap, Refusal};
@@ -11,11 +11,11 @@ use super::limited::LimitedOffers;
 use super::paths::{Addresses, Paths, Way};
 use super::primary::Candidate;
 use super::verdicts::{Verdict, Verdicts, unusable};
-use super::{Allow, ListedApp, ListedBackend, Refused};
+use super::{Aliases, Allow, Endpoint, EndpointKey, ListedApp, ListedBackend, PoolInputs, Pools, Refused};
 use crate::app::{App, AppSettings, AppState, PATHS_MAX};
 use crate::backend::{Backend, BackendHealth, ConnectFailure, FULL_SHARE, HealthReason, Load};
 use crate::deploy::Takeover;
-use crate::member::{Member, MemberState, NodeId, Roster};
+use crate::member::{Member, MemberState, NodeId, Role, Roster};
 use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 
 /// The two programs of an application during `scrimp restart --watch`.
@@ -29,31 +29,77 @@ pub struct ProgramPair {
     pub new: Arc<Backend>,
 }
 
-/// Collects the offers of all members.
-pub(super) struct Offers<'a> {
-    pub(super) allow: &'a Allow,
-    pub(super) limited: LimitedOffers<'a>,
-    /// See [`PoolSettings::can_hold`](super::PoolSettings::can_hold).
-    pub(super) can_hold: bool,
-    pub(super) map: ClusterMap<'a>,
-    pub(super) paths: Paths<'a>,
+/// The endpoints and claims that result from the offers of all members, and from service discovery.
+pub(super) struct Offers {
+    pub(super) endpoints: HashMap<EndpointKey, Endpoint>,
     pub(super) addresses: Addresses,
-    pub(super) endpoints: Endpoints<'a>,
+    pub(super) aliases: Arc<Aliases>,
     /// The applications that claim each route.
     pub(super) claims: BTreeMap<RouteKey, Claims>,
     /// The claims for the names of internal applications.
     pub(super) internal: Claims,
-    /// The offers behind those claims.
+    /// The machines that offer each internal application. A database elects its primary from them.
     pub(super) candidates: BTreeMap<AppName, Vec<Candidate>>,
     pub(super) refused: Vec<Refused>,
     pub(super) watched: Vec<ProgramPair>,
-    /// The number of balancers, which share the limits of applications.
-    pub(super) balancers: usize,
+    pub(super) verdicts: Verdicts,
+    /// The time at which the health of the endpoints must be judged again, even if nothing changes.
+    pub(super) recheck_at: Option<Instant>,
 }
 
-impl Offers<'_> {
-    /// Adds the offers of the result of [`members`].
-    pub(super) fn add_all(&mut self, members: &[&Member], verdicts: &Verdicts) {
+impl Offers {
+    /// Reads the offers in `roster`, and the listed applications in `inputs`. Endpoints that `last` has keep their state.
+    pub(super) fn read(last: &Pools, roster: &Roster, map: &ClusterMap<'_>, inputs: &PoolInputs, now: Instant) -> Self {
+        let members = members(roster);
+        let verdicts = last.verdicts.next(&members, inputs.settings.prices());
+
+        let mut reader = OfferReader {
+            allow: &inputs.settings.allow,
+            limited: LimitedOffers::new(inputs, &members),
+            can_hold: inputs.settings.can_hold,
+            balancers: roster.active(Role::Balancer),
+            map,
+            paths: Paths::new(last, inputs, roster.this_node()),
+            endpoints: Endpoints::new(&last.endpoints, &inputs.connect_failures, now),
+            addresses: Addresses::new(),
+            claims: BTreeMap::new(),
+            internal: BTreeMap::new(),
+            candidates: BTreeMap::new(),
+            refused: Vec::new(),
+            watched: Vec::new(),
+        };
+        reader.add_members(&members, &verdicts);
+        reader.add_listed(&inputs.listed, roster.me);
+
+        let OfferReader { paths, endpoints, addresses, claims, internal, candidates, refused, watched, .. } = reader;
+        let (endpoints, recheck_at) = endpoints.finish();
+        let aliases = paths.finish(&endpoints);
+        Self { endpoints, addresses, aliases, claims, internal, candidates, refused, watched, verdicts, recheck_at }
+    }
+}
+
+/// Builds the [`Offers`], one application at a time.
+struct OfferReader<'a> {
+    allow: &'a Allow,
+    limited: LimitedOffers<'a>,
+    /// Whether requests can wait for a backend: see [`PoolSettings::can_hold`](super::PoolSettings::can_hold).
+    can_hold: bool,
+    /// The number of active balancers. Each enforces its share of an application's limits.
+    balancers: usize,
+    map: &'a ClusterMap<'a>,
+    paths: Paths<'a>,
+    endpoints: Endpoints<'a>,
+    addresses: Addresses,
+    claims: BTreeMap<RouteKey, Claims>,
+    internal: Claims,
+    candidates: BTreeMap<AppName, Vec<Candidate>>,
+    refused: Vec<Refused>,
+    watched: Vec<ProgramPair>,
+}
+
+impl OfferReader<'_> {
+    /// Adds the applications that `members` offer, except those that a verdict excludes.
+    fn add_members(&mut self, members: &[&Member], verdicts: &Verdicts) {
         for member in members {
             let (Some(name), Some(offer)) = (&member.name, &member.offer) else { continue };
             let verdict_of = verdicts.of(member);
@@ -75,7 +121,7 @@ impl Offers<'_> {
     }
 
     /// Adds the applications from service discovery. `me` is this balancer.
-    pub(super) fn add_listed(&mut self, listed: &[ListedApp], me: NodeId) {
+    fn add_listed(&mut self, listed: &[ListedApp], me: NodeId) {
         for ListedApp { app, backends } in listed {
             // The routes also exist without a backend, so that clients get 503 and not 404.
             let offered = offered_settings(app, true);
@@ -107,7 +153,7 @@ impl Offers<'_> {
         listed_priority: Option<u16>,
     ) -> Option<Arc<Backend>> {
         let allow = listed_priority.is_none().then_some(self.allow);
-        if app.is_internal() && self.limited.check(&self.map, member, &app.as_balanced()).is_ok() {
+        if app.is_internal() && self.limited.check(self.map, member, &app.as_balanced()).is_ok() {
             self.candidates.entry(app.name.clone()).or_default().push(Candidate {
                 node: member.id,
                 name: node_name.clone(),
@@ -211,10 +257,10 @@ impl Offers<'_> {
     /// Validates an application's address and domains, and chooses its path. Returns `None` if it has no path yet.
     fn way(&mut self, member: &Member, app: &App, is_listed: bool) -> Result<Option<Way>, Refusal> {
         if is_listed {
-            return Ok(Some(self.paths.listed(&self.map, app, self.map.listed_destination(member, app)?)));
+            return Ok(Some(self.paths.listed(self.map, app, self.map.listed_destination(member, app)?)));
         }
-        self.limited.check(&self.map, member, app)?;
-        self.paths.choose(&self.map, member, app, self.map.destination(member, app)?)
+        self.limited.check(self.map, member, app)?;
+        self.paths.choose(self.map, member, app, self.map.destination(member, app)?)
     }
 
     fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix) -> &mut Claim {
@@ -265,7 +311,7 @@ fn offered_settings(app: &App, is_usable: bool) -> Arc<AppSettings> {
 ///
 /// The routes of a node that went down stay, so that clients are told to try again. They end when a
 /// node with the same name is there, perhaps with another offer, or has left since.
-pub(super) fn members(roster: &Roster) -> Vec<&Member> {
+fn members(roster: &Roster) -> Vec<&Member> {
     let health = |member: &Member| HealthReason::of(member).health();
     let (left, mut members): (Vec<&Member>, Vec<&Member>) =
         roster.members.iter().partition(|member| member.state == MemberState::Left);

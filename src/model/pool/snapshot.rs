@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{AutoHttps, Ejection, LocalApp, Pool, Pools, Route, routes};
+use super::{AutoHttps, Ejection, LocalApp, Pool, PoolSettings, Pools, Route, routes};
 use crate::app::{AppSettings, IpProtocol, RuleTable, Transport};
 use crate::backend::Backend;
 use crate::balance::Balancer;
@@ -77,7 +77,7 @@ impl Pools {
             local_ports: self.local_ports.clone().into_iter().collect(),
             members: self.members.clone(),
             identity: self.identity.clone(),
-            keeps_port_80: self.keeps_port_80,
+            keeps_port_80: self.settings.keeps_port_80,
         }
     }
 }
@@ -110,7 +110,8 @@ impl Snapshot {
         let local_ports = self.local_ports.into_iter().collect();
         let Self { members, identity, keeps_port_80, .. } = self;
         let ports = routes::by_port(&routes, keeps_port_80);
-        Ok(Pools { ports, routes, local_ports, members, identity, keeps_port_80, ..Pools::default() })
+        let settings = PoolSettings { keeps_port_80, ..PoolSettings::default() };
+        Ok(Pools { ports, routes, local_ports, members, identity, settings, ..Pools::default() })
     }
 }
 
