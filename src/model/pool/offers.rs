@@ -78,6 +78,52 @@ impl Offers {
     }
 }
 
+/// How this balancer has learned of a backend.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    /// The backend runs scrimp, and sends its own offer. Its pass and `lb.allow` restrict what it may claim.
+    Gossip,
+    /// This balancer's service discovery lists the backend, with a failover priority. The balancer's own configuration
+    /// describes the application, so it may use any port, and this machine too.
+    Listed { priority: u16 },
+}
+
+impl Source {
+    fn is_listed(self) -> bool {
+        matches!(self, Self::Listed { .. })
+    }
+
+    /// Returns the number that is added to the application's setting `priority` for this backend.
+    fn priority(self) -> u16 {
+        match self {
+            Self::Gossip => 0,
+            Self::Listed { priority } => priority,
+        }
+    }
+}
+
+/// One application of one member.
+#[derive(Clone, Copy)]
+struct OfferedApp<'a> {
+    member: &'a Member,
+    node_name: &'a NodeName,
+    app: &'a App,
+    /// The state that the member reports for the application.
+    state: AppState,
+    source: Source,
+}
+
+/// This balancer's judgement of an offered application.
+#[derive(Clone, Copy)]
+struct Health {
+    /// The application's reported state, except that a busy application counts as ready.
+    state: AppState,
+    reason: HealthReason,
+    /// Whether the node is down and has a direct path. Its address may belong to someone else by now, so it is not even
+    /// a last resort.
+    is_unproved: bool,
+}
+
 /// Builds the [`Offers`], one application at a time.
 struct OfferReader<'a> {
     allow: &'a Allow,
@@ -113,8 +159,10 @@ impl OfferReader<'_> {
                     Some(Verdict::Unusable(refusal)) => Some(refusal),
                     None => None,
                 };
-                let backend = self.add_app(member, name, app, *state, refusal, None);
-                backends.extend(backend.map(|backend| (app.port, *state, backend)));
+                let offered = OfferedApp { member, node_name: name, app, state: *state, source: Source::Gossip };
+                if let Some(backend) = self.add_app(offered, refusal) {
+                    backends.push((app.port, *state, backend));
+                }
             }
             self.watched.extend(pair_programs(&member.deploys.watched, &backends));
         }
@@ -134,133 +182,210 @@ impl OfferReader<'_> {
             for ListedBackend { member, priority } in backends {
                 if let (Some(name), Some(offer)) = (&member.name, &member.offer) {
                     for (app, state) in &offer.apps {
-                        self.add_app(member, name, app, *state, unusable(app), Some(*priority));
+                        let source = Source::Listed { priority: *priority };
+                        self.add_app(OfferedApp { member, node_name: name, app, state: *state, source }, unusable(app));
                     }
                 }
             }
         }
     }
 
-    /// Adds an application of a member. It has a `listed_priority` if it comes from this balancer's service discovery, which may
-    /// use any port and this machine too. Returns its backend if this balancer may connect to it, whatever its state.
-    fn add_app(
-        &mut self,
-        member: &Member,
-        node_name: &NodeName,
-        app: &App,
-        state: AppState,
-        refusal: Option<Refusal>,
-        listed_priority: Option<u16>,
-    ) -> Option<Arc<Backend>> {
-        let allow = listed_priority.is_none().then_some(self.allow);
-        if app.is_internal() && self.limited.check(self.map, member, &app.as_balanced()).is_ok() {
-            self.candidates.entry(app.name.clone()).or_default().push(Candidate {
-                node: member.id,
-                name: node_name.clone(),
-                ip: member.address.ip(),
-                app: app.clone(),
-                state,
-                health: HealthReason::of(member).health(),
-            });
+    /// Adds the endpoint and the claims of one application, or refuses it. `unusable` is the reason why this balancer
+    /// cannot apply the application's settings, if there is one.
+    ///
+    /// Returns the application's backend if this balancer may connect to it, whatever its state.
+    fn add_app(&mut self, offered: OfferedApp<'_>, unusable: Option<Refusal>) -> Option<Arc<Backend>> {
+        if offered.app.is_internal() {
+            self.add_candidate(offered);
         }
-        let app = &*app.as_balanced();
-        let way = match self.way(member, app, allow.is_none()) {
+
+        let app = &*offered.app.as_balanced();
+        let offered = OfferedApp { app, ..offered };
+        let member = offered.member;
+
+        let way = match self.way(offered) {
             Ok(way) => way?,
             Err(refusal) => {
                 self.refuse(member, app, HealthReason::of(member), refusal);
                 return None;
             }
         };
-        let lacks_tunnel = way.tunnel.as_ref().is_some_and(|target| !self.paths.has_tunnel(target));
-        let ip = destination::plain(member.address.ip());
-        let key = (app.name.clone(), way.address);
-        // Only the tunnel proves who answers. A spot instance's address soon belongs to a stranger.
-        let is_unproved = allow.is_some() && way.tunnel.is_none() && HealthReason::of(member) == HealthReason::NodeDown;
-        let reason = match HealthReason::of(member) {
-            reason if is_unproved => reason,
-            // The health check of a listed backend counts more than its responses, which may be errors.
-            reason if allow.is_none() && reason.health() != BackendHealth::Healthy => reason,
-            _ => self.endpoints.judge(member, &key, lacks_tunnel),
-        };
-        let (state, reason) = match (state, reason) {
-            // The application's own machine cannot connect either. So the cause is a full listen queue, not a firewall.
-            (AppState::Busy, HealthReason::CannotConnect { failure: ConnectFailure::NoAnswer, is_serving })
-                if allow.is_some() =>
-            {
-                (AppState::Ready, HealthReason::CannotConnect { failure: ConnectFailure::Silent, is_serving })
-            }
-            (AppState::Busy, reason) => (AppState::Ready, reason.with_check_timeout()),
-            other => other,
-        };
-        if let Some(allow) = allow.filter(|allow| !app.is_internal() && !allow.allows_port(ip, app.listen)) {
-            self.refuse(member, app, reason, allow.refusal(ip, &format!("port {}", app.listen)));
+        let health = self.judge_health(offered, &way);
+
+        if let Err(refusal) = self.check_port(offered) {
+            self.refuse(member, app, health.reason, refusal);
             return None;
         }
-        let offered = offered_settings(app, refusal.is_none());
-        let added = match refusal {
-            // The routes stay, without this backend. Otherwise a broader route would get the requests that the setting
-            // may protect.
+
+        // An unusable application gets no endpoint, but still claims its routes. Otherwise a broader route would get
+        // the requests that the application's settings may protect.
+        let settings = offered_settings(app, unusable.is_none());
+        let backend = match unusable {
             Some(refusal) => {
-                self.refuse(member, app, reason, refusal);
+                self.refuse(member, app, health.reason, refusal);
                 None
             }
-            None => {
-                self.addresses.insert((member.id, app.name.clone(), app.port), way.address);
-                self.endpoints.add(&way, member, node_name, app, reason, state)
-            }
+            None => self.add_endpoint(offered, &way, health),
         };
-        let may_serve = match state {
+        self.add_claims(offered, health, &settings, backend.as_ref());
+
+        backend.map(|ready| ready.backend)
+    }
+
+    /// Enters an internal application in the election of a primary, if its node's pass allows the application.
+    fn add_candidate(&mut self, offered: OfferedApp<'_>) {
+        let OfferedApp { member, node_name, app, state, .. } = offered;
+        if self.limited.check(self.map, member, &app.as_balanced()).is_err() {
+            return;
+        }
+
+        self.candidates.entry(app.name.clone()).or_default().push(Candidate {
+            node: member.id,
+            name: node_name.clone(),
+            ip: member.address.ip(),
+            app: app.clone(),
+            state,
+            health: HealthReason::of(member).health(),
+        });
+    }
+
+    /// Validates an application's address and domains, and chooses its path. Returns `None` if it has no path yet.
+    fn way(&mut self, offered: OfferedApp<'_>) -> Result<Option<Way>, Refusal> {
+        let OfferedApp { member, app, source, .. } = offered;
+        match source {
+            Source::Gossip => {
+                self.limited.check(self.map, member, app)?;
+                let destination = self.map.destination(member, app)?;
+                self.paths.choose(self.map, member, app, destination)
+            }
+            Source::Listed { .. } => {
+                let destination = self.map.listed_destination(member, app)?;
+                Ok(Some(self.paths.listed(self.map, app, destination)))
+            }
+        }
+    }
+
+    /// Combines what an application's node reports with what this balancer observes on the `way` to it.
+    fn judge_health(&mut self, offered: OfferedApp<'_>, way: &Way) -> Health {
+        let OfferedApp { member, app, state, source, .. } = offered;
+        let reported = HealthReason::of(member);
+
+        // Only the tunnel authenticates the backend. The address of a node that is down, such as a spot instance, may
+        // soon belong to someone else, so data from that address proves nothing.
+        let is_unproved = source == Source::Gossip && way.tunnel.is_none() && reported == HealthReason::NodeDown;
+        // The health check of a listed backend counts more than its responses, which may be errors.
+        let fails_listed_check = source.is_listed() && reported.health() != BackendHealth::Healthy;
+
+        let reason = if is_unproved || fails_listed_check {
+            reported
+        } else {
+            let lacks_tunnel = way.tunnel.as_ref().is_some_and(|target| !self.paths.has_tunnel(target));
+            self.endpoints.judge(member, &(app.name.clone(), way.address), lacks_tunnel)
+        };
+        if state != AppState::Busy {
+            return Health { state, reason, is_unproved };
+        }
+
+        // An application whose health check times out counts as ready, but with a worse health.
+        let reason = match (source, reason) {
+            // The check on the application's own machine times out too, so this balancer's connect has met a full
+            // listen queue and not a firewall.
+            (Source::Gossip, HealthReason::CannotConnect { failure: ConnectFailure::NoAnswer, is_serving }) => {
+                HealthReason::CannotConnect { failure: ConnectFailure::Silent, is_serving }
+            }
+            _ => reason.with_check_timeout(),
+        };
+        Health { state: AppState::Ready, reason, is_unproved }
+    }
+
+    /// Checks that `lb.allow` lets an application claim its listen port. Listed and internal applications are exempt.
+    fn check_port(&self, offered: OfferedApp<'_>) -> Result<(), Refusal> {
+        let OfferedApp { member, app, source, .. } = offered;
+        let ip = destination::plain(member.address.ip());
+        if source.is_listed() || app.is_internal() || self.allow.allows_port(ip, app.listen) {
+            return Ok(());
+        }
+
+        Err(self.allow.refusal(ip, &format!("port {}", app.listen)))
+    }
+
+    /// Checks that `lb.allow` lets an application claim `host`, or any host for `None`. Listed applications are exempt.
+    fn check_host(&self, offered: OfferedApp<'_>, host: Option<&DomainPattern>) -> Result<(), Refusal> {
+        let OfferedApp { member, app, source, .. } = offered;
+        let ip = destination::plain(member.address.ip());
+        if source.is_listed() || self.allow.allows(ip, app.listen, host) {
+            return Ok(());
+        }
+
+        let host = host.map_or_else(|| "any host".to_owned(), ToString::to_string);
+        Err(self.allow.refusal(ip, &format!("{host} on port {}", app.listen)))
+    }
+
+    /// Adds the endpoint of an application, and returns its backend. Returns `None` if the backend must get no requests:
+    /// a healthier run of its node has the same address, or the address may belong to someone else by now.
+    fn add_endpoint(&mut self, offered: OfferedApp<'_>, way: &Way, health: Health) -> Option<ReadyBackend> {
+        let OfferedApp { member, node_name, app, source, .. } = offered;
+
+        self.addresses.insert((member.id, app.name.clone(), app.port), way.address);
+        let (load, since) = self.endpoints.add(way, member, node_name, app, health.reason, health.state)?;
+        if health.is_unproved {
+            return None;
+        }
+
+        let limits = app.settings.limits.share(self.balancers);
+        let priority = source.priority().saturating_add(app.settings.priority);
+        Some(ReadyBackend {
+            health: health.reason.health(),
+            since,
+            distance: member.distance,
+            is_listed: source.is_listed(),
+            backend: Arc::new(Backend { priority, limits, ..backend(member, node_name, app, way, load) }),
+        })
+    }
+
+    /// Claims the name of an internal application, or else each of the application's routes that `lb.allow` permits.
+    /// `backend` joins these claims if its state lets it serve.
+    fn add_claims(
+        &mut self,
+        offered: OfferedApp<'_>,
+        health: Health,
+        settings: &Arc<AppSettings>,
+        backend: Option<&ReadyBackend>,
+    ) {
+        let OfferedApp { member, node_name, app, .. } = offered;
+        let first_domain = if member.is_limited() { app.domains.iter().min() } else { None };
+        let may_serve = match health.state {
             AppState::Ready | AppState::Busy | AppState::Finishing => true,
             AppState::Pausing | AppState::Closing => !self.can_hold && !app.is_internal(),
             AppState::Starting | AppState::Draining => false,
         };
-        let usable = added.filter(|_| !is_unproved).map(|(load, since)| {
-            let limits = app.settings.limits.share(self.balancers);
-            let priority = listed_priority.unwrap_or(0).saturating_add(app.settings.priority);
-            let backend = Backend { priority, limits, ..backend(member, node_name, app, &way, load) };
-            let backend = Arc::new(backend);
-            ReadyBackend {
-                health: reason.health(),
-                since,
-                distance: member.distance,
-                is_listed: allow.is_none(),
-                backend,
-            }
-        });
-        let first_domain = app.domains.iter().min().filter(|_| member.is_limited());
+
         let join = |claim: &mut Claim| {
             claim.has_unlimited |= !member.is_limited();
-            claim.offered.push(Arc::clone(&offered));
+            claim.offered.push(Arc::clone(settings));
             claim.first_domain = claim.first_domain.iter().chain(first_domain).min().cloned();
-            if reason.health() != BackendHealth::Down {
+
+            if health.reason.health() != BackendHealth::Down {
                 claim.nodes.push(member.id);
                 claim.names.insert(node_name.clone());
-                claim.is_in_service |= !offered.stays_drained;
+                claim.is_in_service |= !settings.stays_drained;
             }
-            let backends = if state.is_draining() { &mut claim.draining } else { &mut claim.ready };
-            backends.extend(usable.clone().filter(|_| may_serve));
+
+            if may_serve && let Some(backend) = backend {
+                let backends = if health.state.is_draining() { &mut claim.draining } else { &mut claim.ready };
+                backends.push(backend.clone());
+            }
         };
+
         if app.is_internal() {
             join(self.internal.entry(app.name.clone()).or_default());
         }
         for (host, path) in claimed_routes(app) {
-            if let Some(allow) = allow.filter(|allow| !allow.allows(ip, app.listen, host.as_ref())) {
-                let host = host.map_or_else(|| "any host".to_owned(), |host| host.to_string());
-                self.refuse(member, app, reason, allow.refusal(ip, &format!("{host} on port {}", app.listen)));
-                continue;
+            match self.check_host(offered, host.as_ref()) {
+                Ok(()) => join(self.claim(app, host, path)),
+                Err(refusal) => self.refuse(member, app, health.reason, refusal),
             }
-            join(self.claim(app, host, path));
         }
-        usable.map(|usable| usable.backend)
-    }
-
-    /// Validates an application's address and domains, and chooses its path. Returns `None` if it has no path yet.
-    fn way(&mut self, member: &Member, app: &App, is_listed: bool) -> Result<Option<Way>, Refusal> {
-        if is_listed {
-            return Ok(Some(self.paths.listed(self.map, app, self.map.listed_destination(member, app)?)));
-        }
-        self.limited.check(self.map, member, app)?;
-        self.paths.choose(self.map, member, app, self.map.destination(member, app)?)
     }
 
     fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix) -> &mut Claim {
