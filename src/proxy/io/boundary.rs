@@ -18,7 +18,10 @@ const CONNECT_UNAVAILABLE: &[u8] = b"\x02\0\0\0\x20{\"error\":{\"code\":\"unavai
 /// The flags that mark such a last frame: 0x80 in gRPC-Web, 0x02 in Connect.
 const LAST_FRAME: u8 = 0x82;
 
-/// A protocol for remote procedure calls. All of them have the frames of gRPC.
+/// The opcode of a WebSocket close frame. All lower opcodes belong to data frames (RFC 6455, 5.2).
+const OPCODE_CLOSE: u8 = 8;
+
+/// An RPC protocol. All variants frame their messages as gRPC does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rpc {
     Grpc,
@@ -88,7 +91,7 @@ impl Boundaries {
 
     /// Whether this is a gRPC response without a whole message so far. It may be the answer to a unary call.
     pub(crate) fn may_be_unary(&self) -> bool {
-        matches!(&self.format, Format::Call(call) if !call.frames.has_passed_one)
+        matches!(&self.format, Format::Call(call) if !call.frames.has_completed_frame)
     }
 
     /// Returns the trailers that tell the client of the end. Only gRPC has any.
@@ -136,11 +139,13 @@ impl Boundaries {
             Format::Events(events) => events.step(bytes),
             Format::Call(call) => call.step(bytes),
             Format::WebSocket { frames, is_in_message, is_closed } => {
-                if let (true, Some(first)) = (frames.is_between(), bytes.first()) {
+                if frames.is_between()
+                    && let Some(first) = bytes.first()
+                {
                     match first & 0x0f {
                         // A data frame. Its highest bit marks the last fragment of a message.
-                        0..8 => *is_in_message = first & 0x80 == 0,
-                        opcode => *is_closed |= opcode == 8,
+                        0..OPCODE_CLOSE => *is_in_message = first & 0x80 == 0,
+                        opcode => *is_closed |= opcode == OPCODE_CLOSE,
                     }
                 }
                 frames.step(bytes, websocket_length)
@@ -233,30 +238,35 @@ struct Frames {
     /// The beginning of the header. Its length is `header_bytes`.
     header: [u8; 10],
     header_bytes: usize,
-    /// The bytes of the frame that are still to come behind its header.
-    left: u64,
-    has_passed_one: bool,
+    /// Number of payload bytes of the current frame that have not arrived yet.
+    payload_remaining: u64,
+    has_completed_frame: bool,
 }
 
 impl Frames {
     fn is_between(&self) -> bool {
-        self.header_bytes == 0 && self.left == 0
+        self.header_bytes == 0 && self.payload_remaining == 0
     }
 
-    /// `length` reads a header of at most 10 bytes. It returns `None` while that is incomplete.
-    fn step(&mut self, bytes: &[u8], length: fn(&[u8]) -> Option<u64>) -> usize {
+    /// Advances over one byte of a header, or over the available payload. Returns the number of bytes consumed.
+    ///
+    /// `parse_length` gets at most 10 bytes of a header. It returns the length of the payload, or `None` while the
+    /// header is incomplete.
+    fn step(&mut self, bytes: &[u8], parse_length: fn(&[u8]) -> Option<u64>) -> usize {
         let mut count = 1;
-        if self.left > 0 {
-            count = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
-            self.left -= count as u64;
+        if self.payload_remaining > 0 {
+            count = usize::try_from(self.payload_remaining).unwrap_or(usize::MAX).min(bytes.len());
+            self.payload_remaining -= count as u64;
         } else if let (Some(slot), Some(byte)) = (self.header.get_mut(self.header_bytes), bytes.first()) {
             *slot = *byte;
             self.header_bytes += 1;
-            if let Some(length) = self.header.get(..self.header_bytes).and_then(length) {
-                (self.header_bytes, self.left) = (0, length);
+            if let Some(length) = self.header.get(..self.header_bytes).and_then(parse_length) {
+                self.header_bytes = 0;
+                self.payload_remaining = length;
             }
         }
-        self.has_passed_one |= self.is_between();
+
+        self.has_completed_frame |= self.is_between();
         count
     }
 }
@@ -274,7 +284,9 @@ fn websocket_length(header: &[u8]) -> Option<u64> {
         127 => u64::from_be_bytes(extended.try_into().ok()?),
         short => short.into(),
     };
-    Some(length.saturating_add(if second & 0x80 == 0 { 0 } else { 4 }))
+
+    let masking_key_bytes = if second & 0x80 == 0 { 0 } else { 4 };
+    Some(length.saturating_add(masking_key_bytes))
 }
 
 #[cfg(test)]
@@ -283,7 +295,9 @@ mod tests {
 
     /// Ends the stream after each of its bytes, and checks that it stops at the end of that message.
     fn check(start: &Boundaries, messages: &[&[u8]]) {
-        let (all, mut boundary) = (messages.concat(), 0);
+        let all = messages.concat();
+        let mut boundary = 0;
+
         for message in messages {
             let first = boundary + 1;
             boundary += message.len();
@@ -326,8 +340,9 @@ mod tests {
     fn status_is_one_frame_and_follows_neither_a_status_nor_half_a_frame() {
         assert_eq!(STANDARD.encode(GRPC_WEB_UNAVAILABLE).as_bytes(), GRPC_WEB_TEXT_UNAVAILABLE);
         for rpc in [Rpc::GrpcWeb, Rpc::GrpcWebText, Rpc::Connect] {
-            let (mut ended, mut cut) = (Boundaries::call(rpc), Boundaries::call(rpc));
+            let mut ended = Boundaries::call(rpc);
             ended.pass(ended.farewell());
+            let mut cut = Boundaries::call(rpc);
             cut.pass(b"AA");
             assert!(ended.end() && ended.farewell().is_empty() && cut.farewell().is_empty(), "{rpc:?}");
         }
@@ -336,7 +351,8 @@ mod tests {
     #[test]
     fn websocket_ends_between_messages() {
         let medium = [b"\x82\x7e\x01\x00", &[0x88; 256][..]].concat();
-        let (long, masked) = (b"\x82\x7f\0\0\0\0\0\0\0\x03abc", b"\x81\x81maskx");
+        let long = b"\x82\x7f\0\0\0\0\0\0\0\x03abc";
+        let masked = b"\x81\x81maskx";
         let fragments_with_ping = b"\x01\x01a\x89\x00\x80\x01b";
         check(&Boundaries::websocket(), &[b"\x81\x02hi", b"\x89\x00", &medium, long, masked, fragments_with_ping]);
     }

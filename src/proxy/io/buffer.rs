@@ -113,7 +113,8 @@ impl Buffer {
     pub(crate) fn consume(&mut self, count: usize) {
         self.start = (self.start + count).min(self.end);
         if self.start == self.end {
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
         }
     }
 
@@ -133,14 +134,16 @@ impl Buffer {
     ) -> Poll<io::Result<Option<usize>>> {
         if self.start > 0 {
             self.bytes.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         if self.end == self.bytes.len() {
             // A read without room would return 0, which means the connection's end.
             return Poll::Ready(Err(io::ErrorKind::StorageFull.into()));
         }
-        let most = self.bytes.len().min(self.end.saturating_add(limit.max(SMALL_BYTES[1])));
-        let count = ready!(stream.poll_receive(cx, &mut self.bytes[self.end..most]))?;
+
+        let read_end = self.bytes.len().min(self.end.saturating_add(limit.max(SMALL_BYTES[1])));
+        let count = ready!(stream.poll_receive(cx, &mut self.bytes[self.end..read_end]))?;
         self.end += count.unwrap_or(0);
         Poll::Ready(Ok(count))
     }
@@ -189,7 +192,8 @@ impl Input {
     /// the smaller size.
     pub(crate) fn memory(&self) -> usize {
         let bytes = self.buffer.as_ref().map_or(0, |buffer| buffer.bytes.len());
-        if bytes > BUFFER_BYTES && bytes != BULK_BYTES { bytes + BUFFER_BYTES } else { bytes }
+        let has_grown = bytes > BUFFER_BYTES && bytes != BULK_BYTES;
+        if has_grown { bytes + BUFFER_BYTES } else { bytes }
     }
 
     /// Whether the last read was large: more of a long body is probably coming.
@@ -358,7 +362,8 @@ impl WriteQueue {
             }
             self.has_written = true;
             if let Some(count @ 1..) = count.checked_sub(waiting.len()) {
-                (self.bytes, self.written) = (None, 0);
+                self.bytes = None;
+                self.written = 0;
                 return Poll::Ready(Ok(count));
             }
             self.written += count;
@@ -413,11 +418,13 @@ mod tests {
         assert_eq!(READ_POOL.with_borrow(Vec::len), 1, "the buffer is back in the pool");
         // A long body is read in larger pieces.
         let sending = tokio::spawn(async move { peer.write_all(&[7; 300_000]).await.map(|()| peer) });
-        let (mut read, mut largest) = (0, 0);
+        let mut read = 0;
+        let mut largest = 0;
         while read < 300_000 {
             let count = std::future::poll_fn(|cx| input.poll_fill(cx, &mut stream)).await.unwrap();
             input.consume(count);
-            (read, largest) = (read + count, largest.max(count));
+            read += count;
+            largest = largest.max(count);
         }
         assert!(largest > BUFFER_BYTES && largest <= BULK_BYTES, "{largest}");
         let mut peer = sending.await.unwrap().unwrap();

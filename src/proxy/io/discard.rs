@@ -17,13 +17,15 @@ const TIME_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of bytes to discard.
 const BYTES_MAX: usize = 256 << 20;
 
-/// Calls `poll_read`, which drops bytes and returns their number, until it returns 0 or the client exceeds a limit.
-/// `pause_max` is the limit for the client's pauses.
-pub(crate) async fn discard(pause_max: Duration, mut poll_read: impl FnMut(&mut Context<'_>) -> Poll<usize>) {
-    let (end, mut read) = (Instant::now() + TIME_MAX, 0);
-    while let Ok(count @ 1..) = timeout_at(end.min(Instant::now() + pause_max), poll_fn(&mut poll_read)).await
-        && read < BYTES_MAX
+/// Calls `poll_read`, which drops bytes and returns their number, until it returns 0 or the client exceeds the limit on
+/// time or bytes. `read_timeout` is the longest wait for a single read.
+pub(crate) async fn discard(read_timeout: Duration, mut poll_read: impl FnMut(&mut Context<'_>) -> Poll<usize>) {
+    let deadline = Instant::now() + TIME_MAX;
+    let mut discarded = 0;
+
+    while let Ok(count @ 1..) = timeout_at(deadline.min(Instant::now() + read_timeout), poll_fn(&mut poll_read)).await
+        && discarded < BYTES_MAX
     {
-        read += count;
+        discarded += count;
     }
 }

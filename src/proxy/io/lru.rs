@@ -92,7 +92,8 @@ impl<T> Table<T> {
             None => list.oldest = at,
         }
         if let Some(entry) = self.entry(at) {
-            (entry.older, entry.newer) = (older, NONE);
+            entry.older = older;
+            entry.newer = NONE;
         }
         list.length += 1;
     }
@@ -115,7 +116,8 @@ impl<T> Table<T> {
     pub(crate) fn iter<'a>(&'a self, list: &List) -> impl Iterator<Item = (u32, &'a T)> + use<'a, T> {
         let mut next = list.oldest;
         std::iter::from_fn(move || {
-            let (at, entry) = (next, self.entries.get(next as usize)?.as_ref()?);
+            let at = next;
+            let entry = self.entries.get(at as usize)?.as_ref()?;
             next = entry.newer;
             Some((at, &entry.value))
         })
@@ -128,15 +130,18 @@ mod tests {
 
     #[test]
     fn lists_keep_the_order_of_use() {
-        let (mut table, mut list, mut other) = (Table::default(), List::default(), List::default());
+        let mut table = Table::default();
+        let mut list = List::default();
+        let mut other = List::default();
         let values = |table: &Table<char>, list: &List| table.iter(list).map(|(_, value)| *value).collect::<String>();
         let all = ['a', 'b', 'c', 'd'].map(|value| table.insert(value));
         all.iter().for_each(|at| table.link(&mut list, *at));
         assert_eq!((values(&table, &list), list.len()), ("abcd".to_owned(), 4));
-        for (at, left) in [(all[1], "acd"), (all[0], "cd"), (all[3], "c")] {
+
+        for (at, remaining) in [(all[1], "acd"), (all[0], "cd"), (all[3], "c")] {
             table.unlink(&mut list, at);
             table.link(&mut other, at);
-            assert_eq!(values(&table, &list), left);
+            assert_eq!(values(&table, &list), remaining);
         }
         assert_eq!((values(&table, &other), list.len(), other.len()), ("bad".to_owned(), 1, 3));
         table.unlink(&mut list, all[2]);

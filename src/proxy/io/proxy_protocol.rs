@@ -17,6 +17,21 @@ const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Length of the fixed part of version 2: signature, version and command, address family, length of the rest.
 const V2_FIXED_BYTES: usize = 16;
 
+/// The protocol version, in the upper four bits of the byte after the signature.
+const VERSION_2: u8 = 2;
+
+/// The version 2 command for a connection that the proxy opened for itself, for example a health check.
+const COMMAND_LOCAL: u8 = 0;
+
+/// The version 2 command for a connection that the proxy relays for a client.
+const COMMAND_PROXY: u8 = 1;
+
+/// The version 2 address family and transport for TCP over IPv4.
+const FAMILY_TCP4: u8 = 0x11;
+
+/// The version 2 address family and transport for TCP over IPv6.
+const FAMILY_TCP6: u8 = 0x21;
+
 /// Result of [`parse`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Parsed {
@@ -74,15 +89,20 @@ fn v1_addresses<'a, A: std::str::FromStr + Into<IpAddr>>(words: impl Iterator<It
     let [source, destination, source_port, destination_port] = words.as_slice() else {
         return None;
     };
-    let (source, _) = (source.parse::<A>().ok()?, destination.parse::<A>().ok()?);
-    let (port, _) = (v1_port(source_port)?, v1_port(destination_port)?);
+
+    // The destination is validated, but not used.
+    let source = source.parse::<A>().ok()?;
+    destination.parse::<A>().ok()?;
+    let port = v1_port(source_port)?;
+    v1_port(destination_port)?;
+
     Some(SocketAddr::new(source.into(), port))
 }
 
 /// Reads a port: only digits, without leading zeros.
 fn v1_port(word: &str) -> Option<u16> {
     let is_plain = word.bytes().all(|byte| byte.is_ascii_digit()) && (word.len() == 1 || !word.starts_with('0'));
-    word.parse().ok().filter(|_| is_plain)
+    if is_plain { word.parse().ok() } else { None }
 }
 
 fn parse_v2(bytes: &[u8]) -> Parsed {
@@ -90,25 +110,27 @@ fn parse_v2(bytes: &[u8]) -> Parsed {
     if bytes[..known] != SIGNATURE[..known] {
         return Parsed::Invalid;
     }
-    let Some(&[command, family, high, low]) = bytes.get(SIGNATURE.len()..V2_FIXED_BYTES) else {
+
+    let Some(&[version_and_command, family, high, low]) = bytes.get(SIGNATURE.len()..V2_FIXED_BYTES) else {
         return Parsed::Partial;
     };
+    let version = version_and_command >> 4;
+    let command = version_and_command & 0xf;
     let length = V2_FIXED_BYTES + usize::from(u16::from_be_bytes([high, low]));
-    if command >> 4 != 2 || command & 0xf > 1 || length > V2_BYTES_MAX {
+    if version != VERSION_2 || command > COMMAND_PROXY || length > V2_BYTES_MAX {
         return Parsed::Invalid;
     }
     let Some(payload) = bytes.get(V2_FIXED_BYTES..length) else {
         return Parsed::Partial;
     };
-    // Command LOCAL: the proxy's own connection, for example a health check.
-    if command & 0xf == 0 {
+    if command == COMMAND_LOCAL {
         return Parsed::Whole { length, source: None };
     }
     let source = match family {
         // Unspecified, datagrams, or UNIX sockets: valid headers without the address of a TCP client.
         0x00 | 0x12 | 0x22 | 0x31 | 0x32 => Some(None),
-        0x11 => v2_addresses::<4>(payload).map(|(ip, port)| Some(SocketAddr::from((ip, port)))),
-        0x21 => v2_addresses::<16>(payload).map(|(ip, port)| Some(SocketAddr::from((ip, port)))),
+        FAMILY_TCP4 => v2_addresses::<4>(payload).map(|(ip, port)| Some(SocketAddr::from((ip, port)))),
+        FAMILY_TCP6 => v2_addresses::<16>(payload).map(|(ip, port)| Some(SocketAddr::from((ip, port)))),
         _ => None,
     };
     source.map_or(Parsed::Invalid, |source| Parsed::Whole { length, source })
@@ -128,8 +150,10 @@ fn v2_addresses<const N: usize>(payload: &[u8]) -> Option<([u8; N], u16)> {
 
 /// Writes the header for a connection from `source` to `destination`.
 pub(crate) fn header(version: ProxyProtocol, source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
-    let plain = |address: SocketAddr| (address.ip().to_canonical(), address.port());
-    let ((source, source_port), (destination, destination_port)) = (plain(source), plain(destination));
+    let source_port = source.port();
+    let destination_port = destination.port();
+    let source = source.ip().to_canonical();
+    let destination = destination.ip().to_canonical();
     let (source, destination, is_v4) = match (source, destination) {
         (IpAddr::V4(_), IpAddr::V4(_)) => (source, destination, true),
         // The addresses of a header must be of the same family.
@@ -140,8 +164,11 @@ pub(crate) fn header(version: ProxyProtocol, source: SocketAddr, destination: So
         let line = format!("PROXY {family} {source} {destination} {source_port} {destination_port}\r\n");
         return line.into_bytes();
     }
-    let (family, length): (u8, u16) = if is_v4 { (0x11, 12) } else { (0x21, 36) };
-    let mut bytes = [&SIGNATURE[..], &[0x21, family], &length.to_be_bytes()].concat();
+
+    let (family, length): (u8, u16) = if is_v4 { (FAMILY_TCP4, 12) } else { (FAMILY_TCP6, 36) };
+    let version_and_command = (VERSION_2 << 4) | COMMAND_PROXY;
+    let mut bytes = [&SIGNATURE[..], &[version_and_command, family], &length.to_be_bytes()].concat();
+
     for ip in [source, destination] {
         match ip {
             IpAddr::V4(ip) => bytes.extend_from_slice(&ip.octets()),

@@ -87,7 +87,9 @@ impl Pipe {
     /// Returns the bytes in the pipe.
     pub(crate) fn into_bytes(mut self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; self.held];
-        while let (Some(ends), 1..) = (&self.ends, self.held) {
+        while let Some(ends) = &self.ends
+            && self.held > 0
+        {
             let at = bytes.len() - self.held;
             match rustix::io::read(&ends.reader, &mut bytes[at..]) {
                 Err(Errno::INTR) => {}
@@ -101,8 +103,9 @@ impl Pipe {
     /// Moves at most `limit` available bytes from a socket into the pipe, which must be empty. Returns 0 at the
     /// connection's end.
     pub(crate) fn fill(&mut self, from: impl AsFd, limit: usize) -> io::Result<usize> {
-        let Some(ends) = self.ends.as_ref().filter(|_| self.held == 0) else {
-            return Err(io::ErrorKind::InvalidInput.into());
+        let ends = match &self.ends {
+            Some(ends) if self.held == 0 => ends,
+            _ => return Err(io::ErrorKind::InvalidInput.into()),
         };
         self.held = retry(|| splice(&from, None, &ends.writer, None, limit.min(PIPE_BYTES), flags()))?;
         Ok(self.held)
@@ -165,10 +168,10 @@ fn retry(mut splice: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<us
 
 impl Drop for Pipe {
     fn drop(&mut self) {
-        let (Some(ends), is_empty) = (self.ends.take(), self.held == 0) else {
-            return;
-        };
-        // The worker's pipes are gone if the thread is ending.
+        let Some(ends) = self.ends.take() else { return };
+        let is_empty = self.held == 0;
+
+        // Ignore the error: the pool of pipes is already destroyed if the thread is exiting.
         let _ = PIPES.try_with(|pipes| {
             let mut pipes = pipes.borrow_mut();
             if is_empty && pipes.kept.len() < PIPES_KEPT {
@@ -184,29 +187,31 @@ impl Drop for Pipe {
 #[derive(Debug, Default)]
 pub(crate) struct Bulk {
     bytes: usize,
-    small: u8,
-    is_never: bool,
+    /// Small reads since the last large one.
+    small_reads: u8,
+    is_disabled: bool,
 }
 
 impl Bulk {
     pub(crate) fn is_active(&self) -> bool {
-        self.bytes >= BULK_BYTES && !self.is_never
+        self.bytes >= BULK_BYTES && !self.is_disabled
     }
 
     /// Never splices this direction: its socket does not support it.
     pub(crate) fn disable(&mut self) {
-        self.is_never = true;
+        self.is_disabled = true;
     }
 
     /// Counts a piece that was read.
     pub(crate) fn record(&mut self, bytes: usize) {
         if bytes >= LARGE_BYTES {
             self.bytes = self.bytes.saturating_add(bytes);
-            self.small = 0;
-        } else if !self.is_active() || self.small + 1 >= SMALL_MAX {
-            (self.bytes, self.small) = (0, 0);
+            self.small_reads = 0;
+        } else if !self.is_active() || self.small_reads + 1 >= SMALL_MAX {
+            self.bytes = 0;
+            self.small_reads = 0;
         } else {
-            self.small += 1;
+            self.small_reads += 1;
         }
     }
 }
@@ -251,7 +256,8 @@ mod tests {
     fn pipes_are_limited_and_reused_when_empty() {
         set_pipe_limit(2);
         let (mut far, near) = pair();
-        let (one, mut two) = (Pipe::take().unwrap(), Pipe::take().unwrap());
+        let one = Pipe::take().unwrap();
+        let mut two = Pipe::take().unwrap();
         assert!(Pipe::take().is_none());
         drop(one);
         let one = Pipe::take().unwrap();

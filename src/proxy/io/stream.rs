@@ -382,7 +382,10 @@ fn call_if_ready(
     let result = tcp.try_io(interest, || {
         let count = retry_on_intr(&mut call)?;
         moved = Some(count);
-        if (1..wanted).contains(&count) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+
+        // Returning `WouldBlock` makes `try_io` clear the readiness.
+        let is_short = (1..wanted).contains(&count);
+        if is_short { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
     });
     match result {
         Err(error) if moved.is_none() && error.kind() != io::ErrorKind::WouldBlock => Err(error),

@@ -84,14 +84,16 @@ impl TlsSocket {
         if let Some(charge) = &self.charge {
             // A record is in memory twice: encrypted and decrypted.
             let received = (2 * self.undelivered_max).min(FULL_BYTES);
-            charge.set(IDLE_BYTES + received + if self.is_blocked { UNSENT_BYTES } else { 0 });
+            let unsent = if self.is_blocked { UNSENT_BYTES } else { 0 };
+            charge.set(IDLE_BYTES + received + unsent);
         }
     }
 
     /// Records the result of a write of `length` bytes, and returns it.
     fn record_write(&mut self, written: Poll<io::Result<usize>>, length: usize) -> Poll<io::Result<usize>> {
         let is_blocked = !matches!(written, Poll::Ready(Ok(count)) if count == length);
-        if std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked {
+        let was_blocked = std::mem::replace(&mut self.is_blocked, is_blocked);
+        if was_blocked != is_blocked {
             self.count_memory();
         }
         written

@@ -90,8 +90,10 @@ impl Drop for Tunnel {
     /// Ends the connection in an orderly way, unless [`reset_on_close`](super::stream::reset_on_close) was called. Otherwise
     /// the application would get a reset for each idle connection that the proxy closes.
     fn drop(&mut self) {
-        if SockRef::from(self.tcp()).linger().is_ok_and(|linger| linger.is_none()) {
-            // If the socket is full, the application misses bytes and must get the reset.
+        let is_graceful = SockRef::from(self.tcp()).linger().is_ok_and(|linger| linger.is_none());
+        if is_graceful {
+            // Try only once to send `close_notify`. If the socket is full, the application misses bytes, so it is right
+            // that it gets a reset.
             let _ = Pin::new(&mut self.0.tls).poll_shutdown(&mut Context::from_waker(Waker::noop()));
         }
     }
