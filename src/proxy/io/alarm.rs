@@ -8,11 +8,11 @@ use tokio::time::{Instant, Sleep};
 
 use crate::io::stream::is_registered;
 
-/// Wakes its task at a deadline. Moving the deadline is cheap: the runtime's timer changes only when it fires, or when
-/// the new deadline is earlier. For one task: only the one that polled last is woken.
+/// Wakes its task at a deadline. Moving the deadline is cheap: the runtime's timer is reset only when it fires, or when
+/// the new deadline is earlier. Use it from a single task, because only the task that polled last is woken.
 pub(crate) struct Alarm<P> {
     timer: Pin<P>,
-    /// The runtime's timer will wake the task when it fires.
+    /// Whether the task is registered with the runtime's timer, and so will be woken when the timer fires.
     is_set: bool,
 }
 
@@ -33,13 +33,15 @@ impl<P: DerefMut<Target = Sleep>> Alarm<P> {
         self.is_set && !self.timer.is_elapsed()
     }
 
-    /// Ready at `deadline`. Later calls may give another deadline; the latest one counts.
+    /// Returns `Ready` once `deadline` has passed. Each call replaces the deadline of the previous call.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
         if deadline < self.timer.deadline() {
             self.timer.as_mut().reset(deadline);
         } else if self.is_armed() {
             return Poll::Pending;
         }
+
+        // The timer may fire for an older, earlier deadline. In that case, reset it to the current one.
         while self.timer.as_mut().poll(cx).is_ready() {
             if Instant::now() >= deadline {
                 self.is_set = false;
@@ -47,6 +49,7 @@ impl<P: DerefMut<Target = Sleep>> Alarm<P> {
             }
             self.timer.as_mut().reset(deadline);
         }
+
         self.is_set = is_registered();
         Poll::Pending
     }
@@ -78,6 +81,7 @@ mod tests {
         for deadline in [1, 3, 30, 30, 60] {
             wait(&mut alarm, start + ms(deadline)).await;
         }
+
         // A deadline in an hour is replaced by an earlier one.
         assert!(poll_fn(|cx| Poll::Ready(alarm.poll(cx, start + ms(3_600_000)))).await.is_pending());
         assert!(alarm.is_armed());
@@ -88,6 +92,7 @@ mod tests {
     async fn poll_without_task_budget_sets_no_timer() {
         let deadline = Instant::now() + Duration::from_millis(50);
         let mut alarm = Alarm::boxed(deadline);
+
         poll_fn(|cx| {
             while has_budget_remaining() {
                 let _ = pin!(consume_budget()).poll(cx);
@@ -96,6 +101,7 @@ mod tests {
             Poll::Ready(())
         })
         .await;
+
         wait(&mut alarm, deadline).await;
     }
 }

@@ -1,7 +1,8 @@
-//! Finds the boundaries between the messages of a stream, so that a drain can end it without cutting one.
+//! Finds the boundaries between the messages of a streaming response, so that a drain can close the stream without
+//! truncating a message.
 //!
-//! Nothing is validated or buffered. Malformed input only moves the point at which the stream ends. This module does no
-//! I/O.
+//! Nothing is validated or buffered. Malformed input only changes the point at which the stream is closed.
+//! This module does no I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,13 +10,20 @@ use memchr::memchr2;
 
 /// A WebSocket close frame with status 1012, "service restart": the client may connect again (RFC 6455, 5.5.1).
 const WEBSOCKET_CLOSE: &[u8] = b"\x88\x02\x03\xf4";
-/// The trailers of a gRPC call with status 14, UNAVAILABLE: the client may call again.
+
+/// The trailers of a gRPC call with status 14, UNAVAILABLE: the client may retry the call.
 pub(crate) const GRPC_UNAVAILABLE: &[u8] = b"grpc-status: 14\r\ngrpc-message: the server is draining\r\n";
-/// Last frames with status UNAVAILABLE: for gRPC-Web in binary and in base64, and for Connect.
+
+/// The final frame of a gRPC-Web response with status UNAVAILABLE.
 const GRPC_WEB_UNAVAILABLE: &[u8] = b"\x80\0\0\0\x11grpc-status: 14\r\n";
+
+/// [`GRPC_WEB_UNAVAILABLE`] in base64.
 const GRPC_WEB_TEXT_UNAVAILABLE: &[u8] = b"gAAAABFncnBjLXN0YXR1czogMTQNCg==";
+
+/// The final frame of a Connect response with status UNAVAILABLE.
 const CONNECT_UNAVAILABLE: &[u8] = b"\x02\0\0\0\x20{\"error\":{\"code\":\"unavailable\"}}";
-/// The flags that mark such a last frame: 0x80 in gRPC-Web, 0x02 in Connect.
+
+/// The flags that mark the final frame of a response, which carries its status: 0x80 in gRPC-Web, 0x02 in Connect.
 const LAST_FRAME: u8 = 0x82;
 
 /// The opcode of a WebSocket close frame. All lower opcodes belong to data frames (RFC 6455, 5.2).
@@ -35,7 +43,7 @@ pub(crate) enum Rpc {
 #[derive(Debug, Clone)]
 pub(crate) struct Boundaries {
     format: Format,
-    /// Whether nothing passes after the next boundary.
+    /// Whether the stream stops at the next boundary, so that no later bytes are forwarded.
     is_ending: bool,
 }
 
@@ -48,17 +56,17 @@ enum Format {
         is_in_message: bool,
         is_closed: bool,
     },
-    /// The messages cannot be seen, for example because they are compressed.
+    /// The boundaries cannot be detected, for example because the stream is compressed.
     Opaque,
 }
 
 impl Boundaries {
-    /// Follows Server-Sent Events.
+    /// Creates a tracker for Server-Sent Events.
     pub(crate) fn events() -> Self {
         Self::new(Format::Events(Events::default()))
     }
 
-    /// Follows the messages of the response to a call.
+    /// Creates a tracker for the messages in the response to an RPC.
     pub(crate) fn call(rpc: Rpc) -> Self {
         Self::new(Format::Call(Call {
             rpc,
@@ -69,12 +77,12 @@ impl Boundaries {
         }))
     }
 
-    /// Follows WebSocket messages.
+    /// Creates a tracker for WebSocket messages.
     pub(crate) fn websocket() -> Self {
         Self::new(Format::WebSocket { frames: Frames::default(), is_in_message: false, is_closed: false })
     }
 
-    /// Follows a stream that can end after any byte.
+    /// Creates a tracker for a stream without visible messages, which may be closed after any byte.
     pub(crate) fn opaque() -> Self {
         Self::new(Format::Opaque)
     }
@@ -83,23 +91,25 @@ impl Boundaries {
         Self { format, is_ending: false }
     }
 
-    /// Lets nothing pass after the next boundary. Returns whether the stream is at a boundary now.
+    /// Makes the stream stop at the next message boundary. Returns whether it is at a boundary already.
     pub(crate) fn end(&mut self) -> bool {
         self.is_ending = true;
         self.is_at_boundary()
     }
 
-    /// Whether this is a gRPC response without a whole message so far. It may be the answer to a unary call.
+    /// Whether this is an RPC response without a complete message so far. It may then belong to a unary call, not to a
+    /// streaming one.
     pub(crate) fn may_be_unary(&self) -> bool {
         matches!(&self.format, Format::Call(call) if !call.frames.has_completed_frame)
     }
 
-    /// Returns the trailers that tell the client of the end. Only gRPC has any.
+    /// Returns the trailers that notify the client that a drain has closed the stream. Empty except for gRPC.
     pub(crate) fn trailers(&self) -> &'static [u8] {
         if matches!(self.format, Format::Call(Call { rpc: Rpc::Grpc, .. })) { GRPC_UNAVAILABLE } else { &[] }
     }
 
-    /// Returns the frame that tells the client of the end, or nothing.
+    /// Returns the frame that notifies the client that a drain has closed the stream. Empty if the protocol has no such
+    /// frame, the backend has sent its own, or a frame is incomplete.
     pub(crate) fn farewell(&self) -> &'static [u8] {
         match &self.format {
             Format::Call(call) => call.farewell(),
@@ -108,12 +118,13 @@ impl Boundaries {
         }
     }
 
-    /// Returns the part of `bytes` that [`Self::pass`] would let pass.
+    /// Returns the prefix of `bytes` that may be forwarded. Unlike [`Self::pass`], does not advance the position.
     pub(crate) fn passable<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
         if self.is_ending { bytes.get(..self.clone().pass(bytes)).unwrap_or(bytes) } else { bytes }
     }
 
-    /// Moves over the next bytes of the stream. Returns how many of them pass: all, unless the stream is ending.
+    /// Advances over the next bytes of the stream. Returns how many of them may be forwarded: all, unless [`Self::end`]
+    /// was called and they cross a message boundary.
     pub(crate) fn pass(&mut self, bytes: &[u8]) -> usize {
         let mut passed = 0;
         while let Some(rest @ [_, ..]) = bytes.get(passed..)
@@ -133,7 +144,7 @@ impl Boundaries {
         }
     }
 
-    /// Moves over at least one of `bytes`, and not past a boundary. Returns their number.
+    /// Advances over at least one of `bytes`, but not past a message boundary. Returns the number of bytes consumed.
     fn step(&mut self, bytes: &[u8]) -> usize {
         match &mut self.format {
             Format::Events(events) => events.step(bytes),
@@ -148,6 +159,7 @@ impl Boundaries {
                         opcode => *is_closed |= opcode == OPCODE_CLOSE,
                     }
                 }
+
                 frames.step(bytes, websocket_length)
             }
             Format::Opaque => bytes.len(),
@@ -160,14 +172,16 @@ impl Boundaries {
 struct Events {
     is_in_event: bool,
     is_in_line: bool,
-    /// The last byte was a carriage return. A line feed behind it belongs to the same line end.
+    /// Whether the last byte was a carriage return. A line feed that follows it belongs to the same line ending.
     is_after_return: bool,
 }
 
 impl Events {
+    /// Advances over one byte of a line ending, or over the rest of a line. Returns the number of bytes consumed.
     fn step(&mut self, bytes: &[u8]) -> usize {
         let Some(&first) = bytes.first() else { return 0 };
         let was_after_return = std::mem::replace(&mut self.is_after_return, first == b'\r');
+
         match first {
             b'\n' if was_after_return => {}
             b'\r' | b'\n' => self.is_in_event &= std::mem::take(&mut self.is_in_line),
@@ -177,19 +191,22 @@ impl Events {
                 return memchr2(b'\r', b'\n', bytes).unwrap_or(bytes.len());
             }
         }
+
         1
     }
 }
 
-/// The position in the response to a call.
+/// The position in the response to an RPC.
 #[derive(Debug, Clone)]
 struct Call {
     rpc: Rpc,
     frames: Frames,
-    /// The beginning of a group of base64. Its length is `group_bytes`. Any group may have padding.
+    /// The base64 characters of an incomplete group of four. Groups are decoded one by one, because any of them may
+    /// have padding.
     group: [u8; 4],
+    /// Number of characters in `group`.
     group_bytes: usize,
-    /// Whether the frame with the backend's own status has begun.
+    /// Whether the backend has begun to send its own final frame, which carries the status of the call.
     has_status: bool,
 }
 
@@ -212,10 +229,13 @@ impl Call {
         if self.rpc != Rpc::GrpcWebText {
             return self.step_decoded(bytes);
         }
+
+        // Collect the base64 characters one at a time, and decode each complete group.
         if let (Some(slot), Some(byte)) = (self.group.get_mut(self.group_bytes), bytes.first()) {
             *slot = *byte;
         }
         self.group_bytes = (self.group_bytes + 1) % self.group.len();
+
         if self.group_bytes == 0 {
             let mut decoded = [0; 3];
             let count = STANDARD.decode_slice(self.group, &mut decoded).unwrap_or(0);
@@ -223,6 +243,7 @@ impl Call {
                 self.step_decoded(byte);
             }
         }
+
         1
     }
 
@@ -232,10 +253,10 @@ impl Call {
     }
 }
 
-/// The position in frames that consist of a header with a length, and that many bytes.
+/// The position in a sequence of length-prefixed frames: each has a header with a length, followed by that many bytes.
 #[derive(Debug, Clone, Default)]
 struct Frames {
-    /// The beginning of the header. Its length is `header_bytes`.
+    /// The part of the current frame's header that has arrived. Its length is `header_bytes`.
     header: [u8; 10],
     header_bytes: usize,
     /// Number of payload bytes of the current frame that have not arrived yet.
@@ -271,12 +292,14 @@ impl Frames {
     }
 }
 
-/// Reads the header of a gRPC message: a flag, and a length of 32 bits.
+/// Returns the length in the header of a gRPC message, which has a flag byte and a 32-bit length. `None` if the header
+/// is incomplete.
 fn grpc_length(header: &[u8]) -> Option<u64> {
     Some(u32::from_be_bytes(header.get(1..)?.try_into().ok()?).into())
 }
 
-/// Reads the header of a WebSocket frame (RFC 6455, 5.2). A masking key counts as a part of the payload.
+/// Returns the payload length in the header of a WebSocket frame (RFC 6455, 5.2), or `None` if the header is
+/// incomplete. A masking key counts as part of the payload.
 fn websocket_length(header: &[u8]) -> Option<u64> {
     let [_, second, extended @ ..] = header else { return None };
     let length = match second & 0x7f {
@@ -293,7 +316,8 @@ fn websocket_length(header: &[u8]) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Ends the stream after each of its bytes, and checks that it stops at the end of that message.
+    /// Calls `end` after each byte of `messages` in turn, and checks that the stream stops at the end of the current
+    /// message.
     fn check(start: &Boundaries, messages: &[&[u8]]) {
         let all = messages.concat();
         let mut boundary = 0;
@@ -301,6 +325,7 @@ mod tests {
         for message in messages {
             let first = boundary + 1;
             boundary += message.len();
+
             for at in first..=boundary {
                 let mut stream = start.clone();
                 assert_eq!(stream.pass(&all[..at]), at);
@@ -323,6 +348,7 @@ mod tests {
             &Boundaries::call(Rpc::Grpc),
             &[b"\0\0\0\0\x02ab", b"\0\0\0\0\0", &[b"\x01\0\0\x01\0", &[0; 256][..]].concat()],
         );
+
         let mut call = Boundaries::call(Rpc::Grpc);
         call.pass(b"\0\0\0\0\x02a");
         assert!(call.may_be_unary());
@@ -332,18 +358,20 @@ mod tests {
 
     #[test]
     fn base64_ends_between_messages() {
-        // The second message has padding behind its header.
+        // The second message has base64 padding in its middle, right after its header.
         check(&Boundaries::call(Rpc::GrpcWebText), &[b"AAAAAAJhYg==", b"AAAAAAI=YWI=", b"AAAAAAFh"]);
     }
 
     #[test]
     fn status_is_one_frame_and_follows_neither_a_status_nor_half_a_frame() {
         assert_eq!(STANDARD.encode(GRPC_WEB_UNAVAILABLE).as_bytes(), GRPC_WEB_TEXT_UNAVAILABLE);
+
         for rpc in [Rpc::GrpcWeb, Rpc::GrpcWebText, Rpc::Connect] {
             let mut ended = Boundaries::call(rpc);
             ended.pass(ended.farewell());
             let mut cut = Boundaries::call(rpc);
             cut.pass(b"AA");
+
             assert!(ended.end() && ended.farewell().is_empty() && cut.farewell().is_empty(), "{rpc:?}");
         }
     }
@@ -354,6 +382,7 @@ mod tests {
         let long = b"\x82\x7f\0\0\0\0\0\0\0\x03abc";
         let masked = b"\x81\x81maskx";
         let fragments_with_ping = b"\x01\x01a\x89\x00\x80\x01b";
+
         check(&Boundaries::websocket(), &[b"\x81\x02hi", b"\x89\x00", &medium, long, masked, fragments_with_ping]);
     }
 

@@ -14,14 +14,20 @@ use crate::io::stream::Stream;
 
 /// Size of a read buffer.
 pub(crate) const BUFFER_BYTES: usize = 16 * 1024;
-/// Size of a read buffer for responses, and while reads fill the normal one, as in long uploads.
+
+/// Size of a large read buffer. It is used for responses, and while reads keep filling a normal buffer, as in long
+/// uploads.
 const BULK_BYTES: usize = 64 * 1024;
-/// Sizes of read buffers for smaller limits, see [`Input::poll_fill_some`].
+
+/// Sizes of the read buffers that [`Input::poll_fill_some`] uses when its limit is below [`BUFFER_BYTES`].
 const SMALL_BYTES: [usize; 2] = [4 * 1024, 1024];
+
 /// Initial capacity of a [`Scratch`].
 const SCRATCH_BYTES: usize = 4 * 1024;
+
 /// How many unused buffers of each kind a worker keeps.
 const KEPT_MAX: usize = 64;
+
 /// How many unused buffers of [`BULK_BYTES`] a worker keeps.
 const BULK_KEPT_MAX: usize = 16;
 
@@ -39,7 +45,7 @@ fn take(pool: &'static Pool) -> Option<Vec<u8>> {
 
 #[inline(always)]
 fn give_back(pool: &'static Pool, max: usize, bytes: Vec<u8>) {
-    // The pool is gone if the thread is ending.
+    // Ignore the error: the pool is already destroyed if the thread is exiting.
     let _ = pool.try_with(|kept| {
         let mut kept = kept.borrow_mut();
         if kept.len() < max {
@@ -48,8 +54,8 @@ fn give_back(pool: &'static Pool, max: usize, bytes: Vec<u8>) {
     });
 }
 
-/// Takes a buffer for one read; return it with [`return_read_buffer`]. According to the measurements of other proxies,
-/// larger buffers gain little for bytes that are forwarded at once.
+/// Takes a buffer of [`BUFFER_BYTES`] for one read; return it with [`return_read_buffer`]. Measurements of other
+/// proxies show that larger buffers gain little if the bytes are forwarded immediately.
 pub(crate) fn take_read_buffer() -> Vec<u8> {
     take(&READ_POOL).unwrap_or_else(|| vec![0; BUFFER_BYTES])
 }
@@ -118,14 +124,15 @@ impl Buffer {
         }
     }
 
-    /// Enlarges the buffer to `bytes` in all, if it is smaller.
+    /// Enlarges the buffer to a total size of `bytes`, if it is smaller.
     pub(crate) fn grow(&mut self, bytes: usize) {
         if bytes > self.bytes.len() {
             self.bytes.resize(bytes, 0);
         }
     }
 
-    /// Reads once, at most `limit` bytes or 1 KiB, whichever is more. `None` means that nothing was there after all.
+    /// Reads once, at most `limit` bytes or 1 KiB, whichever is more. Returns `None` if the socket's readiness was
+    /// spurious and nothing was read.
     fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,
@@ -137,8 +144,9 @@ impl Buffer {
             self.end -= self.start;
             self.start = 0;
         }
+
         if self.end == self.bytes.len() {
-            // A read without room would return 0, which means the connection's end.
+            // Fail instead of reading into an empty slice: that would return 0, which callers take for EOF.
             return Poll::Ready(Err(io::ErrorKind::StorageFull.into()));
         }
 
@@ -151,7 +159,7 @@ impl Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        // Buffers that had to grow are freed.
+        // Only the two standard sizes are pooled. A buffer that has grown or shrunk to another size is freed.
         match self.bytes.len() {
             BUFFER_BYTES => give_back(&READ_POOL, KEPT_MAX, std::mem::take(&mut self.bytes)),
             BULK_BYTES => give_back(&BULK_POOL, BULK_KEPT_MAX, std::mem::take(&mut self.bytes)),
@@ -164,14 +172,16 @@ impl Drop for Buffer {
 #[derive(Default)]
 pub(crate) struct Input {
     buffer: Option<Buffer>,
-    /// The last read brought more than a normal buffer holds.
+    /// Whether the last read left at least [`BUFFER_BYTES`] in the buffer, so that the next read should use a large
+    /// one.
     is_bulk: bool,
     /// Whether to begin with a large buffer.
     expects_bulk: bool,
 }
 
 impl Input {
-    /// Creates the input from a backend. One read takes a page with its head, so that one write can forward both.
+    /// Creates the input of a backend connection. It starts with a large buffer, so that one read gets the response
+    /// head together with a typical body, and one write can forward both.
     pub(crate) fn of_backend() -> Self {
         Self { expects_bulk: true, ..Self::default() }
     }
@@ -188,8 +198,8 @@ impl Input {
         self.filled().is_empty()
     }
 
-    /// Returns the memory of the buffer in bytes. One that has grown has left a block behind, which the allocator keeps for
-    /// the smaller size.
+    /// Returns the memory of the buffer in bytes. A buffer that has grown is also charged for its previous allocation,
+    /// which the allocator keeps for reuse at the smaller size.
     pub(crate) fn memory(&self) -> usize {
         let bytes = self.buffer.as_ref().map_or(0, |buffer| buffer.bytes.len());
         let has_grown = bytes > BUFFER_BYTES && bytes != BULK_BYTES;
@@ -218,13 +228,14 @@ impl Input {
         }
     }
 
-    /// Reads available bytes; 0 means the connection's end. Holds no buffer while there are none.
+    /// Reads available bytes, and returns their number, or 0 at EOF. Holds no buffer while there are no bytes.
     pub(crate) fn poll_fill(&mut self, cx: &mut Context<'_>, stream: &mut Stream) -> Poll<io::Result<usize>> {
         self.poll_fill_some(cx, stream, usize::MAX)
     }
 
     /// Like [`Self::poll_fill`], but reads at most `limit` bytes, or at most 1 KiB if `limit` is lower. Takes a
-    /// [small](SMALL_BYTES) buffer for a low limit. If a line does not fit in, the buffer grows.
+    /// [small](SMALL_BYTES) buffer for a low limit. A small buffer grows when it is full, so that a long line still
+    /// fits.
     pub(crate) fn poll_fill_some(
         &mut self,
         cx: &mut Context<'_>,
@@ -232,36 +243,42 @@ impl Input {
         limit: usize,
     ) -> Poll<io::Result<usize>> {
         loop {
-            // Most of the time nothing has arrived. That can be checked without a buffer.
+            // Check for input before taking a buffer, because most of the time nothing has arrived.
             let Poll::Ready(readable) = stream.poll_readable(cx) else {
                 self.release();
                 return Poll::Pending;
             };
             readable?;
+
             let size = match limit {
-                // A half-used large buffer still saves system calls.
+                // Use a large buffer even if the limit allows only half of it, because that still saves system calls.
                 _ if (self.is_bulk || self.expects_bulk) && limit >= BULK_BYTES / 2 => BULK_BYTES,
                 BUFFER_BYTES.. => BUFFER_BYTES,
                 _ => SMALL_BYTES[usize::from(limit < SMALL_BYTES[0])],
             };
+
+            // Swap an empty buffer of the wrong size, and grow a small buffer that is full.
             self.buffer.take_if(|buffer| buffer.filled().is_empty() && buffer.bytes.len() != size);
             let buffer = self.buffer.get_or_insert_with(|| Buffer::new(size));
             if buffer.is_full() && buffer.bytes.len() < BUFFER_BYTES {
                 buffer.grow(size.max(4 * buffer.bytes.len()));
             }
+
             let filled = buffer.poll_fill(cx, stream, limit);
             if matches!(filled, Poll::Ready(Ok(Some(_)))) {
-                // Continue with large buffers while a read brings more than a normal one holds.
+                // Keep using large buffers for as long as each read would fill a normal one.
                 self.is_bulk = buffer.filled().len() >= BUFFER_BYTES;
             }
             self.release();
+
             if let Some(count) = ready!(filled)? {
                 return Poll::Ready(Ok(count));
             }
         }
     }
 
-    /// Moves the bytes to a smaller buffer if they fill less than half of theirs. For bytes that have to wait.
+    /// Moves the bytes to a buffer of their exact size if they fill less than half of the current one. Call this to
+    /// save memory when the bytes cannot be forwarded yet.
     pub(crate) fn shrink(&mut self) {
         if let Some(buffer) = &mut self.buffer
             && 2 * buffer.filled().len() < buffer.bytes.len()
@@ -269,6 +286,7 @@ impl Input {
             let bytes = buffer.filled().to_vec();
             *buffer = Buffer { start: 0, end: bytes.len(), bytes };
         }
+
         self.release();
     }
 
@@ -330,7 +348,7 @@ impl WriteQueue {
         self.bytes.get_or_insert_with(Scratch::new)
     }
 
-    /// Returns the number of bytes that wait.
+    /// Returns the number of queued bytes that are not written yet.
     pub(crate) fn len(&self) -> usize {
         self.bytes.as_ref().map_or(0, |bytes| bytes.len() - self.written)
     }
@@ -345,8 +363,8 @@ impl WriteQueue {
         std::mem::take(&mut self.has_written)
     }
 
-    /// Writes the waiting bytes and then `bytes`, with one system call if the connection has room. Ready when it has
-    /// accepted a part of `bytes`; returns how many.
+    /// Writes the queued bytes and then `bytes`, with one system call if the connection has room. Returns `Ready` once
+    /// the connection has accepted at least one byte of `bytes`, with the number that it accepted.
     pub(crate) fn poll_write_with(
         &mut self,
         cx: &mut Context<'_>,
@@ -361,6 +379,7 @@ impl WriteQueue {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.has_written = true;
+
             if let Some(count @ 1..) = count.checked_sub(waiting.len()) {
                 self.bytes = None;
                 self.written = 0;
@@ -370,7 +389,7 @@ impl WriteQueue {
         }
     }
 
-    /// Writes all waiting bytes. Ready when the connection has accepted them.
+    /// Writes all queued bytes. Returns `Ready` once the connection has accepted them.
     pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>, stream: &mut Stream) -> Poll<io::Result<()>> {
         while let Some(waiting) = self.bytes.as_deref().and_then(|bytes| bytes.get(self.written..)) {
             if waiting.is_empty() {
@@ -378,6 +397,7 @@ impl WriteQueue {
                 self.written = 0;
                 break;
             }
+
             match ready!(Pin::new(&mut *stream).poll_write(cx, waiting))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 count => {
@@ -386,6 +406,7 @@ impl WriteQueue {
                 }
             }
         }
+
         Poll::Ready(Ok(()))
     }
 }
@@ -406,16 +427,20 @@ mod tests {
         let mut stream = Stream::from(listener.accept().await.unwrap().0);
         let mut input = Input::default();
         let mut cx = Context::from_waker(Waker::noop());
+
         assert!(input.poll_fill(&mut cx, &mut stream).is_pending() && input.buffer.is_none());
+
         peer.write_all(b"hello").await.unwrap();
         let count = std::future::poll_fn(|cx| input.poll_fill(cx, &mut stream)).await.unwrap();
         assert_eq!((count, input.filled()), (5, &b"hello"[..]));
+
         input.consume(3);
         assert!(input.poll_fill(&mut cx, &mut stream).is_pending());
         assert_eq!(input.filled(), b"lo");
         input.consume(2);
         assert!(input.poll_fill(&mut cx, &mut stream).is_pending() && input.buffer.is_none());
         assert_eq!(READ_POOL.with_borrow(Vec::len), 1, "the buffer is back in the pool");
+
         // A long body is read in larger pieces.
         let sending = tokio::spawn(async move { peer.write_all(&[7; 300_000]).await.map(|()| peer) });
         let mut read = 0;
@@ -428,6 +453,7 @@ mod tests {
         }
         assert!(largest > BUFFER_BYTES && largest <= BULK_BYTES, "{largest}");
         let mut peer = sending.await.unwrap().unwrap();
+
         // A low limit takes a small buffer, which grows for a long line.
         peer.write_all(&[7; 20_000]).await.unwrap();
         for (limit, bytes) in [(5000, 4096), (4095, 1024), (0, 1024)] {
@@ -435,11 +461,13 @@ mod tests {
             assert_eq!(count, bytes);
             input.consume(count);
         }
+
         let mut line = 0;
         while line < 10_000 {
             assert!(!input.is_full());
             line += std::future::poll_fn(|cx| input.poll_fill_some(cx, &mut stream, 0)).await.unwrap();
         }
+
         input.consume(line - 10);
         input.shrink();
         assert_eq!(input.buffer.as_ref().unwrap().bytes.len(), 10);
@@ -447,6 +475,7 @@ mod tests {
         let count = std::future::poll_fn(|cx| input.poll_fill(cx, &mut stream)).await.unwrap();
         assert!(input.filled().ends_with(b"more") && input.buffer.as_ref().unwrap().bytes.len() == BUFFER_BYTES);
         input.consume(10 + count);
+
         drop(peer);
         let _ = std::future::poll_fn(|cx| input.poll_fill(cx, &mut stream)).await.unwrap();
         assert!(input.buffer.is_none() && READ_POOL.with_borrow(Vec::len) > 0 && BULK_POOL.with_borrow(Vec::len) > 0);

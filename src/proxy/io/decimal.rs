@@ -30,6 +30,7 @@ mod tests {
             put_three_digits(&mut out, number);
             String::from_utf8(out).unwrap()
         };
+
         assert_eq!([0, 7, 42, 999].map(text), ["000", "007", "042", "999"]);
     }
 }

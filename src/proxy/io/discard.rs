@@ -1,8 +1,8 @@
 //! Lingering close: reads and discards what a client still sends after its response.
 //!
-//! Many clients look at a response only after they have sent the whole request. If the proxy closed the connection at
-//! once, the kernel would answer their next bytes with a reset, and they would lose the response. Some HTTP/2 clients
-//! lose it if their stream is reset.
+//! Many clients read the response only after they have sent the whole request. If the proxy closed the connection
+//! immediately, the kernel would reply to their next bytes with a reset, and they would lose the response. Some HTTP/2
+//! clients also lose the response if their stream is reset.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -12,8 +12,10 @@ use tokio::time::{Instant, timeout_at};
 
 /// Timeout between reads from a client that has not sent its whole request.
 pub(crate) const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(5);
+
 /// Maximum total time for discarding.
 const TIME_MAX: Duration = Duration::from_secs(30);
+
 /// Maximum number of bytes to discard.
 const BYTES_MAX: usize = 256 << 20;
 

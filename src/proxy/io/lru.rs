@@ -4,7 +4,7 @@
 /// The null index.
 const NONE: u32 = u32::MAX;
 
-/// Entries, each of which can be in one [`List`].
+/// A slab of entries. Each entry can be linked into at most one [`List`].
 #[derive(Debug)]
 pub(crate) struct Table<T> {
     entries: Vec<Option<Entry<T>>>,
@@ -46,7 +46,7 @@ impl<T> Default for Table<T> {
 }
 
 impl<T> Table<T> {
-    /// Returns the number of positions, with and without an entry.
+    /// Returns the number of slots in the table, both occupied and free.
     pub(crate) fn positions(&self) -> usize {
         self.entries.len()
     }
@@ -70,17 +70,20 @@ impl<T> Table<T> {
             self.entries[at as usize] = entry;
             return at;
         }
+
         self.entries.push(entry);
         u32::try_from(self.entries.len() - 1).unwrap_or(NONE)
     }
 
-    /// Removes an entry that is in no list. Frees the table's memory with the last one.
+    /// Removes an entry that is not linked into a list. Removing the last entry frees the table's memory.
     pub(crate) fn remove(&mut self, at: u32) -> Option<T> {
         let entry = self.entries.get_mut(at as usize)?.take()?;
+
         self.free.push(at);
         if self.free.len() == self.entries.len() {
             *self = Self::default();
         }
+
         Some(entry.value)
     }
 
@@ -91,6 +94,7 @@ impl<T> Table<T> {
             Some(entry) => entry.newer = at,
             None => list.oldest = at,
         }
+
         if let Some(entry) = self.entry(at) {
             entry.older = older;
             entry.newer = NONE;
@@ -98,9 +102,10 @@ impl<T> Table<T> {
         list.length += 1;
     }
 
-    /// Takes an entry out of the list in which it is.
+    /// Takes the entry at position `at` out of `list`, which must contain it. The entry stays in the table.
     pub(crate) fn unlink(&mut self, list: &mut List, at: u32) {
         let Some(&mut Entry { older, newer, .. }) = self.entry(at) else { return };
+
         match self.entry(older) {
             Some(entry) => entry.newer = newer,
             None => list.oldest = newer,
@@ -109,6 +114,7 @@ impl<T> Table<T> {
             Some(entry) => entry.older = older,
             None => list.newest = older,
         }
+
         list.length -= 1;
     }
 
@@ -135,6 +141,7 @@ mod tests {
         let mut other = List::default();
         let values = |table: &Table<char>, list: &List| table.iter(list).map(|(_, value)| *value).collect::<String>();
         let all = ['a', 'b', 'c', 'd'].map(|value| table.insert(value));
+
         all.iter().for_each(|at| table.link(&mut list, *at));
         assert_eq!((values(&table, &list), list.len()), ("abcd".to_owned(), 4));
 
@@ -144,8 +151,10 @@ mod tests {
             assert_eq!(values(&table, &list), remaining);
         }
         assert_eq!((values(&table, &other), list.len(), other.len()), ("bad".to_owned(), 1, 3));
+
         table.unlink(&mut list, all[2]);
         assert_eq!((table.remove(all[2]), table.insert('e'), table.positions()), (Some('c'), all[2], 4));
+
         assert!(all.iter().all(|at| table.remove(*at).is_some()));
         assert_eq!((table.entries.capacity(), table.free.capacity()), (0, 0), "memory is freed with the last entry");
     }

@@ -29,7 +29,8 @@ impl LocalNotify {
         self.slots.borrow().wakers.iter().flatten().for_each(Waker::wake_by_ref);
     }
 
-    /// Returns the number of calls of [`Self::notify_waiters`]. If it has changed, there was a call in between.
+    /// Returns how often [`Self::notify_waiters`] was called. Compare two results to detect a notification between
+    /// them.
     pub(crate) fn notifications(&self) -> u64 {
         self.notifications.get()
     }
@@ -50,6 +51,7 @@ impl Notified {
     pub(crate) fn register(&mut self, cx: &Context<'_>) {
         let mut slots = self.notify.slots.borrow_mut();
         let Slots { wakers, free } = &mut *slots;
+
         match self.slot.and_then(|slot| wakers.get_mut(slot)) {
             Some(Some(waker)) if waker.will_wake(cx.waker()) => {}
             Some(slot) => *slot = Some(cx.waker().clone()),
@@ -71,12 +73,15 @@ impl Drop for Notified {
         let mut slots = self.notify.slots.borrow_mut();
         let waker = slots.wakers.get_mut(slot).and_then(Option::take);
         slots.free.push(slot);
+
         if slots.free.len() == slots.wakers.len() && slots.wakers.len() > SLOTS_KEPT {
-            // Frees the memory that many listeners at once have needed.
+            // The last listener has left, so free the slots that a burst of listeners has allocated.
             *slots = Slots::default();
         }
+
+        // Release the borrow before dropping the waker. The waker may own the last reference to another listening task,
+        // whose `Notified` would then borrow the slots again.
         drop(slots);
-        // The borrow must end first: the waker may own the last reference to a task that listens too.
         drop(waker);
     }
 }
@@ -103,23 +108,29 @@ mod tests {
         let counts = [0, 1, 2].map(|_| Arc::new(Count(AtomicUsize::new(0))));
         let wakers = counts.clone().map(Waker::from);
         let mut listeners = [0, 1, 2].map(|_| Notified::new(&notify));
+
         for (listener, waker) in listeners.iter_mut().zip(&wakers) {
             listener.register(&Context::from_waker(waker));
             listener.register(&Context::from_waker(waker));
         }
+
         notify.notify_waiters();
         let [first, second, third] = listeners;
         drop((second, third));
+
         let mut late = Notified::new(&notify);
         late.register(&Context::from_waker(&wakers[2]));
         notify.notify_waiters();
         assert_eq!(notify.slots.borrow().wakers.len(), 3);
+
         drop((first, late));
         assert_eq!(notify.slots.borrow().wakers.len(), 3, "a few slots stay");
+
         let mut many: Vec<Notified> = (0..=SLOTS_KEPT).map(|_| Notified::new(&notify)).collect();
         many.iter_mut().for_each(|listener| listener.register(&Context::from_waker(Waker::noop())));
         drop(many);
         notify.notify_waiters();
+
         assert_eq!(counts.map(|count| count.0.load(Ordering::SeqCst)), [2, 1, 2]);
         let slots = notify.slots.borrow();
         assert_eq!((notify.notifications(), slots.wakers.capacity(), slots.free.capacity()), (3, 0, 0));

@@ -1,5 +1,5 @@
 //! Reads and writes headers of the PROXY protocol, versions 1 and 2 (haproxy.org, `proxy-protocol.txt`, 2020). With
-//! such a header, a proxy passes on the client's address at the start of a connection. Does no I/O.
+//! such a header, a proxy passes on the client's address at the start of a connection.
 //!
 //! The parser is strict: it accepts only one spelling of each value, and no header above the maximum length. It does
 //! not guess whether there is a header: callers must know. This module does no I/O.
@@ -10,10 +10,13 @@ use scrimp_model::app::ProxyProtocol;
 
 /// Maximum length of a header of version 1, with its line end.
 const V1_BYTES_MAX: usize = 107;
+
 /// Maximum length of a header of version 2: enough for addresses and some kilobytes of TLVs.
 pub(crate) const V2_BYTES_MAX: usize = 4096;
+
 /// The first bytes of a header of version 2.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
+
 /// Length of the fixed part of version 2: signature, version and command, address family, length of the rest.
 const V2_FIXED_BYTES: usize = 16;
 
@@ -37,7 +40,7 @@ const FAMILY_TCP6: u8 = 0x21;
 pub(crate) enum Parsed {
     /// A complete header.
     Whole {
-        /// Its length in bytes.
+        /// The length of the header in bytes.
         length: usize,
         /// The client's address. `None` if the proxy does not know it, or if the connection is the proxy's own, for
         /// example a health check.
@@ -60,10 +63,12 @@ pub(crate) fn parse(bytes: &[u8]) -> Parsed {
 
 fn parse_v1(bytes: &[u8]) -> Parsed {
     const START: &[u8] = b"PROXY ";
+
     let known = bytes.len().min(START.len());
     if bytes[..known] != START[..known] {
         return Parsed::Invalid;
     }
+
     let within = &bytes[..bytes.len().min(V1_BYTES_MAX)];
     let Some(end) = within.windows(2).position(|pair| pair == b"\r\n") else {
         return if bytes.len() < V1_BYTES_MAX { Parsed::Partial } else { Parsed::Invalid };
@@ -71,19 +76,22 @@ fn parse_v1(bytes: &[u8]) -> Parsed {
     let Some(text) = within.get(START.len()..end).and_then(|text| std::str::from_utf8(text).ok()) else {
         return Parsed::Invalid;
     };
+
     let length = end + 2;
     let mut words = text.split(' ');
     let source = match words.next() {
-        // The rest of the line has no meaning.
+        // The specification says to ignore the rest of the line after `UNKNOWN`.
         Some("UNKNOWN") => return Parsed::Whole { length, source: None },
         Some("TCP4") => v1_addresses::<Ipv4Addr>(words),
         Some("TCP6") => v1_addresses::<Ipv6Addr>(words),
         _ => None,
     };
+
     source.map_or(Parsed::Invalid, |source| Parsed::Whole { length, source: Some(source) })
 }
 
-/// Reads source, destination and their ports, and returns the source. `None` unless there are exactly these four words.
+/// Parses the source address, destination address, source port and destination port, and returns the source. `None`
+/// unless `words` are exactly these four and all are valid.
 fn v1_addresses<'a, A: std::str::FromStr + Into<IpAddr>>(words: impl Iterator<Item = &'a str>) -> Option<SocketAddr> {
     let words: Vec<&str> = words.take(5).collect();
     let [source, destination, source_port, destination_port] = words.as_slice() else {
@@ -120,12 +128,14 @@ fn parse_v2(bytes: &[u8]) -> Parsed {
     if version != VERSION_2 || command > COMMAND_PROXY || length > V2_BYTES_MAX {
         return Parsed::Invalid;
     }
+
     let Some(payload) = bytes.get(V2_FIXED_BYTES..length) else {
         return Parsed::Partial;
     };
     if command == COMMAND_LOCAL {
         return Parsed::Whole { length, source: None };
     }
+
     let source = match family {
         // Unspecified, datagrams, or UNIX sockets: valid headers without the address of a TCP client.
         0x00 | 0x12 | 0x22 | 0x31 | 0x32 => Some(None),
@@ -136,12 +146,14 @@ fn parse_v2(bytes: &[u8]) -> Parsed {
     source.map_or(Parsed::Invalid, |source| Parsed::Whole { length, source })
 }
 
-/// Returns the source from a pair of addresses of `N` bytes. `None` if they are incomplete, or if malformed TLVs (type,
-/// length, value) follow.
+/// Returns the source address and port from a version 2 payload whose addresses have `N` bytes each. `None` if the
+/// addresses are incomplete, or if malformed TLVs (type, length, value) follow them.
 fn v2_addresses<const N: usize>(payload: &[u8]) -> Option<([u8; N], u16)> {
     let (source, rest) = payload.split_first_chunk::<N>()?;
     let (_, rest) = rest.split_first_chunk::<N>()?;
     let ([high, low, _, _], mut fields) = rest.split_first_chunk::<4>()?;
+
+    // Skip the TLVs. They must fill the rest of the payload exactly.
     while let Some((&[_, long, short], rest)) = fields.split_first_chunk::<3>() {
         fields = rest.get(usize::from(u16::from_be_bytes([long, short]))..)?;
     }
@@ -156,9 +168,10 @@ pub(crate) fn header(version: ProxyProtocol, source: SocketAddr, destination: So
     let destination = destination.ip().to_canonical();
     let (source, destination, is_v4) = match (source, destination) {
         (IpAddr::V4(_), IpAddr::V4(_)) => (source, destination, true),
-        // The addresses of a header must be of the same family.
+        // Both addresses of a header must have the same family, so map an IPv4 address to IPv6.
         _ => (IpAddr::V6(as_v6(source)), IpAddr::V6(as_v6(destination)), false),
     };
+
     if version == ProxyProtocol::V1 {
         let family = if is_v4 { "TCP4" } else { "TCP6" };
         let line = format!("PROXY {family} {source} {destination} {source_port} {destination_port}\r\n");
@@ -177,6 +190,7 @@ pub(crate) fn header(version: ProxyProtocol, source: SocketAddr, destination: So
     }
     bytes.extend_from_slice(&source_port.to_be_bytes());
     bytes.extend_from_slice(&destination_port.to_be_bytes());
+
     bytes
 }
 
@@ -187,8 +201,8 @@ fn as_v6(ip: IpAddr) -> Ipv6Addr {
     }
 }
 
-/// For the fuzzer: checks that a complete header parses in the same way without the bytes behind it, and that each part
-/// of it is `Parsed::Partial`.
+/// For the fuzzer: checks that a complete header parses the same without the bytes that follow it, and that each
+/// shorter prefix of it is `Parsed::Partial`.
 #[cfg(feature = "testing")]
 pub fn check(bytes: &[u8]) {
     if let whole @ Parsed::Whole { length, .. } = parse(bytes) {
@@ -230,6 +244,7 @@ mod tests {
                 assert_eq!(parse(&line.as_bytes()[..part]), Parsed::Partial, "{part} bytes of {line}");
             }
         }
+
         let longest = format!("PROXY UNKNOWN {}\r\n", "x".repeat(V1_BYTES_MAX - 16));
         assert_eq!(parse(longest.as_bytes()), whole(V1_BYTES_MAX, ""));
     }
@@ -258,6 +273,7 @@ mod tests {
         ] {
             assert_eq!(parse(line.as_bytes()), Parsed::Invalid, "{line:?}");
         }
+
         assert_eq!(parse(b"PROXY \xff\r\n"), Parsed::Invalid);
         assert_eq!(parse("PROXY UNKNOWN ".repeat(8).as_bytes()), Parsed::Invalid, "too long without an end");
         let too_long = format!("PROXY UNKNOWN {}\r\n", "x".repeat(V1_BYTES_MAX - 15));
@@ -277,6 +293,7 @@ mod tests {
                 assert_eq!(parse(&bytes), whole(bytes.len(), read), "{version:?} {source}");
             }
         }
+
         let golden = header(ProxyProtocol::V2, "192.0.2.1:4660".parse().unwrap(), "192.0.2.2:80".parse().unwrap());
         assert_eq!(golden, v2(0x21, 0x11, &V4));
     }
@@ -285,11 +302,12 @@ mod tests {
     fn version_2_headers_are_parsed() {
         let v6 = [&[0x20, 1, 0xd, 0xb8], &[0; 11][..], &[1], &[0; 16], &[0, 7, 0, 80]].concat();
         let with_fields = [&V4[..], &[0x04, 0, 3, 1, 2, 3, 0x20, 0, 0]].concat();
+
         for (bytes, source) in [
             (v2(0x21, 0x11, &V4), "192.0.2.1:4660"),
             (v2(0x21, 0x11, &with_fields), "192.0.2.1:4660"),
             (v2(0x21, 0x21, &v6), "[2001:db8::1]:7"),
-            // Connections of the proxy itself. The rest of the header is ignored.
+            // With the command LOCAL (0x20) or a family other than TCP, the rest of the header is ignored.
             (v2(0x20, 0x00, &[]), ""),
             (v2(0x20, 0x11, &V4), ""),
             (v2(0x20, 0xff, &[1, 2, 3]), ""),
@@ -317,14 +335,15 @@ mod tests {
             v2(0x21, 0x41, &V4),
             v2(0x21, 0x11, &V4[..11]),
             v2(0x21, 0x21, &V4),
-            // Additional fields with a wrong length.
+            // TLVs with a wrong length.
             v2(0x21, 0x11, &[&V4[..], &[4]].concat()),
             v2(0x21, 0x11, &[&V4[..], &[4, 0, 2, 1]].concat()),
             v2(0x20, 0x00, &[0; V2_BYTES_MAX - 15]),
         ] {
             assert_eq!(parse(&bytes), Parsed::Invalid, "{bytes:x?}");
         }
-        // A header that is too long is refused as soon as its length is known.
+
+        // A header that is too long is rejected as soon as its length is known.
         assert_eq!(parse(&v2(0x20, 0x00, &[0; V2_BYTES_MAX])[..16]), Parsed::Invalid);
     }
 }

@@ -1,8 +1,8 @@
 //! Zero-copy forwarding with `splice(2)`: moves bytes from one socket to another through a pipe in the kernel.
 //!
-//! A pipe is filled only when it is empty. Otherwise, the kernel's answer "would block" could mean a full pipe as well
-//! as an empty socket, and the end of a connection could be seen before all its bytes are written. A pipe only holds
-//! bytes on their way. After that, it returns to its worker for the next connection.
+//! A pipe is filled only when it is empty. Otherwise `EAGAIN` could mean a full pipe as well as an empty socket, and
+//! EOF could be seen before all earlier bytes are written. A connection holds a pipe only while bytes are in transit.
+//! The empty pipe then returns to the worker's pool for the next connection.
 
 use std::cell::RefCell;
 use std::io;
@@ -14,18 +14,24 @@ use rustix::pipe::{PipeFlags, SpliceFlags, fcntl_getpipe_size, fcntl_setpipe_siz
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
-/// Requested size of a pipe: 64 slots, each for a packet or more. The kernel's default of 16 slots is full with 23 KiB
-/// from a network card.
+/// Requested size of a pipe: 64 slots, each of which holds a packet or more. The kernel's default of 16 slots is too
+/// small, because 23 KiB of packets from a network card fill it.
 const PIPE_BYTES: usize = 256 * 1024;
-/// Smaller pipes are not worth their file descriptors. This is the kernel's default size.
+
+/// Minimum size of a pipe, which is the kernel's default. A smaller pipe is not worth its two file descriptors.
 const PIPE_BYTES_MIN: usize = 64 * 1024;
+
 /// How many empty pipes a worker keeps.
 const PIPES_KEPT: usize = 16;
-/// A direction is bulk when this many bytes have arrived in consecutive pieces of [`LARGE_BYTES`] or more.
+
+/// A direction counts as a bulk transfer once this many bytes have arrived in consecutive reads of [`LARGE_BYTES`] or
+/// more.
 const BULK_BYTES: usize = 64 * 1024;
-/// Smaller pieces are copied faster than spliced.
+
+/// Minimum size of a read that counts towards a bulk transfer. Copying fewer bytes is faster than splicing them.
 const LARGE_BYTES: usize = 8 * 1024;
-/// After this many small pieces in a row, a direction is no longer bulk.
+
+/// After this many small reads in a row, a direction no longer counts as a bulk transfer.
 const SMALL_MAX: u8 = 4;
 
 thread_local! {
@@ -34,7 +40,9 @@ thread_local! {
 
 /// The pipes of one worker.
 struct Pipes {
+    /// Empty pipes that wait to be reused.
     kept: Vec<Ends>,
+    /// Number of open pipes, both in use and kept.
     open: usize,
     limit: usize,
 }
@@ -63,17 +71,21 @@ impl Pipe {
             if let Some(ends) = pipes.kept.pop() {
                 return Some(Self { ends: Some(ends), held: 0 });
             }
+
             if pipes.open >= pipes.limit {
                 return None;
             }
+
             let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).ok()?;
-            // The kernel limits the pipes of unprivileged users by their total size. Beyond that, new ones are tiny: so
-            // this worker opens no more.
+
+            // The kernel limits the total size of an unprivileged user's pipes. Beyond that limit new pipes are tiny,
+            // so this worker stops opening more.
             let is_large = || fcntl_getpipe_size(&writer).is_ok_and(|bytes| bytes >= PIPE_BYTES_MIN);
             if fcntl_setpipe_size(&writer, PIPE_BYTES).is_err() && !is_large() {
                 pipes.limit = pipes.open;
                 return None;
             }
+
             pipes.open += 1;
             Some(Self { ends: Some(Ends { reader, writer }), held: 0 })
         })
@@ -84,7 +96,7 @@ impl Pipe {
         self.held
     }
 
-    /// Returns the bytes in the pipe.
+    /// Reads the remaining bytes out of the pipe, and returns them.
     pub(crate) fn into_bytes(mut self) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; self.held];
         while let Some(ends) = &self.ends
@@ -97,16 +109,18 @@ impl Pipe {
                 read => self.held -= read?,
             }
         }
+
         Ok(bytes)
     }
 
-    /// Moves at most `limit` available bytes from a socket into the pipe, which must be empty. Returns 0 at the
-    /// connection's end.
+    /// Moves at most `limit` available bytes from a socket into the pipe, which must be empty. Returns their number, or
+    /// 0 at EOF.
     pub(crate) fn fill(&mut self, from: impl AsFd, limit: usize) -> io::Result<usize> {
         let ends = match &self.ends {
             Some(ends) if self.held == 0 => ends,
             _ => return Err(io::ErrorKind::InvalidInput.into()),
         };
+
         self.held = retry(|| splice(&from, None, &ends.writer, None, limit.min(PIPE_BYTES), flags()))?;
         Ok(self.held)
     }
@@ -143,20 +157,24 @@ impl Pipe {
         let Some(ends) = &self.ends else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
+
         let count = retry(|| splice(&ends.reader, None, &to, None, self.held, flags()))?;
         if count == 0 {
             return Err(io::ErrorKind::WriteZero.into());
         }
+
         self.held = self.held.saturating_sub(count);
         Ok(count)
     }
 }
 
-/// Leaves out `MORE`: with it, the kernel would hold back the last bytes until others follow.
+/// Returns the flags for `splice`. Omits `MORE`, with which the kernel would hold back the last bytes until more
+/// follow.
 fn flags() -> SpliceFlags {
     SpliceFlags::MOVE | SpliceFlags::NONBLOCK
 }
 
+/// Calls `splice` again for as long as a signal interrupts it.
 fn retry(mut splice: impl FnMut() -> rustix::io::Result<usize>) -> io::Result<usize> {
     loop {
         match splice() {
@@ -186,6 +204,7 @@ impl Drop for Pipe {
 /// Detects directions with so much data that splicing pays off.
 #[derive(Debug, Default)]
 pub(crate) struct Bulk {
+    /// Bytes of the large reads since the count last restarted.
     bytes: usize,
     /// Small reads since the last large one.
     small_reads: u8,
@@ -197,12 +216,12 @@ impl Bulk {
         self.bytes >= BULK_BYTES && !self.is_disabled
     }
 
-    /// Never splices this direction: its socket does not support it.
+    /// Turns splicing off for this direction, because its socket does not support it.
     pub(crate) fn disable(&mut self) {
         self.is_disabled = true;
     }
 
-    /// Counts a piece that was read.
+    /// Records a read of `bytes` bytes.
     pub(crate) fn record(&mut self, bytes: usize) {
         if bytes >= LARGE_BYTES {
             self.bytes = self.bytes.saturating_add(bytes);
@@ -236,6 +255,7 @@ mod tests {
             bulk.record(LARGE_BYTES - 1);
         }
         assert!(!bulk.is_active(), "small pieces are never bulk");
+
         (0..7).for_each(|_| bulk.record(LARGE_BYTES));
         assert!(!bulk.is_active());
         bulk.record(1);
@@ -243,11 +263,13 @@ mod tests {
         assert!(!bulk.is_active(), "a small piece restarts the count");
         bulk.record(LARGE_BYTES);
         assert!(bulk.is_active());
+
         for _ in 0..10 {
             (1..SMALL_MAX).for_each(|_| bulk.record(1));
             bulk.record(LARGE_BYTES);
         }
         assert!(bulk.is_active());
+
         (0..SMALL_MAX).for_each(|_| bulk.record(1));
         assert!(!bulk.is_active());
     }
@@ -259,14 +281,17 @@ mod tests {
         let one = Pipe::take().unwrap();
         let mut two = Pipe::take().unwrap();
         assert!(Pipe::take().is_none());
+
         drop(one);
         let one = Pipe::take().unwrap();
         far.write_all(b"left behind").unwrap();
         assert_eq!(two.fill(&near, usize::MAX).unwrap(), 11);
         assert!(two.fill(&near, usize::MAX).is_err(), "the pipe is not empty");
+
         drop((one, two));
         let pipes = [Pipe::take().unwrap(), Pipe::take().unwrap()];
         assert!(Pipe::take().is_none());
+
         let (mut other, to) = pair();
         for mut pipe in pipes {
             far.write_all(b"new").unwrap();
@@ -282,10 +307,12 @@ mod tests {
         let (mut far, near) = pair();
         far.write_all(b"the last").unwrap();
         drop(far);
+
         let mut pipe = Pipe::take().unwrap();
         assert_eq!(pipe.fill(&near, usize::MAX).unwrap(), 8);
         let (mut other, to) = pair();
         assert_eq!(pipe.empty(&to).unwrap(), 8);
+
         assert_eq!(pipe.fill(&near, usize::MAX).unwrap(), 0);
         drop(to);
         let mut read = String::new();

@@ -22,7 +22,7 @@ use crate::io::tunnel::Tunnel;
 /// The ALPN identifier of HTTP/2.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 
-/// A connection.
+/// A connection to a client or a backend.
 #[derive(Debug)]
 pub(crate) enum Stream {
     /// Without TLS.
@@ -34,8 +34,8 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    /// Returns the TCP connection, for its options, its addresses and the way in which it closes. Do not read or write
-    /// it directly if it carries TLS.
+    /// Returns the underlying TCP connection, for its socket options and addresses, or to choose how it closes. Do not
+    /// read or write it directly if it carries TLS.
     pub(crate) fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plain(tcp) => tcp,
@@ -60,19 +60,20 @@ impl Stream {
         }
     }
 
-    /// Pending if there is surely no input. With TLS it is always ready, since the TLS layer may hold some.
+    /// Returns `Pending` if there is certainly no input. With TLS it is always ready, because the TLS layer may have
+    /// buffered input.
     pub(crate) fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         poll_readable(self.plain(), cx)
     }
 
-    /// Reads after [`Self::poll_readable`] was ready. Returns `None` if there was no input after all: then ask that
-    /// again.
+    /// Reads into `room` after [`Self::poll_readable`] was ready. Returns `None` if the readiness was spurious; the
+    /// caller must then call `poll_readable` again.
     pub(crate) fn poll_receive(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<Option<usize>>> {
         StreamRef::of(self).poll_receive(cx, room)
     }
 
-    /// Like `poll_write_vectored`, but a TLS client's records wait for `poll_flush`, or until there are 64 KiB of them.
-    /// One system call then sends them all.
+    /// Like `poll_write_vectored`, but buffers the records for a TLS client until `poll_flush`, or until there are 64
+    /// KiB of them. One system call then sends them all.
     pub(crate) fn poll_write_batched(
         &mut self,
         cx: &mut Context<'_>,
@@ -84,9 +85,12 @@ impl Stream {
             if let count @ 1.. = tls.get_mut().1.writer().write_vectored(pieces)? {
                 return Poll::Ready(Ok(count));
             }
+
+            // The TLS layer accepted nothing. Flush its buffer to make room, and try again.
             ready!(Pin::new(&mut *tls).poll_flush(cx))?;
             return Poll::Ready(tls.get_mut().1.writer().write_vectored(pieces));
         }
+
         Pin::new(self).poll_write_vectored(cx, pieces)
     }
 
@@ -95,7 +99,7 @@ impl Stream {
         matches!(self, Self::Tls(_))
     }
 
-    /// Returns the tunnel connection, also below an application's TLS.
+    /// Returns the tunnel connection, even if it carries the application's own TLS. `None` for a direct connection.
     pub(crate) fn tunnel(&self) -> Option<&Tunnel> {
         match self {
             Self::Plain(_) => None,
@@ -109,11 +113,13 @@ impl Stream {
         self.tunnel().is_some_and(Tunnel::is_stale)
     }
 
-    /// Returns the memory that is counted for the encryption of a connection to a backend while a client uses it. It grows
-    /// while the backend takes no more bytes, so ask again after a write that may be longer than one record.
+    /// Returns the bytes of memory to charge for the TLS layers of a backend connection while a client uses it. The
+    /// amount grows while the backend accepts no more data, so call this again after a write that may be longer than
+    /// one TLS record.
     pub(crate) fn encryption_bytes(&self) -> usize {
         let layer = |has_unsent: bool| BACKEND_BYTES + if has_unsent { UNSENT_BYTES } else { 0 };
         let tunnel = |tunnel: &Tunnel| layer(tunnel.has_unsent()) + READ_AHEAD_BYTES;
+
         match self {
             Self::Plain(_) => 0,
             Self::Tls(tls) => layer(tls.get_ref().1.wants_write()) + tls.get_ref().0.tunnel().map_or(0, tunnel),
@@ -194,7 +200,7 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// A connection that both directions of a relay use.
+/// A borrowed [`Stream`], which both directions of a relay use.
 pub(crate) enum StreamRef<'a> {
     Plain(&'a TcpStream),
     Tls(Pin<&'a mut TlsStream<TlsSocket>>),
@@ -255,7 +261,7 @@ impl<'a> StreamRef<'a> {
         }
     }
 
-    /// Reads available bytes. Returns 0 at the connection's end.
+    /// Reads available bytes into `room`. Returns their number, or 0 at EOF.
     pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>, room: &mut [u8]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.poll_readable(cx))?;
@@ -269,8 +275,8 @@ impl<'a> StreamRef<'a> {
         self.poll_send(cx, bytes, SendFlags::empty())
     }
 
-    /// Like [`Self::poll_write`], for bytes after which the direction ends at once: the kernel may send both in one
-    /// packet.
+    /// Like [`Self::poll_write`], for the last bytes before the write side is shut down. Sets `MSG_MORE`, so that the
+    /// kernel may send the bytes and the FIN in one packet.
     pub(crate) fn poll_write_last(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.poll_send(cx, bytes, SendFlags::MORE)
     }
@@ -283,7 +289,7 @@ impl<'a> StreamRef<'a> {
         }
     }
 
-    /// Ready when the TLS layer has written everything that it held.
+    /// Returns `Ready` once the TLS layer, if any, has written all of its buffered records.
     pub(crate) fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self {
             Self::Plain(_) => Poll::Ready(Ok(())),
@@ -302,11 +308,11 @@ impl<'a> StreamRef<'a> {
     }
 }
 
-/// Reads from a TLS connection. Also sends what the TLS layer answers itself, such as the alert that refuses a renegotiation:
-/// otherwise the peer would wait for it until the next response.
+/// Reads from a TLS connection. Also flushes the replies that the TLS layer generates itself, such as the alert that
+/// rejects a renegotiation. Otherwise the peer would not get them until the next response.
 ///
-/// Some programs close the connection without a `close_notify` alert. This counts as EOF, as with nginx: the length of
-/// a response tells whether it is complete.
+/// Some programs close the connection without a `close_notify` alert. This counts as EOF, as in nginx: the length of a
+/// response shows whether it is complete.
 fn read_tls(
     mut tls: Pin<&mut TlsStream<TlsSocket>>,
     cx: &mut Context<'_>,
@@ -316,10 +322,12 @@ fn read_tls(
     if result.is_ready() {
         TlsStream::get_mut(&mut tls).0.record_delivery();
     }
+
     if result.is_pending() && tls.get_ref().1.wants_write() {
-        // If the socket is full, the next write sends it.
+        // Ignore `Pending`: if the socket is full, the next write sends the buffered records.
         let _ = tls.as_mut().poll_flush(cx)?;
     }
+
     match result {
         Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
         result => result,
@@ -331,13 +339,14 @@ pub(crate) fn is_readable(tcp: &TcpStream) -> bool {
     tcp.try_io(Interest::READABLE, || Ok(())).is_ok()
 }
 
-/// Whether bytes, a close or an error have arrived. Asks the kernel, so it is never late.
+/// Whether bytes, EOF or an error have arrived. Makes a system call, so it also sees events that the runtime has not
+/// noticed yet.
 pub(crate) fn has_input(tcp: &TcpStream) -> bool {
     !matches!(rustix::net::recv(tcp, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT), Err(Errno::AGAIN))
 }
 
-/// Whether a poll that just returned `Pending` has registered the task. It has not if the task's budget is used up:
-/// then the runtime polls the task again soon.
+/// Whether a poll that just returned `Pending` has registered the task's waker. It has not if the task has used up its
+/// cooperative scheduling budget in tokio. The runtime then polls the task again soon anyway.
 pub(crate) fn is_registered() -> bool {
     has_budget_remaining()
 }
@@ -346,17 +355,19 @@ fn poll_readable(plain: Option<&TcpStream>, cx: &mut Context<'_>) -> Poll<io::Re
     plain.map_or(Poll::Ready(Ok(())), |tcp| tcp.poll_read_ready(cx))
 }
 
-/// Reads available bytes, or returns `None` if there are none. Bypasses the C library's wrapper, which costs time for
-/// thread cancellation. If the buffer is not filled, the socket counts as empty until the kernel reports more. The
-/// runtime remembers the end of a connection all the same.
+/// Reads available bytes, or returns `None` if there are none. Bypasses the C library's wrapper, whose support for
+/// thread cancellation costs time.
+///
+/// After a short read, the socket counts as not readable until the kernel reports more input. This cannot hide an EOF,
+/// because the runtime never clears that state.
 pub(crate) fn receive(tcp: &TcpStream, buffer: &mut [u8]) -> io::Result<Option<usize>> {
     call_if_ready(tcp, Interest::READABLE, buffer.len(), || {
         rustix::net::recv(tcp, &mut *buffer, RecvFlags::empty()).map(|(_, count)| count)
     })
 }
 
-/// Writes as many bytes as fit in, or returns `None` if none do. If not all fit in, the socket counts as full until the
-/// kernel reports room.
+/// Writes as many bytes as the socket accepts, or returns `None` if it accepts none. After a short write, the socket
+/// counts as not writable until the kernel reports room.
 pub(crate) fn transmit(tcp: &TcpStream, bytes: &[u8], flags: SendFlags) -> io::Result<Option<usize>> {
     call_if_ready(tcp, Interest::WRITABLE, bytes.len(), || rustix::net::send(tcp, bytes, flags | SendFlags::NOSIGNAL))
 }
@@ -370,8 +381,11 @@ fn poll_transmit(tcp: &TcpStream, cx: &mut Context<'_>, bytes: &[u8], flags: Sen
     }
 }
 
-/// Calls `call` if the socket is ready. Returns `None` if nothing could be moved. If less than `wanted` was moved,
-/// tells the runtime that the socket is not ready any more, which saves the next call.
+/// Runs the read or write `call` if the socket is ready. Returns the number of bytes transferred, or `None` if the call
+/// would block.
+///
+/// If fewer than `wanted` bytes were transferred, clears the socket's readiness in the runtime. This saves the next
+/// system call, which would only fail with `EAGAIN`.
 fn call_if_ready(
     tcp: &TcpStream,
     interest: Interest,
@@ -387,18 +401,19 @@ fn call_if_ready(
         let is_short = (1..wanted).contains(&count);
         if is_short { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
     });
+
     match result {
         Err(error) if moved.is_none() && error.kind() != io::ErrorKind::WouldBlock => Err(error),
         _ => Ok(moved),
     }
 }
 
-/// Makes closing the connection send a TCP reset (RST), so that its peer does not take it for an orderly end.
+/// Makes closing the connection send a TCP reset (RST), so that the peer does not mistake it for a graceful close.
 pub(crate) fn reset_on_close(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
-/// Makes the close of a connection orderly again, after [`reset_on_close`].
+/// Undoes [`reset_on_close`], so that the connection closes gracefully again.
 pub(crate) fn end_on_close(stream: &TcpStream) {
     let _ = SockRef::from(stream).set_linger(None);
 }
@@ -415,8 +430,9 @@ mod tests {
         let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (backend, _) = listener.accept().await.unwrap();
         assert!(!has_input(&tcp));
+
         drop(backend);
-        // The runtime has had no chance to hear of it.
+        // The task has not yielded since the close, so the kernel knows of it but the runtime does not.
         assert!(has_input(&tcp) && !is_readable(&tcp));
     }
 }

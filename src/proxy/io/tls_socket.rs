@@ -1,4 +1,5 @@
-//! The socket below a TLS connection. It counts the memory of the TLS layer, which rustls does not tell.
+//! The socket below a TLS connection. It estimates the memory of the TLS layer from the traffic, because rustls does
+//! not report it.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -13,33 +14,39 @@ use crate::limit::memory::Charge;
 
 /// Memory of an idle TLS connection: its state, its keys and a read buffer of 4 KiB.
 const IDLE_BYTES: usize = 14 * 1024;
+
 /// Memory of a full read buffer of rustls: 64 KiB of one incomplete handshake message.
 const FULL_BYTES: usize = 72 * 1024;
-/// Memory of 64 KiB of records to send. They take up to five blocks if the first one is partly sent, and the allocator
-/// rounds a full record up to 20 KiB.
+
+/// Memory that rustls needs for 64 KiB of unsent records. They occupy up to five allocations if the first record is
+/// partly sent, and the allocator rounds a full record up to 20 KiB.
 pub(super) const UNSENT_BYTES: usize = 5 * 20 * 1024;
+
 /// Memory that is counted for a TLS connection to a backend while a client uses it: the state, and one record each way.
 pub(super) const BACKEND_BYTES: usize = IDLE_BYTES + 2 * 18 * 1024;
 
-/// A connection to a client or an application, before its own TLS: direct, or through the tunnel.
+/// The transport below the TLS session with a client or an application: a direct TCP connection, or one through the
+/// tunnel.
 pub(crate) type Carrier = Either<TcpStream, Tunnel>;
 
 /// A connection that carries TLS.
 #[derive(Debug)]
 pub(crate) struct TlsSocket {
     carrier: Carrier,
-    /// `None` towards a backend. Its connection outlives clients, so each exchange counts it.
+    /// The connection's share of the memory budget. `None` for a connection to a backend: it outlives its clients, so
+    /// each request that uses it is charged for it instead.
     charge: Option<Charge>,
     /// Bytes that were read since the TLS layer last returned data.
     undelivered: usize,
-    /// Highest value of `undelivered`. A peer can keep the read buffer from shrinking.
+    /// Highest value of `undelivered` so far. The peak is charged, because a peer can keep the read buffer of rustls
+    /// from shrinking.
     undelivered_max: usize,
     /// Whether the socket has not accepted all of the last write.
     is_blocked: bool,
 }
 
 impl TlsSocket {
-    /// Wraps the connection of a client. rustls has already got its `ClientHello`, which had `hello_bytes`.
+    /// Wraps the connection of a client. `hello_bytes` is the size of its `ClientHello`, which rustls has already read.
     pub(crate) fn to_client(tcp: TcpStream, charge: Charge, hello_bytes: usize) -> Self {
         let socket = Self { charge: Some(charge), undelivered_max: hello_bytes, ..Self::to_backend(Either::Left(tcp)) };
         socket.count_memory();
@@ -67,7 +74,7 @@ impl TlsSocket {
         }
     }
 
-    /// Returns the tunnel connection that carries this one, if any.
+    /// Returns the tunnel connection below this socket, or `None` for a direct connection.
     pub(crate) fn tunnel(&self) -> Option<&Tunnel> {
         match &self.carrier {
             Either::Left(_) => None,
@@ -75,14 +82,15 @@ impl TlsSocket {
         }
     }
 
-    /// Records that the TLS layer has returned data, so that it holds no long incomplete message.
+    /// Records that the TLS layer has returned plaintext, which shows that it is not buffering a long incomplete
+    /// message.
     pub(crate) fn record_delivery(&mut self) {
         self.undelivered = 0;
     }
 
     fn count_memory(&self) {
         if let Some(charge) = &self.charge {
-            // A record is in memory twice: encrypted and decrypted.
+            // A received record counts twice, because it is in memory both encrypted and decrypted.
             let received = (2 * self.undelivered_max).min(FULL_BYTES);
             let unsent = if self.is_blocked { UNSENT_BYTES } else { 0 };
             charge.set(IDLE_BYTES + received + unsent);
@@ -96,6 +104,7 @@ impl TlsSocket {
         if was_blocked != is_blocked {
             self.count_memory();
         }
+
         written
     }
 }
@@ -105,10 +114,12 @@ impl AsyncRead for TlsSocket {
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.carrier).poll_read(cx, buffer);
         self.undelivered = self.undelivered.saturating_add(buffer.filled().len() - before);
+
         if self.undelivered > self.undelivered_max {
             self.undelivered_max = self.undelivered.min(FULL_BYTES);
             self.count_memory();
         }
+
         read
     }
 }

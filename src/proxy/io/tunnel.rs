@@ -1,6 +1,7 @@
 //! A tunnel connection that behaves like a TCP connection to the application.
 //!
-//! In the tunnel, `close_notify` stands for the orderly end of a direction. Any other end stands for a reset.
+//! In the tunnel, a TLS `close_notify` stands for a TCP FIN, the graceful close of one direction. Closing in any other
+//! way stands for a TCP reset.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -24,22 +25,24 @@ struct Inner {
 }
 
 impl Tunnel {
-    /// `slot` counts the second file descriptor of the connection, with which other threads can cut it.
+    /// Wraps `tls`. `slot` accounts for the connection's second file descriptor, through which other threads can abort
+    /// it.
     pub(crate) fn new(tls: Connection, slot: BackendSlot) -> Self {
         Self(Box::new(Inner { tls, _slot: slot }))
     }
 
-    /// Whether the connection must not be used for another request: it may be dead, or be cut soon.
+    /// Whether the connection must not be reused for another request, because it may be dead or about to be aborted.
     pub(crate) fn is_stale(&self) -> bool {
         self.0.tls.get_ref().0.in_use.is_stale()
     }
 
-    /// Says whether the request that follows can be sent again, so that the connection may be cut if it seems dead.
+    /// Records whether the next request can be retried. If it can, the tunnel may abort this connection when it seems
+    /// dead.
     pub(crate) fn set_repeatable(&self, is_repeatable: bool) {
         self.0.tls.get_ref().0.in_use.set_repeatable(is_repeatable);
     }
 
-    /// Whether records wait for room in the socket.
+    /// Whether TLS records are buffered because the socket is full.
     pub(crate) fn has_unsent(&self) -> bool {
         self.0.tls.get_ref().1.wants_write()
     }
@@ -51,7 +54,8 @@ impl Tunnel {
 }
 
 impl AsyncRead for Tunnel {
-    /// Fails if the connection ends without `close_notify`. Otherwise a cut response could pass as a complete one.
+    /// Fails with `ConnectionReset` if the peer closes without `close_notify`. Otherwise a truncated response could
+    /// pass as complete.
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0.tls).poll_read(cx, buffer).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => io::ErrorKind::ConnectionReset.into(),
@@ -87,7 +91,7 @@ impl AsyncWrite for Tunnel {
 }
 
 impl Drop for Tunnel {
-    /// Ends the connection in an orderly way, unless [`reset_on_close`](super::stream::reset_on_close) was called. Otherwise
+    /// Closes the connection gracefully, unless [`reset_on_close`](super::stream::reset_on_close) was called. Otherwise
     /// the application would get a reset for each idle connection that the proxy closes.
     fn drop(&mut self) {
         let is_graceful = SockRef::from(self.tcp()).linger().is_ok_and(|linger| linger.is_none());
