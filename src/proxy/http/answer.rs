@@ -48,8 +48,10 @@ impl Answer {
 
     /// Creates a response. It is in a box, so that it takes no room in the state of requests that a backend answers.
     pub(crate) fn new(status: u16, content_type: &'static str, body: impl Into<Vec<u8>>) -> Box<Self> {
-        let (mut headers, body) = (Headers::default(), body.into());
+        let mut headers = Headers::default();
         headers.set("content-type", content_type);
+
+        let body = body.into();
         Box::new(Self { status, headers, body, omits_body: false, page: None, step: None, is_unrecorded: false })
     }
 
@@ -61,9 +63,10 @@ impl Answer {
     /// Creates a permanent redirect: 301 for GET and HEAD, and otherwise 308, with which the client keeps its method and
     /// body.
     pub(crate) fn redirect(is_get_or_head: bool, message: &str, location: String) -> Box<Self> {
-        let mut answer = Self::message(if is_get_or_head { 301 } else { 308 }, message);
-        answer.headers.set("location", location);
-        answer
+        let status = if is_get_or_head { 301 } else { 308 };
+        let mut response = Self::message(status, message);
+        response.headers.set("location", location);
+        response
     }
 
     /// Names the key of the application that has caused this response, for the request log and the counters.
@@ -80,7 +83,8 @@ impl Answer {
     /// Creates the error page for an application that cannot answer. Browsers get `error_page` or the built-in HTML
     /// page. All clients get the request's id, which is in the log too.
     pub(crate) fn application_failure(page: Page, request: &Request, error_page: Option<&str>) -> Box<Self> {
-        let (status, message) = (page.status(), page.text());
+        let status = page.status();
+        let message = page.text();
         if !request.accepts_html() {
             return Self::message(status, &format!("{message} (request {})", request.id())).for_page(page);
         }
@@ -100,7 +104,7 @@ impl Answer {
 
     /// Returns the value of `Content-Length`, or `None` if the status forbids that header (RFC 9110, 8.6).
     pub(crate) fn length(&self) -> Option<usize> {
-        (!matches!(self.status, 204 | 304)).then_some(self.body.len())
+        if matches!(self.status, 204 | 304) { None } else { Some(self.body.len()) }
     }
 
     /// Returns the reason phrase of the status. It is empty if the status has none.

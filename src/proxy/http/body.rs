@@ -48,17 +48,18 @@ impl Body {
     /// bytes.
     pub(crate) fn ready(&mut self, input: &mut Input) -> Result<usize, &'static str> {
         if self.ready == 0 && !input.is_empty() {
-            let waiting = input.filled().len();
+            let buffered = input.filled().len();
             match &mut self.rest {
                 Rest::Done => {}
-                Rest::UntilClose => self.ready = waiting,
-                Rest::Known(left) => {
-                    self.ready = usize::try_from(*left).unwrap_or(usize::MAX).min(waiting);
-                    *left -= self.ready as u64;
+                Rest::UntilClose => self.ready = buffered,
+                Rest::Known(remaining) => {
+                    self.ready = usize::try_from(*remaining).unwrap_or(usize::MAX).min(buffered);
+                    *remaining -= self.ready as u64;
                 }
                 Rest::Chunked(decoder) => {
                     let step = decoder.step(input.filled_mut())?;
-                    (self.ready, self.gap) = (step.produced, step.consumed - step.produced);
+                    self.ready = step.produced;
+                    self.gap = step.consumed - step.produced;
                 }
             }
             self.consume(input, 0);
@@ -78,7 +79,7 @@ impl Body {
     /// Returns how many more bytes must be read, if that is known and they can be forwarded unchanged.
     pub(crate) fn left(&self) -> Option<u64> {
         match self.rest {
-            Rest::Known(left) if self.ready == 0 => Some(left),
+            Rest::Known(remaining) if self.ready == 0 => Some(remaining),
             _ => None,
         }
     }
@@ -87,15 +88,15 @@ impl Body {
     pub(crate) fn unread(&self) -> Option<u64> {
         match self.rest {
             Rest::Done => Some(0),
-            Rest::Known(left) => Some(left),
+            Rest::Known(remaining) => Some(remaining),
             Rest::Chunked(_) | Rest::UntilClose => None,
         }
     }
 
     /// Subtracts bytes that were forwarded without the buffer.
     pub(crate) fn skip(&mut self, count: usize) {
-        if let Rest::Known(left) = &mut self.rest {
-            *left = left.saturating_sub(count as u64);
+        if let Rest::Known(remaining) = &mut self.rest {
+            *remaining = remaining.saturating_sub(count as u64);
         }
     }
 

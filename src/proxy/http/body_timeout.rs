@@ -16,7 +16,7 @@ const UPLOAD_BYTES_PER_SECOND: u64 = 128;
 pub(crate) struct BodyTimeout {
     is_upload: bool,
     full: Duration,
-    left: Duration,
+    remaining: Duration,
     /// Bytes that arrived during the current wait.
     received: u64,
     /// Whether the proxy waits for the client, not for the backend.
@@ -25,7 +25,7 @@ pub(crate) struct BodyTimeout {
 
 impl BodyTimeout {
     pub(crate) fn new(is_upload: bool, full: Duration) -> Self {
-        Self { is_upload, full, left: full, received: 0, waits_for_client: false }
+        Self { is_upload, full, remaining: full, received: 0, waits_for_client: false }
     }
 
     /// Counts bytes of the body that were forwarded.
@@ -38,7 +38,7 @@ impl BodyTimeout {
         if self.is_upload {
             let spent = if self.waits_for_client { took } else { Duration::ZERO };
             let earned = Duration::from_millis(self.received.saturating_mul(1000) / UPLOAD_BYTES_PER_SECOND);
-            self.left = self.left.saturating_sub(spent).saturating_add(earned).min(self.full);
+            self.remaining = self.remaining.saturating_sub(spent).saturating_add(earned).min(self.full);
         }
         self.received = 0;
         self.waits_for_client = waits_for_client;
@@ -46,7 +46,7 @@ impl BodyTimeout {
 
     /// Returns how long the current wait for the client may take.
     pub(crate) fn left(&self) -> Duration {
-        self.left
+        self.remaining
     }
 }
 

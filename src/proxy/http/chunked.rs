@@ -113,14 +113,14 @@ impl Decoder {
             let rest = bytes.get(at.consumed..).unwrap_or_default();
             match self.state {
                 State::Done => return Ok(at),
-                State::Data(left) => {
-                    let count = usize::try_from(left).unwrap_or(usize::MAX).min(rest.len());
+                State::Data(remaining) => {
+                    let count = usize::try_from(remaining).unwrap_or(usize::MAX).min(rest.len());
                     if count == 0 {
                         return Ok(at);
                     }
                     at.pass(bytes, count);
-                    let left = left - count as u64;
-                    self.state = if left == 0 { State::DataEnd } else { State::Data(left) };
+                    let remaining = remaining - count as u64;
+                    self.state = if remaining == 0 { State::DataEnd } else { State::Data(remaining) };
                 }
                 State::DataEnd => {
                     match rest {
@@ -135,54 +135,81 @@ impl Decoder {
                     let Some(line) = whole_line(rest, SIZE_LINE_MAX, "a chunk's size line is too long")? else {
                         return Ok(at);
                     };
-                    let blanks = if self.is_response { line.len() - skip_blanks(line).len() } else { 0 };
-                    let line_bytes = line.len() - blanks + 2;
-                    let line = if self.is_response { trim_blanks(line) } else { line };
-                    let (size, digits) = parse_size(line)?;
-                    let zeros = line.iter().take(digits - 1).take_while(|byte| **byte == b'0').count();
-                    at.consumed += blanks + zeros;
-                    let line_end = at.consumed + digits - zeros;
-                    bytes[line_end..line_end + 2].copy_from_slice(b"\r\n");
-                    self.put(bytes, &mut at, digits - zeros + 2, line_bytes - zeros);
-                    self.state = if size == 0 { State::Trailers } else { State::Data(size) };
+                    let line_length = line.len();
+                    self.decode_size_line(bytes, &mut at, line_length)?;
                 }
                 State::Trailers => {
                     let Some(line) = whole_line(rest, TRAILER_BYTES_MAX, "trailers are too long")? else {
                         return Ok(at);
                     };
-                    let line_bytes = line.len() + 2;
-                    self.trailer_bytes += line_bytes;
-                    if line.is_empty() {
-                        self.put(bytes, &mut at, 2, 2);
-                        self.state = State::Done;
-                        return Ok(at);
-                    }
-                    self.trailer_count += 1;
-                    if self.trailer_bytes > TRAILER_BYTES_MAX
-                        || (self.trailer_count > TRAILERS_MAX && !self.is_response)
-                    {
-                        return Err("trailers are too long");
-                    }
-                    let (name, value) = line.split_at(memchr(b':', line).ok_or("a trailer without a colon")?);
-                    let is_spare = |byte: &&u8| self.is_response && is_blank(**byte);
-                    let blanks = name.iter().rev().take_while(is_spare).count();
-                    let name_bytes = name.len() - blanks;
-                    let is_kept = check_trailer(&name[..name_bytes], value)?;
-                    // Move the name up to its colon.
-                    bytes.copy_within(at.consumed..at.consumed + name_bytes, at.consumed + blanks);
-                    at.consumed += blanks;
-                    let line_bytes = line_bytes - blanks;
-                    match self.output {
-                        _ if !is_kept => at.consumed += line_bytes,
-                        Output::Framed => at.pass(bytes, line_bytes),
-                        Output::Plain => {
-                            self.trailers.extend_from_slice(&bytes[at.consumed..at.consumed + line_bytes]);
-                            at.consumed += line_bytes;
-                        }
-                    }
+                    let line_length = line.len();
+                    self.decode_trailer_line(bytes, &mut at, line_length)?;
                 }
             }
         }
+    }
+
+    /// Decodes a chunk's size line, which starts at `at.consumed` and has `line_length` bytes before its CR LF.
+    #[inline]
+    fn decode_size_line(&mut self, bytes: &mut [u8], at: &mut Step, line_length: usize) -> Result<(), &'static str> {
+        let line = &bytes[at.consumed..at.consumed + line_length];
+        let blanks = if self.is_response { line.len() - skip_blanks(line).len() } else { 0 };
+        let line_bytes = line.len() - blanks + 2;
+        let line = if self.is_response { trim_blanks(line) } else { line };
+        let (size, digits) = parse_size(line)?;
+
+        // Skip leading blanks and zeros, but keep the last digit of a size of 0.
+        let zeros = line.iter().take(digits - 1).take_while(|byte| **byte == b'0').count();
+        at.consumed += blanks + zeros;
+
+        // Cut off the extensions by writing a line ending directly after the digits.
+        let line_end = at.consumed + digits - zeros;
+        bytes[line_end..line_end + 2].copy_from_slice(b"\r\n");
+        self.put(bytes, at, digits - zeros + 2, line_bytes - zeros);
+
+        self.state = if size == 0 { State::Trailers } else { State::Data(size) };
+        Ok(())
+    }
+
+    /// Decodes a trailer, or the empty line that ends the body. The line starts at `at.consumed` and has `line_length`
+    /// bytes before its CR LF.
+    #[inline]
+    fn decode_trailer_line(&mut self, bytes: &mut [u8], at: &mut Step, line_length: usize) -> Result<(), &'static str> {
+        let line = &bytes[at.consumed..at.consumed + line_length];
+        let line_bytes = line.len() + 2;
+        self.trailer_bytes += line_bytes;
+        if line.is_empty() {
+            self.put(bytes, at, 2, 2);
+            self.state = State::Done;
+            return Ok(());
+        }
+
+        self.trailer_count += 1;
+        let has_too_many = self.trailer_count > TRAILERS_MAX && !self.is_response;
+        if self.trailer_bytes > TRAILER_BYTES_MAX || has_too_many {
+            return Err("trailers are too long");
+        }
+
+        let (name, value) = line.split_at(memchr(b':', line).ok_or("a trailer without a colon")?);
+        let is_tolerated_blank = |byte: &&u8| self.is_response && is_blank(**byte);
+        let blanks = name.iter().rev().take_while(is_tolerated_blank).count();
+        let name_bytes = name.len() - blanks;
+        let is_kept = check_trailer(&name[..name_bytes], value)?;
+
+        // Remove the blanks before the colon by shifting the name to the right.
+        bytes.copy_within(at.consumed..at.consumed + name_bytes, at.consumed + blanks);
+        at.consumed += blanks;
+        let line_bytes = line_bytes - blanks;
+
+        match self.output {
+            _ if !is_kept => at.consumed += line_bytes,
+            Output::Framed => at.pass(bytes, line_bytes),
+            Output::Plain => {
+                self.trailers.extend_from_slice(&bytes[at.consumed..at.consumed + line_bytes]);
+                at.consumed += line_bytes;
+            }
+        }
+        Ok(())
     }
 
     /// Consumes `consumed` bytes of framing. If the output is framed, forwards the first `count` of them.
@@ -243,24 +270,26 @@ fn check_extensions(mut rest: &[u8]) -> Result<(), &'static str> {
     const BAD: &str = "a chunk's extension is malformed";
     while !rest.is_empty() {
         rest = skip_blanks(skip_blanks(rest).strip_prefix(b";").ok_or(BAD)?);
-        let name = rest.iter().take_while(|byte| is_token_byte(**byte)).count();
-        if name == 0 {
-            return Err(BAD);
-        }
-        rest = &rest[name..];
+        let name_bytes = token_bytes(rest).ok_or(BAD)?;
+        rest = &rest[name_bytes..];
+
         let Some(value) = skip_blanks(rest).strip_prefix(b"=") else {
             continue;
         };
         let value = skip_blanks(value);
-        let bytes = match value.strip_prefix(b"\"") {
+        let value_bytes = match value.strip_prefix(b"\"") {
             Some(quoted) => 1 + quoted_bytes(quoted).ok_or(BAD)?,
-            None => {
-                Some(value.iter().take_while(|byte| is_token_byte(**byte)).count()).filter(|n| *n > 0).ok_or(BAD)?
-            }
+            None => token_bytes(value).ok_or(BAD)?,
         };
-        rest = &value[bytes..];
+        rest = &value[value_bytes..];
     }
     Ok(())
+}
+
+/// Returns the length of the token at the start of `text`, or `None` if there is none.
+fn token_bytes(text: &[u8]) -> Option<usize> {
+    let count = text.iter().take_while(|byte| is_token_byte(**byte)).count();
+    (count > 0).then_some(count)
 }
 
 /// Removes leading spaces and tabs. Lines contain no other white space.
@@ -299,17 +328,20 @@ mod tests {
     /// how many bytes are left over.
     fn run(pieces: &[&[u8]], output: Output) -> Result<(String, String, bool, usize), &'static str> {
         let mut decoder = Decoder::new(output);
-        let (mut waiting, mut out, mut left) = (Vec::new(), Vec::new(), 0);
+        let mut waiting = Vec::new();
+        let mut out = Vec::new();
+        let mut left_over = 0;
+
         for piece in pieces {
             waiting.extend_from_slice(piece);
             let step = decoder.step(&mut waiting)?;
             assert!(step.produced <= step.consumed);
             out.extend_from_slice(&waiting[..step.produced]);
             waiting.drain(..step.consumed);
-            left = waiting.len();
+            left_over = waiting.len();
         }
         let trailers = String::from_utf8_lossy(decoder.trailers()).into_owned();
-        Ok((String::from_utf8_lossy(&out).into_owned(), trailers, decoder.is_done(), left))
+        Ok((String::from_utf8_lossy(&out).into_owned(), trailers, decoder.is_done(), left_over))
     }
 
     /// Decodes `text` whole, in every pair of pieces, and byte by byte. All must give the same result.
@@ -345,8 +377,8 @@ mod tests {
             put_chunk(&mut out, b"");
             put_end(&mut out, b"x-sum: 7\r\ngrpc-status: 0\r\n");
             assert!(out.starts_with(format!("{size:x}\r\n").as_bytes()));
-            let (plain, trailers, is_done, left) = run(&[&out], Output::Plain).unwrap();
-            assert_eq!((plain.len(), is_done, left), (size, true, 0));
+            let (plain, trailers, is_done, left_over) = run(&[&out], Output::Plain).unwrap();
+            assert_eq!((plain.len(), is_done, left_over), (size, true, 0));
             assert_eq!(trailers, "x-sum: 7\r\ngrpc-status: 0\r\n");
         }
     }

@@ -13,7 +13,8 @@ pub(crate) fn put_date(out: &mut Vec<u8>) {
     let now = unix_seconds();
     LAST.with_borrow_mut(|(second, text)| {
         if *second != now {
-            (*second, *text) = (now, http_date(now));
+            *text = http_date(now);
+            *second = now;
         }
         put_field(out, b"date", text.as_bytes());
     });

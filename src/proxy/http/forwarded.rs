@@ -20,9 +20,9 @@ pub(crate) fn client_address(peer: IpAddr, fields: &[Field<'_>], is_trusted: imp
     let mut entries = entries_from_the_right(fields).map(parse_address);
     let mut client = peer.to_canonical();
     while is_trusted(client)
-        && let Some(Some(before)) = entries.next()
+        && let Some(Some(previous_hop)) = entries.next()
     {
-        client = before;
+        client = previous_hop;
     }
     client
 }
@@ -61,10 +61,17 @@ pub(crate) fn has_used_tls(fields: &[Field<'_>]) -> Option<bool> {
     let first = |name: &str| {
         fields.iter().filter(|field| field.name.eq_ignore_ascii_case(name)).find_map(|field| tokens(field.value).next())
     };
-    let standard = || first("forwarded")?.split(|byte| *byte == b';').find_map(proto_parameter);
-    let value = first("x-forwarded-proto").or_else(standard).or_else(|| first("x-forwarded-ssl"))?;
+    let forwarded_proto = || first("forwarded")?.split(|byte| *byte == b';').find_map(proto_parameter);
+    let value = first("x-forwarded-proto").or_else(forwarded_proto).or_else(|| first("x-forwarded-ssl"))?;
+
     let is_one_of = |words: [&str; 3]| words.iter().any(|word| value.eq_ignore_ascii_case(word.as_bytes()));
-    if is_one_of(["https", "wss", "on"]) { Some(true) } else { is_one_of(["http", "ws", "off"]).then_some(false) }
+    if is_one_of(["https", "wss", "on"]) {
+        Some(true)
+    } else if is_one_of(["http", "ws", "off"]) {
+        Some(false)
+    } else {
+        None
+    }
 }
 
 /// Returns the value of a parameter of `Forwarded` without quotes, if its name is `proto`.

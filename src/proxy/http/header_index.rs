@@ -32,8 +32,15 @@ impl IndexWriter {
 pub(crate) fn headers<'b>(index: &'b [u8], mut lines: &'b [u8]) -> impl Iterator<Item = (&'b [u8], &'b [u8])> {
     index.chunks_exact(ENTRY_BYTES).map_while(move |entry| {
         let entry = u64::from_le_bytes(entry.try_into().ok()?);
-        let (name, rest) = lines.split_at_checked(entry as u32 as usize).filter(|_| entry != 0)?;
-        let (value, rest) = rest.strip_prefix(b": ")?.split_at_checked((entry >> 32) as usize)?;
+        let is_unused = entry == 0;
+        if is_unused {
+            return None;
+        }
+
+        let name_bytes = entry as u32 as usize;
+        let value_bytes = (entry >> 32) as usize;
+        let (name, rest) = lines.split_at_checked(name_bytes)?;
+        let (value, rest) = rest.strip_prefix(b": ")?.split_at_checked(value_bytes)?;
         lines = rest.strip_prefix(b"\r\n")?;
         Some((name, value))
     })

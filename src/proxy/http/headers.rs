@@ -48,7 +48,8 @@ impl<'a> Headers<'a> {
 
     /// Sets or adds a header.
     pub(crate) fn push(&mut self, header: Header<'a>) {
-        if !header.is_one_line() || !header.replaces && header.value.is_empty() {
+        let adds_nothing = !header.replaces && header.value.is_empty();
+        if !header.is_one_line() || adds_nothing {
             return;
         }
         if header.replaces {

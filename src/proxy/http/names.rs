@@ -140,7 +140,7 @@ pub(crate) fn field_kind(name: &str) -> FieldKind {
 fn kind_by_likeness(name: &[u8]) -> FieldKind {
     if is_forwarded(name) || is_identity_header(name) {
         FieldKind::Forwarded
-    } else if is_respelled(name) || name.len() > 12 && is_lookalike(name) {
+    } else if is_respelled(name) || (name.len() > 12 && is_lookalike(name)) {
         FieldKind::Lookalike
     } else {
         FieldKind::Other
@@ -171,8 +171,9 @@ fn begins_like(name: &[u8], wanted: &[u8]) -> bool {
 /// `Transfer--Encoding`, `TransferXEncoding`, `-Content-Length` and `Content-Lengt#`: a careless parser may ignore
 /// everything except letters and digits, or the byte between the two words, or accept a symbol in place of a letter.
 fn is_lookalike(name: &[u8]) -> bool {
-    let marks = name.iter().take_while(|byte| !byte.is_ascii_alphanumeric()).count();
-    let name = name.get(marks..).unwrap_or_default();
+    let leading_symbols = name.iter().take_while(|byte| !byte.is_ascii_alphanumeric()).count();
+    let name = name.get(leading_symbols..).unwrap_or_default();
+
     match name.first() {
         Some(b'c' | b'C') => is_like(name, b"content", b"length"),
         Some(b't' | b'T') => is_like(name, b"transfer", b"encoding"),
@@ -187,9 +188,10 @@ fn is_like(name: &[u8], first: &[u8], second: &[u8]) -> bool {
         return true;
     }
     let mut rest = skip_common(name, first);
-    if rest.len() + first.len() == name.len() {
-        let between = 1 + rest.iter().skip(1).take_while(|byte| !byte.is_ascii_alphanumeric()).count();
-        rest = skip_common(rest.get(between..).unwrap_or_default(), second);
+    let has_first_word = rest.len() + first.len() == name.len();
+    if has_first_word {
+        let separator_bytes = 1 + rest.iter().skip(1).take_while(|byte| !byte.is_ascii_alphanumeric()).count();
+        rest = skip_common(rest.get(separator_bytes..).unwrap_or_default(), second);
     }
     !rest.iter().any(u8::is_ascii_alphanumeric)
 }
@@ -292,9 +294,11 @@ mod tests {
         for (length, names) in NAMES.iter().enumerate() {
             for Name { name, kind, .. } in *names {
                 let name = std::str::from_utf8(name).unwrap();
-                for mark in "!#$%&'*+.^_`|~".chars().filter(|_| name.contains('-') && !kind.is_always_forwarded()) {
-                    let other = name.replacen('-', &mark.to_string(), 1);
-                    assert!(matches!(field_kind(&other), FieldKind::Lookalike | FieldKind::Forwarded), "{other}");
+                if name.contains('-') && !kind.is_always_forwarded() {
+                    for mark in "!#$%&'*+.^_`|~".chars() {
+                        let other = name.replacen('-', &mark.to_string(), 1);
+                        assert!(matches!(field_kind(&other), FieldKind::Lookalike | FieldKind::Forwarded), "{other}");
+                    }
                 }
                 assert_eq!((name.len(), field_kind(&name.to_uppercase())), (length, *kind), "{name}");
                 for at in 0..length {
@@ -307,8 +311,10 @@ mod tests {
 
     #[test]
     fn empty_list_members_are_skipped() {
-        let read =
-            |list: &'static str| tokens(list.as_bytes()).map(|it| std::str::from_utf8(it).unwrap()).collect::<Vec<_>>();
+        let read = |list: &'static str| {
+            tokens(list.as_bytes()).map(|token| str::from_utf8(token).unwrap()).collect::<Vec<_>>()
+        };
+
         assert_eq!(read(" a ,, b\t,c,"), ["a", "b", "c"]);
         assert!(read(" , ,").is_empty() && read("").is_empty());
     }

@@ -7,6 +7,7 @@ mod edit;
 
 use std::borrow::Cow;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,7 +110,8 @@ impl Request {
         let mut id = RequestId::random();
         let written = write_request(head, client, &mut id, &mut bytes);
         let is_safe = head.upgrade.is_none() && matches!(head.method, "GET" | "HEAD" | "OPTIONS" | "TRACE");
-        let is_idempotent = is_safe || head.upgrade.is_none() && matches!(head.method, "PUT" | "DELETE");
+        let is_idempotent = is_safe || (head.upgrade.is_none() && matches!(head.method, "PUT" | "DELETE"));
+
         let request = Self {
             body_at: bytes.len(),
             bytes,
@@ -158,7 +160,7 @@ impl Request {
     pub(crate) fn begin_log(&mut self, head: &RequestHead<'_, '_>, config: &Arc<RequestLog>, lines: &Rc<Lines>) {
         let field = |name: &str| head.fields.iter().find(|field| field.name.eq_ignore_ascii_case(name));
         let facts = Facts {
-            client: self.text_at(self.written.client).unwrap_or_default(),
+            client: self.text_at(self.written.client.range()).unwrap_or_default(),
             method: head.method,
             host: &self.host().unwrap_or_default(),
             target: &self.path().unwrap_or_default(),
@@ -305,8 +307,9 @@ impl Request {
     /// Returns the name and value of each header for backends, except `Host` and those of [`Self::framing`].
     pub(crate) fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         let Written { start, headers_at, framing_at, .. } = self.written;
-        let (index, lines) = (self.text_at((0, start)), self.text_at((headers_at, framing_at)));
-        header_index::headers(index.unwrap_or_default(), lines.unwrap_or_default())
+        let index = self.text_at(0..start).unwrap_or_default();
+        let lines = self.text_at(headers_at..framing_at).unwrap_or_default();
+        header_index::headers(index, lines)
     }
 
     /// Returns the values of those [`Self::headers`] that have this name.
@@ -352,45 +355,44 @@ impl Request {
 
     /// Whether the client has asked for all `protocols` to which a backend wants to switch.
     pub(crate) fn asked_for_protocols(&self, protocols: &[u8]) -> bool {
-        let asked = self.upgrade.as_deref().unwrap_or_default();
-        let is_asked = |protocol: &[u8]| tokens(asked).any(|other| other.eq_ignore_ascii_case(protocol));
-        tokens(protocols).next().is_some() && tokens(protocols).all(is_asked)
+        let requested = self.upgrade.as_deref().unwrap_or_default();
+        let is_requested = |protocol: &[u8]| tokens(requested).any(|other| other.eq_ignore_ascii_case(protocol));
+        tokens(protocols).next().is_some() && tokens(protocols).all(is_requested)
     }
 
     /// Returns a part of the head, or `None` after [`Self::release`].
-    fn text_at(&self, (from, to): (usize, usize)) -> Option<&[u8]> {
-        self.bytes.get(from..to)
+    fn text_at(&self, range: Range<usize>) -> Option<&[u8]> {
+        self.bytes.get(range)
     }
 
     /// Returns the method. Like the other parts of the head, it is `None` after [`Self::release`].
     pub(crate) fn method(&self) -> Option<&[u8]> {
-        self.text_at((self.written.start, self.written.path.0 - " ".len()))
+        self.text_at(self.written.start..self.written.path.start - " ".len())
     }
 
     /// Returns the host as it is written, and the method with the backend's path, as in `GET /a?b`.
     #[inline]
     pub(crate) fn host_and_line(&self) -> Option<(&[u8], &[u8])> {
-        self.text_at(self.written.host).zip(self.text_at((self.written.start, self.written.path.1)))
+        let host = self.text_at(self.written.host.range())?;
+        let line = self.text_at(self.written.start..self.written.path.end)?;
+        Some((host, line))
     }
 
     /// Returns the value of `Host`, including the port.
     pub(crate) fn authority(&self) -> Option<&[u8]> {
-        self.text_at((self.written.host.0, self.written.headers_at - "\r\n".len()))
+        self.text_at(self.written.host.start..self.written.headers_at - "\r\n".len())
     }
 
     /// Returns the port of `Host` with its colon, or an empty text.
     pub(crate) fn port_suffix(&self) -> &str {
-        let behind_host = self.text_at((self.written.host.1, self.written.headers_at - "\r\n".len()));
-        str::from_utf8(behind_host.unwrap_or_default())
-            .unwrap_or_default()
-            .trim_start_matches('.')
-            .trim_end_matches(':')
+        let after_host = self.text_at(self.written.host.end..self.written.headers_at - "\r\n".len());
+        str::from_utf8(after_host.unwrap_or_default()).unwrap_or_default().trim_start_matches('.').trim_end_matches(':')
     }
 
     /// Returns the client's path with its query. Bytes that are not UTF-8 are percent-encoded.
     pub(crate) fn path(&self) -> Option<Cow<'_, str>> {
         let Some(head) = &self.original else { return self.backend_path() };
-        head.bytes.get(head.written.path.0..head.written.path.1).map(raw_bytes::escape)
+        head.bytes.get(head.written.path.range()).map(raw_bytes::escape)
     }
 
     /// Keeps the readings that the routing has made, for the rules and for later routes.
@@ -412,7 +414,7 @@ impl Request {
 
     /// Like [`Self::path`], but as the backend gets it, after `strip-path`.
     pub(crate) fn backend_path(&self) -> Option<Cow<'_, str>> {
-        self.text_at(self.written.path).map(raw_bytes::escape)
+        self.text_at(self.written.path.range()).map(raw_bytes::escape)
     }
 
     /// Returns method, host and path for the log. Leaves out everything behind the path, which may contain secrets.
@@ -421,8 +423,8 @@ impl Request {
         let target = self.path().unwrap_or_default();
         let path = target.split(['?', '#', ';']).next().unwrap_or_default();
         let end = path.char_indices().nth(LOGGED_PATH_MAX).map_or(path.len(), |(at, _)| at);
-        let rest = if end < path.len() { "…" } else { "" };
-        [method.into_owned(), self.host().unwrap_or_default().into_owned(), format!("{}{rest}", &path[..end])]
+        let ellipsis = if end < path.len() { "…" } else { "" };
+        [method.into_owned(), self.host().unwrap_or_default().into_owned(), format!("{}{ellipsis}", &path[..end])]
     }
 
     /// Returns how long the request has waited for a backend and its response.
@@ -432,7 +434,7 @@ impl Request {
 
     /// Returns the host in lower case, without port and final dot.
     pub(crate) fn host(&self) -> Option<Cow<'_, str>> {
-        lower_case(self.text_at(self.written.host)?)
+        lower_case(self.text_at(self.written.host.range())?)
     }
 }
 

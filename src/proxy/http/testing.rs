@@ -111,7 +111,10 @@ pub struct Dechunked {
 /// Returns the reason of the refusal.
 pub fn dechunk(pieces: &[&[u8]], is_framed: bool) -> Result<Dechunked, &'static str> {
     let mut decoder = Decoder::new(if is_framed { Output::Framed } else { Output::Plain });
-    let (mut waiting, mut bytes, mut consumed) = (Vec::new(), Vec::new(), 0);
+    let mut waiting = Vec::new();
+    let mut bytes = Vec::new();
+    let mut consumed = 0;
+
     for piece in pieces {
         waiting.extend_from_slice(piece);
         let step = decoder.step(&mut waiting)?;

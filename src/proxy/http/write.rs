@@ -30,7 +30,8 @@ pub(crate) struct ClientInfo<'a> {
 /// Returns the value of a field that occurs exactly once.
 fn only_value<'b>(fields: &[Field<'b>], kind: FieldKind) -> Option<&'b [u8]> {
     let mut values = fields.iter().filter(|field| field_kind(field.name) == kind).map(|field| field.value);
-    values.next().filter(|_| values.next().is_none())
+    let first = values.next()?;
+    if values.next().is_some() { None } else { Some(first) }
 }
 
 /// The `X-Forwarded-…` fields that a trusted proxy has sent.
@@ -67,9 +68,9 @@ fn count_passes(value: &[u8]) -> usize {
 /// Whether a proxy tells more about a request with this field, such as `X-Forwarded-Prefix`. Programs that make all
 /// punctuation equal would take `X_Forwarded_For` or `X.Forwarded.For` for the proxy's own field.
 fn is_extra_of_proxy(name: &str) -> bool {
-    let beginning = name.get(..12).unwrap_or_default();
-    (beginning.eq_ignore_ascii_case("x-forwarded-") || is_identity_header(name.as_bytes()))
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
+    let prefix = name.get(.."x-forwarded-".len()).unwrap_or_default();
+    let is_proxy_field = prefix.eq_ignore_ascii_case("x-forwarded-") || is_identity_header(name.as_bytes());
+    is_proxy_field && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
 /// Maximum number of headers that the proxy adds to a request, without those of [`RequestFraming`].
@@ -105,6 +106,19 @@ impl RequestFraming {
     }
 }
 
+/// The position of a part of a head in its buffer. Unlike a `Range`, it is `Copy`.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Span {
+    pub(crate) start: usize,
+    pub(crate) end: usize,
+}
+
+impl Span {
+    pub(crate) fn range(self) -> Range<usize> {
+        self.start..self.end
+    }
+}
+
 /// Result of [`write_request`]: where the parts of the head are in the buffer.
 ///
 /// ```text
@@ -119,12 +133,12 @@ pub(crate) struct Written {
     pub(crate) framing_at: usize,
     pub(crate) framing: RequestFraming,
     /// Position of the path with its query.
-    pub(crate) path: (usize, usize),
+    pub(crate) path: Span,
     /// Position of the host without port and final dot.
-    pub(crate) host: (usize, usize),
-    /// Position of the client's address. If a trusted proxy forwards the request, it is that of the proxy's client.
-    pub(crate) client: (usize, usize),
-    /// How often another scrimp has already forwarded the request.
+    pub(crate) host: Span,
+    /// Position of the original client's address, which is the value of `X-Real-IP`.
+    pub(crate) client: Span,
+    /// How many times scrimp balancers have already forwarded the request, according to `CDN-Loop`.
     pub(crate) passes: usize,
     /// Whether the credentials of the request authenticate its connection, as those of NTLM do.
     pub(crate) authenticates_connection: bool,
@@ -142,101 +156,21 @@ pub(crate) fn write_request(
     id: &mut RequestId,
     out: &mut Vec<u8>,
 ) -> Written {
-    let forwarded = if client.is_trusted { ForwardedHeaders::of(head.fields) } else { ForwardedHeaders::default() };
     let mut index = IndexWriter::new(out, head.fields.len() + OWN_HEADERS_MAX);
     let start = out.len();
     put(out, &[head.method.as_bytes(), b" "]);
-    let path_from = out.len();
-    let root: &[u8] = if head.path.starts_with('?') { b"/" } else { b"" };
-    match head.raw_query {
-        None => put(out, &[root, head.path.as_bytes()]),
-        Some(query) => put(out, &[root, head.path.split('?').next().unwrap_or_default().as_bytes(), query]),
-    }
-    let path = (path_from, out.len());
+    let path = put_target(head, out);
     put(out, &[b" HTTP/1.1\r\nhost: "]);
-    let host = (out.len(), out.len() + head.host.name_bytes());
+    let host = Span { start: out.len(), end: out.len() + head.host.name_bytes() };
     put(out, &[head.host.field(), b"\r\n"]);
     let headers_at = out.len();
-    let options = ConnectionOptions::of(head.fields, head.has_connection_options);
-    let (mut accepts_trailers, mut has_cdn_loop, mut has_id, mut passes) = (false, false, false, 0);
-    let (mut authenticates_connection, mut awaits_stream) = (false, false);
-    let mut has_identity = false;
-    let mut lines = FieldWriter::new(head.text, out);
-    for field in head.fields {
-        let is_forwarded = match field_kind(field.name) {
-            FieldKind::Other => {
-                awaits_stream |= field.value == b"text/event-stream" && field.name.eq_ignore_ascii_case("accept");
-                !options.contains(field.name)
-            }
-            FieldKind::Authorization => {
-                authenticates_connection |= has_connection_scheme(field.value);
-                true
-            }
-            FieldKind::ContentType => {
-                awaits_stream |= is_streaming_call(field.value);
-                true
-            }
-            FieldKind::Protected | FieldKind::Date => true,
-            FieldKind::Forwarded if client.is_trusted => {
-                has_identity |= is_identity_header(field.name.as_bytes());
-                is_extra_of_proxy(field.name)
-            }
-            FieldKind::Forwarded => false,
-            FieldKind::XRequestId if !field.value.is_empty() => {
-                if !std::mem::replace(&mut has_id, true) {
-                    id.adopt(field.value);
-                }
-                true
-            }
-            FieldKind::CdnLoop => {
-                has_cdn_loop = true;
-                passes += count_passes(field.value);
-                false
-            }
-            FieldKind::Te => {
-                accepts_trailers |= tokens(field.value).any(|coding| coding.eq_ignore_ascii_case(b"trailers"));
-                false
-            }
-            _ => false,
-        };
-        if is_forwarded {
-            lines.put(field);
-            index.add(lines.out, field.name, field.value.len());
-        }
-    }
-    lines.flush();
-    put(out, &[b"x-forwarded-for: "]);
-    let addresses_at = out.len();
-    if !forwarded.addresses.is_empty() {
-        put(out, &[&forwarded.addresses, b", "]);
-    }
-    let addresses_bytes = out.len() - addresses_at + client.peer.len();
-    let proto: &[u8] = if forwarded.is_tls.unwrap_or(client.is_tls) { b"https" } else { b"http" };
-    let forwarded_host = forwarded.host.unwrap_or_else(|| head.host.field());
-    put(out, &[client.peer.as_bytes(), b"\r\nx-forwarded-proto: ", proto]);
-    let behind_proxy = client.is_trusted.then(|| client.address.to_string());
-    let real_ip = behind_proxy.as_deref().unwrap_or(client.peer).as_bytes();
-    put(out, &[b"\r\nx-forwarded-host: ", forwarded_host, b"\r\nx-real-ip: ", real_ip]);
-    let client = (out.len() - real_ip.len(), out.len());
-    put(out, &[b"\r\ncdn-loop: "]);
-    let proxies_at = out.len();
-    if has_cdn_loop {
-        let is_cdn_loop = |field: &&Field<'_>| field_kind(field.name) == FieldKind::CdnLoop && !field.value.is_empty();
-        head.fields.iter().filter(is_cdn_loop).for_each(|field| put(out, &[field.value, b", "]));
-    }
-    let proxies_bytes = out.len() - proxies_at + SCRIMP.len();
-    put(out, &[SCRIMP, b"\r\n"]);
-    let written = out.as_mut_slice();
-    index.add(written, "x-forwarded-for", addresses_bytes);
-    index.add(written, "x-forwarded-proto", proto.len());
-    index.add(written, "x-forwarded-host", forwarded_host.len());
-    index.add(written, "x-real-ip", real_ip.len());
-    index.add(written, "cdn-loop", proxies_bytes);
-    if !has_id {
+    let seen = put_client_fields(head, client, id, &mut index, out);
+    let client_address = put_proxy_fields(head, client, seen.has_cdn_loop, &mut index, out);
+    if !seen.has_id {
         put_field(out, REQUEST_ID.as_bytes(), id.as_bytes());
         index.add(out, REQUEST_ID, id.as_bytes().len());
     }
-    if accepts_trailers {
+    if seen.accepts_trailers {
         put(out, &[b"te: trailers\r\n"]);
         index.add(out, "te", "trailers".len());
     }
@@ -254,12 +188,156 @@ pub(crate) fn write_request(
         framing,
         path,
         host,
-        client,
-        passes,
-        authenticates_connection,
-        awaits_stream,
-        has_identity,
+        client: client_address,
+        passes: seen.passes,
+        authenticates_connection: seen.authenticates_connection,
+        awaits_stream: seen.awaits_stream,
+        has_identity: seen.has_identity,
     }
+}
+
+/// Appends the path and query of a request, and returns their position.
+#[inline(always)]
+fn put_target(head: &RequestHead<'_, '_>, out: &mut Vec<u8>) -> Span {
+    let start = out.len();
+    let root: &[u8] = if head.path.starts_with('?') { b"/" } else { b"" };
+    match head.raw_query {
+        None => put(out, &[root, head.path.as_bytes()]),
+        Some(query) => put(out, &[root, head.path.split('?').next().unwrap_or_default().as_bytes(), query]),
+    }
+
+    Span { start, end: out.len() }
+}
+
+/// The facts that [`put_client_fields`] collects from the fields of a request.
+#[derive(Default)]
+struct SeenFields {
+    /// Whether `TE` lists `trailers`.
+    accepts_trailers: bool,
+    has_cdn_loop: bool,
+    /// Whether there is an `X-Request-Id` that is not empty.
+    has_id: bool,
+    passes: usize,
+    authenticates_connection: bool,
+    awaits_stream: bool,
+    has_identity: bool,
+}
+
+/// Appends the client's fields that may be forwarded to a backend, and adds them to `index`. `id` adopts the client's
+/// first request id, if there is one.
+#[inline(always)]
+fn put_client_fields(
+    head: &RequestHead<'_, '_>,
+    client: &ClientInfo<'_>,
+    id: &mut RequestId,
+    index: &mut IndexWriter,
+    out: &mut Vec<u8>,
+) -> SeenFields {
+    let options = ConnectionOptions::of(head.fields, head.has_connection_options);
+    let mut seen = SeenFields::default();
+    let mut lines = FieldWriter::new(head.text, out);
+
+    for field in head.fields {
+        let is_forwarded = match field_kind(field.name) {
+            FieldKind::Other => {
+                seen.awaits_stream |= field.value == b"text/event-stream" && field.name.eq_ignore_ascii_case("accept");
+                !options.contains(field.name)
+            }
+            FieldKind::Authorization => {
+                seen.authenticates_connection |= has_connection_scheme(field.value);
+                true
+            }
+            FieldKind::ContentType => {
+                seen.awaits_stream |= is_streaming_call(field.value);
+                true
+            }
+            FieldKind::Protected | FieldKind::Date => true,
+            FieldKind::Forwarded if client.is_trusted => {
+                seen.has_identity |= is_identity_header(field.name.as_bytes());
+                is_extra_of_proxy(field.name)
+            }
+            FieldKind::Forwarded => false,
+            FieldKind::XRequestId if !field.value.is_empty() => {
+                if !seen.has_id {
+                    id.adopt(field.value);
+                }
+                seen.has_id = true;
+                true
+            }
+            FieldKind::CdnLoop => {
+                seen.has_cdn_loop = true;
+                seen.passes += count_passes(field.value);
+                false
+            }
+            FieldKind::Te => {
+                seen.accepts_trailers |= tokens(field.value).any(|coding| coding.eq_ignore_ascii_case(b"trailers"));
+                false
+            }
+            _ => false,
+        };
+
+        if is_forwarded {
+            lines.put(field);
+            index.add(lines.out, field.name, field.value.len());
+        }
+    }
+
+    lines.flush();
+    seen
+}
+
+/// Appends `X-Forwarded-For`, `X-Forwarded-Proto`, `X-Forwarded-Host`, `X-Real-IP` and `CDN-Loop`, and adds them to
+/// `index`. Returns the position of the client's address in `X-Real-IP`.
+///
+/// To save copies, each line ending is appended together with the name of the next field.
+#[inline(always)]
+fn put_proxy_fields(
+    head: &RequestHead<'_, '_>,
+    client: &ClientInfo<'_>,
+    has_cdn_loop: bool,
+    index: &mut IndexWriter,
+    out: &mut Vec<u8>,
+) -> Span {
+    // Any client can forge `X-Forwarded-…`, so only the values of a trusted proxy are used.
+    let forwarded = if client.is_trusted { ForwardedHeaders::of(head.fields) } else { ForwardedHeaders::default() };
+
+    put(out, &[b"x-forwarded-for: "]);
+    let addresses_at = out.len();
+    if !forwarded.addresses.is_empty() {
+        put(out, &[&forwarded.addresses, b", "]);
+    }
+    let addresses_bytes = out.len() - addresses_at + client.peer.len();
+
+    let proto: &[u8] = if forwarded.is_tls.unwrap_or(client.is_tls) { b"https" } else { b"http" };
+    let forwarded_host = forwarded.host.unwrap_or_else(|| head.host.field());
+    put(out, &[client.peer.as_bytes(), b"\r\nx-forwarded-proto: ", proto]);
+
+    let address_behind_proxy = client.is_trusted.then(|| client.address.to_string());
+    let real_ip = address_behind_proxy.as_deref().unwrap_or(client.peer).as_bytes();
+    put(out, &[b"\r\nx-forwarded-host: ", forwarded_host, b"\r\nx-real-ip: ", real_ip]);
+    let client_address = Span { start: out.len() - real_ip.len(), end: out.len() };
+
+    // Merge the request's `CDN-Loop` fields into one line, and add this proxy at its end.
+    put(out, &[b"\r\ncdn-loop: "]);
+    let proxies_at = out.len();
+    if has_cdn_loop {
+        for field in head.fields {
+            if field_kind(field.name) == FieldKind::CdnLoop && !field.value.is_empty() {
+                put(out, &[field.value, b", "]);
+            }
+        }
+    }
+    let proxies_bytes = out.len() - proxies_at + SCRIMP.len();
+    put(out, &[SCRIMP, b"\r\n"]);
+
+    let written = out.as_mut_slice();
+    index.add(written, "x-forwarded-for", addresses_bytes);
+    index.add(written, "x-forwarded-proto", proto.len());
+    index.add(written, "x-forwarded-host", forwarded_host.len());
+    index.add(written, "x-real-ip", real_ip.len());
+    index.add(written, "cdn-loop", proxies_bytes);
+
+    client_address
 }
 
 /// The `Connection` field of a response to a client.
@@ -309,7 +387,9 @@ pub(crate) fn write_response(
 /// Returns whether there is a date.
 pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnMut(&Field<'_>)) -> bool {
     let options = ConnectionOptions::of(head.fields, head.has_connection_options);
-    let (mut has_date, mut has_id) = (false, false);
+    let mut has_date = false;
+    let mut has_id = false;
+
     for field in head.fields {
         match field_kind(field.name) {
             FieldKind::Other | FieldKind::Forwarded | FieldKind::Lookalike if options.contains(field.name) => {}
@@ -330,7 +410,7 @@ pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnM
     for added in head.added {
         put(&added.as_field());
     }
-    if let Some(id) = head.request_id.filter(|_| !has_id) {
+    if !has_id && let Some(id) = head.request_id {
         put(&Field { name: REQUEST_ID, value: id });
     }
     has_date
@@ -366,10 +446,14 @@ impl<'o, 'b> FieldWriter<'o, 'b> {
 
     /// Returns the position of the field's line in the text, or `None` if it does not have the form `name: value`.
     fn line_of(&self, field: &Field<'_>) -> Option<Range<usize>> {
-        let (name, value) = (field.name.as_bytes(), field.value);
+        let name = field.name.as_bytes();
+        let value = field.value;
+
+        // A parsed field points into the text, so the address of its name gives the position of its line.
         let start = name.as_ptr().addr().checked_sub(self.text.as_ptr().addr())?;
-        let line = self.text.get(start..start + name.len() + value.len() + 4)?;
-        let (before, rest) = line.split_at(name.len() + 2);
+        let line = self.text.get(start..start + name.len() + value.len() + ": \r\n".len())?;
+
+        let (before, rest) = line.split_at(name.len() + ": ".len());
         let is_normal = before.ends_with(b": ") && ptr::eq(rest.as_ptr(), value.as_ptr()) && rest.ends_with(b"\r\n");
         is_normal.then_some(start..start + line.len())
     }
@@ -410,11 +494,12 @@ fn put_length(out: &mut Vec<u8>, length: Length) {
 struct ConnectionOptions<'b>(Vec<&'b [u8]>);
 
 impl<'b> ConnectionOptions<'b> {
-    /// Collects the names. `has_some` is false if there are certainly none.
-    fn of(fields: &[Field<'b>], has_some: bool) -> Self {
+    /// Collects the names from all `Connection` fields. If `has_options` is false, the parser has seen none, so the
+    /// search is skipped.
+    fn of(fields: &[Field<'b>], has_options: bool) -> Self {
         const USUAL: [&[u8]; 3] = [b"keep-alive", b"close", b"upgrade"];
         let mut names = Vec::new();
-        if !has_some {
+        if !has_options {
             return Self(names);
         }
         for field in fields.iter().filter(|field| field_kind(field.name) == FieldKind::Connection) {
@@ -451,9 +536,12 @@ mod tests {
         });
         let client = ClientInfo { peer: "10.0.0.2", address, is_trusted, is_tls: false };
         let positions = write_request(&head, &client, &mut RequestId::Given("1f".into()), &mut out);
-        assert_eq!(&out[positions.path.0..positions.path.1], b"/?q");
-        assert_eq!(&out[positions.host.0..positions.host.1], b"a");
-        let (index, lines) = (&out[..positions.start], &out[positions.headers_at..positions.framing_at]);
+
+        assert_eq!(&out[positions.path.range()], b"/?q");
+        assert_eq!(&out[positions.host.range()], b"a");
+
+        let index = &out[..positions.start];
+        let lines = &out[positions.headers_at..positions.framing_at];
         let mut indexed = Vec::new();
         header_index::headers(index, lines).for_each(|(name, value)| put_field(&mut indexed, name, value));
         assert_eq!(indexed, lines, "the index has every header");
@@ -572,7 +660,9 @@ mod tests {
         let mut added = Headers::default();
         added.set("x-a", "4");
         added.set("c", "5");
-        let (head, mut out) = (ResponseHead { added: added.as_slice(), ..head }, Vec::new());
+        let head = ResponseHead { added: added.as_slice(), ..head };
+
+        let mut out = Vec::new();
         write_response(&head, Length::None, ConnectionField::None, |_| {}, &mut out);
         assert_eq!(String::from_utf8(out).unwrap(), "HTTP/1.1 200 OK\r\nB: 2\r\nx-a: 4\r\nc: 5\r\n\r\n");
     }

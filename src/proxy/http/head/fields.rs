@@ -72,26 +72,35 @@ impl<'b> MessageFields<'b> {
                 }
                 self.is_chunked = true;
             }
-            FieldKind::Connection => {
-                for token in names::tokens(value) {
-                    self.connection_tokens += 1;
-                    if self.connection_tokens > CONNECTION_TOKENS_MAX {
-                        return Err("Connection names too many headers");
-                    }
-                    match () {
-                        () if token.eq_ignore_ascii_case(b"close") => self.is_close = true,
-                        () if token.eq_ignore_ascii_case(b"keep-alive") => self.is_keep_alive = true,
-                        () if token.eq_ignore_ascii_case(b"upgrade") => self.is_upgrade = true,
-                        () => self.has_connection_options = true,
-                    }
-                }
-            }
+            FieldKind::Connection => self.add_connection_tokens(value)?,
             FieldKind::Upgrade => self.has_more_upgrades |= self.upgrade.replace(value).is_some(),
-            FieldKind::Expect => {
-                self.expectation = self.expectation.max(Expectation::of(value));
-            }
+            FieldKind::Expect => self.expectation = self.expectation.max(Expectation::of(value)),
             _ => {}
         }
+
+        Ok(())
+    }
+
+    /// Records the names in the value of one `Connection` header. Fails if the message has too many.
+    #[inline(always)]
+    fn add_connection_tokens(&mut self, value: &[u8]) -> Result<(), &'static str> {
+        for token in names::tokens(value) {
+            self.connection_tokens += 1;
+            if self.connection_tokens > CONNECTION_TOKENS_MAX {
+                return Err("Connection lists too many headers");
+            }
+
+            if token.eq_ignore_ascii_case(b"close") {
+                self.is_close = true;
+            } else if token.eq_ignore_ascii_case(b"keep-alive") {
+                self.is_keep_alive = true;
+            } else if token.eq_ignore_ascii_case(b"upgrade") {
+                self.is_upgrade = true;
+            } else {
+                self.has_connection_options = true;
+            }
+        }
+
         Ok(())
     }
 
@@ -118,26 +127,36 @@ impl<'b> MessageFields<'b> {
 
     /// Returns the value of `Upgrade`, or `None` if there is not exactly one such header.
     pub(super) fn upgrade(&self) -> Option<&'b [u8]> {
-        self.upgrade.filter(|_| !self.has_more_upgrades)
+        if self.has_more_upgrades { None } else { self.upgrade }
     }
 }
 
 /// Whether this is the name of one protocol, and no version of HTTP. After a switch to `h2c`, for example, the client could
 /// send requests that the proxy does not check.
 fn may_switch_to(protocol: &[u8]) -> bool {
-    const HTTP: [&[u8]; 4] = [b"h2", b"h3", b"http", b"tls"];
-    let begins_with =
-        |start: &&[u8]| protocol.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start));
+    const FORBIDDEN_PREFIXES: [&[u8]; 4] = [b"h2", b"h3", b"http", b"tls"];
+    let has_prefix =
+        |prefix: &&[u8]| protocol.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+
     !protocol.is_empty()
         && protocol.iter().all(|byte| is_token_byte(*byte) || *byte == b'/')
-        && !HTTP.iter().any(begins_with)
+        && !FORBIDDEN_PREFIXES.iter().any(has_prefix)
 }
 
 /// Parses a number that consists only of digits, with leading zeros allowed. It may have 63 bits, which is the limit in
 /// many other servers.
 pub(crate) fn parse_decimal(text: &[u8]) -> Option<u64> {
-    let digit = |number: i64, byte: &u8| {
-        number.checked_mul(10)?.checked_add(i64::from(byte.is_ascii_digit().then(|| byte - b'0')?))
-    };
-    (!text.is_empty()).then(|| text.iter().try_fold(0, digit)).flatten().map(i64::unsigned_abs)
+    if text.is_empty() {
+        return None;
+    }
+
+    let mut number: i64 = 0;
+    for byte in text {
+        if !byte.is_ascii_digit() {
+            return None;
+        }
+        number = number.checked_mul(10)?.checked_add(i64::from(byte - b'0'))?;
+    }
+
+    Some(number.unsigned_abs())
 }

@@ -38,7 +38,8 @@ impl<'b> Host<'b> {
         };
         let name = name.strip_suffix(b".").unwrap_or(name);
         let is_name = if is_address { is_address_in_brackets(name) } else { is_host_name(name) };
-        (is_port && is_name && name.len() <= HOST_BYTES_MAX).then_some(Self { field, name_bytes: name.len() })
+        let is_valid = is_port && is_name && name.len() <= HOST_BYTES_MAX;
+        is_valid.then_some(Self { field, name_bytes: name.len() })
     }
 
     /// Returns the host as the client has sent it, including the port.
@@ -67,11 +68,12 @@ pub(crate) fn lower_case(name: &[u8]) -> Option<Cow<'_, str>> {
 /// Whether a name consists of non-empty labels with letters, digits, `-` and `_`.
 fn is_host_name(name: &[u8]) -> bool {
     let mut last = b'.';
-    let is_good = name.iter().all(|&byte| {
-        let before = std::mem::replace(&mut last, byte);
-        byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') || (byte == b'.' && before != b'.')
+    let has_valid_bytes = name.iter().all(|&byte| {
+        let previous = std::mem::replace(&mut last, byte);
+        byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_') || (byte == b'.' && previous != b'.')
     });
-    is_good && last != b'.'
+
+    has_valid_bytes && last != b'.'
 }
 
 fn is_address_in_brackets(name: &[u8]) -> bool {

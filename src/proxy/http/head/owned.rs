@@ -23,8 +23,8 @@ impl OwnedHead {
 
     /// Returns its memory in bytes.
     pub(crate) fn memory(&self) -> usize {
-        let texts: usize = self.fields.iter().map(|(name, value)| name.len() + value.len()).sum();
-        self.reason.len() + self.fields.capacity() * FIELD_BYTES + texts
+        let text_bytes: usize = self.fields.iter().map(|(name, value)| name.len() + value.len()).sum();
+        self.reason.len() + self.fields.capacity() * FIELD_BYTES + text_bytes
     }
 
     pub(crate) fn fields(&self) -> Vec<Field<'_>> {

@@ -16,14 +16,21 @@ impl Scan {
     /// Like [`Self::find`], but refuses a request as soon as the part that has arrived is invalid. Checks lines when
     /// they are complete, not again for each byte that follows.
     pub(crate) fn find_request(&mut self, bytes: &[u8], limits: &Limits) -> Result<Option<usize>, Page> {
-        let before = self.line;
+        let previous_lines = self.line;
         let end = self.find(bytes).map_err(Page::BadRequest)?;
-        if end.is_none() && (self.line > before || before == 0) {
+        if end.is_some() {
+            return Ok(end);
+        }
+
+        let has_new_line = self.line > previous_lines;
+        let is_in_first_line = previous_lines == 0;
+        if has_new_line || is_in_first_line {
             check_beginning(bytes, self.line, limits)?;
-        } else if end.is_none() && bytes.len() >= limits.header_bytes {
+        } else if bytes.len() >= limits.header_bytes {
             return Err(Page::HeaderTooLarge);
         }
-        Ok(end)
+
+        Ok(None)
     }
 }
 
@@ -94,8 +101,9 @@ pub(crate) fn parse_request_with_raw_bytes<'h, 'b>(
     limits: &Limits,
     is_tls: bool,
 ) -> Option<Result<RequestHead<'h, 'b>, Page>> {
-    let query;
-    (*escaped, query) = escape_target(bytes)?;
+    let (escaped_head, query) = escape_target(bytes)?;
+    *escaped = escaped_head;
+
     Some(parse_request(escaped, room, limits, is_tls).map(|head| RequestHead { raw_query: Some(query), ..head }))
 }
 
@@ -109,13 +117,15 @@ fn read_request<'h, 'b>(
 ) -> Result<RequestHead<'h, 'b>, Page> {
     let message = MessageFields::read(fields).map_err(Page::BadRequest)?;
     let (authority, path) = split_target(target, method, is_tls)?;
-    let read = |field| Host::read(field).ok_or(Page::BadRequest("the host is not a valid host name"));
+
+    let read_host = |field| Host::read(field).ok_or(Page::BadRequest("the host is not a valid host name"));
     let host = match message.host {
-        Some(host) => read(host)?,
+        Some(host) => read_host(host)?,
         None if is_http11 => return Err(Page::BadRequest("the request has no Host header")),
         None => Host::UNNAMED,
     };
-    let authority = authority.map(|host| read(host.as_bytes())).transpose()?;
+    let authority = authority.map(|host| read_host(host.as_bytes())).transpose()?;
+
     let length = message.length(is_http11, Length::None).map_err(Page::BadRequest)?;
     if message.expectation == Expectation::Unknown {
         return Err(Page::ExpectationFailed);
@@ -132,8 +142,8 @@ fn read_request<'h, 'b>(
         length,
         is_http11,
         keeps_alive: message.keeps_alive(is_http11),
-        upgrade: message.requested_upgrade().filter(|_| is_http11),
-        // Must be ignored in a request of HTTP/1.0 (RFC 9110, 10.1.1).
+        upgrade: if is_http11 { message.requested_upgrade() } else { None },
+        // `Expect: 100-continue` must be ignored in an HTTP/1.0 request (RFC 9110, 10.1.1).
         expects_continue: message.expectation == Expectation::Continue && is_http11,
     })
 }

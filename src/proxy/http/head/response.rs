@@ -13,19 +13,21 @@ impl Scan {
     pub(crate) fn read_response<T>(
         self,
         bytes: &[u8],
-        look: impl FnOnce(&ResponseHead<'_, '_>) -> T,
+        inspect: impl FnOnce(&ResponseHead<'_, '_>) -> T,
     ) -> Result<T, &'static str> {
-        let (tidied, mut more);
+        let tidied;
+        let mut heap_room;
         let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
         let head = match parse_response(bytes, &mut room) {
             Ok(head) if !self.has_bare_feed => head,
             _ => {
                 tidied = tidy(bytes);
-                more = vec![MaybeUninit::uninit(); memchr::memchr_iter(b'\n', &tidied).count()];
-                parse_response(&tidied, &mut more)?
+                heap_room = vec![MaybeUninit::uninit(); memchr::memchr_iter(b'\n', &tidied).count()];
+                parse_response(&tidied, &mut heap_room)?
             }
         };
-        Ok(look(&head))
+
+        Ok(inspect(&head))
     }
 }
 
@@ -33,14 +35,17 @@ impl Scan {
 /// before the status, white space before a colon, and folded lines (RFC 9112, 2.2, 5.1 and 5.2). Other faults stay.
 #[cold]
 fn tidy(head: &[u8]) -> Vec<u8> {
-    let (mut out, mut is_in_value) = (Vec::with_capacity(head.len()), false);
+    let mut out = Vec::with_capacity(head.len());
+    let mut is_in_value = false;
+
     let lines = head.strip_suffix(b"\n").unwrap_or(head).split(|byte| *byte == b'\n');
     for (number, line) in lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line)).enumerate() {
         let split_at = |mark: u8| line.split_at(memchr::memchr(mark, line).unwrap_or(line.len()));
         let parts: [&[u8]; 3] = match line.first() {
             _ if number == 0 => {
                 let (version, rest) = split_at(b' ');
-                [version, b" ", &rest[rest.iter().take_while(|byte| **byte == b' ').count()..]]
+                let spaces = rest.iter().take_while(|byte| **byte == b' ').count();
+                [version, b" ", &rest[spaces..]]
             }
             Some(first) if !is_blank(*first) => {
                 let (name, rest) = split_at(b':');
@@ -76,11 +81,15 @@ pub(crate) fn parse_response<'h, 'b>(
     if status < 100 {
         return Err("the status code is below 100");
     }
-    let (is_http11, fields) = (version == 1, &*headers);
+
+    let is_http11 = version == 1;
+    let fields = &*headers;
     let message = MessageFields::read(fields)?;
-    // The text behind `HTTP/1.1 200 `. `httparse` has checked it.
-    let line = bytes.split(|byte| *byte == b'\r').next().unwrap_or_default();
-    let reason = line.get(13..).unwrap_or_default();
+
+    // `httparse` has validated the status line, so the reason phrase starts at a fixed position.
+    let status_line = bytes.split(|byte| *byte == b'\r').next().unwrap_or_default();
+    let reason = status_line.get("HTTP/1.1 200 ".len()..).unwrap_or_default();
+
     Ok(ResponseHead {
         status,
         reason,

@@ -4,7 +4,10 @@ use scrimp_model::app::is_same_header;
 
 use crate::http::header_index::IndexWriter;
 use crate::http::request::Request;
-use crate::http::write::{Written, put_field};
+use crate::http::write::{Span, Written, put_field};
+
+/// Extra capacity of an edited head, for a longer path or added headers.
+const GROWTH_BYTES: usize = 128;
 
 /// A change of a request's head.
 #[derive(Default)]
@@ -28,15 +31,16 @@ impl Request {
     /// [`Self::release`].
     pub(crate) fn edit_head(&mut self, edit: &HeadEdit<'_>) {
         if let Some(edited) = self.edited_head(edit) {
-            let last = self.replace_head(edited);
-            self.original.get_or_insert_with(|| Box::new(last));
+            let previous = self.replace_head(edited);
+            self.original.get_or_insert_with(|| Box::new(previous));
             self.count_memory();
         }
     }
 
     /// Removes these headers. The head is copied only if it has one of them.
     pub(crate) fn remove_headers(&mut self, removed: &[&str]) {
-        if self.headers().any(|(name, _)| removed.iter().any(|one| is_same_header(name, one.as_bytes()))) {
+        let is_removed = |name: &[u8]| removed.iter().any(|other| is_same_header(name, other.as_bytes()));
+        if self.headers().any(|(name, _)| is_removed(name)) {
             self.edit_head(&HeadEdit { removed, ..HeadEdit::default() });
         }
     }
@@ -53,31 +57,39 @@ impl Request {
         let old = self.written;
         let is_kept = |name: &[u8]| !edit.removed.iter().any(|removed| is_same_header(name, removed.as_bytes()));
         let kept = || self.headers().filter(|(name, _)| is_kept(name));
-        let mut bytes = Vec::with_capacity(old.framing_at + 128);
+
+        let mut bytes = Vec::with_capacity(old.framing_at + GROWTH_BYTES);
         let mut index = IndexWriter::new(&mut bytes, kept().count() + edit.added.len());
         let start = bytes.len();
-        bytes.extend_from_slice(self.text_at((old.start, old.path.0))?);
-        let (path_at, target) = (bytes.len(), self.text_at(old.path)?);
+
+        // Copy the method, and append the new path with the old query.
+        bytes.extend_from_slice(self.text_at(old.start..old.path.start)?);
+        let path_start = bytes.len();
+        let target = self.text_at(old.path.range())?;
         let (path, query) = target.split_at(memchr::memchr(b'?', target).unwrap_or(target.len()));
         bytes.extend_from_slice(edit.path.map_or(path, str::as_bytes));
         bytes.extend_from_slice(query);
         let path_end = bytes.len();
-        let moved = |at: usize| at - old.path.1 + path_end;
-        bytes.extend_from_slice(self.text_at((old.path.1, old.headers_at))?);
-        let mut client = (0, 0);
-        for (name, value) in kept().chain(edit.added.iter().map(|(name, value)| (name.as_bytes(), *value))) {
+
+        // The HTTP version and the `Host` line are copied unchanged, so their positions only shift.
+        let shifted = |at: usize| at - old.path.end + path_end;
+        bytes.extend_from_slice(self.text_at(old.path.end..old.headers_at)?);
+
+        let mut client = Span::default();
+        let added = edit.added.iter().map(|(name, value)| (name.as_bytes(), *value));
+        for (name, value) in kept().chain(added) {
             put_field(&mut bytes, name, value);
             index.add(&mut bytes, str::from_utf8(name).ok()?, value.len());
             if name == b"x-real-ip" {
                 let end = bytes.len() - "\r\n".len();
-                client = (end - value.len(), end);
+                client = Span { start: end - value.len(), end };
             }
         }
         let written = Written {
             start,
-            path: (path_at, path_end),
-            host: (moved(old.host.0), moved(old.host.1)),
-            headers_at: moved(old.headers_at),
+            path: Span { start: path_start, end: path_end },
+            host: Span { start: shifted(old.host.start), end: shifted(old.host.end) },
+            headers_at: shifted(old.headers_at),
             framing_at: bytes.len(),
             client,
             ..old
@@ -90,6 +102,8 @@ impl Request {
         let written = self.written;
         self.body_at = self.body_at - written.framing_at + head.bytes.len();
         self.written = Written { framing: written.framing, ..head.written };
-        Head { bytes: self.bytes.splice(..written.framing_at, head.bytes).collect(), written }
+
+        let bytes = self.bytes.splice(..written.framing_at, head.bytes).collect();
+        Head { bytes, written }
     }
 }
