@@ -1,4 +1,4 @@
-//! A complete response that the proxy makes itself: the answer of a rule, or an error page.
+//! A complete response that the proxy generates itself: the response of a rule, or an error page.
 
 use http::StatusCode;
 use scrimp_report::RuleStep;
@@ -7,7 +7,7 @@ use crate::http::headers::Headers;
 use crate::http::page::Page;
 use crate::http::request::Request;
 
-/// The page for browsers if an application cannot answer. `lb.error-page` replaces it.
+/// The HTML page that browsers get if an application cannot respond. The setting `lb.error-page` replaces it.
 const ERROR_PAGE: &str = "<!doctype html>
 <html lang=\"en\">
 <meta charset=\"utf-8\">
@@ -33,7 +33,7 @@ pub(crate) struct Answer {
     pub(crate) omits_body: bool,
     /// The error that this response reports, if it is an error page.
     pub(crate) page: Option<Page>,
-    /// The key of the application that has caused this response, if one has.
+    /// The application's rule that has caused this response, if any.
     pub(crate) step: Option<RuleStep>,
     /// Whether the request stays out of the request log and the counters.
     pub(crate) is_unrecorded: bool,
@@ -46,7 +46,8 @@ impl Answer {
         self.body.capacity() + headers.sum::<usize>()
     }
 
-    /// Creates a response. It is in a box, so that it takes no room in the state of requests that a backend answers.
+    /// Creates a response. It is boxed so that it does not enlarge the state of the many requests that get their
+    /// response from a backend.
     pub(crate) fn new(status: u16, content_type: &'static str, body: impl Into<Vec<u8>>) -> Box<Self> {
         let mut headers = Headers::default();
         headers.set("content-type", content_type);
@@ -60,8 +61,8 @@ impl Answer {
         Self::new(status, "text/plain; charset=utf-8", format!("{status}: {message}\n"))
     }
 
-    /// Creates a permanent redirect: 301 for GET and HEAD, and otherwise 308, with which the client keeps its method and
-    /// body.
+    /// Creates a permanent redirect: 301 for GET and HEAD, and otherwise 308, with which the client keeps its method
+    /// and body.
     pub(crate) fn redirect(is_get_or_head: bool, message: &str, location: String) -> Box<Self> {
         let status = if is_get_or_head { 301 } else { 308 };
         let mut response = Self::message(status, message);
@@ -69,7 +70,7 @@ impl Answer {
         response
     }
 
-    /// Names the key of the application that has caused this response, for the request log and the counters.
+    /// Records which of the application's rules has caused this response, for the request log and the counters.
     pub(crate) fn by_step(mut self: Box<Self>, step: RuleStep) -> Box<Self> {
         self.step = Some(step);
         self
@@ -80,14 +81,16 @@ impl Answer {
         Self::message(page.status(), page.text()).for_page(page)
     }
 
-    /// Creates the error page for an application that cannot answer. Browsers get `error_page` or the built-in HTML
-    /// page. All clients get the request's id, which is in the log too.
+    /// Creates the error page for an application that cannot respond. Browsers get `error_page` or the built-in HTML
+    /// page, and other clients plain text. Each form includes the request id, with which the failure can be found in
+    /// the log.
     pub(crate) fn application_failure(page: Page, request: &Request, error_page: Option<&str>) -> Box<Self> {
         let status = page.status();
         let message = page.text();
         if !request.accepts_html() {
             return Self::message(status, &format!("{message} (request {})", request.id())).for_page(page);
         }
+
         let html = error_page.unwrap_or(ERROR_PAGE).replace("{status}", &status.to_string());
         let html = html.replace("{message}", message).replace("{request-id}", request.id());
         Self::new(status, "text/html; charset=utf-8", html).for_page(page)
@@ -97,6 +100,7 @@ impl Answer {
         if let Some((name, value)) = page.field() {
             self.headers.set(name, value);
         }
+
         self.page = Some(page);
         self.step = page.step();
         self

@@ -6,15 +6,18 @@ use crate::http::chunked::{Decoder, Output};
 use crate::http::head::Length;
 use crate::io::buffer::Input;
 
-/// Tracks how much of a body is left, and how many bytes at the start of the buffer can be forwarded.
+/// Tracks how much of a body remains to be read, and how many bytes at the start of the buffer can be forwarded.
 #[derive(Debug)]
 pub(crate) struct Body {
     rest: Rest,
+    /// Number of bytes at the start of the buffer that can be forwarded.
     ready: usize,
-    /// Bytes of framing behind the ready ones. They are removed after the ready ones were sent.
+    /// Number of bytes of discarded chunk framing that follow the ready bytes. They are removed from the buffer once
+    /// the ready bytes are sent.
     gap: usize,
 }
 
+/// The part of a body that remains to be read.
 #[derive(Debug)]
 enum Rest {
     Done,
@@ -44,8 +47,8 @@ impl Body {
         Self { rest, ready: 0, gap: 0 }
     }
 
-    /// Returns how many bytes at the start of the buffer can be forwarded. If there were none, decodes newly read
-    /// bytes.
+    /// Returns how many bytes at the start of the buffer can be forwarded. If none are ready, first decodes newly read
+    /// bytes. Fails if the chunk framing is malformed.
     pub(crate) fn ready(&mut self, input: &mut Input) -> Result<usize, &'static str> {
         if self.ready == 0 && !input.is_empty() {
             let buffered = input.filled().len();
@@ -62,8 +65,11 @@ impl Body {
                     self.gap = step.consumed - step.produced;
                 }
             }
+
+            // If the input had only framing, remove it now: the caller has nothing to send, and so will not consume it.
             self.consume(input, 0);
         }
+
         Ok(self.ready)
     }
 
@@ -76,7 +82,8 @@ impl Body {
         }
     }
 
-    /// Returns how many more bytes must be read, if that is known and they can be forwarded unchanged.
+    /// Returns how many bytes of the body remain to be read, if they can bypass the buffer. `None` if the length is
+    /// unknown, or if buffered bytes must be sent first.
     pub(crate) fn left(&self) -> Option<u64> {
         match self.rest {
             Rest::Known(remaining) if self.ready == 0 => Some(remaining),
@@ -93,7 +100,7 @@ impl Body {
         }
     }
 
-    /// Subtracts bytes that were forwarded without the buffer.
+    /// Records that `count` bytes of the body were forwarded without passing through the buffer.
     pub(crate) fn skip(&mut self, count: usize) {
         if let Rest::Known(remaining) = &mut self.rest {
             *remaining = remaining.saturating_sub(count as u64);
@@ -114,7 +121,7 @@ impl Body {
         self.ready == 0 && self.is_read()
     }
 
-    /// Handles the end of the connection. Returns whether the body is complete.
+    /// Records that the connection has reached EOF. Returns whether the body is complete.
     pub(crate) fn finish(&mut self) -> bool {
         if matches!(self.rest, Rest::UntilClose) {
             self.rest = Rest::Done;

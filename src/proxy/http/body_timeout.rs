@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// An upload must average this many bytes per second. Every real connection is far faster; attackers send a byte now
-/// and then. (Apache's `mod_reqtimeout` requires 500, Kestrel 240.)
+/// An upload must average this many bytes per second. Every real connection is far faster, while a slow POST attack
+/// sends only an occasional byte. (Apache's `mod_reqtimeout` requires 500, Kestrel 240.)
 const UPLOAD_BYTES_PER_SECOND: u64 = 128;
 
 /// How long the proxy waits for the next piece of a request body.
@@ -33,13 +33,15 @@ impl BodyTimeout {
         self.received += bytes as u64;
     }
 
-    /// Ends a wait that took `took` and begins the next one, for the client or for the backend.
+    /// Ends the current wait, which has lasted `took`, and begins the next. `waits_for_client` says whether the next
+    /// wait is for the client or for the backend.
     pub(crate) fn begin_wait(&mut self, took: Duration, waits_for_client: bool) {
         if self.is_upload {
             let spent = if self.waits_for_client { took } else { Duration::ZERO };
             let earned = Duration::from_millis(self.received.saturating_mul(1000) / UPLOAD_BYTES_PER_SECOND);
             self.remaining = self.remaining.saturating_sub(spent).saturating_add(earned).min(self.full);
         }
+
         self.received = 0;
         self.waits_for_client = waits_for_client;
     }
@@ -60,6 +62,7 @@ mod tests {
     fn after(is_upload: bool, pieces: u32, bytes: usize, gap: Duration) -> Option<Duration> {
         let mut timeout = BodyTimeout::new(is_upload, FULL);
         timeout.begin_wait(Duration::ZERO, true);
+
         for _ in 0..pieces {
             if gap >= timeout.left() {
                 return None;
@@ -67,6 +70,7 @@ mod tests {
             timeout.add_bytes(bytes);
             timeout.begin_wait(gap, true);
         }
+
         Some(timeout.left())
     }
 
@@ -94,6 +98,7 @@ mod tests {
         }
         timeout.begin_wait(Duration::from_secs(20), true);
         assert_eq!(timeout.left(), FULL);
+
         timeout.begin_wait(Duration::from_secs(20), false);
         assert_eq!(timeout.left(), FULL - Duration::from_secs(20));
     }

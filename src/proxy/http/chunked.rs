@@ -9,10 +9,13 @@ use crate::http::names::{is_blank, is_token_byte, is_value_byte, may_trail, trim
 
 /// Maximum length of a chunk's size line with its extensions, which clients hardly ever send.
 const SIZE_LINE_MAX: usize = 256;
+
 /// Maximum number of digits of a chunk's size. The size itself has at most 63 bits, as in many other servers.
 const SIZE_DIGITS_MAX: usize = 16;
+
 /// Maximum length of all trailers together.
 const TRAILER_BYTES_MAX: usize = 8 * 1024;
+
 /// Maximum number of trailers of a request.
 const TRAILERS_MAX: usize = 64;
 
@@ -34,20 +37,22 @@ pub(crate) struct Step {
     pub(crate) produced: usize,
 }
 
-/// Appends `bytes` as a chunk. Without bytes, appends nothing: an empty chunk would end the body.
+/// Appends `bytes` as a chunk. Appends nothing if `bytes` is empty, because an empty chunk would end the body.
 pub(crate) fn put_chunk(out: &mut Vec<u8>, bytes: &[u8]) {
     if bytes.is_empty() {
         return;
     }
+
     let digits = (usize::BITS - bytes.len().leading_zeros()).div_ceil(4);
     let digit = |at: u32| b"0123456789abcdef"[bytes.len() >> (4 * at) & 15];
     out.extend((0..digits).rev().map(digit));
+
     out.extend_from_slice(b"\r\n");
     out.extend_from_slice(bytes);
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends the last chunk. `trailers` are valid lines.
+/// Appends the last chunk, which ends the body. `trailers` must be valid header lines, each with its CR LF.
 pub(crate) fn put_end(out: &mut Vec<u8>, trailers: &[u8]) {
     out.extend_from_slice(b"0\r\n");
     out.extend_from_slice(trailers);
@@ -59,7 +64,8 @@ pub(crate) fn put_end(out: &mut Vec<u8>, trailers: &[u8]) {
 pub(crate) struct Decoder {
     state: State,
     output: Output,
-    /// Whether spare white space is removed instead of refused, and the number of trailers has no limit.
+    /// Whether this is the body of a response, which is decoded leniently: extra white space is removed instead of
+    /// rejected, and the number of trailers has no limit.
     is_response: bool,
     trailer_bytes: usize,
     trailer_count: usize,
@@ -105,8 +111,8 @@ impl Decoder {
         &self.trailers
     }
 
-    /// Decodes all complete lines and data in `bytes`, and writes the output to their start. The next call must begin
-    /// with the bytes that were not consumed.
+    /// Decodes all complete lines and data in `bytes`, and writes the output in place to the start of `bytes`. The
+    /// input of the next call must begin with the bytes that were not consumed.
     pub(crate) fn step(&mut self, bytes: &mut [u8]) -> Result<Step, &'static str> {
         let mut at = Step { consumed: 0, produced: 0 };
         loop {
@@ -118,6 +124,7 @@ impl Decoder {
                     if count == 0 {
                         return Ok(at);
                     }
+
                     at.pass(bytes, count);
                     let remaining = remaining - count as u64;
                     self.state = if remaining == 0 { State::DataEnd } else { State::Data(remaining) };
@@ -128,6 +135,7 @@ impl Decoder {
                         [] | [b'\r'] => return Ok(at),
                         _ => return Err("a chunk is not followed by a line end"),
                     }
+
                     self.put(bytes, &mut at, 2, 2);
                     self.state = State::Size;
                 }
@@ -240,9 +248,10 @@ fn whole_line<'b>(bytes: &'b [u8], max: usize, too_long: &'static str) -> Result
     let Some(end) = memchr2(b'\r', b'\n', seen) else {
         return if seen.len() == max { Err(too_long) } else { Ok(None) };
     };
+
     match &bytes[end..] {
         [b'\r', b'\n', ..] => Ok(Some(&bytes[..end])),
-        // The line feed may still come.
+        // Wait for more input: the next byte may be the line feed.
         [b'\r'] => Ok(None),
         [b'\r', ..] => Err("a carriage return within a line"),
         _ => Err("a line ends without a carriage return"),
@@ -257,11 +266,13 @@ fn parse_size(line: &[u8]) -> Result<(u64, usize), &'static str> {
         return Err("a chunk's size is not a number");
     }
     check_extensions(extensions)?;
+
     let value = |byte: &u8| u64::from((*byte as char).to_digit(16).unwrap_or_default());
     let size = number.iter().fold(0, |size, byte| size << 4 | value(byte));
     if i64::try_from(size).is_err() {
         return Err("a chunk's size is too large");
     }
+
     Ok((size, digits))
 }
 
@@ -283,6 +294,7 @@ fn check_extensions(mut rest: &[u8]) -> Result<(), &'static str> {
         };
         rest = &value[value_bytes..];
     }
+
     Ok(())
 }
 
@@ -297,7 +309,8 @@ fn skip_blanks(text: &[u8]) -> &[u8] {
     &text[text.iter().take_while(|byte| is_blank(**byte)).count()..]
 }
 
-/// Returns the length of a quoted string without its opening quote, or `None` if it has no end.
+/// Returns the length of a quoted string up to and including its closing quote. `text` starts after the opening quote.
+/// `None` if the closing quote is missing, or a byte is not allowed.
 fn quoted_bytes(text: &[u8]) -> Option<usize> {
     let mut is_escaped = false;
     for (at, byte) in text.iter().enumerate() {
@@ -340,6 +353,7 @@ mod tests {
             waiting.drain(..step.consumed);
             left_over = waiting.len();
         }
+
         let trailers = String::from_utf8_lossy(decoder.trailers()).into_owned();
         Ok((String::from_utf8_lossy(&out).into_owned(), trailers, decoder.is_done(), left_over))
     }
@@ -353,6 +367,7 @@ mod tests {
             assert_eq!(run(&[front, back], output), whole, "{text:?} cut at {cut}");
         }
         assert_eq!(run(&bytes.chunks(1).collect::<Vec<_>>(), output), whole, "{text:?} byte by byte");
+
         whole
     }
 
@@ -363,6 +378,7 @@ mod tests {
         let framed = "3\r\nabc\r\na\r\n0123456789\r\n1F\r\n0123456789012345678901234567890\r\n\
                       0\r\nX-Sum: 7\r\ngrpc-status: 0\r\n\r\n";
         assert_eq!(decode(text, Output::Framed), Ok((framed.to_owned(), String::new(), true, 5)));
+
         let plain = "abc01234567890123456789012345678901234567890";
         let trailers = "X-Sum: 7\r\ngrpc-status: 0\r\n";
         assert_eq!(decode(text, Output::Plain), Ok((plain.to_owned(), trailers.to_owned(), true, 5)));
@@ -376,6 +392,7 @@ mod tests {
             put_chunk(&mut out, &body);
             put_chunk(&mut out, b"");
             put_end(&mut out, b"x-sum: 7\r\ngrpc-status: 0\r\n");
+
             assert!(out.starts_with(format!("{size:x}\r\n").as_bytes()));
             let (plain, trailers, is_done, left_over) = run(&[&out], Output::Plain).unwrap();
             assert_eq!((plain.len(), is_done, left_over), (size, true, 0));
@@ -441,6 +458,7 @@ mod tests {
             assert!(decoder.is_done() && step.consumed == bytes.len());
             assert_eq!([&bytes[..step.produced], decoder.trailers()].concat(), expected.as_bytes());
         }
+
         for text in [" \r\n", "1 2\r\n", "2\r\nok \r\n", "0\r\n A: b\r\n", "0\r\n : b\r\n"] {
             assert!(Decoder::for_response(Output::Plain).step(&mut text.as_bytes().to_vec()).is_err(), "{text:?}");
         }
@@ -453,6 +471,7 @@ mod tests {
             let (_, _, is_done, _) = decode(&text[..cut], Output::Framed).unwrap();
             assert!(!is_done, "cut at {cut}");
         }
+
         assert!(decode(text, Output::Framed).unwrap().2);
     }
 
@@ -465,6 +484,7 @@ mod tests {
             let mut cuts: Vec<usize> = cuts.into_iter().map(|cut| cut.min(bytes.len())).chain([0, bytes.len()]).collect();
             cuts.sort_unstable();
             let pieces: Vec<&[u8]> = cuts.windows(2).map(|pair| &bytes[pair[0]..pair[1]]).collect();
+
             for output in [Output::Framed, Output::Plain] {
                 let once = run(&[&bytes], output);
                 proptest::prop_assert_eq!(&run(&pieces, output), &once);
@@ -483,6 +503,7 @@ mod tests {
                 text.extend_from_slice(b"\r\n");
             }
             text.extend_from_slice(b"0\r\n\r\n");
+
             let step = |text: &[u8], output| {
                 let mut bytes = text.to_vec();
                 let mut decoder = Decoder::new(output);
@@ -491,6 +512,7 @@ mod tests {
                 bytes.truncate(step.produced);
                 bytes
             };
+
             let framed = step(&text, Output::Framed);
             proptest::prop_assert_eq!(&step(&framed, Output::Framed), &framed);
             proptest::prop_assert_eq!(step(&framed, Output::Plain), chunks.concat());

@@ -10,6 +10,7 @@ pub(crate) fn put_date(out: &mut Vec<u8>) {
     thread_local! {
         static LAST: RefCell<(u64, String)> = const { RefCell::new((u64::MAX, String::new())) };
     }
+
     let now = unix_seconds();
     LAST.with_borrow_mut(|(second, text)| {
         if *second != now {

@@ -10,30 +10,34 @@ use crate::http::names::{FieldKind, field_kind, tokens};
 /// Maximum length of a forwarded `X-Forwarded-For`: enough for about 30 proxies in a row.
 const FORWARDED_FOR_BYTES_MAX: usize = 1024;
 
-/// Returns the client of a request from `peer`: the first address from the right that is not a trusted proxy. The list
-/// consists of all lines of `X-Forwarded-For`, followed by `peer`.
+/// Returns the original client of a request from `peer`. Appends `peer` to the addresses in all lines of
+/// `X-Forwarded-For`, and takes the rightmost address that is not a trusted proxy.
 ///
 /// Each proxy appends the address that it sees, so a client can forge only entries to the left of its own. The search
-/// also ends at an entry that is no address, such as `unknown`, and at the beginning of the list. The result is then the
-/// last trusted proxy. A mapped IPv6 address is returned as IPv4.
+/// also stops at an entry that is not an address, such as `unknown`, and at the beginning of the list. The result is
+/// then the last trusted proxy that was visited. An IPv4-mapped IPv6 address is returned as IPv4.
 pub(crate) fn client_address(peer: IpAddr, fields: &[Field<'_>], is_trusted: impl Fn(IpAddr) -> bool) -> IpAddr {
     let mut entries = entries_from_the_right(fields).map(parse_address);
     let mut client = peer.to_canonical();
+
     while is_trusted(client)
         && let Some(Some(previous_hop)) = entries.next()
     {
         client = previous_hop;
     }
+
     client
 }
 
-/// Returns `X-Forwarded-For` as one line. A long list loses entries on the left, which are those that a client can forge.
+/// Joins all lines of `X-Forwarded-For` into one. A list that is too long is truncated on the left, where the entries
+/// are that a client can forge.
 pub(super) fn addresses(fields: &[Field<'_>]) -> Vec<u8> {
     let mut bytes = 0;
     let fits = |entry: &&[u8]| {
         bytes += entry.len() + ", ".len();
         bytes <= FORWARDED_FOR_BYTES_MAX
     };
+
     let mut entries: Vec<&[u8]> = entries_from_the_right(fields).take_while(fits).collect();
     entries.reverse();
     entries.join(&b", "[..])
@@ -53,10 +57,10 @@ fn parse_address(entry: &[u8]) -> Option<IpAddr> {
     Some(address.ok()?.to_canonical())
 }
 
-/// Returns whether the original client has used TLS, or `None` if the headers do not tell.
+/// Returns whether the original client has used TLS, or `None` if no header says so either way.
 ///
-/// `X-Forwarded-Proto` counts. Without it, `proto` in `Forwarded` does (RFC 7239), and then `X-Forwarded-Ssl`. In a list,
-/// the first entry is that of the proxy next to the client.
+/// `X-Forwarded-Proto` takes precedence, followed by `proto` in `Forwarded` (RFC 7239), and then `X-Forwarded-Ssl`. Of
+/// a list, the first entry is used, because the proxy closest to the client has written it.
 pub(crate) fn has_used_tls(fields: &[Field<'_>]) -> Option<bool> {
     let first = |name: &str| {
         fields.iter().filter(|field| field.name.eq_ignore_ascii_case(name)).find_map(|field| tokens(field.value).next())
@@ -95,6 +99,7 @@ mod tests {
             let is_trusted = |address: IpAddr| address.to_string().starts_with("10.");
             client_address(peer.parse().unwrap(), &fields("X-Forwarded-For", lines), is_trusted).to_string()
         };
+
         for (lines, expected) in [
             ("", "10.0.0.6"),
             ("198.51.100.1, 203.0.113.7, 10.0.0.5", "203.0.113.7"),
@@ -138,6 +143,7 @@ mod tests {
         ] {
             assert_eq!(has_used_tls(&fields(name, lines)), expected, "{name}: {lines}");
         }
+
         let both = [fields("Forwarded", "proto=https"), fields("X-Forwarded-Proto", "http")].concat();
         assert_eq!(has_used_tls(&both), Some(false));
     }

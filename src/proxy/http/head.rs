@@ -1,10 +1,11 @@
 //! Parsed heads (start line and headers) of requests and responses, shared by HTTP/1 and HTTP/2.
 //!
 //! If two servers disagree about where a message ends, an attacker can hide a request in the body of another one
-//! (request smuggling). So a head is accepted only if it has exactly one meaning (RFC 9110, RFC 9112). `httparse`
-//! splits the head of an HTTP/1 message into headers. `request` and `response` refuse what `httparse` still accepts:
-//! repeated lengths, invalid hosts, and in requests bare line feeds. Nothing is copied: a head points into the bytes
-//! from which it was read. This module does no I/O.
+//! (request smuggling). So a head is accepted only if it has exactly one meaning (RFC 9110, RFC 9112).
+//!
+//! `httparse` splits the head of an HTTP/1 message into headers. `request` and `response` reject what `httparse` still
+//! accepts: repeated lengths, invalid hosts, and bare line feeds in requests. Nothing is copied: a head points into the
+//! bytes from which it was read. This module does no I/O.
 
 pub(crate) mod checks;
 mod fields;
@@ -45,7 +46,7 @@ pub(crate) enum Length {
 }
 
 impl Length {
-    /// Whether there is a body that is not empty, as far as the head tells.
+    /// Whether the head declares a body that may have content.
     pub(crate) fn has_body(self) -> bool {
         !matches!(self, Self::None | Self::Known(0))
     }
@@ -57,14 +58,15 @@ pub(crate) struct RequestHead<'h, 'b> {
     pub(crate) method: &'b str,
     /// A path with an optional query, a query alone (for the path `/`), or `*`.
     pub(crate) path: &'b str,
-    /// The original query with its `?`, if `path` has percent-encoded its bytes: see [`raw_bytes`].
+    /// The original query with its `?`. Set only if the target was not UTF-8, so that `path` is percent-encoded: see
+    /// [`raw_bytes`].
     pub(crate) raw_query: Option<&'b [u8]>,
     pub(crate) host: Host<'b>,
     /// The raw text of the headers. Empty for HTTP/2, where headers are not text.
     pub(crate) text: &'b [u8],
     /// All headers, including `Host` and hop-by-hop headers.
     pub(crate) fields: &'h [Field<'b>],
-    /// Whether `Connection` may name further headers that must not be forwarded.
+    /// Whether `Connection` may list further headers that must not be forwarded.
     pub(crate) has_connection_options: bool,
     pub(crate) length: Length,
     /// Whether the client speaks HTTP/1.1 or later.
@@ -82,8 +84,9 @@ impl RequestHead<'_, '_> {
         matches!(self.method, "GET" | "HEAD")
     }
 
-    /// Whether there is a body that a backend may ignore and take for the next request, because requests with this
-    /// method usually have none (RFC 9110, 9.3.1, 9.3.2 and 9.3.5). Some APIs need it, for example Elasticsearch's search.
+    /// Whether the request has a body although its method usually has none (RFC 9110, 9.3.1, 9.3.2 and 9.3.5). A
+    /// backend may ignore such a body, and then parse it as the next request. It is allowed anyway because some APIs
+    /// need it, for example Elasticsearch's search.
     pub(crate) fn has_unusual_body(&self) -> bool {
         self.length.has_body() && matches!(self.method, "GET" | "HEAD" | "DELETE")
     }
@@ -99,7 +102,7 @@ pub(crate) struct ResponseHead<'h, 'b> {
     /// The raw text of the headers. Empty for HTTP/2, where headers are not text.
     pub(crate) text: &'b [u8],
     pub(crate) fields: &'h [Field<'b>],
-    /// Whether `Connection` may name further headers that must not be forwarded.
+    /// Whether `Connection` may list further headers that must not be forwarded.
     pub(crate) has_connection_options: bool,
     /// The length that the headers declare. The response to a HEAD request declares a length but has no body.
     pub(crate) length: Length,
@@ -109,14 +112,14 @@ pub(crate) struct ResponseHead<'h, 'b> {
     pub(crate) keeps_alive: bool,
     /// The protocol to which the backend switches.
     pub(crate) upgrade: Option<&'b [u8]>,
-    /// The id that the client gets if the backend sends none.
+    /// The `X-Request-Id` that the client gets if the backend sends none.
     pub(crate) request_id: Option<&'b [u8]>,
     /// The headers that response rules have set. They replace those of the backend with the same names.
     pub(crate) added: &'h [Header<'b>],
 }
 
 impl ResponseHead<'_, '_> {
-    /// Whether the backend asks for credentials that authenticate the connection, as those of NTLM do.
+    /// Whether this is a 401 response that requests credentials for the whole connection, as NTLM does.
     #[inline]
     pub(crate) fn challenges_connection(&self) -> bool {
         let is_challenge = |field: &&Field<'_>| field.name.eq_ignore_ascii_case("www-authenticate");
@@ -148,13 +151,14 @@ impl Scan {
     }
 
     fn advance(&mut self, bytes: &[u8], accepts_bare_feeds: bool) -> Result<Option<usize>, &'static str> {
-        // The empty last line needs no search.
+        // Skip the search if the line ends immediately, as the empty last line of each head does.
         let line_end = |rest: &[u8]| if rest.starts_with(b"\r") { Some(0) } else { memchr2(b'\r', b'\n', rest) };
+
         while let Some(found) = bytes.get(self.at..).and_then(line_end) {
             self.at += found;
             let end_bytes = match bytes.get(self.at..) {
                 Some([b'\r', b'\n', ..]) => 2,
-                // The line feed may still come.
+                // Wait for more input: the next byte may be the line feed.
                 Some([b'\r']) => return Ok(None),
                 Some([b'\r', ..]) => return Err("a carriage return within a line"),
                 _ if accepts_bare_feeds => {
@@ -163,6 +167,7 @@ impl Scan {
                 }
                 _ => return Err("a line ends without a carriage return"),
             };
+
             let is_empty = self.at == self.line;
             self.at += end_bytes;
             self.line = self.at;
@@ -170,11 +175,12 @@ impl Scan {
                 return Ok(Some(self.at));
             }
         }
+
         self.at = bytes.len();
         Ok(None)
     }
 
-    /// Returns the length of all complete lines.
+    /// Returns the total length in bytes of the complete lines that were scanned so far.
     pub(crate) fn whole_lines(&self) -> usize {
         self.line
     }

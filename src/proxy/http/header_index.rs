@@ -1,7 +1,7 @@
 //! An index of the headers in a written request head, so that they can be read without parsing the text again.
 //!
-//! The index stands before the head in the same buffer, and so needs no allocation. Each entry holds the lengths of one
-//! name and its value. The lines follow each other as `name: value` and CR LF, so the lengths give all positions.
+//! The index precedes the head in the same buffer, and so needs no allocation. Each entry holds the lengths of one name
+//! and its value. The lines follow each other as `name: value` and CR LF, so the lengths give all positions.
 
 /// Size of an entry: two little-endian `u32`. Unused entries are zero.
 const ENTRY_BYTES: usize = 8;
@@ -19,7 +19,8 @@ impl IndexWriter {
         Self { at: 0 }
     }
 
-    /// Records the next line. The size limit of heads keeps both lengths far below 4 GiB.
+    /// Adds an entry for the next header line. The size limit of heads keeps both lengths far below 4 GiB, so each fits
+    /// into 32 bits.
     #[inline]
     pub(crate) fn add(&mut self, out: &mut [u8], name: &str, value_bytes: usize) {
         let entry = name.len() as u64 | (value_bytes as u64) << 32;
@@ -28,7 +29,7 @@ impl IndexWriter {
     }
 }
 
-/// Returns the name and value of each header in `index`. `lines` begins with the first of them.
+/// Returns the name and value of each header in `index`. `lines` is the text of these headers.
 pub(crate) fn headers<'b>(index: &'b [u8], mut lines: &'b [u8]) -> impl Iterator<Item = (&'b [u8], &'b [u8])> {
     index.chunks_exact(ENTRY_BYTES).map_while(move |entry| {
         let entry = u64::from_le_bytes(entry.try_into().ok()?);

@@ -30,13 +30,14 @@ impl Header<'_> {
 pub(crate) struct Headers<'a>(Vec<Header<'a>>);
 
 impl<'a> Headers<'a> {
-    /// Sets a header, in place of an earlier one with that name. The name must be a token, and must not concern the
-    /// message's length or its connection. A header with CR, LF or NUL is left out, since it could split the response.
+    /// Sets a header, replacing any earlier one with that name. The name must be a token, and must not concern the
+    /// message's length or its connection. A header with CR, LF or NUL is ignored, because it would allow response
+    /// splitting.
     pub(crate) fn set(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
         self.push(Header { name: name.into(), value: into_bytes(value.into()), replaces: true });
     }
 
-    /// Like [`Self::set`], but other headers with that name stay. An empty value adds nothing.
+    /// Like [`Self::set`], but keeps other headers with that name. An empty value adds nothing.
     pub(crate) fn add(&mut self, name: impl Into<Cow<'a, str>>, value: impl Into<Cow<'a, str>>) {
         self.add_bytes(name, into_bytes(value.into()));
     }
@@ -52,6 +53,7 @@ impl<'a> Headers<'a> {
         if !header.is_one_line() || adds_nothing {
             return;
         }
+
         if header.replaces {
             self.remove(&header.name);
         }
@@ -62,12 +64,13 @@ impl<'a> Headers<'a> {
         self.0.retain(|header| !header.name.eq_ignore_ascii_case(name));
     }
 
-    /// Whether a header replaces those of the backend with this name.
+    /// Whether this list has a header called `name` that replaces the backend's headers of that name.
     pub(crate) fn has(&self, name: &str) -> bool {
         self.0.iter().any(|header| header.replaces && header.name.eq_ignore_ascii_case(name))
     }
 
-    /// Returns `fields` with these headers, and without those that they replace. An empty header only removes.
+    /// Returns `fields` without the ones that this list replaces, followed by the headers of this list. A header with
+    /// an empty value removes fields, but is not added itself.
     pub(crate) fn replace_in<'f>(&'f self, fields: &[Field<'f>]) -> Vec<Field<'f>> {
         let own = self.0.iter().filter(|header| !header.value.is_empty()).map(Header::as_field);
         fields.iter().filter(|field| !self.has(field.name)).copied().chain(own).collect()
@@ -95,6 +98,7 @@ mod tests {
         for (name, value) in [("a", "1"), ("b", "2"), ("A", "3"), ("b", "4\r\nc: 5"), ("d\n", "6"), ("e", "\0")] {
             headers.set(name, value);
         }
+
         let set: Vec<_> =
             headers.as_slice().iter().map(|header| (&*header.name, str::from_utf8(&header.value).unwrap())).collect();
         assert_eq!(set, [("b", "2"), ("A", "3")]);

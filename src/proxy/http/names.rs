@@ -25,15 +25,15 @@ pub(crate) enum FieldKind {
     XForwardedProto,
     /// The id of a request. The proxy adds it if it is missing.
     XRequestId,
-    /// Concerns a single connection and is never forwarded, even if `Connection` does not name it (RFC 9110, 7.6.1).
+    /// Concerns a single connection and is never forwarded, even if `Connection` does not list it (RFC 9110, 7.6.1).
     HopByHop,
-    /// Another header from which some programs read the address of the original client, or its identity. A
-    /// client could forge it.
+    /// A header from which some backends read the original client's address or identity, such as `Forwarded` or
+    /// `X-Real-IP`. A client could forge it.
     Forwarded,
-    /// Some backends take it for a header that the proxy sets or removes, for example `Content_Length` or `X.Real.IP`
-    /// behind CGI.
+    /// A name that some backends mistake for a header that the proxy sets or removes. For example, CGI does not
+    /// distinguish `Content_Length` from `Content-Length`.
     Lookalike,
-    /// Is forwarded even if `Connection` names it: a client must not be able to remove it.
+    /// Is forwarded even if `Connection` lists it, because a client must not be able to make the proxy remove it.
     Protected,
     Other,
 }
@@ -58,13 +58,14 @@ impl Name {
     }
 }
 
-/// Returns the first and the last 8 bytes of a name without the bit that distinguishes upper and lower case. Comparing
-/// keys is faster than comparing names byte by byte.
+/// Returns the first and the last 8 bytes of a name, with the ASCII case bit set in each byte. Comparing these keys is
+/// faster than comparing names byte by byte.
 ///
-/// Equal keys mean equal names for names of the same length with at most [`KEY_BYTES`] bytes. There are two exceptions,
-/// which no name in [`NAMES`] has: names of three bytes, and names with `^` or `~`, which only that bit distinguishes.
+/// Two names of the same length with at most [`KEY_BYTES`] bytes are equal if their keys are. The exceptions do not
+/// occur in [`NAMES`]: names of three bytes, and names with `^` or `~`, which differ only in the case bit.
 const fn key(name: &[u8]) -> (u64, u64) {
     const CASE: u64 = 0x2020_2020_2020_2020;
+
     let (first, last) = if let (Some(first), Some(last)) = (name.first_chunk::<8>(), name.last_chunk::<8>()) {
         (u64::from_le_bytes(*first), u64::from_le_bytes(*last))
     } else if let (Some(first), Some(last)) = (name.first_chunk::<4>(), name.last_chunk::<4>()) {
@@ -74,6 +75,7 @@ const fn key(name: &[u8]) -> (u64, u64) {
     } else {
         (0, 0)
     };
+
     (first | CASE, last | CASE)
 }
 
@@ -87,7 +89,8 @@ static NAMES: [&[Name]; 20] = [
     &[Name::new(b"te", FieldKind::Te)],
     &[],
     &[Name::new(b"host", FieldKind::Host), Name::new(b"date", FieldKind::Date)],
-    // CGI programs receive it as `HTTP_PROXY`, and send their own requests to that proxy.
+    // `Proxy` is removed because CGI programs receive it as `HTTP_PROXY`, and would send their own requests to the
+    // proxy that a client has chosen.
     &[Name::new(b"proxy", FieldKind::HopByHop)],
     &[Name::new(b"expect", FieldKind::Expect), Name::new(b"cookie", FieldKind::Protected)],
     &[Name::new(b"upgrade", FieldKind::Upgrade)],
@@ -102,7 +105,8 @@ static NAMES: [&[Name]; 20] = [
         Name::new(b"keep-alive", FieldKind::HopByHop),
         Name::new(b"set-cookie", FieldKind::Protected),
     ],
-    // gunicorn cuts its value off the path, so a client could hide a protected path behind it. It trusts `path_info` too.
+    // gunicorn strips the value of `script_name` from the path, so a client could use it to bypass a path rule.
+    // gunicorn also trusts `path_info`, so both headers are removed.
     &[Name::new(b"script_name", FieldKind::HopByHop)],
     &[Name::new(b"content-type", FieldKind::ContentType), Name::new(b"x-request-id", FieldKind::XRequestId)],
     &[Name::new(b"authorization", FieldKind::Authorization)],
@@ -122,20 +126,25 @@ static NAMES: [&[Name]; 20] = [
 pub(crate) fn field_kind(name: &str) -> FieldKind {
     let name = name.as_bytes();
     let key = key(name);
+
     for other in NAMES.get(name.len()).copied().unwrap_or_default() {
         if other.key == key && (name.len() <= KEY_BYTES || name.eq_ignore_ascii_case(other.name)) {
             return other.kind;
         }
     }
+
     match name.first().map_or(0, u8::to_ascii_lowercase) {
+        // A name that begins with `r?m` may be an identity header such as `Remote-User`.
         b'r' if name.get(2).is_some_and(|third| third.eq_ignore_ascii_case(&b'm')) => kind_by_likeness(name),
-        // No other header that the proxy sets or removes has punctuation and begins with one of these letters.
+        // Skip the lookalike check for these first letters: no other header with punctuation that the proxy sets or
+        // removes begins with one of them.
         b'a' | b'b' | b'd'..=b'j' | b'l'..=b'o' | b'q'..=b's' | b'u'..=b'w' | b'y' | b'z' => FieldKind::Other,
         _ => kind_by_likeness(name),
     }
 }
 
-/// Classifies a name that is not in [`NAMES`], but may resemble one. Inlined, it would slow down the search for all names.
+/// Classifies a name that is not in [`NAMES`], but may resemble one that is. Not inlined, because that would slow down
+/// [`field_kind`] for all names.
 #[inline(never)]
 fn kind_by_likeness(name: &[u8]) -> FieldKind {
     if is_forwarded(name) || is_identity_header(name) {
@@ -158,7 +167,8 @@ fn is_respelled(name: &[u8]) -> bool {
     others.iter().any(|other| begins_like(name, other.name) && !other.kind.is_always_forwarded())
 }
 
-/// Whether `name` begins with `wanted` if all punctuation is equal. CGI, WSGI and PHP turn `-`, `.` and others into `_`.
+/// Whether `name` begins with `wanted`, ignoring case and letting any punctuation match a `-`. CGI, WSGI and PHP cannot
+/// tell such names apart, because they turn `-`, `.` and other punctuation into `_`.
 fn begins_like(name: &[u8], wanted: &[u8]) -> bool {
     let is_same = |(byte, wanted): (&u8, &u8)| match wanted {
         b'-' => !byte.is_ascii_alphanumeric(),
@@ -181,22 +191,26 @@ fn is_lookalike(name: &[u8]) -> bool {
     }
 }
 
-/// Whether a name that begins with a letter looks like `first-second`.
+/// Whether a careless parser could mistake `name`, which begins with a letter, for the header `first-second`.
 fn is_like(name: &[u8], first: &[u8], second: &[u8]) -> bool {
+    // Match a name that differs only in bytes other than letters and digits.
     let letters = name.iter().filter(|byte| byte.is_ascii_alphanumeric()).map(u8::to_ascii_lowercase);
     if letters.eq(first.iter().chain(second).copied()) {
         return true;
     }
+
+    // Also match any byte between the two words, and a name whose end is cut off or replaced by symbols.
     let mut rest = skip_common(name, first);
     let has_first_word = rest.len() + first.len() == name.len();
     if has_first_word {
         let separator_bytes = 1 + rest.iter().skip(1).take_while(|byte| !byte.is_ascii_alphanumeric()).count();
         rest = skip_common(rest.get(separator_bytes..).unwrap_or_default(), second);
     }
+
     !rest.iter().any(u8::is_ascii_alphanumeric)
 }
 
-/// Returns `name` without the letters that it has in common with the beginning of `word`.
+/// Returns `name` without the prefix that it shares with `word`, ignoring case.
 fn skip_common<'a>(name: &'a [u8], word: &[u8]) -> &'a [u8] {
     let same = name.iter().zip(word).take_while(|(byte, wanted)| byte.eq_ignore_ascii_case(wanted)).count();
     name.get(same..).unwrap_or_default()
@@ -237,8 +251,8 @@ pub(crate) fn tokens(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Whether a value of `Authorization` or `WWW-Authenticate` names a scheme that authenticates the connection instead of the
-/// request.
+/// Whether a value of `Authorization` or `WWW-Authenticate` uses a scheme that authenticates the connection instead of
+/// the request, such as NTLM.
 pub(crate) fn has_connection_scheme(value: &[u8]) -> bool {
     const SCHEMES: [&[u8]; 4] = [b"ntlm", b"negotiate", b"nego2", b"kerberos"];
     tokens(value).any(|entry| SCHEMES.iter().any(|scheme| begins_like(entry, scheme)))
@@ -282,6 +296,7 @@ pub(crate) fn may_trail(name: &str) -> bool {
         "alt-svc",
         "content-disposition",
     ];
+
     field_kind(name) == FieldKind::Other && !NEVER.iter().any(|never| name.eq_ignore_ascii_case(never))
 }
 
@@ -300,6 +315,7 @@ mod tests {
                         assert!(matches!(field_kind(&other), FieldKind::Lookalike | FieldKind::Forwarded), "{other}");
                     }
                 }
+
                 assert_eq!((name.len(), field_kind(&name.to_uppercase())), (length, *kind), "{name}");
                 for at in 0..length {
                     let other = format!("{}j{}", &name[..at], &name[at + 1..]);

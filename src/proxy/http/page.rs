@@ -4,7 +4,7 @@
 
 use scrimp_report::RuleStep;
 
-/// An error page. `Answer::page` makes the response.
+/// An error page. `Answer::page` turns it into a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Page {
     /// The request is malformed or ambiguous, for this reason.
@@ -12,13 +12,14 @@ pub(crate) enum Page {
     /// The application's setting `clients` does not admit the client.
     Forbidden,
     NoRoute,
-    /// A backend that serves `files` does not have the file, and the others could not be asked. Or `dotfiles` hides it.
+    /// A backend that serves `files` does not have the file, and no other backend could be tried. Also used if
+    /// `dotfiles` hides the file.
     FileNotFound,
     /// The TLS connection was opened for another host, whose certificate is not valid for the requested one.
     Misdirected,
     MethodNotAllowed,
     RequestTimeout,
-    /// The body is larger than the temporary files may be.
+    /// The body exceeds the size limit of temporary files.
     BodyTooLarge,
     /// The body is larger than the application's `max-body`.
     OverMaxBody,
@@ -26,13 +27,13 @@ pub(crate) enum Page {
     NoRoomForBody,
     TargetTooLong,
     HeaderTooLarge,
-    /// The method is too long to exist.
+    /// The method is too long to be a real one.
     NotImplemented,
     VersionNotSupported,
     ExpectationFailed,
     BadGateway,
     NoBackend,
-    /// The login server of `auth` does not answer.
+    /// The login server of `auth` does not respond.
     NoLogin,
     /// All backends are drained until `scrimp undrain`.
     Maintenance,
@@ -92,12 +93,12 @@ impl Page {
         }
     }
 
-    /// Whether the application has failed, and not the client.
+    /// Whether the error is the application's fault rather than the client's.
     pub(crate) fn is_application_failure(self) -> bool {
         matches!(self, Self::BadGateway | Self::NoBackend | Self::Maintenance | Self::Busy | Self::GatewayTimeout)
     }
 
-    /// Returns the key of the application that has refused the request, if one has.
+    /// Returns the application's rule that has rejected the request, or `None` if the error has another cause.
     pub(crate) fn step(self) -> Option<RuleStep> {
         match self {
             Self::Forbidden => Some(RuleStep::Clients),

@@ -1,7 +1,7 @@
 //! A request in the form in which it is sent to backends.
 //!
 //! The head is written once, as HTTP/1.1, and never parsed or searched again. Its parts are found by their recorded
-//! positions ([`Written`]), also for backends that speak HTTP/2.
+//! positions ([`Written`]), even if the backend speaks HTTP/2.
 
 mod edit;
 
@@ -32,8 +32,9 @@ use crate::settings::RequestLog;
 /// Maximum number of characters of a path in the log.
 const LOGGED_PATH_MAX: usize = 100;
 
-/// Memory of a request besides its bytes: its future, its timer and its connection to a backend.
+/// Fixed memory of a request, in addition to its buffer: its future, its timer and its connection to a backend.
 const STATE_BYTES: usize = 4 * 1024;
+
 /// Memory for the trailers of a chunked body.
 const TRAILER_BYTES: usize = 8 * 1024;
 
@@ -42,54 +43,61 @@ const FRAMING_BYTES: usize = 96;
 
 /// A request as it is sent to every backend that is tried.
 pub(crate) struct Request {
-    /// The index of the headers, the head, and a buffered body that is not in `file`.
+    /// The index of the headers, followed by the head and by the buffered part of the body that is not in `file`.
     bytes: Scratch,
-    /// Position of the body.
+    /// Position of the body in `bytes`.
     body_at: usize,
     written: Written,
-    /// The head before rules have changed it, if they have.
+    /// The head as it was before rules edited it. `None` if it was not edited.
     original: Option<Box<edit::Head>>,
-    /// The client's path with its readings, unless it is plain.
+    /// The client's path with the ways in which servers may interpret it. `None` for a plain path, which has only one
+    /// interpretation.
     odd_path: Option<Box<RequestPath<'static>>>,
-    /// The values of its application's keys, if that has any. Each route replaces them.
+    /// The settings of the application's rules that apply to this request, if there are any. They are replaced each
+    /// time the request is routed.
     pub(crate) rules: Option<Box<AppRules>>,
-    /// Whether the request has counted against a `rate`.
+    /// Whether the request was already counted against a `rate` limit, so that routing it again does not count it
+    /// twice.
     pub(crate) has_paid_rate: bool,
     /// Whether the method is HEAD. The response has no body then, even if it declares one.
     pub(crate) is_head: bool,
     /// The length of the body that the client has declared.
     pub(crate) length: Length,
     is_idempotent: bool,
-    /// Whether the request changes nothing: its method is safe (RFC 9110, 9.2.1), and it asks for no upgrade.
+    /// Whether the request has no side effects: its method is safe (RFC 9110, 9.2.1), and it requests no upgrade.
     is_safe: bool,
-    /// Whether the request may be sent twice: the method is idempotent, and no part of the body has to be received.
+    /// Whether the request may be retried: its method is idempotent, and its whole body, if any, is buffered.
     pub(crate) is_repeatable: bool,
-    /// Whether a backend that had received the request was given up because it was suspected.
+    /// Whether an attempt was already abandoned because its backend was suspected to be down after it had received the
+    /// request.
     pub(crate) has_moved: bool,
-    /// Whether a watched program has failed the request, so that the other one got it: see `forward::fallback`.
+    /// Whether the request has failed on the old or the new program during `scrimp restart --watch`, and was retried on
+    /// the other of the two: see `forward::fallback`.
     pub(crate) has_fallen_back: bool,
-    /// The part of its first attempt in a split.
+    /// Set if the first attempt takes part in a split, in which outlier detection compares a suspect backend with a
+    /// reference.
     pub(crate) split: Option<Box<SplitRequest>>,
-    /// Whether a backend of `files` has answered with 404, so that the others are asked.
+    /// Whether a backend that serves `files` has responded with 404, so that the request now tries the other backends.
     pub(crate) seeks_file: bool,
-    /// Whether the response must set the cookie of its backend: see `forward::sticky`.
+    /// Whether the response must set the sticky session cookie for its backend: see `forward::sticky`.
     pub(crate) needs_cookie: bool,
-    /// The value of `Set-Cookie` for a request that has waited without a visitor's cookie: see `forward::challenge`.
+    /// The `Set-Cookie` value that gives the client a visitor cookie, if its request was queued without one: see
+    /// `forward::challenge`.
     pub(crate) visitor_cookie: Option<Box<str>>,
-    /// When the request began to wait for a backend, at its first attempt or in the queue. The response time counts from
-    /// here.
+    /// When the request began to wait for a backend, at its first attempt or in the queue. The response time counts
+    /// from here.
     pub(crate) waits_since: Option<Instant>,
     /// Whether `bytes` has a part of the body that arrived after the head.
     has_upload: bool,
-    /// Counts the memory of the request.
+    /// The request's share of the memory budget.
     charge: Charge,
     /// Whether the body is passed on as it arrives. Otherwise it is buffered: see `forward::upload`.
     pub(crate) is_streamed: bool,
     /// A buffered body that is too long for memory.
     pub(crate) file: Option<Box<TemporaryFile>>,
-    /// The address of the original client, also behind trusted proxies.
+    /// The address of the original client, even if trusted proxies have forwarded the request.
     pub(crate) client: IpAddr,
-    /// Whether a trusted proxy says that its client has used HTTPS. The route depends on that.
+    /// Whether a trusted proxy reports that its client has used HTTPS. Routing takes this into account.
     pub(crate) is_from_https: bool,
     /// The protocols to which the client wants to switch.
     upgrade: Option<Box<[u8]>>,
@@ -99,7 +107,8 @@ pub(crate) struct Request {
 }
 
 impl Request {
-    /// Writes the head for backends.
+    /// Creates a request from a client's parsed head, and writes the head that backends will get. The request's memory
+    /// is charged to `account`.
     pub(crate) fn new(
         head: &RequestHead<'_, '_>,
         client: &ClientInfo<'_>,
@@ -109,6 +118,7 @@ impl Request {
         let mut bytes = Scratch::new();
         let mut id = RequestId::random();
         let written = write_request(head, client, &mut id, &mut bytes);
+
         let is_safe = head.upgrade.is_none() && matches!(head.method, "GET" | "HEAD" | "OPTIONS" | "TRACE");
         let is_idempotent = is_safe || (head.upgrade.is_none() && matches!(head.method, "PUT" | "DELETE"));
 
@@ -142,17 +152,19 @@ impl Request {
             id,
             entry: None,
         };
+
         request.count_memory();
         request
     }
 
-    /// Updates the charge. Call it after each change of the memory.
+    /// Updates the request's charge on the memory budget. Call it whenever the request allocates or frees memory.
     fn count_memory(&self) {
         let entry = self.entry.as_ref().map_or(0, |entry| entry.memory());
         let upgrade = self.upgrade.as_ref().map_or(0, |protocols| protocols.len());
         let trailers = if self.length == Length::Chunked { TRAILER_BYTES } else { 0 };
         let original = self.original.as_ref().map_or(0, |head| head.bytes.capacity());
         let path = self.odd_path.as_deref().map_or(0, RequestPath::memory);
+
         self.charge.set(STATE_BYTES + self.bytes.capacity() + original + path + entry + upgrade + trailers);
     }
 
@@ -165,7 +177,7 @@ impl Request {
             host: &self.host().unwrap_or_default(),
             target: &self.path().unwrap_or_default(),
             protocol: match head.is_http11 {
-                // Only the fields of HTTP/1 are text.
+                // An HTTP/2 head has no raw text, because its fields arrive in binary form.
                 _ if head.text.is_empty() => "HTTP/2.0",
                 true => "HTTP/1.1",
                 false => "HTTP/1.0",
@@ -174,6 +186,7 @@ impl Request {
             referer: field("referer").map_or(b"", |field| field.value),
             id: self.id(),
         };
+
         self.entry = Some(Entry::new(lines, config, &facts));
         self.count_memory();
     }
@@ -217,13 +230,15 @@ impl Request {
         self.upgrade.is_some()
     }
 
-    /// Releases unused memory. An HTTP/2 connection can hold a hundred requests.
+    /// Frees the unused capacity of the buffer. This adds up for HTTP/2, where one connection can hold a hundred
+    /// requests.
     pub(crate) fn shrink(&mut self) {
         self.bytes.shrink();
         self.count_memory();
     }
 
-    /// Frees the head after a backend got it. No other backend can get the request then.
+    /// Frees the head and the body in memory after a backend has received them. The request cannot be retried
+    /// afterwards.
     pub(crate) fn release(&mut self) {
         self.bytes = Scratch::default();
         self.original = None;
@@ -233,7 +248,8 @@ impl Request {
         self.count_memory();
     }
 
-    /// Frees an upload after a backend got it. No other backend can get the request then.
+    /// Frees the body in memory after a backend has received it, if part of it arrived later than the head. The request
+    /// then cannot be retried.
     pub(crate) fn release_upload(&mut self) {
         if self.has_upload {
             self.clear_body();
@@ -247,7 +263,7 @@ impl Request {
         self.count_memory();
     }
 
-    /// Appends a part that arrived later.
+    /// Appends a part of the body that arrived after the head.
     pub(crate) fn push_upload(&mut self, bytes: &[u8]) {
         self.push_body(bytes);
         self.has_upload = true;
@@ -271,11 +287,12 @@ impl Request {
         self.count_memory();
     }
 
-    /// Records that the whole body is buffered. Backends get its length, because some applications read no chunked
-    /// bodies. They get no `Expect`, because the client waits for nothing any more.
+    /// Records that the whole body is buffered. Backends then get a `Content-Length`, because some applications cannot
+    /// read chunked bodies. They get no `Expect`, because the client no longer waits for `100 Continue`.
     pub(crate) fn finish_body(&mut self) {
         self.is_repeatable = self.is_idempotent;
         let framing = self.framing();
+
         if self.length == Length::Chunked || framing.expects_continue {
             let length = self.buffered_bytes();
             self.set_framing(RequestFraming { length: Length::Known(length), expects_continue: false, ..framing });
@@ -287,19 +304,20 @@ impl Request {
         self.written.framing
     }
 
-    /// Rewrites the end of the head.
+    /// Replaces the framing headers at the end of the head.
     fn set_framing(&mut self, framing: RequestFraming) {
         let mut lines = Vec::with_capacity(FRAMING_BYTES);
         framing.write(self.upgrade.as_deref(), &mut lines);
+
         let old = self.written.framing_at..self.body_at;
         self.body_at = old.start + lines.len();
         self.bytes.splice(old, lines);
+
         self.written.framing = framing;
         self.count_memory();
     }
 
-    /// Returns the head in HTTP/1.1, followed by the part of the body that was received already. Returns nothing after
-    /// [`Self::release`].
+    /// Returns the head in HTTP/1.1, followed by the part of the body that is in memory. Empty after [`Self::release`].
     pub(crate) fn bytes(&self) -> &[u8] {
         self.bytes.get(self.written.start..).unwrap_or_default()
     }
@@ -317,7 +335,7 @@ impl Request {
         self.headers().filter(move |(other, _)| other.eq_ignore_ascii_case(name.as_bytes())).map(|(_, value)| value)
     }
 
-    /// Whether the client prefers a page for people to plain text.
+    /// Whether the first `Accept` header lists `text/html`, as that of a browser does.
     pub(crate) fn accepts_html(&self) -> bool {
         let has_html = |types: &[u8]| memchr::memmem::find(&types.to_ascii_lowercase(), b"text/html").is_some();
         self.header_values("accept").next().is_some_and(has_html)
@@ -333,7 +351,7 @@ impl Request {
         self.id.as_bytes()
     }
 
-    /// Returns how often another scrimp has already forwarded the request.
+    /// Returns how many times scrimp balancers have already forwarded the request, according to `CDN-Loop`.
     pub(crate) fn passes(&self) -> usize {
         self.written.passes
     }
@@ -348,12 +366,14 @@ impl Request {
         self.written.has_identity
     }
 
-    /// Whether the client asks for a stream, whose head may come only with its first message.
+    /// Whether the client expects a streaming response. A backend may delay the head of such a response until its first
+    /// message.
     pub(crate) fn awaits_stream(&self) -> bool {
         self.written.awaits_stream
     }
 
-    /// Whether the client has asked for all `protocols` to which a backend wants to switch.
+    /// Whether the client's `Upgrade` header lists all the `protocols` to which a backend wants to switch. False if
+    /// `protocols` is empty.
     pub(crate) fn asked_for_protocols(&self, protocols: &[u8]) -> bool {
         let requested = self.upgrade.as_deref().unwrap_or_default();
         let is_requested = |protocol: &[u8]| tokens(requested).any(|other| other.eq_ignore_ascii_case(protocol));
@@ -370,7 +390,8 @@ impl Request {
         self.text_at(self.written.start..self.written.path.start - " ".len())
     }
 
-    /// Returns the host as it is written, and the method with the backend's path, as in `GET /a?b`.
+    /// Returns the host in the client's spelling, and the request line without the version, such as `GET /a?b`. The
+    /// line has the path that the backend gets.
     #[inline]
     pub(crate) fn host_and_line(&self) -> Option<(&[u8], &[u8])> {
         let host = self.text_at(self.written.host.range())?;
@@ -383,7 +404,7 @@ impl Request {
         self.text_at(self.written.host.start..self.written.headers_at - "\r\n".len())
     }
 
-    /// Returns the port of `Host` with its colon, or an empty text.
+    /// Returns the port of `Host` with its colon, such as `:8080`. Empty if there is no port.
     pub(crate) fn port_suffix(&self) -> &str {
         let after_host = self.text_at(self.written.host.end..self.written.headers_at - "\r\n".len());
         str::from_utf8(after_host.unwrap_or_default()).unwrap_or_default().trim_start_matches('.').trim_end_matches(':')
@@ -395,7 +416,8 @@ impl Request {
         head.bytes.get(head.written.path.range()).map(raw_bytes::escape)
     }
 
-    /// Keeps the readings that the routing has made, for the rules and for later routes.
+    /// Stores the decoded path from routing, so that rules and later routing need not decode it again. A plain path
+    /// needs no decoding, and is not stored.
     #[inline]
     pub(crate) fn keep_path(&mut self, path: RequestPath<'_>) {
         if !path.is_plain() {
@@ -404,7 +426,8 @@ impl Request {
         }
     }
 
-    /// Like [`Self::path`], for routes and rules. It decodes nothing again: a plain path is its own reading.
+    /// Like [`Self::path`], but in the parsed form that routes and rules take. Nothing is decoded again: the path is
+    /// either plain, or was stored by [`Self::keep_path`].
     pub(crate) fn read_path(&self) -> Option<Cow<'_, RequestPath<'_>>> {
         match &self.odd_path {
             Some(path) => Some(Cow::Borrowed(path)),
@@ -417,11 +440,13 @@ impl Request {
         self.text_at(self.written.path.range()).map(raw_bytes::escape)
     }
 
-    /// Returns method, host and path for the log. Leaves out everything behind the path, which may contain secrets.
+    /// Returns method, host and path for the log. Omits the query and anything else after the path, which may contain
+    /// secrets.
     pub(crate) fn summary(&self) -> [String; 3] {
         let method = String::from_utf8_lossy(self.method().unwrap_or_default());
         let target = self.path().unwrap_or_default();
         let path = target.split(['?', '#', ';']).next().unwrap_or_default();
+
         let end = path.char_indices().nth(LOGGED_PATH_MAX).map_or(path.len(), |(at, _)| at);
         let ellipsis = if end < path.len() { "…" } else { "" };
         [method.into_owned(), self.host().unwrap_or_default().into_owned(), format!("{}{ellipsis}", &path[..end])]
@@ -458,9 +483,11 @@ mod tests {
     fn headers_are_found_in_the_head_only() {
         let mut request = request("A: 1\r\nB:\r\na:2\r\nContent-Length: 25");
         request.push_body(b"Accept-Encoding: gzip\r\n\r\n");
+
         assert_eq!(request.header_values("a").collect::<Vec<_>>(), [b"1", b"2"]);
         assert_eq!(request.header_values("accept-encoding").count(), 0, "this is the body");
         assert_eq!((request.method().unwrap(), request.authority().unwrap()), (&b"PUT"[..], &b"A.example:81"[..]));
+
         request.release();
         assert_eq!((request.headers().count(), request.method(), request.host()), (0, None, None));
     }
@@ -469,16 +496,19 @@ mod tests {
     fn edits_are_undone_but_framing_and_body_stay() {
         let mut request = request("Transfer-Encoding: chunked\r\nA: 1\r\nB: 2");
         let before = String::from_utf8_lossy(request.bytes()).into_owned();
+
         request.push_body(b"abc");
         request.edit_head(&HeadEdit { removed: &["a"], added: &[("c", b"3")], ..HeadEdit::default() });
         request.edit_head(&HeadEdit { path: Some("/longer"), ..HeadEdit::default() });
         request.finish_body();
+
         let text = String::from_utf8_lossy(request.bytes());
         assert!(text.starts_with("PUT /longer?b HTTP/1.1\r\nhost: A.example:81\r\nB: 2\r\n"), "{text}");
         assert!(text.ends_with("\r\nc: 3\r\ncontent-length: 3\r\n\r\nabc"), "{text}");
         let parts = [request.path(), request.backend_path(), request.host()].map(Option::unwrap);
         assert_eq!(parts, ["/a?b", "/longer?b", "a.example"]);
         assert_eq!(request.header_values("c").collect::<Vec<_>>(), [b"3"]);
+
         request.restore_head();
         let expected = before.replace("transfer-encoding: chunked", "content-length: 3") + "abc";
         assert_eq!((&*String::from_utf8_lossy(request.bytes()), request.body()), (&*expected, &b"abc"[..]));
@@ -489,6 +519,7 @@ mod tests {
         let mut request = request("Expect: 100-continue\r\nTransfer-Encoding: chunked\r\nA: 1");
         request.push_body(b"abc");
         request.finish_body();
+
         let text = String::from_utf8_lossy(request.bytes());
         assert!(text.starts_with("PUT /a?b HTTP/1.1\r\nhost: A.example:81\r\nA: 1\r\n"), "{text}");
         assert!(text.ends_with(&format!("x-request-id: {}\r\ncontent-length: 3\r\n\r\nabc", request.id())), "{text}");

@@ -1,9 +1,11 @@
 //! Request ids (`X-Request-Id`), which correlate the logs of the balancer and of the application.
 //!
-//! The header belongs to client and application, which may sign it. The proxy adds it only to messages that have none.
+//! The proxy never changes an existing header, because the client or the application may have signed it. It adds the
+//! header only to messages that have none.
 
 /// The header that carries the id to the backend and to the client.
 pub(crate) const REQUEST_ID: &str = "x-request-id";
+
 /// Maximum length of an id that the proxy adopts.
 const BYTES_MAX: usize = 64;
 
@@ -21,7 +23,8 @@ impl RequestId {
         Self::New(hexadecimal(fastrand::u64(..)))
     }
 
-    /// Takes the client's id if that is a short word. Other text could change the meaning of a log line or a page.
+    /// Replaces this id with the client's, if that has at most 64 letters, digits, `-`, `_` and `.`. Other characters
+    /// could inject text into a log line or an error page.
     pub(crate) fn adopt(&mut self, given: &[u8]) {
         let is_word_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_.".contains(byte);
         if (1..=BYTES_MAX).contains(&given.len()) && given.iter().all(is_word_byte) {
@@ -61,11 +64,13 @@ mod tests {
             id.adopt(value.as_bytes());
             id.as_str().to_owned()
         };
+
         assert_eq!(id("f47ac10b-58cc.4372_a567"), "f47ac10b-58cc.4372_a567");
         for value in ["", "a b", "<b>", &"a".repeat(65)] {
             let new = id(value);
             assert!(new.len() == 16 && new.bytes().all(|byte| byte.is_ascii_hexdigit()), "{value}: {new}");
         }
+
         assert_ne!(id(""), id(""));
     }
 

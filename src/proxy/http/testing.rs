@@ -9,7 +9,7 @@ use crate::http::request_id::RequestId;
 use crate::http::write::{ClientInfo, write_request};
 use crate::settings::Limits;
 
-/// How the body behind a head is framed.
+/// How the body that follows a head is framed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Body {
     /// No body.
@@ -62,31 +62,35 @@ pub struct Response {
 /// Parses the first request in `bytes` as a client's connection does. Returns `None` if its head is not complete.
 ///
 /// # Errors
-/// Returns the status code of the refusal.
+/// Returns the status code with which the request is rejected.
 pub fn check_request(bytes: &[u8], limits: &Limits) -> Result<Option<Request>, u16> {
     let bytes = bytes.strip_prefix(b"\r\n").unwrap_or(bytes);
     let mut scan = Scan::default();
     let Some(end) = scan.find_request(bytes, limits).map_err(Page::status)? else {
         return Ok(None);
     };
+
     let mut room = vec![MaybeUninit::uninit(); limits.header_fields.max(FIELDS_INLINE)];
     let head = parse_request(&bytes[..end], &mut room, limits, false).map_err(Page::status)?;
+
     let mut forwarded = Vec::new();
     let client = ClientInfo { peer: "192.0.2.1", address: [192, 0, 2, 1].into(), is_trusted: false, is_tls: false };
     let written = write_request(&head, &client, &mut RequestId::Given("1f".into()), &mut forwarded);
     forwarded.drain(..written.start);
+
     Ok(Some(Request { head_bytes: end, body: head.length.into(), keeps_alive: head.keeps_alive, forwarded }))
 }
 
 /// Parses the first response in `bytes` as a backend's connection does. Returns `None` if its head is not complete.
 ///
 /// # Errors
-/// Returns the reason of the refusal.
+/// Returns the reason why the response is rejected.
 pub fn check_response(bytes: &[u8]) -> Result<Option<Response>, &'static str> {
     let mut scan = Scan::default();
     let Some(end) = scan.find_response(bytes)? else {
         return Ok(None);
     };
+
     scan.read_response(&bytes[..end], |head| {
         Some(Response { head_bytes: end, status: head.status, body: head.length.into(), keeps_alive: head.keeps_alive })
     })
@@ -108,7 +112,7 @@ pub struct Dechunked {
 /// Decodes a chunked body that arrives in pieces.
 ///
 /// # Errors
-/// Returns the reason of the refusal.
+/// Returns the reason why the body is rejected.
 pub fn dechunk(pieces: &[&[u8]], is_framed: bool) -> Result<Dechunked, &'static str> {
     let mut decoder = Decoder::new(if is_framed { Output::Framed } else { Output::Plain });
     let mut waiting = Vec::new();
@@ -122,5 +126,6 @@ pub fn dechunk(pieces: &[&[u8]], is_framed: bool) -> Result<Dechunked, &'static 
         waiting.drain(..step.consumed);
         consumed += step.consumed;
     }
+
     Ok(Dechunked { bytes, trailers: decoder.trailers().to_vec(), consumed, is_done: decoder.is_done() })
 }

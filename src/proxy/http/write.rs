@@ -18,7 +18,7 @@ use crate::io::decimal::put_decimal;
 /// Facts about the client that are sent to backends.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClientInfo<'a> {
-    /// The address of the connection's other end.
+    /// The address of the directly connected peer, which is either the client or a proxy in front of it.
     pub(crate) peer: &'a str,
     /// The address of the original client: see [`forwarded::client_address`].
     pub(crate) address: IpAddr,
@@ -27,7 +27,7 @@ pub(crate) struct ClientInfo<'a> {
     pub(crate) is_tls: bool,
 }
 
-/// Returns the value of a field that occurs exactly once.
+/// Returns the value of the field of this kind, or `None` unless there is exactly one such field.
 fn only_value<'b>(fields: &[Field<'b>], kind: FieldKind) -> Option<&'b [u8]> {
     let mut values = fields.iter().filter(|field| field_kind(field.name) == kind).map(|field| field.value);
     let first = values.next()?;
@@ -56,7 +56,7 @@ impl<'b> ForwardedHeaders<'b> {
 /// The name of this program in `CDN-Loop`.
 const SCRIMP: &[u8] = b"scrimp";
 
-/// Counts how often a value of `CDN-Loop` names this program. Each name may have parameters.
+/// Counts the entries for scrimp in a value of `CDN-Loop`. Parameters after an entry's name are ignored.
 fn count_passes(value: &[u8]) -> usize {
     let is_scrimp = |proxy: &&[u8]| {
         let name = proxy.split(|byte| *byte == b';').next();
@@ -65,43 +65,49 @@ fn count_passes(value: &[u8]) -> usize {
     tokens(value).filter(is_scrimp).count()
 }
 
-/// Whether a proxy tells more about a request with this field, such as `X-Forwarded-Prefix`. Programs that make all
-/// punctuation equal would take `X_Forwarded_For` or `X.Forwarded.For` for the proxy's own field.
+/// Whether a field from a trusted proxy adds information about the request, as `X-Forwarded-Prefix` or an identity
+/// header does, and so should be forwarded.
+///
+/// Names with punctuation other than `-` do not qualify: a backend that treats all punctuation as equal would mistake
+/// `X_Forwarded_For` or `X.Forwarded.For` for the field that scrimp sets.
 fn is_extra_of_proxy(name: &str) -> bool {
     let prefix = name.get(.."x-forwarded-".len()).unwrap_or_default();
     let is_proxy_field = prefix.eq_ignore_ascii_case("x-forwarded-") || is_identity_header(name.as_bytes());
     is_proxy_field && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
 }
 
-/// Maximum number of headers that the proxy adds to a request, without those of [`RequestFraming`].
+/// Maximum number of headers that the proxy adds to a request, not counting those of [`RequestFraming`].
 const OWN_HEADERS_MAX: usize = 7;
 
-/// The last headers of a request. They can change while its body is received.
+/// The headers that frame a request's body. They are written last, because they can change while the body is received.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestFraming {
     /// The length that is declared to the backend.
     pub(crate) length: Length,
-    /// Whether the backend is asked for `100 Continue`.
+    /// Whether the backend gets `Expect: 100-continue`.
     pub(crate) expects_continue: bool,
-    /// Whether the backend's connection ends after the request. A backend that ignores the body then does not read it as
-    /// the next request.
+    /// Whether the backend gets `Connection: close`. This keeps a backend that ignores the body from reading it as the
+    /// next request.
     pub(crate) ends_connection: bool,
 }
 
 impl RequestFraming {
-    /// Appends these headers, and the empty line that ends the head. `upgrade` is the protocol that the client wants.
+    /// Appends the framing headers and the empty line that ends the head. `upgrade` is the protocol to which the client
+    /// wants to switch.
     #[inline]
     pub(crate) fn write(self, upgrade: Option<&[u8]>, out: &mut Vec<u8>) {
         put_length(out, self.length);
         if self.expects_continue {
             put(out, &[b"expect: 100-continue\r\n"]);
         }
+
         if let Some(protocol) = upgrade {
             let close: &[u8] = if self.ends_connection { b", close" } else { b"" };
             put(out, &[b"connection: upgrade", close, b"\r\nupgrade: ", protocol, b"\r\n"]);
         } else if self.ends_connection {
             put(out, &[b"connection: close\r\n"]);
         }
+
         put(out, &[b"\r\n"]);
     }
 }
@@ -127,7 +133,7 @@ impl Span {
 /// ```
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Written {
-    /// Position of the head. The index of its headers stands before it: see `header_index`.
+    /// Position of the head in the buffer. The index of its headers precedes it: see `header_index`.
     pub(crate) start: usize,
     pub(crate) headers_at: usize,
     pub(crate) framing_at: usize,
@@ -142,14 +148,16 @@ pub(crate) struct Written {
     pub(crate) passes: usize,
     /// Whether the credentials of the request authenticate its connection, as those of NTLM do.
     pub(crate) authenticates_connection: bool,
-    /// Whether the client asks for a stream: a gRPC call, or Server-Sent Events.
+    /// Whether the client expects a streaming response: it makes a gRPC call, or accepts Server-Sent Events.
     pub(crate) awaits_stream: bool,
     /// Whether a trusted proxy has sent an identity header.
     pub(crate) has_identity: bool,
 }
 
-/// Writes a request head for a backend into an empty buffer. `id` is a new id. The backend gets it only if the
-/// client has sent none; otherwise `id` [adopts](RequestId::adopt) the client's.
+/// Writes the request head for a backend into the empty buffer `out`.
+///
+/// `id` is a newly generated request id. The backend gets it only if the client has sent none; otherwise `id`
+/// [adopts](RequestId::adopt) the client's.
 pub(crate) fn write_request(
     head: &RequestHead<'_, '_>,
     client: &ClientInfo<'_>,
@@ -157,12 +165,14 @@ pub(crate) fn write_request(
     out: &mut Vec<u8>,
 ) -> Written {
     let mut index = IndexWriter::new(out, head.fields.len() + OWN_HEADERS_MAX);
+
     let start = out.len();
     put(out, &[head.method.as_bytes(), b" "]);
     let path = put_target(head, out);
     put(out, &[b" HTTP/1.1\r\nhost: "]);
     let host = Span { start: out.len(), end: out.len() + head.host.name_bytes() };
     put(out, &[head.host.field(), b"\r\n"]);
+
     let headers_at = out.len();
     let seen = put_client_fields(head, client, id, &mut index, out);
     let client_address = put_proxy_fields(head, client, seen.has_cdn_loop, &mut index, out);
@@ -174,6 +184,7 @@ pub(crate) fn write_request(
         put(out, &[b"te: trailers\r\n"]);
         index.add(out, "te", "trailers".len());
     }
+
     let framing_at = out.len();
     let framing = RequestFraming {
         length: head.length,
@@ -181,6 +192,7 @@ pub(crate) fn write_request(
         ends_connection: head.has_unusual_body(),
     };
     framing.write(head.upgrade, out);
+
     Written {
         start,
         headers_at,
@@ -345,7 +357,7 @@ fn put_proxy_fields(
 pub(crate) enum ConnectionField {
     /// No field: connections of HTTP/1.1 stay open by default.
     None,
-    /// The connection stays open, which clients of HTTP/1.0 do not expect.
+    /// Keeps the connection of an HTTP/1.0 client open, which would otherwise expect it to close.
     KeepAlive,
     Close,
     /// The connection switches to another protocol.
@@ -364,13 +376,16 @@ pub(crate) fn write_response(
     let status =
         [b'0' + (head.status / 100 % 10) as u8, b'0' + (head.status / 10 % 10) as u8, b'0' + (head.status % 10) as u8];
     put(out, &[b"HTTP/1.1 ", &status, b" ", head.reason, b"\r\n"]);
+
     let mut lines = FieldWriter::new(head.text, out);
     let has_date = put_response_fields(head, |field| lines.put(field));
     lines.flush();
+
     put_length(out, length);
     if head.status >= 200 && !has_date {
         date(out);
     }
+
     match connection {
         ConnectionField::None => {}
         ConnectionField::KeepAlive => put(out, &[b"connection: keep-alive\r\n"]),
@@ -382,9 +397,10 @@ pub(crate) fn write_response(
     put(out, &[b"\r\n"]);
 }
 
-/// Calls `put` for each field of a response that is forwarded to clients of either version. `Content-Length` is not
-/// among them. The headers of response rules come last, and the request's id unless the backend has sent one.
-/// Returns whether there is a date.
+/// Calls `put` for each field of a response that is forwarded to an HTTP/1 or HTTP/2 client. `Content-Length` is left
+/// out. The headers of response rules come last, followed by the request id unless the backend has sent one.
+///
+/// Returns whether the backend's `Date` field was forwarded.
 pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnMut(&Field<'_>)) -> bool {
     let options = ConnectionOptions::of(head.fields, head.has_connection_options);
     let mut has_date = false;
@@ -407,20 +423,23 @@ pub(crate) fn put_response_fields(head: &ResponseHead<'_, '_>, mut put: impl FnM
             }
         }
     }
+
     for added in head.added {
         put(&added.as_field());
     }
     if !has_id && let Some(id) = head.request_id {
         put(&Field { name: REQUEST_ID, value: id });
     }
+
     has_date
 }
 
-/// Appends fields. If adjacent fields already have the form `name: value` in the text, copies all of them at once.
+/// Appends fields to a head. Adjacent fields that already have the form `name: value` in the received text are appended
+/// with a single copy.
 struct FieldWriter<'o, 'b> {
     text: &'b [u8],
     out: &'o mut Vec<u8>,
-    /// The part of the text that must be copied next.
+    /// The adjacent lines of `text` that were accepted, but are not copied to `out` yet.
     run: Range<usize>,
 }
 
@@ -458,7 +477,7 @@ impl<'o, 'b> FieldWriter<'o, 'b> {
         is_normal.then_some(start..start + line.len())
     }
 
-    /// Copies the remaining part of the text.
+    /// Copies the pending run of lines to the output.
     fn flush(&mut self) {
         let run = std::mem::take(&mut self.run);
         self.out.extend_from_slice(self.text.get(run).unwrap_or_default());
@@ -476,7 +495,7 @@ fn put(out: &mut Vec<u8>, pieces: &[&[u8]]) {
     }
 }
 
-/// Appends the field that declares a body's length. The number is formatted anew, since another parser might read the
+/// Appends the field that declares a body's length. The number is reformatted, because another parser might read the
 /// sender's digits differently.
 fn put_length(out: &mut Vec<u8>, length: Length) {
     match length {
@@ -490,7 +509,7 @@ fn put_length(out: &mut Vec<u8>, length: Length) {
     }
 }
 
-/// Names of fields that `Connection` declares as not to be forwarded.
+/// The names that the `Connection` header lists. Fields with these names are hop-by-hop, and must not be forwarded.
 struct ConnectionOptions<'b>(Vec<&'b [u8]>);
 
 impl<'b> ConnectionOptions<'b> {
@@ -498,14 +517,17 @@ impl<'b> ConnectionOptions<'b> {
     /// search is skipped.
     fn of(fields: &[Field<'b>], has_options: bool) -> Self {
         const USUAL: [&[u8]; 3] = [b"keep-alive", b"close", b"upgrade"];
+
         let mut names = Vec::new();
         if !has_options {
             return Self(names);
         }
+
         for field in fields.iter().filter(|field| field_kind(field.name) == FieldKind::Connection) {
             let unusual = |token: &&[u8]| !USUAL.iter().any(|usual| token.eq_ignore_ascii_case(usual));
             names.extend(tokens(field.value).filter(unusual));
         }
+
         Self(names)
     }
 
@@ -530,6 +552,7 @@ mod tests {
         let text = format!("POST http://a?q HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n");
         let mut room = [const { MaybeUninit::uninit() }; 100];
         let head = parse_request(text.as_bytes(), &mut room, &limits, false).unwrap();
+
         let mut out = Vec::new();
         let address = forwarded::client_address([10, 0, 0, 2].into(), head.fields, |address| {
             is_trusted && address.to_string().starts_with("10.")
@@ -545,6 +568,7 @@ mod tests {
         let mut indexed = Vec::new();
         header_index::headers(index, lines).for_each(|(name, value)| put_field(&mut indexed, name, value));
         assert_eq!(indexed, lines, "the index has every header");
+
         let text = String::from_utf8(out.split_off(positions.start)).unwrap();
         text.strip_prefix("POST /?q HTTP/1.1\r\nhost: a\r\n").unwrap().to_owned()
     }
@@ -611,9 +635,11 @@ mod tests {
             text.split('|').find_map(|line| line.strip_prefix("cdn-loop: ")).unwrap().to_owned()
         };
         assert_eq!(chain("A: b"), "scrimp");
-        // Naming the field in `Connection` does not remove it.
+
+        // Listing `cdn-loop` in `Connection` does not remove the field.
         let fields = "Connection: cdn-loop\r\nCDN-Loop: a.example; x=\"y\", scrimp\r\nB: c\r\ncdn-loop:\r\ncdn-loop: d";
         assert_eq!(chain(fields), "a.example; x=\"y\", scrimp, d, scrimp");
+
         for (value, passes) in
             [("", 0), ("scrimp", 1), ("scrimp.example, a; scrimp, my-scrimp", 0), (" Scrimp ;trace=1,, a, scrimp", 2)]
         {
@@ -657,6 +683,7 @@ mod tests {
         let mut room = [const { MaybeUninit::uninit() }; 100];
         let text = b"HTTP/1.1 200 OK\r\nX-A: 1\r\nB: 2\r\nx-a: 3\r\nConnection: c\r\n\r\n";
         let head = parse_response(text, &mut room).unwrap();
+
         let mut added = Headers::default();
         added.set("x-a", "4");
         added.set("c", "5");
@@ -672,6 +699,7 @@ mod tests {
         let forwarded = |fields: &str| written(fields, false).split("x-forwarded-for").next().unwrap().to_owned();
         let plain = "A: b\r\nC-D: e  f\r\nSet-Cookie: g";
         assert_eq!(forwarded(plain), format!("{plain}\r\n"));
+
         let other =
             "A:b\r\nB: \t c\t \r\nC:\r\nD: \r\nConnection: x, y\r\nX: 1\r\nE: f\r\nY: 2\r\nTE: gzip\r\nG: h\r\nI:j";
         let lines = ["A: b", "B: c", "C: ", "D: ", "E: f", "G: h", "I: j"];

@@ -19,8 +19,8 @@ pub(crate) fn check_line(method: &str, target: &str, field_count: usize, limits:
     }
 }
 
-/// Whether a target has no spaces and control characters. Some clients do not escape what URLs must not contain. Fragments
-/// (`#`) are never sent.
+/// Whether a request target has no spaces, control characters or `#`; clients never send a fragment. Other characters
+/// that URLs forbid are allowed, because some clients do not escape them.
 pub(crate) fn is_url_text(target: &str) -> bool {
     target.bytes().all(|byte| !matches!(byte, 0..=b' ' | b'#' | 0x7f))
 }

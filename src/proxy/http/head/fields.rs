@@ -5,7 +5,8 @@ use crate::http::head::{Field, Length};
 use crate::http::names;
 use crate::http::names::{FieldKind, is_token_byte};
 
-/// Maximum number of names in `Connection`. Each of them is compared with each header.
+/// Maximum number of names in `Connection`. This bounds the CPU time of a request, because each name is compared with
+/// each header.
 const CONNECTION_TOKENS_MAX: usize = 64;
 
 /// Values of the headers that control framing and the connection.
@@ -24,19 +25,19 @@ pub(super) struct MessageFields<'b> {
     pub(super) expectation: Expectation,
 }
 
-/// The value of `Expect`. Of several expectations, the greatest one counts.
+/// The value of `Expect`. If a request has several expectations, the variant that is declared last wins.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Expectation {
     #[default]
     Nothing,
     /// The client waits for `100 Continue` before it sends the body.
     Continue,
-    /// The proxy must answer with status 417.
+    /// An unsupported expectation, to which the proxy must respond with status 417.
     Unknown,
 }
 
 impl Expectation {
-    /// Reads the value of one header. It is a list, which may be empty (RFC 9110, 10.1.1).
+    /// Parses the value of one `Expect` header, which is a list that may be empty (RFC 9110, 10.1.1).
     pub(crate) fn of(value: &[u8]) -> Self {
         let read =
             |token: &[u8]| if token.eq_ignore_ascii_case(b"100-continue") { Self::Continue } else { Self::Unknown };
@@ -120,7 +121,8 @@ impl<'b> MessageFields<'b> {
         !self.is_close && (is_http11 || self.is_keep_alive)
     }
 
-    /// Returns the protocol to which a client wants to switch, mostly WebSocket, if the proxy may forward that.
+    /// Returns the protocol to which a client wants to switch, usually WebSocket. `None` if it requests no upgrade, or
+    /// one that the proxy must not forward.
     pub(super) fn requested_upgrade(&self) -> Option<&'b [u8]> {
         self.upgrade().filter(|protocol| self.is_upgrade && may_switch_to(protocol))
     }
@@ -131,8 +133,8 @@ impl<'b> MessageFields<'b> {
     }
 }
 
-/// Whether this is the name of one protocol, and no version of HTTP. After a switch to `h2c`, for example, the client could
-/// send requests that the proxy does not check.
+/// Whether `protocol` is the name of a single protocol other than a version of HTTP or TLS. Those are rejected because
+/// after a switch to `h2c`, for example, the client could send requests that the proxy does not check.
 fn may_switch_to(protocol: &[u8]) -> bool {
     const FORBIDDEN_PREFIXES: [&[u8]; 4] = [b"h2", b"h3", b"http", b"tls"];
     let has_prefix =
@@ -143,8 +145,8 @@ fn may_switch_to(protocol: &[u8]) -> bool {
         && !FORBIDDEN_PREFIXES.iter().any(has_prefix)
 }
 
-/// Parses a number that consists only of digits, with leading zeros allowed. It may have 63 bits, which is the limit in
-/// many other servers.
+/// Parses a number that consists only of digits, with leading zeros allowed. Returns `None` for anything else, and for
+/// a number of more than 63 bits, which is the limit in many other servers.
 pub(crate) fn parse_decimal(text: &[u8]) -> Option<u64> {
     if text.is_empty() {
         return None;

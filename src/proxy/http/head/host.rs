@@ -18,7 +18,8 @@ pub(crate) struct Host<'b> {
 }
 
 impl<'b> Host<'b> {
-    /// The host of a client that names none, which HTTP/1.0 allows. Only applications without domains serve it.
+    /// The host of a request without a `Host` header, which HTTP/1.0 allows. Only applications without domains serve
+    /// it.
     pub(super) const UNNAMED: Self = Self { field: b"127.0.0.1", name_bytes: 9 };
 
     /// Parses a host with an optional port. Returns `None` if it is invalid.
@@ -31,11 +32,13 @@ impl<'b> Host<'b> {
             field.iter().position(|byte| *byte == b':').unwrap_or(field.len())
         };
         let (name, port) = field.split_at_checked(name_bytes)?;
+
         let is_port = match port {
             [] | [b':'] => true,
             [b':', digits @ ..] => parse_decimal(digits).is_some_and(|port| port <= u64::from(u16::MAX)),
             _ => false,
         };
+
         let name = name.strip_suffix(b".").unwrap_or(name);
         let is_name = if is_address { is_address_in_brackets(name) } else { is_host_name(name) };
         let is_valid = is_port && is_name && name.len() <= HOST_BYTES_MAX;
@@ -52,7 +55,7 @@ impl<'b> Host<'b> {
         lower_case(&self.field[..self.name_bytes]).unwrap_or_default()
     }
 
-    /// Returns the length of the name, with which [`Self::field`] begins. A final dot does not count.
+    /// Returns the length of the host name at the start of [`Self::field`], without the port and a final dot.
     pub(crate) fn name_bytes(&self) -> usize {
         self.name_bytes
     }

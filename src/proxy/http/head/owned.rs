@@ -3,7 +3,7 @@
 use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::write::put_response_fields;
 
-/// The memory of a header besides its text.
+/// Memory overhead of one stored header, in addition to its name and value.
 const FIELD_BYTES: usize = 64;
 
 /// The status and the end-to-end headers of a response.
@@ -21,7 +21,7 @@ impl OwnedHead {
         Self { status: head.status, fields, reason: head.reason.into() }
     }
 
-    /// Returns its memory in bytes.
+    /// Returns the heap memory of this head in bytes.
     pub(crate) fn memory(&self) -> usize {
         let text_bytes: usize = self.fields.iter().map(|(name, value)| name.len() + value.len()).sum();
         self.reason.len() + self.fields.capacity() * FIELD_BYTES + text_bytes
@@ -31,7 +31,7 @@ impl OwnedHead {
         self.fields.iter().map(|(name, value)| Field { name, value }).collect()
     }
 
-    /// Returns a head with this status, and these headers.
+    /// Returns a borrowed head with the stored status and reason phrase, and the given `fields` and `length`.
     pub(crate) fn with<'h>(&'h self, fields: &'h [Field<'h>], length: Length) -> ResponseHead<'h, 'h> {
         ResponseHead {
             status: self.status,

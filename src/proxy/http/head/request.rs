@@ -13,8 +13,8 @@ use crate::http::page::Page;
 use crate::settings::Limits;
 
 impl Scan {
-    /// Like [`Self::find`], but refuses a request as soon as the part that has arrived is invalid. Checks lines when
-    /// they are complete, not again for each byte that follows.
+    /// Like [`Self::find`], but rejects a request as soon as the part that has arrived is invalid. After the first
+    /// line, it validates only when another line is complete, not again for each byte.
     pub(crate) fn find_request(&mut self, bytes: &[u8], limits: &Limits) -> Result<Option<usize>, Page> {
         let previous_lines = self.line;
         let end = self.find(bytes).map_err(Page::BadRequest)?;
@@ -43,6 +43,7 @@ fn check_beginning(bytes: &[u8], whole_lines: usize, limits: &Limits) -> Result<
     if method.len() > METHOD_BYTES_MAX {
         return Err(Page::NotImplemented);
     }
+
     let target = bytes.get(method.len() + 1..).unwrap_or_default();
     if target.iter().take_while(|byte| !matches!(byte, b' ' | b'\r')).count() > limits.target_bytes {
         return Err(Page::TargetTooLong);
@@ -50,6 +51,7 @@ fn check_beginning(bytes: &[u8], whole_lines: usize, limits: &Limits) -> Result<
     if bytes.len() >= limits.header_bytes {
         return Err(Page::HeaderTooLarge);
     }
+
     if whole_lines > 0 {
         let escaped = escape_target(&bytes[..whole_lines]);
         let lines = escaped.as_ref().map_or(&bytes[..whole_lines], |(lines, _)| lines);
@@ -59,6 +61,7 @@ fn check_beginning(bytes: &[u8], whole_lines: usize, limits: &Limits) -> Result<
             Err(error) => return Err(refusal(error, bytes)),
         }
     }
+
     Ok(())
 }
 
@@ -70,10 +73,11 @@ pub(crate) fn parse_request<'h, 'b>(
     is_tls: bool,
 ) -> Result<RequestHead<'h, 'b>, Page> {
     if bytes.len() > limits.header_bytes {
-        // If the first line is too long, the client gets a more exact answer.
+        // Check the request line first, so that a method or target that is too long gets its more specific status.
         check_beginning(bytes, 0, limits)?;
         return Err(Page::HeaderTooLarge);
     }
+
     let mut request = httparse::Request::new(&mut []);
     match request.parse_with_uninit_headers(bytes, room) {
         Ok(httparse::Status::Complete(read)) if read == bytes.len() => {}
@@ -83,16 +87,19 @@ pub(crate) fn parse_request<'h, 'b>(
             return Err(refusal(error, bytes));
         }
     }
+
     let httparse::Request { method: Some(method), path: Some(target), version: Some(version), headers } = request
     else {
         return Err(Page::BadRequest("the header is incomplete"));
     };
+
     check_line(method, target, headers.len(), limits)?;
     read_request(method, target, version == 1, bytes, headers, is_tls)
 }
 
-/// Parses a head that [`parse_request`] has refused once more, with an encoded target. `escaped` receives that head. Returns
-/// `None` if the target is UTF-8, so that the refusal stands.
+/// Parses a head that [`parse_request`] has rejected again, after percent-encoding the bytes of its target that are not
+/// UTF-8. `escaped` receives the encoded head. Returns `None` if the target is valid UTF-8, in which case the first
+/// error applies.
 #[cold]
 pub(crate) fn parse_request_with_raw_bytes<'h, 'b>(
     bytes: &'b [u8],
@@ -107,6 +114,7 @@ pub(crate) fn parse_request_with_raw_bytes<'h, 'b>(
     Some(parse_request(escaped, room, limits, is_tls).map(|head| RequestHead { raw_query: Some(query), ..head }))
 }
 
+/// Validates the target and the fields that `httparse` has split off, and builds the head from them.
 fn read_request<'h, 'b>(
     method: &'b str,
     target: &'b str,
@@ -130,6 +138,7 @@ fn read_request<'h, 'b>(
     if message.expectation == Expectation::Unknown {
         return Err(Page::ExpectationFailed);
     }
+
     Ok(RequestHead {
         method,
         path,
@@ -148,7 +157,7 @@ fn read_request<'h, 'b>(
     })
 }
 
-/// Splits a target into its host, which only a complete URL has, and its path.
+/// Splits a request target into its host and its path. The host is `None` unless the target is an absolute URL.
 fn split_target<'b>(target: &'b str, method: &str, is_tls: bool) -> Result<(Option<&'b str>, &'b str), Page> {
     const NO_PATH: Page = Page::BadRequest("the target is neither a path nor an http URL");
     if !is_url_text(target) {
@@ -157,13 +166,15 @@ fn split_target<'b>(target: &'b str, method: &str, is_tls: bool) -> Result<(Opti
     if is_path(target, method) {
         return Ok((None, target));
     }
+
     let rest = match target.split_once("://") {
         Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => rest,
         Some((scheme, rest)) if is_tls && scheme.eq_ignore_ascii_case("https") => rest,
         _ => return Err(NO_PATH),
     };
+
     let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-    // `OPTIONS http://host` asks about the server as a whole, like `OPTIONS *` (RFC 9112, 3.2.4).
+    // `OPTIONS http://host` refers to the server as a whole, like `OPTIONS *` (RFC 9112, 3.2.4).
     let empty = if method == "OPTIONS" { "*" } else { "/" };
     Ok((Some(authority), if path.is_empty() { empty } else { path }))
 }
@@ -204,8 +215,8 @@ mod tests {
         target_bytes: 200,
     };
 
-    /// Returns the status of the answer to a refused request, or 200 if it is accepted. The result must be the same if
-    /// the request arrives byte by byte.
+    /// Returns the status with which a request is rejected, or 200 if it is accepted. Asserts that the result is the
+    /// same if the request arrives byte by byte.
     fn status(bytes: &[u8]) -> u16 {
         let read = |bytes: &[u8]| -> Result<(), Page> {
             let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
@@ -215,12 +226,14 @@ mod tests {
             parse_request(&bytes[..end], &mut room, &LIMITS, false).map(drop)
         };
         let whole = read(bytes).map_or_else(Page::status, |()| 200);
+
         let mut scan = Scan::default();
         let bytewise = (1..=bytes.len()).find_map(|end| match scan.find_request(&bytes[..end], &LIMITS) {
             Err(page) => Some(page.status()),
             Ok(Some(end)) => Some(read(&bytes[..end]).map_or_else(Page::status, |()| 200)),
             Ok(None) => None,
         });
+
         assert_eq!(bytewise.unwrap_or(400), whole, "{:?}", String::from_utf8_lossy(bytes));
         whole
     }
@@ -243,6 +256,7 @@ mod tests {
         ] {
             assert_eq!(named(field).as_deref(), Some(name), "{field}");
         }
+
         let long = "a".repeat(256);
         for field in [
             "", ".", ":80", "a b", "a,b", "a/b", "a@b", "a:b", "a:99999", "a:80:80", "[::1", "::1", "[x]", "a..b",
@@ -323,6 +337,7 @@ mod tests {
         ] {
             assert_eq!(status_with(fields), 200, "{fields:?}");
         }
+
         for head in [
             "GET / HTTP/1.0\r\nHost: a\r\n\r\n",
             "M-SEARCH /a?b=%00&{c}|[d] HTTP/1.1\r\nHost: a\r\n\r\n",
@@ -371,6 +386,7 @@ mod tests {
         ] {
             assert_eq!(status(head.as_bytes()), expected, "{head:?}");
         }
+
         for target in [
             "x",
             "*",
@@ -389,6 +405,7 @@ mod tests {
         ] {
             assert_eq!(status(format!("GET {target} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()), 400, "{target}");
         }
+
         assert_eq!(status(b"GET /\xff HTTP/1.1\r\nHost: a\r\n\r\n"), 400);
         assert_eq!(status(b"\x16\x03\x01\x02\x00\x01\x00"), 400);
     }
@@ -412,6 +429,7 @@ mod tests {
                 assert_eq!((head.host.field(), head.path), (host.as_bytes(), path), "{target}");
             });
         }
+
         for target in ["*", "http://b.example"] {
             with_head(&format!("OPTIONS {target} HTTP/1.1\r\nHost: a\r\n\r\n"), |head| {
                 assert_eq!(head.path, "*");

@@ -7,8 +7,8 @@ use crate::http::head::{FIELDS_INLINE, Field, Length, ResponseHead, Scan};
 use crate::http::names::{is_blank, trim_blanks};
 
 impl Scan {
-    /// Parses the response head whose end this scan has found, and calls `look` with it. Only its length limits the number
-    /// of headers.
+    /// Parses the response head whose end this scan has found, and calls `inspect` with it. The number of headers is
+    /// limited only by the length of the head.
     #[inline]
     pub(crate) fn read_response<T>(
         self,
@@ -18,8 +18,11 @@ impl Scan {
         let tidied;
         let mut heap_room;
         let mut room = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
+
         let head = match parse_response(bytes, &mut room) {
             Ok(head) if !self.has_bare_feed => head,
+            // The head may be nonstandard or have many headers. Normalize it, and retry with room for one header per
+            // line.
             _ => {
                 tidied = tidy(bytes);
                 heap_room = vec![MaybeUninit::uninit(); memchr::memchr_iter(b'\n', &tidied).count()];
@@ -31,8 +34,9 @@ impl Scan {
     }
 }
 
-/// Returns a head without those deviations of old programs that have only one meaning: bare line feeds, several spaces
-/// before the status, white space before a colon, and folded lines (RFC 9112, 2.2, 5.1 and 5.2). Other faults stay.
+/// Returns a copy of a response head in which the unambiguous deviations of old servers are fixed: bare line feeds,
+/// several spaces before the status, white space before a colon, and folded lines (RFC 9112, 2.2, 5.1 and 5.2). Other
+/// errors are kept, so that the parser rejects them.
 #[cold]
 fn tidy(head: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(head.len());
@@ -42,24 +46,29 @@ fn tidy(head: &[u8]) -> Vec<u8> {
     for (number, line) in lines.map(|line| line.strip_suffix(b"\r").unwrap_or(line)).enumerate() {
         let split_at = |mark: u8| line.split_at(memchr::memchr(mark, line).unwrap_or(line.len()));
         let parts: [&[u8]; 3] = match line.first() {
+            // The status line: keep only one space after the version.
             _ if number == 0 => {
                 let (version, rest) = split_at(b' ');
                 let spaces = rest.iter().take_while(|byte| **byte == b' ').count();
                 [version, b" ", &rest[spaces..]]
             }
+            // A header: remove white space before its colon.
             Some(first) if !is_blank(*first) => {
                 let (name, rest) = split_at(b':');
                 is_in_value = !rest.is_empty();
                 [trim_blanks(name), rest, b""]
             }
+            // A folded line: join it to the value of the previous header.
             Some(_) if is_in_value && !trim_blanks(line).is_empty() => {
                 out.truncate(out.len() - "\r\n".len());
                 [b" ", trim_blanks(line), b""]
             }
             _ => [line, b"", b""],
         };
+
         out.extend(parts.into_iter().flatten().chain(b"\r\n"));
     }
+
     out
 }
 
@@ -75,6 +84,7 @@ pub(crate) fn parse_response<'h, 'b>(
         Ok(_) => return Err("the end of the header is ambiguous"),
         Err(_) => return Err("the header is malformed"),
     }
+
     let httparse::Response { version: Some(version), code: Some(status), headers, .. } = response else {
         return Err("the header is incomplete");
     };
@@ -143,6 +153,7 @@ mod tests {
         ] {
             assert!(response(head).is_err(), "{head:?}");
         }
+
         for (head, expected) in [
             ("HTTP/1.1 200 OK\r\n\r\n", (200, Length::UntilClose, true)),
             ("HTTP/1.1   200  OK \r\nContent-Length \t: 5\r\n\r\n", (200, Length::Known(5), true)),

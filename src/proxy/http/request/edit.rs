@@ -1,4 +1,5 @@
-//! Changes the written head of a request for one application or backend. The next route begins with the original again.
+//! Edits the written head of a request for one application or backend. If the request is routed again, the original
+//! head is restored first.
 
 use scrimp_model::app::is_same_header;
 
@@ -12,9 +13,10 @@ const GROWTH_BYTES: usize = 128;
 /// A change of a request's head.
 #[derive(Default)]
 pub(crate) struct HeadEdit<'a> {
-    /// The new path. The query stays.
+    /// A path that replaces the current one. The query is kept.
     pub(crate) path: Option<&'a str>,
-    /// The names of the headers to remove, also with other punctuation.
+    /// The names of the headers to remove. Names that differ only in punctuation, such as `X_User` for `X-User`, match
+    /// too.
     pub(crate) removed: &'a [&'a str],
     /// The names and values of the headers to add. They must be valid, since they are not checked.
     pub(crate) added: &'a [(&'a str, &'a [u8])],
@@ -53,6 +55,7 @@ impl Request {
         }
     }
 
+    /// Returns a copy of the head with `edit` applied, or `None` after [`Self::release`].
     fn edited_head(&self, edit: &HeadEdit<'_>) -> Option<Head> {
         let old = self.written;
         let is_kept = |name: &[u8]| !edit.removed.iter().any(|removed| is_same_header(name, removed.as_bytes()));
@@ -80,11 +83,13 @@ impl Request {
         for (name, value) in kept().chain(added) {
             put_field(&mut bytes, name, value);
             index.add(&mut bytes, str::from_utf8(name).ok()?, value.len());
+
             if name == b"x-real-ip" {
                 let end = bytes.len() - "\r\n".len();
                 client = Span { start: end - value.len(), end };
             }
         }
+
         let written = Written {
             start,
             path: Span { start: path_start, end: path_end },
@@ -97,7 +102,7 @@ impl Request {
         Some(Head { bytes, written })
     }
 
-    /// Replaces the head and returns the old one. The framing and the body stay.
+    /// Replaces the head and returns the old one. The framing headers and the body are kept.
     fn replace_head(&mut self, head: Head) -> Head {
         let written = self.written;
         self.body_at = self.body_at - written.framing_at + head.bytes.len();
