@@ -36,9 +36,9 @@ pub(crate) struct FloodMeter {
     resets: u32,
     /// Whether the peer is a client. Resets by a client cancel requests; resets by a backend only refuse them.
     is_client: bool,
-    /// Bytes that do not make a whole credit yet.
-    rest: u32,
-    /// Credit that long header blocks have cost lately. Valid requests earn it back.
+    /// Transferred bytes that do not add up to a whole credit yet.
+    leftover_bytes: u32,
+    /// Credit that long header blocks have recently cost. It is refunded if they turn out to be valid requests.
     header_cost: u32,
     /// Whether the next PING, and the next window update of the connection, cost nothing. Sending a frame allows one of
     /// each: peers that measure the bandwidth, as gRPC does, send them in every round trip in which data arrived.
@@ -55,7 +55,7 @@ impl FloodMeter {
             credit: CREDIT_MAX,
             resets: RESETS_MAX,
             is_client,
-            rest: 0,
+            leftover_bytes: 0,
             header_cost: 0,
             has_free_ping: false,
             has_free_window: false,
@@ -130,7 +130,8 @@ impl FloodMeter {
 
     /// Counts a frame that was sent, with this many bytes of a body.
     pub(crate) fn count_sent(&mut self, bytes: usize) {
-        (self.has_free_ping, self.has_free_window) = (true, true);
+        self.has_free_ping = true;
+        self.has_free_window = true;
         self.earn_bytes(u32::try_from(bytes).unwrap_or(u32::MAX));
     }
 
@@ -141,8 +142,8 @@ impl FloodMeter {
     }
 
     fn earn_bytes(&mut self, bytes: u32) {
-        let bytes = self.rest.saturating_add(bytes);
-        self.rest = bytes % BYTES_A_CREDIT;
+        let bytes = self.leftover_bytes.saturating_add(bytes);
+        self.leftover_bytes = bytes % BYTES_A_CREDIT;
         self.earn(bytes / BYTES_A_CREDIT);
     }
 
@@ -184,7 +185,9 @@ mod tests {
     /// Returns how many of these frames a peer can send.
     fn flood(length: usize, kind: u8, flags: u8, useful: impl Fn(&mut FloodMeter)) -> usize {
         let now = Instant::now();
-        let (mut meter, head) = (FloodMeter::new(true, now), head(length, kind, flags));
+        let mut meter = FloodMeter::new(true, now);
+        let head = head(length, kind, flags);
+
         (0..20_000)
             .find(|_| {
                 useful(&mut meter);
@@ -229,7 +232,8 @@ mod tests {
         let now = Instant::now();
         for is_client in [true, false] {
             let mut meter = FloodMeter::new(is_client, now);
-            let (ping, window) = (head_on(0, 8, PING, 0), head_on(0, 4, WINDOW_UPDATE, 0));
+            let ping = head_on(0, 8, PING, 0);
+            let window = head_on(0, 4, WINDOW_UPDATE, 0);
             for _ in 0..20_000 {
                 meter.count_sent(5);
                 meter.count_frame(&window, now).unwrap();

@@ -26,6 +26,10 @@ pub(crate) const WINDOW_UPDATE: u8 = 8;
 pub(crate) const CONTINUATION: u8 = 9;
 
 const HEAD_BYTES: usize = 9;
+
+/// Length of the priority fields in a HEADERS frame with the flag [`PRIORITIZED`] (RFC 9113, 6.2).
+const PRIORITY_BYTES: usize = 5;
+
 const ACK: u8 = 1;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
@@ -67,7 +71,7 @@ impl FrameHead {
 
     /// Checks the length, which needs no payload.
     fn check(&self) -> Result<(), Reason> {
-        let is_right = match self.kind {
+        let is_valid = match self.kind {
             _ if self.length > FRAME_BYTES_MAX => false,
             SETTINGS if self.flags & ACK != 0 => self.length == 0,
             SETTINGS => self.length.is_multiple_of(6),
@@ -77,7 +81,24 @@ impl FrameHead {
             GOAWAY => self.length >= 8,
             _ => true,
         };
-        if is_right { Ok(()) } else { Err(Reason::FRAME_SIZE_ERROR) }
+
+        if is_valid { Ok(()) } else { Err(Reason::FRAME_SIZE_ERROR) }
+    }
+
+    /// Returns the part of this frame's payload that belongs to the header block, without padding and priority fields.
+    /// Empty if the padding is malformed.
+    fn block_part<'p>(&self, payload: &'p [u8]) -> &'p [u8] {
+        if self.kind != HEADERS {
+            return payload;
+        }
+
+        let has_flag = |flag| self.flags & flag != 0;
+        let (start, padding) = match payload.first() {
+            Some(padding) if has_flag(PADDED) => (1, usize::from(*padding)),
+            _ => (0, 0),
+        };
+        let start = if has_flag(PRIORITIZED) { start + PRIORITY_BYTES } else { start };
+        payload.get(start..payload.len().saturating_sub(padding)).unwrap_or_default()
     }
 }
 
@@ -87,16 +108,19 @@ pub(crate) struct FrameReader {
     /// How many bytes to skip before the next head: the rest of a payload or of the preface.
     skip: usize,
     head: [u8; HEAD_BYTES],
-    read: usize,
+    /// How many bytes of `head` have arrived.
+    head_bytes: usize,
     has_settings: bool,
-    is_in_block: bool,
+    /// Whether the last frame of a header block had no END_HEADERS, so that a CONTINUATION frame must follow.
+    is_block_open: bool,
     /// Whether the current frame belongs to a header block.
-    is_of_block: bool,
-    /// The last stream that the client has opened. `None` for a backend, which opens none.
-    opened: Option<u32>,
-    /// The current frame if it holds trailers or begins a request, and the part of its payload that arrived earlier.
-    passing: Option<(FrameHead, Vec<u8>)>,
-    /// An unfinished header block of trailers.
+    is_block_frame: bool,
+    /// The id of the last stream that the client has opened. `None` for a backend, which opens no streams.
+    last_stream: Option<u32>,
+    /// The current frame, if its payload must be inspected because it begins a request or holds trailers. Includes the
+    /// part of the payload that has arrived so far.
+    inspected: Option<(FrameHead, Vec<u8>)>,
+    /// The header block of trailers, while it is incomplete.
     trailers: Option<Vec<u8>>,
     pinned: PinnedBuffers,
 }
@@ -108,12 +132,12 @@ impl FrameReader {
         Self {
             skip,
             head: [0; HEAD_BYTES],
-            read: 0,
+            head_bytes: 0,
             has_settings: false,
-            is_in_block: false,
-            is_of_block: false,
-            opened: has_preface.then_some(0),
-            passing: None,
+            is_block_open: false,
+            is_block_frame: false,
+            last_stream: has_preface.then_some(0),
+            inspected: None,
             trailers: None,
             pinned: PinnedBuffers::default(),
         }
@@ -131,7 +155,7 @@ impl FrameReader {
 
     /// Whether a header block is incomplete, if only because the end of its last frame is missing.
     pub(crate) fn is_in_block(&self) -> bool {
-        self.is_in_block || (self.is_of_block && self.skip > 0)
+        self.is_block_open || (self.is_block_frame && self.skip > 0)
     }
 
     /// Reads the frames in `bytes` and calls `ask` for each head. If a frame is refused, returns the number of bytes
@@ -139,37 +163,44 @@ impl FrameReader {
     pub(crate) fn read(
         &mut self,
         bytes: &[u8],
-        mut ask: impl FnMut(&FrameHead) -> Result<(), Reason>,
+        mut check: impl FnMut(&FrameHead) -> Result<(), Reason>,
     ) -> Result<(), (usize, Reason)> {
         let mut at = 0;
-        // Start of the current frame.
-        let mut before = 0;
-        while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
+        let mut frame_start = 0;
+
+        while let Some(rest) = bytes.get(at..)
+            && !rest.is_empty()
+        {
+            // Pass over the current payload, and keep a copy only if it must be inspected.
             if self.skip > 0 {
                 let payload = &rest[..self.skip.min(rest.len())];
                 self.skip -= payload.len();
                 at += payload.len();
                 if self.skip == 0 {
-                    self.end_frame(payload).map_err(|reason| (before, reason))?;
-                } else if let Some((_, earlier)) = &mut self.passing {
+                    self.end_frame(payload).map_err(|reason| (frame_start, reason))?;
+                } else if let Some((_, earlier)) = &mut self.inspected {
                     earlier.extend_from_slice(payload);
                 }
                 continue;
             }
-            let count = (HEAD_BYTES - self.read).min(rest.len());
-            self.head[self.read..self.read + count].copy_from_slice(&rest[..count]);
-            self.read += count;
-            if self.read < HEAD_BYTES {
+
+            // Collect the next head, which may be split across reads.
+            let count = (HEAD_BYTES - self.head_bytes).min(rest.len());
+            self.head[self.head_bytes..self.head_bytes + count].copy_from_slice(&rest[..count]);
+            self.head_bytes += count;
+            if self.head_bytes < HEAD_BYTES {
                 break;
             }
-            before = (at + count).saturating_sub(HEAD_BYTES);
+
+            frame_start = (at + count).saturating_sub(HEAD_BYTES);
             at += count;
-            self.read = 0;
+            self.head_bytes = 0;
+
             let head = FrameHead::read(&self.head);
-            self.begin_frame(&head).and_then(|()| ask(&head)).map_err(|reason| (before, reason))?;
+            self.begin_frame(&head).and_then(|()| check(&head)).map_err(|reason| (frame_start, reason))?;
             self.skip = head.length as usize;
             if self.skip == 0 {
-                self.end_frame(&[]).map_err(|reason| (before, reason))?;
+                self.end_frame(&[]).map_err(|reason| (frame_start, reason))?;
             }
         }
         Ok(())
@@ -178,7 +209,7 @@ impl FrameReader {
     /// Handles the end of a frame. `payload` is the part that arrived last. Complete trailers are checked for
     /// pseudo-headers, which make a message malformed (RFC 9113, 8.1): `h2` would only drop them.
     fn end_frame(&mut self, payload: &[u8]) -> Result<(), Reason> {
-        let Some((head, mut earlier)) = self.passing.take() else {
+        let Some((head, mut earlier)) = self.inspected.take() else {
             return Ok(());
         };
         let payload = if earlier.is_empty() {
@@ -207,7 +238,8 @@ impl FrameReader {
 
     /// Handles the head of a frame.
     fn begin_frame(&mut self, head: &FrameHead) -> Result<(), Reason> {
-        if !self.has_settings && (head.kind != SETTINGS || head.flags & ACK != 0) {
+        let is_own_settings = head.kind == SETTINGS && head.flags & ACK == 0;
+        if !self.has_settings && !is_own_settings {
             return Err(Reason::PROTOCOL_ERROR);
         }
         head.check()?;
@@ -217,9 +249,11 @@ impl FrameReader {
             // It may begin in the middle of a header, so it cannot be searched.
             self.pinned.add_entry();
         }
-        let passing = match (&mut self.opened, head.kind) {
-            (Some(opened), HEADERS) if head.stream > *opened => {
-                *opened = head.stream;
+
+        let is_inspected = match (&mut self.last_stream, head.kind) {
+            // HEADERS on a new stream begin a request.
+            (Some(last_stream), HEADERS) if head.stream > *last_stream => {
+                *last_stream = head.stream;
                 self.trailers = None;
                 true
             }
@@ -233,28 +267,13 @@ impl FrameReader {
                 false
             }
         };
-        self.passing = passing.then(|| (*head, Vec::new()));
-        self.is_of_block = matches!(head.kind, HEADERS | PUSH_PROMISE | CONTINUATION);
-        if self.is_of_block {
-            self.is_in_block = head.leaves_block_open();
+        self.inspected = is_inspected.then(|| (*head, Vec::new()));
+
+        self.is_block_frame = matches!(head.kind, HEADERS | PUSH_PROMISE | CONTINUATION);
+        if self.is_block_frame {
+            self.is_block_open = head.leaves_block_open();
         }
         Ok(())
-    }
-}
-
-impl FrameHead {
-    /// Returns the part of the payload that belongs to the header block; nothing if the padding is malformed.
-    fn block_part<'p>(&self, payload: &'p [u8]) -> &'p [u8] {
-        if self.kind != HEADERS {
-            return payload;
-        }
-        let is = |flag| self.flags & flag != 0;
-        let (from, padding) = match payload.first() {
-            Some(padding) if is(PADDED) => (1, usize::from(*padding)),
-            _ => (0, 0),
-        };
-        let from = if is(PRIORITIZED) { from + 5 } else { from };
-        payload.get(from..payload.len().saturating_sub(padding)).unwrap_or_default()
     }
 }
 
@@ -281,7 +300,8 @@ mod tests {
         ]
         .concat();
         for step in [1, 2, 3, 7, 9, 100, bytes.len()] {
-            let (mut seen, mut reader) = (Vec::new(), FrameReader::new(true));
+            let mut seen = Vec::new();
+            let mut reader = FrameReader::new(true);
             for piece in bytes.chunks(step) {
                 let look = |head: &FrameHead| {
                     seen.push((head.kind, head.length, head.is_end()));

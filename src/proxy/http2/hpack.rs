@@ -7,6 +7,12 @@ const PSEUDO: std::ops::RangeInclusive<u64> = 1..=14;
 /// The first index of the dynamic table.
 const DYNAMIC: u64 = 62;
 
+/// A colon in the Huffman code of HPACK, which has seven bits (RFC 7541, appendix B).
+const HUFFMAN_COLON: u8 = 0b101_1100;
+
+/// An integer may have four continuation bytes of 7 bits each. A longer one counts as malformed.
+const CONTINUATION_BITS_MAX: u32 = 28;
+
 /// One header of a header block.
 struct Field<'b> {
     /// The table index of the header, or of its name. 0 if the name is a literal.
@@ -19,7 +25,7 @@ struct Field<'b> {
 /// A string literal, which may be Huffman-coded.
 struct Text<'b> {
     bytes: &'b [u8],
-    is_packed: bool,
+    is_huffman: bool,
 }
 
 /// Iterates over the headers of a block. Stops where it is malformed, which `h2` will find out.
@@ -53,7 +59,9 @@ impl Field<'_> {
     fn is_pseudo(&self) -> bool {
         // In Huffman code, a colon is the seven bits 101_1100.
         let has_colon = |name: &Text<'_>| {
-            name.bytes.first().is_some_and(|byte| if name.is_packed { byte >> 1 == 0x5c } else { *byte == b':' })
+            name.bytes
+                .first()
+                .is_some_and(|byte| if name.is_huffman { byte >> 1 == HUFFMAN_COLON } else { *byte == b':' })
         };
         PSEUDO.contains(&self.index) || self.name.as_ref().is_some_and(has_colon)
     }
@@ -74,13 +82,19 @@ pub(crate) fn may_add_pseudo_field(block: &[u8]) -> bool {
 /// Reads a number from the lowest `bits` of the first byte and the bytes that follow (RFC 7541, 5.1).
 fn take_number(block: &mut &[u8], bits: u32) -> Option<u64> {
     let (first, mut rest) = block.split_first()?;
-    let most = (1_u64 << bits) - 1;
-    let mut number = u64::from(*first) & most;
+    let prefix_max = (1_u64 << bits) - 1;
+    let mut number = u64::from(*first) & prefix_max;
+
+    // If all bits of the prefix are set, the number continues in the following bytes.
     let mut shift = 0;
-    while number >= most {
+    while number >= prefix_max {
+        if shift >= CONTINUATION_BITS_MAX {
+            return None;
+        }
+
         let (byte, more) = rest.split_first()?;
         rest = more;
-        number += u64::from(byte & 0x7f).checked_shl(shift).filter(|_| shift < 28)?;
+        number += u64::from(byte & 0x7f) << shift;
         shift += 7;
         if *byte < 0x80 {
             break;
@@ -92,9 +106,9 @@ fn take_number(block: &mut &[u8], bits: u32) -> Option<u64> {
 
 /// Reads a string with its length (RFC 7541, 5.2).
 fn take_text<'b>(block: &mut &'b [u8]) -> Option<Text<'b>> {
-    let is_packed = *block.first()? >= 0x80;
+    let is_huffman = *block.first()? >= 0x80;
     let length = usize::try_from(take_number(block, 7)?).ok()?;
     let (bytes, rest) = block.split_at_checked(length)?;
     *block = rest;
-    Some(Text { bytes, is_packed })
+    Some(Text { bytes, is_huffman })
 }

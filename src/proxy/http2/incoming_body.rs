@@ -40,16 +40,15 @@ pub(crate) struct IncomingBody {
 
 impl IncomingBody {
     pub(crate) fn new(stream: RecvStream, window: &Rc<ReceiveWindow>, account: &Rc<Account>) -> Self {
-        let (window, charge) = (Rc::clone(window), account.charge(0));
         Self {
             stream,
             pieces: VecDeque::new(),
             small: BytesMut::new(),
             end: None,
-            window,
+            window: Rc::clone(window),
             held: 0,
             trailers: None,
-            charge,
+            charge: account.charge(0),
         }
     }
 
@@ -83,7 +82,11 @@ impl IncomingBody {
                 Some(Err(error)) => self.end = Some(Err(error)),
                 // Trailers can be large, and count only after they were taken.
                 None => match self.stream.poll_trailers(cx) {
-                    Poll::Ready(trailers) => self.end = Some(trailers.map(|all| self.trailers = all.map(Box::new))),
+                    Poll::Ready(Ok(trailers)) => {
+                        self.trailers = trailers.map(Box::new);
+                        self.end = Some(Ok(()));
+                    }
+                    Poll::Ready(Err(error)) => self.end = Some(Err(error)),
                     Poll::Pending => break,
                 },
             }
@@ -92,8 +95,8 @@ impl IncomingBody {
     }
 
     fn count_memory(&self) {
-        let trailers = self.trailers.as_ref().map_or(0, |all| field_bytes(all) + all.len() * FIELD_BYTES);
-        // The buffers are at least half full.
+        let trailers = self.trailers.as_ref().map_or(0, |fields| field_bytes(fields) + fields.len() * FIELD_BYTES);
+        // Charge twice the held bytes, because their buffers may be only half full.
         self.charge.set(2 * self.held + trailers);
     }
 

@@ -79,8 +79,11 @@ impl ReceiveWindow {
         self.held.set(self.held.get() - count);
         let forwarded = self.forwarded.get() + count;
         self.forwarded.set(forwarded);
-        // A peer may still use the rest of its old window after the window has shrunk.
-        let (reserved, needed) = (self.reserved.bytes(), self.extra_bytes(self.stream_bytes.get()));
+
+        // After the window has shrunk, the peer may still use the rest of its old one. So release the reservation only
+        // as fast as bytes are forwarded.
+        let reserved = self.reserved.bytes();
+        let needed = self.extra_bytes(self.stream_bytes.get());
         self.reserved.set(reserved.saturating_sub(count).max(needed));
         if forwarded >= self.stream_bytes.get() as usize {
             let now = Instant::now();
@@ -92,8 +95,11 @@ impl ReceiveWindow {
 
     /// Returns the right size for streams after a whole window was forwarded in this time.
     fn better_size(&self, time: Duration) -> u32 {
-        let (size, held) = (self.stream_bytes.get(), self.held.get());
-        // If only the connection's window shrank, a body that piles up would fill it and block the other streams.
+        let size = self.stream_bytes.get();
+        let held = self.held.get();
+
+        // Shrink for a backlog only if the stream windows can shrink too, which a client's cannot. With only a smaller
+        // connection window, the backlog of one body would fill it and block the other streams.
         let piles_up = self.stream_floor.is_none() && held > size as usize / 4 * 3;
         if self.reserved.account().is_short() || piles_up {
             (size / 4).max(STREAM_BYTES_MIN)
@@ -141,11 +147,15 @@ impl ReceiveWindow {
         if size == self.announced.get() {
             return None;
         }
-        if self.stream_floor.as_ref().is_none_or(|floor| size > floor.get()) {
+
+        let may_set_streams = self.stream_floor.as_ref().is_none_or(|floor| size > floor.get());
+        if may_set_streams {
             if !set_stream(size) {
                 return None;
             }
-            self.stream_floor.iter().for_each(|floor| floor.set(size));
+            if let Some(floor) = &self.stream_floor {
+                floor.set(size);
+            }
         }
         self.announced.set(size);
         Some(self.connection_bytes + self.extra_bytes(size) as u32)
@@ -201,15 +211,15 @@ mod tests {
     #[test]
     fn windows_share_the_memory() {
         let memory = Account::alone(128 << 20);
-        let all = memory.spare();
+        let spare = memory.spare();
         let windows: Vec<ReceiveWindow> = (0..100).map(|_| ReceiveWindow::new(&memory, 0, 1)).collect();
         for _ in 0..10 {
             let sizes: Vec<u32> = windows.iter().map(|window| forward(window, Duration::from_millis(50))).collect();
             assert!(sizes.iter().any(|size| *size > 64), "{sizes:?}");
             let reserved: usize = windows.iter().map(|window| window.reserved.bytes()).sum();
-            assert!(reserved == memory.bytes() && reserved <= all / 2, "{reserved}");
+            assert!(reserved == memory.bytes() && reserved <= spare / 2, "{reserved}");
         }
         drop(windows);
-        assert_eq!(memory.spare(), all);
+        assert_eq!(memory.spare(), spare);
     }
 }

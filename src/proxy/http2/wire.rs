@@ -181,9 +181,9 @@ impl Wire {
         }
     }
 
-    /// Gives access to the stream. Only for the time after `h2` has finished with it.
-    pub(crate) fn with_stream<T>(&self, look: impl FnOnce(&mut Stream) -> T) -> T {
-        look(&mut self.0.stream.borrow_mut())
+    /// Calls `access` with the underlying stream. It may read or write the stream only after `h2` has finished with it.
+    pub(crate) fn with_stream<T>(&self, access: impl FnOnce(&mut Stream) -> T) -> T {
+        access(&mut self.0.stream.borrow_mut())
     }
 }
 
@@ -224,8 +224,7 @@ impl State {
             consume(&mut ahead, count);
         }
         let bytes = buffer.filled().get(before..).unwrap_or_default();
-        let count = bytes.len();
-        self.turn.set(self.turn.get().saturating_sub(count));
+        self.turn.set(self.turn.get().saturating_sub(bytes.len()));
         let now = Instant::now();
         self.last_read.set(now);
         let mut reader = self.reader.borrow_mut();

@@ -40,32 +40,42 @@ pub(crate) async fn backend(
     worker: &Worker,
     lease: &Lease,
     hello: BackendHello<'_>,
-    deadline: Duration,
+    connect_timeout: Duration,
     is_retry: bool,
 ) -> io::Result<Stream> {
-    let (shared, backend) = (&worker.shared, lease.backend());
+    let shared = &worker.shared;
+    let backend = lease.backend();
     let mut opening = pin!(open(shared, backend, hello));
-    let (mut limit, mut waited, mut was_busy) = (deadline, Duration::ZERO, false);
+
+    let mut timeout = connect_timeout;
+    let mut waited = Duration::ZERO;
+    let mut was_busy = false;
     let result = loop {
-        if let Ok(result) = tokio::time::timeout(limit, opening.as_mut()).await {
+        if let Ok(result) = tokio::time::timeout(timeout, opening.as_mut()).await {
             break result;
         }
-        waited += limit;
-        // If the application has recovered, the kernel's next SYN may still be seconds away.
+        waited += timeout;
+
+        // Keep treating the application as busy even if it has recovered: the kernel may need seconds to retransmit the
+        // SYN.
         was_busy |= worker.with_pools(|pools| pools.is_busy(backend));
-        let is_last = !worker.with_pools(|pools| pools.has_healthy_besides(backend));
-        let more = match &backend.tunnel {
-            _ if was_busy && is_last => Some(deadline),
-            Some(target) if is_last || is_retry => shared.tunnels.delivers_for(target.node),
+        let has_no_alternative = !worker.with_pools(|pools| pools.has_healthy_besides(backend));
+        let extension = match &backend.tunnel {
+            _ if was_busy && has_no_alternative => Some(connect_timeout),
+            Some(target) if has_no_alternative || is_retry => shared.tunnels.delivers_for(target.node),
             _ => None,
         };
-        match more {
-            Some(more) if waited < shared.config.load().timeouts.response => limit = more,
+
+        match extension {
+            Some(extension) if waited < shared.config.load().timeouts.response => timeout = extension,
             _ => break Err(io::ErrorKind::TimedOut.into()),
         }
     };
-    // An `h2` backend may refuse the handshake for HTTP/1.1. Otherwise any client could get it suspected with upgrades.
-    if backend.protocol == Protocol::H2 && !hello.is_http2 && result.as_ref().is_err_and(|error| !is_transient(error)) {
+
+    // An `h2` backend may reject a TLS handshake for HTTP/1.1, which upgrade requests need. Do not count that as a
+    // failure, or any client could get the backend suspected by requesting upgrades.
+    let is_http1_to_h2 = backend.protocol == Protocol::H2 && !hello.is_http2;
+    if is_http1_to_h2 && result.as_ref().is_err_and(|error| !is_transient(error)) {
         return result;
     }
     let now = std::time::Instant::now();
@@ -126,8 +136,8 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 pub(crate) fn is_own_listener(listening: &[SocketAddr], address: SocketAddr) -> bool {
     let ip = address.ip().to_canonical();
     listening.iter().any(|own| {
-        let is_any = || own.ip().is_unspecified() && own.is_ipv4() == ip.is_ipv4() && is_local(ip);
-        own.port() == address.port() && (own.ip() == ip || is_any())
+        let matches_wildcard = || own.ip().is_unspecified() && own.is_ipv4() == ip.is_ipv4() && is_local(ip);
+        own.port() == address.port() && (own.ip() == ip || matches_wildcard())
     })
 }
 
@@ -148,8 +158,9 @@ pub(crate) fn set_options<'a>(socket: impl Into<SockRef<'a>>) {
 
 /// Switches on TCP keepalive, which detects peers that have vanished.
 pub(crate) fn keep_alive<'a>(socket: impl Into<SockRef<'a>>) {
-    let (socket, (after, every, times)) = (socket.into(), KEEPALIVE);
-    let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(after).with_interval(every).with_retries(times));
+    let (idle_time, interval, probes) = KEEPALIVE;
+    let keepalive = TcpKeepalive::new().with_time(idle_time).with_interval(interval).with_retries(probes);
+    let _ = socket.into().set_tcp_keepalive(&keepalive);
 }
 
 /// Whether this machine has caused the error and not the backend: it has run out of file descriptors, ports or memory.

@@ -48,14 +48,15 @@ impl Upstream {
     /// little later than the kernel. Without `asks_kernel`, this makes a system call only if something has happened on
     /// the socket.
     #[inline]
-    pub(super) fn is_silent(&mut self, asks_kernel: bool) -> bool {
+    pub(super) fn is_silent(&mut self, checks_kernel: bool) -> bool {
         let Self { stream, input, .. } = self;
         let is_silent = stream.plain().is_some_and(|tcp| !is_readable(tcp)) || {
             // `unconstrained`, since a task that has used up its budget would always see an empty socket.
             let reading = pin!(unconstrained(poll_fn(|cx| input.poll_fill(cx, stream))));
             reading.poll(&mut Context::from_waker(Waker::noop())).is_pending()
         };
-        is_silent && !(asks_kernel && has_input(stream.tcp()))
+
+        is_silent && !(checks_kernel && has_input(stream.tcp()))
     }
 
     /// Prepares the connection for an idle time. Returns false if the limit for connections to backends leaves no slot for
@@ -104,14 +105,22 @@ impl UpstreamPool {
         is_repeatable: bool,
         now: Instant,
     ) -> Option<Box<Upstream>> {
-        let mut all = self.idle.borrow_mut();
-        let idle = all.get_mut(&(backend.address, backend.protocol))?;
-        let last = |idle: &[Idle]| idle.iter().rposition(|one| one.upstream.server_name.as_deref() == server_name);
-        if !is_repeatable && now.duration_since(idle.get(last(idle)?)?.since) >= IDLE_AGE_MAX_NO_RETRY {
+        let mut by_backend = self.idle.borrow_mut();
+        let idle = by_backend.get_mut(&(backend.address, backend.protocol))?;
+        let newest =
+            |idle: &[Idle]| idle.iter().rposition(|entry| entry.upstream.server_name.as_deref() == server_name);
+
+        if !is_repeatable && now.duration_since(idle.get(newest(idle)?)?.since) >= IDLE_AGE_MAX_NO_RETRY {
             return None;
         }
-        std::iter::from_fn(|| Some(idle.remove(last(idle)?)))
-            .find_map(|mut idle| idle.is_usable(is_repeatable, now).then_some(idle.upstream))
+
+        // Try the connections from newest to oldest, and close those that are no longer usable.
+        loop {
+            let mut candidate = idle.remove(newest(idle)?);
+            if candidate.is_usable(is_repeatable, now) {
+                return Some(candidate.upstream);
+            }
+        }
     }
 
     /// Keeps a connection for later requests. It has been idle since `since`. Closes it if the limit for connections to
@@ -126,8 +135,9 @@ impl UpstreamPool {
         if !accepts_work(&backend.load) || !upstream.become_idle(admission) {
             return;
         }
-        let mut all = self.idle.borrow_mut();
-        let idle = all.entry((backend.address, backend.protocol)).or_default();
+
+        let mut by_backend = self.idle.borrow_mut();
+        let idle = by_backend.entry((backend.address, backend.protocol)).or_default();
         if idle.len() >= IDLE_MAX {
             idle.remove(0);
         }
@@ -136,8 +146,8 @@ impl UpstreamPool {
 
     /// Closes all idle connections to free file descriptors. Returns whether there were any.
     pub(crate) fn clear(&self) -> bool {
-        let all = std::mem::take(&mut *self.idle.borrow_mut());
-        all.values().any(|idle| !idle.is_empty())
+        let by_backend = std::mem::take(&mut *self.idle.borrow_mut());
+        by_backend.values().any(|idle| !idle.is_empty())
     }
 
     /// Drops connections that are closed or old, or whose backend accepts no new requests.

@@ -154,10 +154,11 @@ impl BackendConnections {
 
     /// Keeps new requests off the connections that have been idle for [`IDLE_AGE_MAX_NO_RETRY`].
     fn retire_idle(&self) {
-        let connections = self.connections.borrow();
-        let is_idle =
-            |one: &&Rc<Connection>| one.open.get() == 0 && one.idle_since.get().elapsed() >= IDLE_AGE_MAX_NO_RETRY;
-        connections.iter().filter(is_idle).for_each(|one| one.retire());
+        for connection in self.connections.borrow().iter() {
+            if connection.open.get() == 0 && connection.idle_since.get().elapsed() >= IDLE_AGE_MAX_NO_RETRY {
+                connection.retire();
+            }
+        }
     }
 
     /// Returns a permit for a connection that has room for another request.
@@ -172,7 +173,7 @@ impl BackendConnections {
 
     /// Returns a permit for the connection with the fewest requests that has a free stream. It is the last resort if no
     /// other connection can be opened.
-    fn least(self: &Rc<Self>) -> Option<StreamPermit> {
+    fn least_loaded(self: &Rc<Self>) -> Option<StreamPermit> {
         let connections = self.connections.borrow();
         let free = connections.iter().filter(|connection| connection.has_free_stream());
         free.min_by_key(|connection| connection.open.get()).map(|connection| StreamPermit::new(self, connection, None))
@@ -210,8 +211,8 @@ impl Connections {
             return Some(permit);
         }
         if connections.failures.get() != failures {
-            // Another request has just failed to connect.
-            return connections.least();
+            // Another request failed to connect while this one waited for the lock, so do not try again immediately.
+            return connections.least_loaded();
         }
         let connection = match connect.await {
             Some(upstream) => open(upstream, &backend.load, &self.account).await,
@@ -219,7 +220,7 @@ impl Connections {
         };
         let Some(connection) = connection.map(Rc::new) else {
             connections.failures.set(failures + 1);
-            return connections.least();
+            return connections.least_loaded();
         };
         connections.connections.borrow_mut().push(Rc::clone(&connection));
         Some(StreamPermit::new(&connections, &connection, Some(client.charge(connection.bytes))))
@@ -248,7 +249,7 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
     let _ = SockRef::from(upstream.stream.tcp()).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
     let bytes = CONNECTION_BYTES + upstream.stream.encryption_bytes();
     let wire = Wire::to_backend(upstream);
-    let (sender, mut connection) = Builder::new()
+    let (sender, connection) = Builder::new()
         .enable_push(false)
         .initial_window_size(STREAM_BYTES_MIN)
         .initial_connection_window_size(WINDOW_BYTES)
@@ -260,28 +261,10 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
         .await
         .ok()?;
     let is_over = Rc::new(Cell::new(false));
-    let is_over_now = Rc::clone(&is_over);
-    let peer = wire.clone();
     let open = Rc::new(Cell::new(0));
     let window = Rc::new(ReceiveWindow::new(account, WINDOW_BYTES, LARGE_STREAMS_MAX));
-    let (open_now, window_now) = (Rc::clone(&open), Rc::clone(&window));
-    tokio::task::spawn_local(async move {
-        // Errors can be ignored here: the requests in progress receive them. If the backend causes too much useless
-        // work, the connection is dropped, and its requests fail.
-        poll_fn(|cx| {
-            peer.begin_turn();
-            let announce = |size| connection.set_initial_window_size(size).is_ok();
-            if let Some(size) = window_now.announce(open_now.get(), announce) {
-                connection.set_target_window_size(size);
-            }
-            match Pin::new(&mut connection).poll(cx) {
-                Poll::Pending if peer.violation().is_none() => Poll::Pending,
-                _ => Poll::Ready(()),
-            }
-        })
-        .await;
-        is_over_now.set(true);
-    });
+    spawn_driver(connection, wire.clone(), Rc::clone(&window), Rc::clone(&open), Rc::clone(&is_over));
+
     Some(Connection {
         sender,
         wire,
@@ -293,4 +276,35 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
         bytes,
         charge: account.charge(0),
     })
+}
+
+/// Spawns the task that drives `connection` and announces its windows. The task sets `is_over` when the connection
+/// closes.
+fn spawn_driver(
+    mut connection: h2::client::Connection<Wire, Bytes>,
+    wire: Wire,
+    window: Rc<ReceiveWindow>,
+    open: Rc<Cell<usize>>,
+    is_over: Rc<Cell<bool>>,
+) {
+    tokio::task::spawn_local(async move {
+        poll_fn(|cx| {
+            wire.begin_turn();
+
+            let set_stream_window = |size| connection.set_initial_window_size(size).is_ok();
+            if let Some(size) = window.announce(open.get(), set_stream_window) {
+                connection.set_target_window_size(size);
+            }
+
+            // Ignore the connection's error, because the requests in progress receive it too. If the backend floods the
+            // proxy with useless frames, drop the connection, which fails its requests.
+            match Pin::new(&mut connection).poll(cx) {
+                Poll::Pending if wire.violation().is_none() => Poll::Pending,
+                _ => Poll::Ready(()),
+            }
+        })
+        .await;
+
+        is_over.set(true);
+    });
 }

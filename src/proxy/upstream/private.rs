@@ -33,7 +33,7 @@ struct Idle {
 }
 
 impl Idle {
-    fn leads(&self, owner: IpAddr, backend: &Backend) -> bool {
+    fn connects(&self, owner: IpAddr, backend: &Backend) -> bool {
         self.owner == owner && Arc::ptr_eq(&self.backend.load, &backend.load)
     }
 }
@@ -46,18 +46,22 @@ impl PrivateConnections {
 
     /// Picks the backend of `pool` to which `owner` has a connection. Returns `None` if there is none, or if it is full.
     pub(crate) fn pick(&self, owner: IpAddr, pool: &Pool) -> Option<Lease> {
-        let all = self.0.borrow();
-        let backend = all.iter().rev().find_map(|idle| pool.backends.iter().find(|one| idle.leads(owner, one)))?;
+        let connections = self.0.borrow();
+        let backend = connections
+            .iter()
+            .rev()
+            .find_map(|idle| pool.backends.iter().find(|backend| idle.connects(owner, backend)))?;
         Lease::within_limit(backend)
     }
 
     /// Takes an open connection of `owner` to `backend`. Its age does not matter: no other connection can replace it.
     pub(crate) fn take(&self, owner: IpAddr, backend: &Backend, server_name: Option<&str>) -> Option<Box<Upstream>> {
-        let mut all = self.0.borrow_mut();
-        all.retain_mut(|idle| idle.upstream.is_silent(true));
-        let fits = |idle: &Idle| idle.leads(owner, backend) && idle.upstream.server_name.as_deref() == server_name;
-        let at = all.iter().rposition(fits)?;
-        Some(all.remove(at).upstream)
+        let mut connections = self.0.borrow_mut();
+        connections.retain_mut(|idle| idle.upstream.is_silent(true));
+
+        let fits = |idle: &Idle| idle.connects(owner, backend) && idle.upstream.server_name.as_deref() == server_name;
+        let at = connections.iter().rposition(fits)?;
+        Some(connections.remove(at).upstream)
     }
 
     /// Keeps a connection for later requests of `owner`. Closes it if file descriptors are short: any client can send
@@ -72,15 +76,18 @@ impl PrivateConnections {
     ) {
         upstream.slot = None;
         upstream.slot = BackendSlot::take_spare(admission);
-        if upstream.slot.is_some() {
-            upstream.input.release();
-            let tls_bytes = upstream.stream.encryption_bytes();
-            let _memory = account.charge(IDLE_BYTES + tls_bytes);
-            let mut all = self.0.borrow_mut();
-            if all.len() >= IDLE_MAX {
-                all.remove(0);
-            }
-            all.push(Idle { owner, backend: Arc::clone(backend), upstream, _memory });
+        if upstream.slot.is_none() {
+            return;
         }
+
+        upstream.input.release();
+        let tls_bytes = upstream.stream.encryption_bytes();
+        let _memory = account.charge(IDLE_BYTES + tls_bytes);
+
+        let mut connections = self.0.borrow_mut();
+        if connections.len() >= IDLE_MAX {
+            connections.remove(0);
+        }
+        connections.push(Idle { owner, backend: Arc::clone(backend), upstream, _memory });
     }
 }

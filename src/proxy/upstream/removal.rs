@@ -63,7 +63,9 @@ impl<'a, 'l> RemovalWatch<'a, 'l> {
         if is_cut(self.shared, self.load) {
             return Poll::Ready(());
         }
-        self.expelled.insert(Box::pin(self.load.expelled.clone().cancelled_owned())).as_mut().poll(cx)
+
+        let expelled = Box::pin(self.load.expelled.clone().cancelled_owned());
+        self.expelled.insert(expelled).as_mut().poll(cx)
     }
 
     fn poll_removed(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -31,7 +31,7 @@ pub(crate) struct Attempts {
     is_slow: bool,
     /// The end of the time for backends that seem to be gone. `None` until such a backend is tried.
     deadline: Option<Instant>,
-    is_late: bool,
+    is_past_deadline: bool,
 }
 
 impl Attempts {
@@ -50,8 +50,8 @@ impl Attempts {
 
     /// Whether another backend may be tried.
     pub(crate) fn allows_another(&self) -> bool {
-        let most = if self.is_slow { SLOW_MAX } else { BACKENDS_MAX };
-        self.addresses.len() < most && self.received < RECEIVED_MAX && !self.is_late
+        let failures_max = if self.is_slow { SLOW_MAX } else { BACKENDS_MAX };
+        self.addresses.len() < failures_max && self.received < RECEIVED_MAX && !self.is_past_deadline
     }
 
     /// Returns the timeout for a connect to `backend` of `pool`. Backends that seem to be gone are a last resort.
@@ -90,14 +90,20 @@ impl Attempts {
         *self = Self { received: self.received, deadline: self.deadline, ..Self::default() };
     }
 
-    /// Records a failure. `was_given` tells whether the backend received the request, `connect` is the connect timeout.
-    pub(crate) fn record_failure(&mut self, address: SocketAddr, was_given: bool, connect: Duration, now: Instant) {
+    /// Records a failed attempt on the backend at `address`. `was_received` says whether the backend received the
+    /// request, and `connect` is the connect timeout.
+    pub(crate) fn record_failure(&mut self, address: SocketAddr, was_received: bool, connect: Duration, now: Instant) {
         let slow_at = *self.slow_at.get_or_insert(now + connect);
         self.is_slow = now >= slow_at;
-        // A backend that has taken the request was not gone.
-        self.deadline = self.deadline.filter(|_| !was_given);
-        self.is_late = self.deadline.is_some_and(|deadline| now >= deadline);
-        self.received += usize::from(was_given);
+
+        // A backend that has received the request was not gone after all, so the deadline for such backends no longer
+        // applies.
+        if was_received {
+            self.deadline = None;
+        }
+        self.is_past_deadline = self.deadline.is_some_and(|deadline| now >= deadline);
+
+        self.received += usize::from(was_received);
         self.addresses.push(address);
     }
 }
@@ -109,14 +115,15 @@ mod tests {
     const CONNECT: Duration = Duration::from_secs(2);
 
     /// Returns how many backends are tried if each failure takes `each`.
-    fn tried(was_given: bool, each: Duration) -> usize {
-        let (mut tried, mut now) = (Attempts::default(), Instant::now());
+    fn tried(was_received: bool, each: Duration) -> usize {
+        let mut tried = Attempts::default();
+        let mut now = Instant::now();
         for port in 0.. {
             if !tried.allows_another() {
                 break;
             }
             now += each;
-            tried.record_failure(SocketAddr::from(([127, 0, 0, 1], port)), was_given, CONNECT, now);
+            tried.record_failure(SocketAddr::from(([127, 0, 0, 1], port)), was_received, CONNECT, now);
         }
         tried.addresses().len()
     }
@@ -124,7 +131,10 @@ mod tests {
     #[test]
     fn backends_that_seem_gone_share_the_time_to_wait() {
         for (hold, expected) in [(5, vec![2, 2, 1]), (4, vec![2, 2]), (0, vec![2])] {
-            let (mut attempts, mut now, mut timeouts) = (Attempts::default(), Instant::now(), Vec::new());
+            let mut attempts = Attempts::default();
+            let mut now = Instant::now();
+            let mut timeouts = Vec::new();
+
             while attempts.allows_another() {
                 attempts.begin_again();
                 let timeout = attempts.time_for_last_resort(Duration::from_secs(hold), CONNECT, now);
