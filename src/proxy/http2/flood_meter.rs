@@ -1,9 +1,9 @@
 //! Protection against HTTP/2 floods, such as PING floods (CVE-2019-9512) and Rapid Reset (CVE-2023-44487): closes
 //! connections whose peer causes useless work.
 //!
-//! Every frame costs credit, and more if it must be answered. Useful work earns credit: answered requests, and bytes
-//! sent or received. `h2` has limits of its own, but it does not count streams that it has handed over. A stream that
-//! is opened and reset at once, however, has already caused work at a backend. This module does no I/O.
+//! Every frame costs credit, and more if it needs a reply. Useful work earns credit: requests that get a response, and
+//! bytes sent or received. `h2` has limits of its own, but they ignore streams that it has already handed to the proxy.
+//! Such a stream has caused work at a backend even if it is reset immediately. This module does no I/O.
 
 use std::time::{Duration, Instant};
 
@@ -15,17 +15,24 @@ use crate::http2::frames::{
 
 /// Maximum credit, which is also the initial one: enough for 500 PINGs or 2,000 useless window updates in a row.
 const CREDIT_MAX: u32 = 2000;
+
 /// Credit earned each second: enough for a peer that checks the connection with two PINGs a second.
 const CREDIT_A_SECOND: u32 = 10;
-/// Number of bytes, sent or received, that earn one credit. A download in full frames earns 60 times as much as its
-/// window updates cost, one in single bytes next to nothing.
+
+/// Number of bytes, sent or received, that earn one credit. A download in full frames then earns 60 times as much as
+/// its window updates cost, while a download in single bytes earns almost nothing.
 const BYTES_A_CREDIT: u32 = 128;
-/// Maximum credit that valid requests can earn back: the cost of the header blocks that may arrive before they are read.
+
+/// Maximum credit that is refunded for long header blocks once they turn out to be valid requests. It covers the cost
+/// of the blocks that can arrive before the proxy reads their requests.
 const HEADER_COST_MAX: u32 = 256;
-/// How many requests a peer may cancel in a row; other servers allow similar bursts. Each answered request allows one
-/// more.
+
+/// How many requests a peer may cancel in a row; other servers allow similar bursts. Each request that gets a response
+/// allows one more.
 const RESETS_MAX: u32 = 200;
-/// Cancelled requests that are forgiven each second, for clients whose deadlines expire for minutes.
+
+/// How many more cancellations are allowed each second, so that a client whose requests keep timing out for minutes is
+/// not disconnected.
 const RESETS_A_SECOND: u32 = 20;
 
 /// The credit of one peer.
@@ -34,15 +41,18 @@ pub(crate) struct FloodMeter {
     credit: u32,
     /// How many more requests may be cancelled.
     resets: u32,
-    /// Whether the peer is a client. Resets by a client cancel requests; resets by a backend only refuse them.
+    /// Whether the peer is a client. A reset from a client counts as a cancelled request, while a reset from a backend
+    /// only rejects one.
     is_client: bool,
     /// Transferred bytes that do not add up to a whole credit yet.
     leftover_bytes: u32,
     /// Credit that long header blocks have recently cost. It is refunded if they turn out to be valid requests.
     header_cost: u32,
-    /// Whether the next PING, and the next window update of the connection, cost nothing. Sending a frame allows one of
-    /// each: peers that measure the bandwidth, as gRPC does, send them in every round trip in which data arrived.
+    /// Whether the next PING costs nothing. Each frame that the proxy sends allows one, because peers that measure the
+    /// bandwidth, as gRPC does, send a PING in every round trip in which data arrived.
     has_free_ping: bool,
+    /// Whether the next window update for the connection costs nothing. Each frame that the proxy sends allows one,
+    /// because peers that measure the bandwidth send one in every round trip in which data arrived.
     has_free_window: bool,
     /// How many window updates of streams cost nothing. Some clients send one for each DATA frame.
     free_updates: u32,
@@ -67,7 +77,7 @@ impl FloodMeter {
     /// Counts a frame that has arrived.
     ///
     /// # Errors
-    /// If the peer has no credit left for it.
+    /// Fails with ENHANCE_YOUR_CALM if the peer does not have enough credit for the frame.
     pub(crate) fn count_frame(&mut self, head: &FrameHead, now: Instant) -> Result<(), Reason> {
         let cost = match head.kind {
             DATA if head.length > 0 => {
@@ -76,7 +86,7 @@ impl FloodMeter {
             }
             DATA if head.is_end() => return Ok(()),
             DATA | PRIORITY => 2,
-            // A small header block can stand for large headers.
+            // Even a small header block costs credit, because HPACK can expand it to large headers.
             HEADERS | CONTINUATION => {
                 let cost = head.length / 256;
                 self.header_cost = (self.header_cost + cost).min(HEADER_COST_MAX);
@@ -94,6 +104,7 @@ impl FloodMeter {
             WINDOW_UPDATE | RST_STREAM => 1,
             _ => 2 + head.length / 256,
         };
+
         self.refill(now);
         self.credit = self.credit.checked_sub(cost).ok_or(Reason::ENHANCE_YOUR_CALM)?;
         Ok(())
@@ -102,21 +113,23 @@ impl FloodMeter {
     /// Counts a cancelled stream: cancelled by the peer, or by the proxy because of what the peer has sent.
     ///
     /// # Errors
-    /// If the peer has cancelled too many streams.
+    /// Fails with ENHANCE_YOUR_CALM if the peer has cancelled too many streams.
     pub(crate) fn count_cancelled(&mut self, now: Instant) -> Result<(), Reason> {
         self.refill(now);
         self.resets = self.resets.checked_sub(1).ok_or(Reason::ENHANCE_YOUR_CALM)?;
         Ok(())
     }
 
-    /// Counts a valid request, whose long header was not useless. `header_bytes` is its uncompressed length.
+    /// Counts a valid request, and refunds the credit that the length of its header block has cost. `header_bytes` is
+    /// the uncompressed length of its headers.
     pub(crate) fn count_accepted(&mut self, header_bytes: usize) {
         let earned = self.header_cost.min(u32::try_from(header_bytes / 256).unwrap_or(HEADER_COST_MAX));
         self.header_cost -= earned;
         self.earn(earned);
     }
 
-    /// Counts an answered request. `header_bytes` is the length of the headers that the peer has sent for it.
+    /// Counts a request that got its response. `header_bytes` is the length of the headers that the peer has sent for
+    /// it.
     pub(crate) fn count_answered(&mut self, header_bytes: usize) {
         self.resets = (self.resets + 1).min(RESETS_MAX);
         self.earn(8 + u32::try_from(header_bytes / 128).unwrap_or(CREDIT_MAX));
@@ -128,15 +141,15 @@ impl FloodMeter {
         self.count_accepted(header_bytes);
     }
 
-    /// Counts a frame that was sent, with this many bytes of a body.
+    /// Counts a frame that the proxy has sent. `bytes` is the number of body bytes in it.
     pub(crate) fn count_sent(&mut self, bytes: usize) {
         self.has_free_ping = true;
         self.has_free_window = true;
         self.earn_bytes(u32::try_from(bytes).unwrap_or(u32::MAX));
     }
 
-    /// Allows a window update of a stream, after a DATA frame that the peer's window has not cut short. An attacker's window
-    /// of one byte would.
+    /// Makes one more window update for a stream free. Call it only after sending a DATA frame that the peer's window
+    /// did not truncate. Otherwise an attacker could get unlimited free updates with a window of one byte.
     pub(crate) fn allow_window_update(&mut self) {
         self.free_updates = (self.free_updates + 1).min(CREDIT_MAX);
     }
@@ -174,6 +187,7 @@ mod tests {
         let mut bytes = vec![0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
         bytes.extend_from_slice(&(length as u32).to_be_bytes()[1..]);
         bytes.extend_from_slice(&[kind, flags, 0, 0, 0, stream]);
+
         let mut last = None;
         let _ = FrameReader::new(false).read(&bytes, |head| {
             last = Some(*head);
@@ -182,7 +196,8 @@ mod tests {
         last.unwrap()
     }
 
-    /// Returns how many of these frames a peer can send.
+    /// Returns how many frames of this shape a peer can send before its credit runs out, or `usize::MAX` if it never
+    /// does. `useful` runs before each frame.
     fn flood(length: usize, kind: u8, flags: u8, useful: impl Fn(&mut FloodMeter)) -> usize {
         let now = Instant::now();
         let mut meter = FloodMeter::new(true, now);
@@ -213,7 +228,8 @@ mod tests {
             assert!(count <= frames_max, "{kind}: {count}");
             assert!(count * (length + 9) <= 1 << 20, "{kind}: {count}");
         }
-        // Single bytes earn next to nothing.
+
+        // Sending a single byte for each window update earns almost no credit, so the flood is still stopped.
         assert!(flood(4, WINDOW_UPDATE, 0, |meter| meter.count_sent(1)) < 2100);
     }
 
@@ -239,7 +255,8 @@ mod tests {
                 meter.count_frame(&window, now).unwrap();
                 meter.count_frame(&ping, now).unwrap();
             }
-            // Only one PING is free for each frame.
+
+            // Each frame that the proxy sends makes only one PING free, so a second PING uses up the credit.
             let count = (0..20_000).take_while(|_| {
                 meter.count_sent(5);
                 meter.count_frame(&ping, now).is_ok() && meter.count_frame(&ping, now).is_ok()
@@ -261,6 +278,7 @@ mod tests {
             now += Duration::from_millis(500);
             meter.count_frame(&head(8, PING, 0), now).unwrap();
         }
+
         while meter.count_cancelled(now).is_ok() {}
         now += Duration::from_secs(1);
         let more = (0..1000).take_while(|_| meter.count_cancelled(now).is_ok()).count();

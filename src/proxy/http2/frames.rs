@@ -9,8 +9,10 @@ use crate::http2::pinned::PinnedBuffers;
 
 /// The client connection preface (RFC 9113, 3.4).
 pub(crate) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
 /// Maximum length of a frame's payload: the initial `SETTINGS_MAX_FRAME_SIZE` (RFC 9113, 6.5.2).
 pub(crate) const FRAME_BYTES_MAX: u32 = 16 * 1024;
+
 /// Largest piece of a body that is forwarded at once: one frame.
 pub(crate) const PIECE_BYTES: usize = FRAME_BYTES_MAX as usize;
 
@@ -25,6 +27,7 @@ pub(crate) const GOAWAY: u8 = 7;
 pub(crate) const WINDOW_UPDATE: u8 = 8;
 pub(crate) const CONTINUATION: u8 = 9;
 
+/// Length of a frame's header.
 const HEAD_BYTES: usize = 9;
 
 /// Length of the priority fields in a HEADERS frame with the flag [`PRIORITIZED`] (RFC 9113, 6.2).
@@ -35,7 +38,8 @@ const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const PADDED: u8 = 8;
 const PRIORITIZED: u8 = 0x20;
-/// Maximum length of compressed trailers; more than the limit for uncompressed ones.
+
+/// Maximum length of HPACK-compressed trailers. It is higher than the limit for decoded trailers.
 const TRAILER_BYTES_MAX: usize = 16 * 1024;
 
 /// The 9-byte header of a frame.
@@ -54,7 +58,7 @@ impl FrameHead {
         Self { length, kind: bytes[3], flags: bytes[4], stream }
     }
 
-    /// Whether this is the last frame that its sender has for the stream.
+    /// Whether the frame has the flag END_STREAM, so that its sender has no more data for the stream.
     pub(crate) fn is_end(&self) -> bool {
         matches!(self.kind, DATA | HEADERS) && self.flags & END_STREAM != 0
     }
@@ -64,12 +68,12 @@ impl FrameHead {
         self.stream == 0
     }
 
-    /// Whether the frame belongs to a header block that continues in the next one.
+    /// Whether the frame belongs to a header block that continues in the next frame.
     fn leaves_block_open(&self) -> bool {
         matches!(self.kind, HEADERS | PUSH_PROMISE | CONTINUATION) && self.flags & END_HEADERS == 0
     }
 
-    /// Checks the length, which needs no payload.
+    /// Checks that the declared payload length is valid for the frame's type. Fails with FRAME_SIZE_ERROR otherwise.
     fn check(&self) -> Result<(), Reason> {
         let is_valid = match self.kind {
             _ if self.length > FRAME_BYTES_MAX => false,
@@ -126,7 +130,8 @@ pub(crate) struct FrameReader {
 }
 
 impl FrameReader {
-    /// Reads a client's frames, which begin with the preface, or a backend's frames.
+    /// Creates a reader. `has_preface` is true for a client, whose frames follow the connection preface, and false for
+    /// a backend.
     pub(crate) fn new(has_preface: bool) -> Self {
         let skip = if has_preface { PREFACE.len() } else { 0 };
         Self {
@@ -153,13 +158,14 @@ impl FrameReader {
         self.pinned.memory()
     }
 
-    /// Whether a header block is incomplete, if only because the end of its last frame is missing.
+    /// Whether a header block is incomplete: either another frame must follow, or the payload of its last frame has not
+    /// fully arrived.
     pub(crate) fn is_in_block(&self) -> bool {
         self.is_block_open || (self.is_block_frame && self.skip > 0)
     }
 
-    /// Reads the frames in `bytes` and calls `ask` for each head. If a frame is refused, returns the number of bytes
-    /// before it and the reason.
+    /// Reads the frames in `bytes`, and calls `check` with the head of each. If `check` or the reader rejects a frame,
+    /// returns the number of bytes before that frame, and the reason.
     pub(crate) fn read(
         &mut self,
         bytes: &[u8],
@@ -176,6 +182,7 @@ impl FrameReader {
                 let payload = &rest[..self.skip.min(rest.len())];
                 self.skip -= payload.len();
                 at += payload.len();
+
                 if self.skip == 0 {
                     self.end_frame(payload).map_err(|reason| (frame_start, reason))?;
                 } else if let Some((_, earlier)) = &mut self.inspected {
@@ -203,11 +210,14 @@ impl FrameReader {
                 self.end_frame(&[]).map_err(|reason| (frame_start, reason))?;
             }
         }
+
         Ok(())
     }
 
-    /// Handles the end of a frame. `payload` is the part that arrived last. Complete trailers are checked for
-    /// pseudo-headers, which make a message malformed (RFC 9113, 8.1): `h2` would only drop them.
+    /// Handles the end of a frame. `payload` is the part of its payload that arrived last.
+    ///
+    /// Rejects trailers with pseudo-headers. These make a message malformed (RFC 9113, 8.1), but `h2` would silently
+    /// drop them.
     fn end_frame(&mut self, payload: &[u8]) -> Result<(), Reason> {
         let Some((head, mut earlier)) = self.inspected.take() else {
             return Ok(());
@@ -218,10 +228,12 @@ impl FrameReader {
             earlier.extend_from_slice(payload);
             &earlier
         };
+
         let payload = head.block_part(payload);
         if head.kind == HEADERS && may_add_pseudo_field(payload) {
             self.pinned.add_entry();
         }
+
         let Some(block) = &mut self.trailers else {
             return Ok(());
         };
@@ -229,6 +241,7 @@ impl FrameReader {
         if block.len() > TRAILER_BYTES_MAX {
             return Err(Reason::ENHANCE_YOUR_CALM);
         }
+
         if head.leaves_block_open() {
             return Ok(());
         }
@@ -236,7 +249,7 @@ impl FrameReader {
         if has_pseudo_field(&block) { Err(Reason::PROTOCOL_ERROR) } else { Ok(()) }
     }
 
-    /// Handles the head of a frame.
+    /// Validates the head of a frame, and decides whether its payload must be inspected.
     fn begin_frame(&mut self, head: &FrameHead) -> Result<(), Reason> {
         let is_own_settings = head.kind == SETTINGS && head.flags & ACK == 0;
         if !self.has_settings && !is_own_settings {
@@ -244,9 +257,11 @@ impl FrameReader {
         }
         head.check()?;
         self.has_settings = true;
+
         self.pinned.add_bytes(HEAD_BYTES + head.length as usize);
         if head.kind == CONTINUATION {
-            // It may begin in the middle of a header, so it cannot be searched.
+            // A CONTINUATION frame may begin in the middle of a header, so it cannot be parsed alone. Assume that it
+            // adds a pseudo-header to the HPACK table.
             self.pinned.add_entry();
         }
 
@@ -257,6 +272,7 @@ impl FrameReader {
                 self.trailers = None;
                 true
             }
+            // HEADERS on a stream that the client has opened earlier are trailers.
             (Some(_), HEADERS) => {
                 self.trailers = Some(Vec::new());
                 true
@@ -273,6 +289,7 @@ impl FrameReader {
         if self.is_block_frame {
             self.is_block_open = head.leaves_block_open();
         }
+
         Ok(())
     }
 }
@@ -299,6 +316,7 @@ mod tests {
             &frame(300, 0xee, 0xff),
         ]
         .concat();
+
         for step in [1, 2, 3, 7, 9, 100, bytes.len()] {
             let mut seen = Vec::new();
             let mut reader = FrameReader::new(true);
@@ -309,6 +327,7 @@ mod tests {
                 };
                 reader.read(piece, look).unwrap();
             }
+
             let expected = [
                 (SETTINGS, 0, false),
                 (HEADERS, 100, false),
@@ -339,9 +358,11 @@ mod tests {
             let first = reader.read(&bytes[..cut], |_| Ok(()));
             let (start, result) =
                 if first.is_err() { (0, first) } else { (cut, reader.read(&bytes[cut..], |_| Ok(()))) };
+
             let (before, reason) = result.unwrap_err();
             assert_eq!(reason, Reason::FRAME_SIZE_ERROR);
-            // Only the first part of its head may have passed, if the head arrived in two parts.
+            // The rejected frame starts at byte 24. No part of it may pass, except the start of its head if that was
+            // split between the two reads.
             assert!(
                 start + before == 24 || (start > 24 && start < 33 && before == 0),
                 "cut at {cut}: {start} {before}"
@@ -369,6 +390,7 @@ mod tests {
                 assert_eq!(has_pseudo_field(&[before, &field].concat()), is_pseudo, "{what}");
             }
         }
+
         let block = [&plain[..], &[0x82]].concat();
         let headers = |flags: u8, payload: &[u8]| {
             let mut bytes = frame(payload.len(), HEADERS, flags);
@@ -382,6 +404,7 @@ mod tests {
         };
         let padded = [&[2, 0, 0, 0, 0, 16][..], &block, &[0, 0]].concat();
         let start = [PREFACE.to_vec(), frame(0, SETTINGS, 0), headers(END_HEADERS, &[0x82])].concat();
+
         for trailers in [
             headers(END_HEADERS | END_STREAM, &block),
             headers(END_HEADERS | END_STREAM | PADDED | PRIORITIZED, &padded),
@@ -394,6 +417,7 @@ mod tests {
                 let judged = bytes.chunks(step).try_for_each(|piece| reader.read(piece, |_| Ok(())));
                 assert_eq!(judged.map_err(|(_, reason)| reason), Err(Reason::PROTOCOL_ERROR), "in steps of {step}");
             }
+
             let mut reader = FrameReader::new(false);
             let bytes = [&start[PREFACE.len()..], &trailers].concat();
             assert_eq!(reader.read(&bytes, |_| Ok(())), Ok(()), "of a backend");
@@ -405,10 +429,12 @@ mod tests {
         let judge = |frames: &[Vec<u8>]| {
             FrameReader::new(false).read(&frames.concat(), |_| Ok(())).map_err(|(_, reason)| reason)
         };
+
         for kind in [DATA, HEADERS, PRIORITY, RST_STREAM, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION, 0xee] {
             assert_eq!(judge(&[frame(8, kind, 0)]), Err(Reason::PROTOCOL_ERROR), "{kind} first");
         }
         assert_eq!(judge(&[frame(0, SETTINGS, ACK)]), Err(Reason::PROTOCOL_ERROR));
+
         for (length, kind, flags, is_right) in [
             (6, SETTINGS, ACK, false),
             (7, SETTINGS, 0, false),

@@ -28,27 +28,34 @@ struct Text<'b> {
     is_huffman: bool,
 }
 
-/// Iterates over the headers of a block. Stops where it is malformed, which `h2` will find out.
+/// Iterates over the headers of a block. Stops silently at malformed input, because `h2` reports that error itself.
 fn fields(mut block: &[u8]) -> impl Iterator<Item = Field<'_>> {
     std::iter::from_fn(move || {
         loop {
+            // The leading bits select the representation, and with it the number of bits left for the index (RFC 7541,
+            // 6).
             let (bits, is_literal) = match *block.first()? {
+                // An indexed header.
                 0x80.. => (7, false),
+                // A literal header that is added to the dynamic table.
                 0x40.. => (6, true),
                 // A dynamic table size update.
                 0x20.. => {
                     take_number(&mut block, 5)?;
                     continue;
                 }
+                // A literal header that is not added to the dynamic table.
                 _ => (4, true),
             };
             let is_added = bits == 6;
+
             let index = take_number(&mut block, bits)?;
             let name = if is_literal && index == 0 { Some(take_text(&mut block)?) } else { None };
             if is_literal {
-                // Skip the value.
+                // Skip the value, because only the names of headers are checked.
                 take_text(&mut block)?;
             }
+
             return Some(Field { index, name, is_added });
         }
     })
@@ -57,7 +64,6 @@ fn fields(mut block: &[u8]) -> impl Iterator<Item = Field<'_>> {
 impl Field<'_> {
     /// Whether the header's name begins with a colon.
     fn is_pseudo(&self) -> bool {
-        // In Huffman code, a colon is the seven bits 101_1100.
         let has_colon = |name: &Text<'_>| {
             name.bytes
                 .first()
@@ -74,7 +80,8 @@ pub(crate) fn has_pseudo_field(block: &[u8]) -> bool {
 
 /// Whether a block may add a pseudo-header to the dynamic table.
 pub(crate) fn may_add_pseudo_field(block: &[u8]) -> bool {
-    // Most blocks only refer to the tables.
+    // Check the bytes first, to avoid parsing: most blocks consist only of indexed headers, whose bytes have the high
+    // bit set.
     block.iter().any(|byte| *byte < 0x80)
         && fields(block).any(|field| field.is_added && (field.is_pseudo() || field.index >= DYNAMIC))
 }
@@ -100,6 +107,7 @@ fn take_number(block: &mut &[u8], bits: u32) -> Option<u64> {
             break;
         }
     }
+
     *block = rest;
     Some(number)
 }

@@ -1,8 +1,9 @@
 //! Receives the body of an HTTP/2 request or response, with flow control.
 //!
-//! `h2` adds a fixed overhead for each frame that waits to be taken, and ends the connection if the sum is too high. So
-//! a single stream with small frames and a slow receiver would break all others. To avoid that, frames are taken as
-//! soon as they arrive, and small ones are joined. The peer may send more only after the bytes were forwarded.
+//! `h2` counts a fixed overhead for each frame that it buffers, and closes the connection if the sum is too high. So a
+//! single stream with small frames and a slow receiver would break all other streams. To avoid that, frames are taken
+//! from `h2` as soon as they arrive, and small ones are joined. The peer may send more only after the bytes were
+//! forwarded.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -17,8 +18,10 @@ use crate::http2::frames::PIECE_BYTES;
 use crate::http2::receive_window::ReceiveWindow;
 use crate::limit::memory::{Account, Charge};
 
-/// Smaller frames are copied and joined. A frame that is not copied keeps a whole read buffer of `h2` in memory.
+/// Frames below this size are copied and joined, because a frame that is not copied keeps a whole read buffer of `h2`
+/// in memory.
 const SMALL_BYTES: usize = PIECE_BYTES / 2;
+
 /// Memory of one header in a `HeaderMap`, without its name and value.
 pub(crate) const FIELD_BYTES: usize = 160;
 
@@ -34,7 +37,7 @@ pub(crate) struct IncomingBody {
     /// Bytes that were received but not forwarded yet.
     held: usize,
     trailers: Option<Box<HeaderMap>>,
-    /// Counts the held bytes and the trailers.
+    /// The share of the memory budget for the held bytes and the trailers.
     charge: Charge,
 }
 
@@ -52,12 +55,12 @@ impl IncomingBody {
         }
     }
 
-    /// Whether the stream has ended and everything was taken.
+    /// Whether the stream has ended, and both its data and its trailers were taken.
     pub(crate) fn is_end(&self) -> bool {
         self.is_empty() && self.trailers.is_none() && self.stream.is_end_stream()
     }
 
-    /// Whether everything was taken, and only trailers can follow.
+    /// Whether all data of the body was taken. Trailers may still be waiting.
     pub(crate) fn is_over(&self) -> bool {
         self.is_empty() && matches!(self.end, Some(Ok(())))
     }
@@ -71,6 +74,7 @@ impl IncomingBody {
                 self.held += bytes.len();
                 self.window.add_held(bytes.len());
             }
+
             match frame {
                 Some(Ok(bytes)) if bytes.len() < SMALL_BYTES => self.small.extend_from_slice(&bytes),
                 Some(Ok(bytes)) => {
@@ -80,7 +84,8 @@ impl IncomingBody {
                     self.pieces.push_back(bytes);
                 }
                 Some(Err(error)) => self.end = Some(Err(error)),
-                // Trailers can be large, and count only after they were taken.
+                // Take the trailers immediately: they can be large, and are not charged to the memory budget while `h2`
+                // holds them.
                 None => match self.stream.poll_trailers(cx) {
                     Poll::Ready(Ok(trailers)) => {
                         self.trailers = trailers.map(Box::new);
@@ -90,6 +95,7 @@ impl IncomingBody {
                     Poll::Pending => break,
                 },
             }
+
             self.count_memory();
         }
     }
@@ -103,6 +109,7 @@ impl IncomingBody {
     /// Returns the next piece of the body, which has at least one byte, or `None` at its end.
     pub(crate) fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, h2::Error>> {
         self.fill(cx);
+
         if let Some(piece) = self.pieces.front_mut() {
             let bytes = piece.split_to(piece.len().min(PIECE_BYTES));
             if piece.is_empty() {
@@ -110,15 +117,17 @@ impl IncomingBody {
             }
             return Poll::Ready(Ok(Some(bytes)));
         }
+
         if !self.small.is_empty() {
             let count = self.small.len().min(PIECE_BYTES);
             let bytes = self.small.split_to(count).freeze();
             if self.small.is_empty() {
-                // An empty buffer would keep its memory.
+                // Replace the empty buffer, which would otherwise keep its allocation.
                 self.small = BytesMut::new();
             }
             return Poll::Ready(Ok(Some(bytes)));
         }
+
         match self.end.take() {
             Some(Ok(())) => {
                 self.end = Some(Ok(()));
@@ -139,7 +148,8 @@ impl IncomingBody {
         self.held -= count;
         self.count_memory();
         self.window.remove_held(count);
-        // Fails if the stream has ended, when it no longer matters.
+
+        // Ignore an error: it means that the stream has ended, and then its window no longer matters.
         let _ = self.stream.flow_control().release_capacity(count);
     }
 

@@ -5,27 +5,28 @@
 
 use std::collections::VecDeque;
 
-/// Maximum number of pseudo-headers in a table of 4,096 bytes. Each takes at least 38 (RFC 7541, 4.1).
+/// Maximum number of pseudo-headers in an HPACK table of 4,096 bytes. Each takes at least 38 bytes (RFC 7541, 4.1).
 const ENTRIES_MAX: usize = 107;
+
 /// Size of the largest read buffer: two frames.
 const BUFFER_BYTES: usize = 32 * 1024;
 
-/// The buffers of one connection.
+/// An estimate of the read buffers that the HPACK table of one connection keeps alive.
 #[derive(Debug, Default)]
 pub(crate) struct PinnedBuffers {
-    /// The memory for the bytes that arrived before each of the last entries, the oldest first. Entries that are
-    /// close share a buffer.
+    /// The buffer memory attributed to each recent table entry, oldest first. An entry is charged only for the bytes
+    /// that arrived since the previous entry, because entries that are close together share a buffer.
     gaps: VecDeque<usize>,
     /// The sum of `gaps`.
     bytes: usize,
-    /// The memory for the bytes that have arrived since the last entry.
+    /// The buffer memory for the bytes that have arrived since the last table entry.
     gap: usize,
 }
 
 impl PinnedBuffers {
     /// Records that `count` bytes have arrived.
     pub(crate) fn add_bytes(&mut self, count: usize) {
-        // A buffer may be only half full, because a frame that does not fit begins a new one.
+        // Count the bytes twice: a buffer may be only half full, because a frame that does not fit starts a new buffer.
         self.gap = (self.gap + 2 * count).min(BUFFER_BYTES);
     }
 
@@ -34,6 +35,7 @@ impl PinnedBuffers {
         if self.gaps.len() == ENTRIES_MAX {
             self.bytes -= self.gaps.pop_front().unwrap_or(0);
         }
+
         self.bytes += self.gap;
         self.gaps.push_back(std::mem::take(&mut self.gap));
     }
@@ -58,6 +60,7 @@ mod tests {
             }
             pinned.memory() / ENTRIES_MAX
         };
+
         assert_eq!([after_gaps_of(1 << 20), after_gaps_of(100)], [BUFFER_BYTES, 200]);
     }
 }

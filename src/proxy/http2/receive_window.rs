@@ -1,13 +1,13 @@
 //! Auto-tuning of HTTP/2 flow-control windows: they grow with the bandwidth-delay product of the connection.
 //!
 //! A peer can send one window in each round trip. 64 KiB are enough in a local network, but allow only 1.3 MB a second
-//! if a round trip takes 50 ms. So windows grow while bodies are passed on as quickly as they arrive. They shrink when
-//! bodies pile up, or when memory is short: a peer may fill its window at any time, so each byte of a larger window is
-//! reserved.
+//! if a round trip takes 50 ms. So windows grow while bodies are forwarded as quickly as they arrive. They shrink when
+//! bodies pile up, or when memory is short. A peer may fill its window at any time, so a larger window is reserved in
+//! full in the memory budget.
 //!
-//! The stream windows of a client never shrink. Chromium confirms a smaller window before it sends the DATA frames that it
-//! has already queued, and `h2` then resets the upload with FLOW_CONTROL_ERROR. If memory is short, only the window of the
-//! client's connection shrinks, which limits all its streams.
+//! The stream windows of a client never shrink. Chromium acknowledges a smaller window before it sends the DATA frames
+//! that it has already queued, and `h2` then resets the upload with FLOW_CONTROL_ERROR. If memory is short, only the
+//! window of the client's connection shrinks, which limits all its streams.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,22 +17,26 @@ use tokio::time::Instant;
 
 use crate::limit::memory::{Account, Charge};
 
-/// How many bytes a peer may always send on one stream before they were forwarded.
+/// The smallest window of a stream: a peer may always have this many bytes in flight that the proxy has not forwarded.
 pub(crate) const STREAM_BYTES_MIN: u32 = 64 * 1024;
+
 /// The largest window of a stream: about 120 MB a second at a round trip of 50 ms.
 const STREAM_BYTES_MAX: u32 = 8 << 20;
-/// A window that is used up faster does not slow down its sender.
+
+/// A window that is used up in less than this time does not grow, because it does not slow down its sender.
 const FAST: Duration = Duration::from_millis(1);
-/// A window that lasts longer than this is large enough for any round-trip time.
+
+/// A window that takes longer than this to use up does not grow, because it is large enough for any round-trip time.
 const SLOW: Duration = Duration::from_millis(250);
 
 /// The windows of one connection.
 pub(crate) struct ReceiveWindow {
-    /// Window of the connection while those of its streams are small.
+    /// The connection's window in bytes while its streams have the smallest window.
     connection_bytes: u32,
     /// How many streams may fill a large window while the others still have room.
     large_streams: u32,
-    /// For a client, the largest stream window that it was told. `None` for a backend, whose stream windows may shrink.
+    /// For a client, the largest stream window that was announced to it. `None` for a backend, whose stream windows may
+    /// shrink.
     stream_floor: Option<Cell<u32>>,
     /// Window of each stream.
     stream_bytes: Cell<u32>,
@@ -74,7 +78,8 @@ impl ReceiveWindow {
         self.held.set(self.held.get() + count);
     }
 
-    /// Subtracts bytes that were forwarded or dropped.
+    /// Records that `count` received bytes were forwarded or dropped. Reconsiders the window size each time a whole
+    /// window has passed.
     pub(crate) fn remove_held(&self, count: usize) {
         self.held.set(self.held.get() - count);
         let forwarded = self.forwarded.get() + count;
@@ -85,6 +90,7 @@ impl ReceiveWindow {
         let reserved = self.reserved.bytes();
         let needed = self.extra_bytes(self.stream_bytes.get());
         self.reserved.set(reserved.saturating_sub(count).max(needed));
+
         if forwarded >= self.stream_bytes.get() as usize {
             let now = Instant::now();
             self.resize(self.better_size(now - self.since.get()));
@@ -93,7 +99,7 @@ impl ReceiveWindow {
         }
     }
 
-    /// Returns the right size for streams after a whole window was forwarded in this time.
+    /// Returns the next size of the stream windows in bytes, given the `time` that it took to forward one whole window.
     fn better_size(&self, time: Duration) -> u32 {
         let size = self.stream_bytes.get();
         let held = self.held.get();
@@ -110,18 +116,20 @@ impl ReceiveWindow {
         }
     }
 
-    /// Changes the windows. Larger ones leave at least half of the spare memory.
+    /// Sets the stream windows to `size` bytes. Growth is capped so that it takes at most half of the spare memory.
     fn resize(&self, mut size: u32) {
         let reserved = self.reserved.bytes();
         let available = reserved + self.reserved.account().spare() / 2;
         while self.extra_bytes(size) > available && size > self.stream_bytes.get() {
             size = (size / 2).max(self.stream_bytes.get());
         }
+
         self.stream_bytes.set(size);
         self.reserved.set(reserved.max(self.extra_bytes(size)));
     }
 
-    /// Returns by how much the connection's window must be larger than the smallest one if streams have this size.
+    /// Returns how many bytes the connection's window needs beyond `connection_bytes` if the stream windows have this
+    /// size.
     fn extra_bytes(&self, size: u32) -> usize {
         if size > STREAM_BYTES_MIN { (self.large_streams * size) as usize } else { 0 }
     }
@@ -131,18 +139,22 @@ impl ReceiveWindow {
         self.reserved.bytes() > 0
     }
 
-    /// Makes the windows small again. Only for a connection without streams, on which the peer cannot send anything.
+    /// Resets the windows to their smallest size, and releases the reserved memory. Call it only while the connection
+    /// has no streams, so that the peer cannot send any data.
     pub(crate) fn reset(&self) {
         self.stream_bytes.set(STREAM_BYTES_MIN);
         self.reserved.set(0);
     }
 
-    /// Announces changed windows. `open` streams share the connection; if they are more than the large windows are for,
-    /// the windows become small. `set_stream` returns false while the peer has not confirmed an earlier change.
+    /// Announces a changed stream window through `set_stream`, which returns false while the peer has not acknowledged
+    /// an earlier change. Returns the new window of the connection, or `None` if there is nothing to announce now.
+    ///
+    /// `open` is the number of open streams. If it exceeds `large_streams`, the windows return to their smallest size.
     pub(crate) fn announce(&self, open: usize, set_stream: impl FnOnce(u32) -> bool) -> Option<u32> {
         if open > self.large_streams as usize {
             self.resize(STREAM_BYTES_MIN);
         }
+
         let size = self.stream_bytes.get();
         if size == self.announced.get() {
             return None;
@@ -157,6 +169,7 @@ impl ReceiveWindow {
                 floor.set(size);
             }
         }
+
         self.announced.set(size);
         Some(self.connection_bytes + self.extra_bytes(size) as u32)
     }
@@ -181,14 +194,17 @@ mod tests {
         let after = |millis| forward(&window, Duration::from_millis(millis));
         assert_eq!(window.better_size(Duration::from_micros(900)), STREAM_BYTES_MIN, "a local network");
         assert_eq!([50, 300, 50, 50, 50].map(after), [512, 512, 4096, 8192, 8192]);
+
         assert_eq!(window.announce(0, |_| false), None, "an earlier change is not confirmed");
         assert_eq!(window.announce(0, |size| size == 8 << 20), Some((8 << 20) + 1000));
         assert_eq!(window.announce(0, |_| true), None);
-        // Bodies pile up.
+
+        // The window shrinks when received bytes pile up.
         window.add_held(7 << 20);
         assert_eq!(after(50), 2048);
         assert_eq!(window.announce(0, |_| true), Some((2 << 20) + 1000));
-        // Too many streams share the connection.
+
+        // The windows return to their smallest size when too many streams share the connection.
         assert_eq!(window.announce(2, |_| true), Some(1000));
     }
 
@@ -199,10 +215,12 @@ mod tests {
         let next = || forward(&window, Duration::from_millis(50));
         assert_eq!([next(), next()], [512, 4096]);
         assert_eq!(window.announce(0, |size| size == 4 << 20), Some((4 << 20) + 1000));
-        // Bodies pile up.
+
+        // A client's window keeps its size even if received bytes pile up.
         window.add_held(4 << 20);
         assert_eq!(next(), 4096);
-        // Other requests take all memory.
+
+        // When other requests take all memory, only the connection's window shrinks.
         let _others = memory.charge(128 << 20);
         assert_eq!(next(), 1024);
         assert_eq!(window.announce(0, |size| panic!("stream windows shrink to {size}")), Some((1 << 20) + 1000));
@@ -213,12 +231,14 @@ mod tests {
         let memory = Account::alone(128 << 20);
         let spare = memory.spare();
         let windows: Vec<ReceiveWindow> = (0..100).map(|_| ReceiveWindow::new(&memory, 0, 1)).collect();
+
         for _ in 0..10 {
             let sizes: Vec<u32> = windows.iter().map(|window| forward(window, Duration::from_millis(50))).collect();
             assert!(sizes.iter().any(|size| *size > 64), "{sizes:?}");
             let reserved: usize = windows.iter().map(|window| window.reserved.bytes()).sum();
             assert!(reserved == memory.bytes() && reserved <= spare / 2, "{reserved}");
         }
+
         drop(windows);
         assert_eq!(memory.spare(), spare);
     }

@@ -20,11 +20,14 @@ use crate::upstream::http1_pool::Upstream;
 
 /// How many bytes are read before other tasks get their turn.
 const TURN_BYTES: usize = 16 * 1024;
-/// Limit of `h2` for small DATA frames that wait to be taken, each of which counts 256 bytes. The tasks of their streams take
-/// them between two turns, so this is enough for two turns of frames with one byte.
+
+/// The limit of `h2` for small DATA frames that are buffered but not yet read; each such frame counts 256 bytes. The
+/// tasks of the streams read their frames between two turns of [`TURN_BYTES`]. So the limit allows two turns that are
+/// full of the smallest frames, which have 10 bytes with their header.
 pub(crate) const SMALL_FRAMES_BUDGET: usize = 2 * 256 * (TURN_BYTES / 10);
 
-/// A connection that is given to `h2`. Clones refer to the same connection, so its state can still be observed.
+/// A connection that is handed to `h2`. Clones refer to the same connection, so the proxy can still observe its state
+/// while `h2` owns it.
 #[derive(Clone)]
 pub(crate) struct Wire(Rc<State>);
 
@@ -37,21 +40,22 @@ struct State {
     ahead: RefCell<Bytes>,
     reader: RefCell<FrameReader>,
     meter: RefCell<FloodMeter>,
-    /// Why the connection must be ended. Nothing is read after that.
+    /// The protocol error or flood because of which the connection must be closed. Once it is set, nothing more is
+    /// read.
     violation: Cell<Option<Reason>>,
     /// Time of the last read.
     last_read: Cell<Instant>,
-    /// Start of an incomplete header block.
+    /// When the peer began the current header block, if that is still incomplete.
     header_block_since: Cell<Option<Instant>>,
-    /// How many bytes may still be read in this turn.
+    /// How many bytes may still be read before the task must yield to others.
     turn: Cell<usize>,
     /// Whether nothing may be read at the moment.
     is_paused: Cell<bool>,
-    /// Number of frames in this turn.
+    /// Number of frames that were read since [`Wire::begin_turn`].
     frames: Cell<usize>,
     /// Number of header blocks since the last call of [`Wire::take_header_blocks`].
     header_blocks: Cell<usize>,
-    /// When a write or flush first had to wait, since the last complete flush.
+    /// When a write or flush first returned `Pending`. A complete flush resets it to `None`.
     blocked_since: Cell<Option<Instant>>,
     /// Whether `h2` runs inside [`Wire::poll_batch`].
     is_batching: Cell<bool>,
@@ -94,7 +98,7 @@ impl Wire {
         self.0.frames.set(0);
     }
 
-    /// Returns the number of frames that were read in this turn.
+    /// Returns the number of frames that were read since [`Self::begin_turn`].
     pub(crate) fn frames(&self) -> usize {
         self.0.frames.get()
     }
@@ -109,7 +113,8 @@ impl Wire {
         self.0.reader.borrow().pinned_bytes()
     }
 
-    /// Returns since when the peer accepts no bytes, so that frames wait in `h2` or in the TLS layer.
+    /// Returns when the peer stopped accepting bytes, so that frames queue up in `h2` or in the TLS layer. `None` if
+    /// writes are not blocked.
     pub(crate) fn blocked_since(&self) -> Option<Instant> {
         self.0.blocked_since.get()
     }
@@ -118,7 +123,7 @@ impl Wire {
     /// which would cost a system call and a packet for each.
     ///
     /// # Errors
-    /// The frames cannot be sent.
+    /// Fails if the batched frames cannot be written to the connection.
     pub(crate) fn poll_batch<T>(
         &self,
         cx: &mut Context<'_>,
@@ -128,9 +133,11 @@ impl Wire {
         self.0.is_batching.set(is_tls && self.blocked_since().is_none());
         let polled = poll(cx);
         self.0.is_batching.set(false);
+
         if is_tls && polled.is_pending() {
             let _ = self.0.poll_flush(cx)?;
         }
+
         polled.map(Ok)
     }
 
@@ -138,7 +145,8 @@ impl Wire {
     pub(crate) fn set_paused(&self, is_paused: bool) {
         self.0.is_paused.set(is_paused);
         if is_paused {
-            // The peer cannot end a header block in the meantime. Its timeout begins again with the next read.
+            // Suspend the timeout for an incomplete header block, because the peer cannot finish the block while
+            // reading is paused. The timeout restarts with the next read.
             self.0.header_block_since.set(None);
         }
     }
@@ -148,7 +156,8 @@ impl Wire {
         self.0.is_paused.get()
     }
 
-    /// Returns why the connection must be ended, if the peer has sent forbidden or too many useless frames.
+    /// Returns the error code with which the connection must be closed, if the peer has sent a forbidden frame or too
+    /// many useless ones.
     pub(crate) fn violation(&self) -> Option<Reason> {
         self.0.violation.get()
     }
@@ -168,7 +177,7 @@ impl Wire {
         self.0.header_block_since.get()
     }
 
-    /// Lets `count` record useful work, which earns the peer credit.
+    /// Calls `count` with the connection's flood meter, to record useful work that earns the peer credit.
     pub(crate) fn with_meter(&self, count: impl FnOnce(&mut FloodMeter)) {
         count(&mut self.0.meter.borrow_mut());
     }
@@ -188,7 +197,7 @@ impl Wire {
 }
 
 impl State {
-    /// Calls `write` with the stream, and records whether it has to wait.
+    /// Calls `write` with the stream. If it returns `Pending`, records when the connection became blocked.
     fn poll_write<T>(&self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
         let written = write(Pin::new(&mut *self.stream.borrow_mut()));
         if written.is_pending() && self.blocked_since.get().is_none() {
@@ -197,8 +206,8 @@ impl State {
         written
     }
 
-    /// Only a flush shows that the peer accepts bytes again. The TLS layer takes a write even if it does not, such as
-    /// the answer to a PING.
+    /// Flushes the stream, and then clears `blocked_since`. Only a flush proves that the peer accepts bytes again: the
+    /// TLS layer buffers a small write, such as the reply to a PING, even if the peer accepts nothing.
     fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = ready!(self.poll_write(|stream| stream.poll_flush(cx)));
         self.blocked_since.set(None);
@@ -207,13 +216,17 @@ impl State {
 
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.violation.get().is_some() || self.is_paused.get() {
-            // The task that runs `h2` checks both whenever `h2` waits.
+            // No waker is needed: the task that drives `h2` checks for a violation or a pause whenever `h2` returns
+            // `Pending`.
             return Poll::Pending;
         }
+
         if self.turn.get() == 0 {
+            // This connection has read its share for the turn, so yield to other tasks.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let before = buffer.filled().len();
         let mut ahead = self.ahead.borrow_mut();
         if ahead.is_empty() {
@@ -223,10 +236,12 @@ impl State {
             buffer.put_slice(&ahead[..count]);
             consume(&mut ahead, count);
         }
+
         let bytes = buffer.filled().get(before..).unwrap_or_default();
         self.turn.set(self.turn.get().saturating_sub(bytes.len()));
         let now = Instant::now();
         self.last_read.set(now);
+
         let mut reader = self.reader.borrow_mut();
         let mut meter = self.meter.borrow_mut();
         let read = reader.read(bytes, |head| {
@@ -234,12 +249,15 @@ impl State {
             self.header_blocks.set(self.header_blocks.get() + usize::from(head.kind == HEADERS));
             meter.count_frame(head, now.into())
         });
+
+        // Hide the rejected frame and all later bytes from `h2`.
         if let Err((valid, reason)) = read {
             self.violation.set(Some(reason));
             buffer.set_filled(before + valid);
-            // A read of 0 bytes would mean the end of the connection.
+            // Return `Pending` rather than 0 bytes, which `h2` would take for EOF.
             return if valid == 0 { Poll::Pending } else { Poll::Ready(Ok(())) };
         }
+
         let header_block_since = reader.is_in_block().then(|| self.header_block_since.get().unwrap_or(now));
         self.header_block_since.set(header_block_since);
         Poll::Ready(Ok(()))
@@ -279,7 +297,8 @@ impl AsyncWrite for Wire {
         self.0.poll_flush(cx)
     }
 
-    /// Only flushes the connection to a client. `server::http2::linger` shuts it down.
+    /// Shuts down a connection to a backend. A connection to a client is only flushed, because `server::http2::linger`
+    /// shuts it down later.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.0.is_client {
             return self.0.poll_flush(cx);

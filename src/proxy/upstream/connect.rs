@@ -28,14 +28,16 @@ use crate::worker::Worker;
 /// TCP keepalive: the silence before the first probe, the interval between probes, and their number.
 pub(crate) const KEEPALIVE: (Duration, Duration, u32) = (Duration::from_secs(60), Duration::from_secs(15), 4);
 
-/// Connects to the backend of `lease`. `hello` matters only for a backend with TLS. Counts an error, and
-/// records it as the backend's failure unless this machine caused it.
+/// Connects to the backend of `lease`. `hello` matters only for a backend with TLS. An error is counted, and recorded
+/// as the backend's failure unless this machine caused it.
 ///
-/// A busy application does no TLS handshake, and its listen queue may be full. Unless another backend is healthy, it gets
-/// as much time for the connection as for a response.
+/// `connect_timeout` is extended in two cases, up to the timeout for a response:
 ///
-/// On a slow line, a tunnel connection takes several long round trips. It gets the same time while the tunnel delivers
-/// data. Only a first attempt (see `is_retry`) gives way to another healthy backend, whose line may be as slow.
+/// - The application is busy and no other backend is healthy. A busy application does not complete TLS handshakes, and
+///   its listen queue may be full.
+/// - The backend's tunnel still delivers data. On a slow link, a tunnel connection takes several long round trips. A
+///   first attempt fails over instead if another backend is healthy. A retry (`is_retry`) keeps waiting, because the
+///   next backend's link may be just as slow.
 pub(crate) async fn backend(
     worker: &Worker,
     lease: &Lease,
@@ -78,6 +80,7 @@ pub(crate) async fn backend(
     if is_http1_to_h2 && result.as_ref().is_err_and(|error| !is_transient(error)) {
         return result;
     }
+
     let now = std::time::Instant::now();
     backend.load.record_connect(result.is_ok(), now);
     if let Err(error) = &result {
@@ -86,11 +89,13 @@ pub(crate) async fn backend(
             lease.record_failure(now);
         }
     }
+
     result
 }
 
 async fn open(shared: &Shared, backend: &Backend, hello: BackendHello<'_>) -> io::Result<Stream> {
-    // Boxed, so that direct connections without TLS need less memory.
+    // The futures for the tunnel and for TLS are boxed, so that they do not enlarge this future for a direct connection
+    // without TLS.
     let carrier = match &backend.tunnel {
         Some(target) => Box::pin(open_tunnel(shared, backend.address, target)).await?,
         None if is_own_listener(&shared.listening.load(), backend.address) => {
@@ -99,20 +104,22 @@ async fn open(shared: &Shared, backend: &Backend, hello: BackendHello<'_>) -> io
         None => {
             let stream = connect(backend.address).await?;
             if backend.protocol.transport() == Transport::Http {
-                // Responses may pause for a long time. For other connections, the relay detects silence.
+                // An HTTP response may pause for a long time, so only keepalive can detect a dead backend. For other
+                // protocols, the relay detects silence.
                 keep_alive(&stream);
             }
             Either::Left(stream)
         }
     };
+
     if backend.protocol.is_tls() {
         return Box::pin(shared.tls.connect(carrier, backend, hello)).await;
     }
     Ok(Stream::from(carrier))
 }
 
-/// Connects through the tunnel. After an upgrade, the new process has the spare connections: this one then connects to
-/// `alias`, at which the new one listens.
+/// Connects through the tunnel. After an upgrade of scrimp, the new process owns the idle tunnel connections. The old
+/// process then connects to `alias` instead, on which the new one listens.
 async fn open_tunnel(shared: &Shared, alias: SocketAddr, target: &TunnelTarget) -> io::Result<Carrier> {
     let slot = BackendSlot::take(&shared.admission, 0).ok_or(Errno::MFILE)?;
     match shared.tunnels.open(target).await {
@@ -123,16 +130,18 @@ async fn open_tunnel(shared: &Shared, alias: SocketAddr, target: &TunnelTarget) 
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = TcpStream::connect(address).await?;
-    // If the port is on this machine and closed, a socket can connect to itself.
+    // Detect a TCP self-connect: a socket that connects to a closed ephemeral port on this machine can be given that
+    // same port as its source.
     if local_ports().contains(&address.port()) && stream.local_addr()? == address {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
+
     set_options(&stream);
     Ok(stream)
 }
 
-/// Whether `address` is one of our own listen ports. Traffic to it would loop forever. Checked before a connect, since
-/// the connection itself would start the next round.
+/// Whether `address` is one of the proxy's own listen addresses, so that traffic to it would loop forever. Check this
+/// before connecting, because the connection itself would already start the loop.
 pub(crate) fn is_own_listener(listening: &[SocketAddr], address: SocketAddr) -> bool {
     let ip = address.ip().to_canonical();
     listening.iter().any(|own| {
@@ -151,7 +160,7 @@ fn local_ports() -> &'static RangeInclusive<u16> {
 /// the listening socket.
 pub(crate) fn set_options<'a>(socket: impl Into<SockRef<'a>>) {
     let socket = socket.into();
-    // A connection works without these options too.
+    // Ignore errors: the connection works without these options.
     let _ = socket.set_tcp_nodelay(true);
     let _ = socket.set_out_of_band_inline(true);
 }
@@ -169,7 +178,8 @@ pub(crate) fn is_local_error(error: &io::Error) -> bool {
         || matches!(Errno::from_io_error(error), Some(Errno::NOMEM | Errno::NOBUFS | Errno::ADDRNOTAVAIL))
 }
 
-/// Whether a backend that has caused this error may accept a connection soon. A certificate does not change by itself.
+/// Whether a backend that has caused this error may accept a connection soon. That holds for all errors except a failed
+/// TLS handshake, because a bad certificate does not fix itself.
 pub(crate) fn is_transient(error: &io::Error) -> bool {
     error.kind() != io::ErrorKind::InvalidData
 }
@@ -217,7 +227,7 @@ mod tests {
         }
     }
 
-    /// The options are set without a check for errors, so this test checks them.
+    /// `set_options` ignores errors, so only this test would notice an option that is not set.
     #[tokio::test]
     async fn backend_connections_send_small_pieces_at_once() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,4 +1,4 @@
-//! Wakes the task of a connection when a drain demands its end. [`scrimp_model::backend::drain`] has the rules.
+//! Wakes the task of a connection when a drain requires it to close. [`scrimp_model::backend::drain`] has the rules.
 
 use std::task::Context;
 
@@ -10,19 +10,19 @@ use tokio::time::{Instant, Sleep};
 use crate::io::alarm::Alarm;
 use crate::worker::Worker;
 
-/// Follows drains for one use of a backend. Its task must listen to [`Worker::changes`].
+/// Watches for drains on behalf of one request or connection to a backend. Its task must listen to [`Worker::changes`].
 #[derive(Default)]
 pub(crate) struct DrainWatch(Option<Box<Watching>>);
 
 impl DrainWatch {
-    /// Whether [`Self::poll`] has anything to do. This is all that a request pays without a drain.
+    /// Whether [`Self::poll`] has anything to do. Without a drain, this check is the only cost for a request.
     #[inline]
     pub(crate) fn is_needed(&self, worker: &Worker, load: &Load) -> bool {
         load.is_draining() || load.is_removed() || worker.is_stopping.get() || self.0.is_some()
     }
 
-    /// Returns the demand of the drain, or `None` while the connection may stay. Wakes the task when that changes. A demand
-    /// is never withdrawn.
+    /// Returns what a drain demands of the connection, or `None` while it may stay open. Wakes the task when that
+    /// changes. A demand is never withdrawn.
     #[cold]
     pub(crate) fn poll(
         &mut self,
@@ -35,10 +35,12 @@ impl DrainWatch {
         let watching = self
             .0
             .get_or_insert_with(|| Box::new(Watching { draining: Draining::default(), alarm: Alarm::boxed(now) }));
+
         let (demand, changes_at) = watching.draining.decide(backend, worker.is_stopping.get(), usage, now.into_std());
         if changes_at.is_some_and(|at| watching.alarm.poll(cx, at.into()).is_ready()) {
             cx.waker().wake_by_ref();
         }
+
         self.0.take_if(|watching| !watching.draining.is_active());
         demand
     }

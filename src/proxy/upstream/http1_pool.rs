@@ -20,22 +20,27 @@ use crate::limit::admission::{Admission, BackendSlot};
 
 /// Maximum number of idle connections of one worker to one backend.
 const IDLE_MAX: usize = 32;
+
 /// Idle timeout of a pooled connection.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
-/// How long a connection may have been idle for a request that must not be retried. Applications close idle
-/// connections, some after a second. If a request arrives just then, the proxy cannot know whether it was processed.
+
+/// How long a connection may have been idle to be used for a request that cannot be retried. Applications close idle
+/// connections, some after only a second. If a request crosses with that close, the proxy cannot know whether it was
+/// processed.
 pub(crate) const IDLE_AGE_MAX_NO_RETRY: Duration = Duration::from_millis(900);
 
-/// A connection to a backend that is free for one request. Kept in a box, since each request moves it about ten times.
+/// A connection to a backend that is available for one request. It is kept in a box, because each request moves it
+/// about ten times.
 pub(crate) struct Upstream {
     pub(crate) stream: Stream,
     /// Bytes that were read but not processed yet.
     pub(crate) input: Input,
-    /// `None` for the one connection that each client may always have.
+    /// The connection's slot in the limit on backend connections. `None` for the one connection that each client may
+    /// always have, regardless of that limit.
     pub(crate) slot: Option<BackendSlot>,
     /// The SNI of the connection, if it depends on the request.
     pub(crate) server_name: Option<Box<str>>,
-    /// Whether the connection belongs to one client: see `private`.
+    /// Whether the connection is reserved for one client because of NTLM or Negotiate: see `upstream::private`.
     pub(crate) is_private: bool,
 }
 
@@ -44,14 +49,16 @@ impl Upstream {
         Self { stream, input: Input::of_backend(), slot, server_name, is_private: false }
     }
 
-    /// Whether the backend has neither closed the idle connection nor sent unexpected bytes. The runtime learns of that a
-    /// little later than the kernel. Without `asks_kernel`, this makes a system call only if something has happened on
-    /// the socket.
+    /// Whether the backend has neither closed the idle connection nor sent unexpected bytes.
+    ///
+    /// The runtime notices such events a little later than the kernel. With `checks_kernel`, a system call closes that
+    /// gap. Without it, there is a system call only if the runtime has seen an event on the socket.
     #[inline]
     pub(super) fn is_silent(&mut self, checks_kernel: bool) -> bool {
         let Self { stream, input, .. } = self;
         let is_silent = stream.plain().is_some_and(|tcp| !is_readable(tcp)) || {
-            // `unconstrained`, since a task that has used up its budget would always see an empty socket.
+            // Use `unconstrained`, because a task that has used up its tokio budget would always get `Pending` and see
+            // an empty socket.
             let reading = pin!(unconstrained(poll_fn(|cx| input.poll_fill(cx, stream))));
             reading.poll(&mut Context::from_waker(Waker::noop())).is_pending()
         };
@@ -59,14 +66,16 @@ impl Upstream {
         is_silent && !(checks_kernel && has_input(stream.tcp()))
     }
 
-    /// Prepares the connection for an idle time. Returns false if the limit for connections to backends leaves no slot for
-    /// it: its client may need another one.
+    /// Prepares the connection for the idle pool. Returns false if the limit on backend connections has no slot for it.
+    /// It must then be closed, because its client may need a connection to another backend.
     #[inline]
     fn become_idle(&mut self, admission: &Arc<Admission>) -> bool {
         if self.slot.is_none() {
             self.slot = BackendSlot::take(admission, 0);
         }
-        // An idle connection needs no buffer. The next read can reuse it while it is still in the CPU cache.
+
+        // Return the buffer to its pool: an idle connection needs none, and the worker's next read can reuse it while
+        // it is still in the CPU cache.
         self.input.release();
         self.slot.is_some()
     }
@@ -85,8 +94,9 @@ struct Idle {
 }
 
 impl Idle {
-    /// Whether a request can be sent over the connection: it must be young and silent. The kernel is asked if the request
-    /// cannot be retried.
+    /// Whether a request can be sent over the connection: it has not expired, its backend accepts requests, and the
+    /// backend has neither closed it nor sent bytes. If the request cannot be retried, the last check uses a system
+    /// call to be certain.
     fn is_usable(&mut self, is_repeatable: bool, now: Instant) -> bool {
         now.duration_since(self.since) < IDLE_AGE_MAX
             && accepts_work(&self.load)
@@ -96,8 +106,8 @@ impl Idle {
 }
 
 impl UpstreamPool {
-    /// Takes an idle connection to this backend out of the pool. Only a connection that was used [just
-    /// now](IDLE_AGE_MAX_NO_RETRY) is good for a request that cannot be retried.
+    /// Takes an idle connection to this backend out of the pool. A request that cannot be retried only gets a
+    /// connection that has been idle for less than [`IDLE_AGE_MAX_NO_RETRY`].
     pub(crate) fn take(
         &self,
         backend: &Backend,
@@ -123,8 +133,8 @@ impl UpstreamPool {
         }
     }
 
-    /// Keeps a connection for later requests. It has been idle since `since`. Closes it if the limit for connections to
-    /// backends leaves no slot for it: its client may need another one.
+    /// Puts a connection that has been idle since `since` into the pool. Closes it instead if its backend accepts no
+    /// new requests, or if the limit on backend connections has no slot for it.
     pub(crate) fn keep(
         &self,
         admission: &Arc<Admission>,

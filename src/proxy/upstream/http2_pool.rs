@@ -1,12 +1,13 @@
-//! The pool of HTTP/2 connections to backends. Each worker multiplexes requests over its own, and opens another one when
-//! they are full.
+//! The pool of HTTP/2 connections to backends. Each worker multiplexes requests over its own connections, and opens
+//! another one when they are full.
 //!
-//! A request never waits in `h2` for a free stream. It would wait for other clients, and `h2` would keep its head after it
-//! was cancelled, outside of the memory budget.
+//! A request never waits in `h2` for a free stream. There it would depend on the requests of other clients, and `h2`
+//! would keep its head in memory even after it was cancelled, outside the memory budget.
 //!
 //! Clients can make the pool grow, by one connection for each request if the backend allows only one stream. So each
-//! connection counts in the memory budget: for the client whose request has opened it, and after that request for the worker.
-//! Evictions do not reach the worker's memory, so the pool closes idle connections itself when the budget is crowded.
+//! connection is charged to the memory budget: first to the client whose request has opened it, and after that request
+//! to the worker. Evictions only free the memory of clients, so the pool closes idle connections itself when the budget
+//! is over 5/8 full.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -33,20 +34,27 @@ use crate::upstream::http1_pool::{IDLE_AGE_MAX_NO_RETRY, Upstream};
 
 /// Number of requests on a connection after which another one is opened. A backend may set a lower limit.
 const STREAMS_MAX: usize = 100;
-/// How many bytes a backend may send, on all streams of a connection together, before they were forwarded. Streams
-/// whose clients do not read cannot use up this window, so they do not block the others.
+
+/// The flow-control window of a connection in bytes. It has room for the windows of all streams, so streams whose
+/// clients do not read cannot use it up and block the other streams.
 const WINDOW_BYTES: u32 = STREAMS_MAX as u32 * STREAM_BYTES_MIN;
-/// How many requests may share a connection while its streams have large windows. More could block each other: the
-/// clients of some may not read.
+
+/// How many requests may share a connection while its streams have large windows. With more, streams whose clients do
+/// not read could fill the connection's window and block the rest.
 const LARGE_STREAMS_MAX: u32 = 2;
+
 /// Maximum number of bytes that wait to be sent on one stream.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
+
 /// Maximum length of a response head, as for HTTP/1.1.
 const HEADER_BYTES_MAX: u32 = 64 * 1024;
+
 /// Memory of a connection without its streams, mostly the buffers of `h2`.
 const CONNECTION_BYTES: usize = 56 * 1024;
+
 /// Idle timeout of a pooled connection.
 const IDLE_AGE_MAX: Duration = Duration::from_secs(60);
+
 /// How long sent bytes may remain without a TCP acknowledgement (`TCP_USER_TIMEOUT`). After that the connection is
 /// lost.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
@@ -54,7 +62,7 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(20);
 /// All connections of a worker, by backend.
 pub(crate) struct Connections {
     backends: RefCell<HashMap<SocketAddr, Rc<BackendConnections>>>,
-    /// Counts connections and their large windows.
+    /// The worker's memory account, which is charged for the connections and their large windows.
     account: Rc<Account>,
 }
 
@@ -62,7 +70,8 @@ pub(crate) struct Connections {
 #[derive(Default)]
 struct BackendConnections {
     connections: RefCell<Vec<Rc<Connection>>>,
-    /// Held by the request that opens a connection. The others wait, since they can share it.
+    /// Held by the request that is opening a connection. Other requests wait for the lock, because they can share the
+    /// new connection.
     opening: Mutex<()>,
     /// How often opening a connection has failed.
     failures: Cell<u64>,
@@ -79,14 +88,15 @@ pub(crate) struct Connection {
     is_over: Rc<Cell<bool>>,
     idle_since: Cell<Instant>,
     load: Arc<Load>,
-    /// Its memory without its streams, with that of its encryption.
+    /// The connection's memory in bytes, including its TLS layers but not its streams.
     bytes: usize,
-    /// The worker's charge. It is 0 while the client that has opened the connection is charged.
+    /// The worker's charge for the connection's memory. It is 0 while the client that has opened the connection is
+    /// charged instead.
     charge: Charge,
 }
 
 impl Connection {
-    /// Keeps new requests off the connection.
+    /// Marks the connection as accepting no new requests. Requests in progress continue.
     pub(crate) fn retire(&self) {
         self.is_over.set(true);
     }
@@ -105,7 +115,7 @@ impl Connection {
     }
 }
 
-/// Permission to send one request over a connection. It counts until it is dropped.
+/// Permission to send one request over a connection. It occupies one of the connection's streams until it is dropped.
 pub(crate) struct StreamPermit {
     pub(crate) connection: Rc<Connection>,
     pub(crate) sender: SendRequest<Bytes>,
@@ -129,12 +139,16 @@ impl StreamPermit {
 impl Drop for StreamPermit {
     fn drop(&mut self) {
         let Connection { open, idle_since, window, bytes, charge, .. } = &*self.connection;
+
+        // Move the charge for a new connection from the client that has opened it to the worker.
         if let Some(opener) = self.opener.take() {
             drop(opener);
             charge.set(*bytes);
         }
+
         open.set(open.get() - 1);
         idle_since.set(Instant::now());
+
         if open.get() == 0 {
             window.reset();
             self.pool.shrink_if_crowded(charge.account());
@@ -143,8 +157,8 @@ impl Drop for StreamPermit {
 }
 
 impl BackendConnections {
-    /// Drops idle connections if the budget of `account` is crowded. The first connection stays, so that a backend with
-    /// little traffic needs no handshake for each request.
+    /// Closes idle connections if the memory budget of `account` is over 5/8 full. The first connection is kept, so
+    /// that a backend with little traffic needs no handshake for each request.
     fn shrink_if_crowded(&self, account: &Account) {
         let mut connections = self.connections.borrow_mut();
         if connections.len() > 1 && account.is_budget_crowded() {
@@ -152,7 +166,7 @@ impl BackendConnections {
         }
     }
 
-    /// Keeps new requests off the connections that have been idle for [`IDLE_AGE_MAX_NO_RETRY`].
+    /// Retires the connections that have been idle for [`IDLE_AGE_MAX_NO_RETRY`], so that they get no new requests.
     fn retire_idle(&self) {
         for connection in self.connections.borrow().iter() {
             if connection.open.get() == 0 && connection.idle_since.get().elapsed() >= IDLE_AGE_MAX_NO_RETRY {
@@ -185,8 +199,10 @@ impl Connections {
         Self { backends: RefCell::default(), account: Rc::clone(account) }
     }
 
-    /// Returns a permit for a connection to this backend. Opens one with `connect` if necessary. Returns `None` if no
-    /// stream is free. A request that cannot be retried gets no connection that has been idle: the backend may be closing it.
+    /// Returns a permit to send one request to this backend, opening a connection with `connect` if necessary. Returns
+    /// `None` if no connection can be opened and no stream is free.
+    ///
+    /// A request that cannot be retried gets no connection that has been idle, because the backend may be closing it.
     /// `client` is charged for a new connection until the permit is dropped.
     pub(crate) async fn take<C>(
         &self,
@@ -205,6 +221,9 @@ impl Connections {
         if let Some(permit) = connections.find() {
             return Some(permit);
         }
+
+        // Only one request connects at a time. Look again after the wait, because another request may have opened a
+        // connection.
         let failures = connections.failures.get();
         let _opening = connections.opening.lock().await;
         if let Some(permit) = connections.find() {
@@ -214,6 +233,7 @@ impl Connections {
             // Another request failed to connect while this one waited for the lock, so do not try again immediately.
             return connections.least_loaded();
         }
+
         let connection = match connect.await {
             Some(upstream) => open(upstream, &backend.load, &self.account).await,
             None => None,
@@ -222,6 +242,7 @@ impl Connections {
             connections.failures.set(failures + 1);
             return connections.least_loaded();
         };
+
         connections.connections.borrow_mut().push(Rc::clone(&connection));
         Some(StreamPermit::new(&connections, &connection, Some(client.charge(connection.bytes))))
     }
@@ -232,11 +253,13 @@ impl Connections {
             connection.is_usable()
                 && (connection.open.get() > 0 || connection.idle_since.get().elapsed() < IDLE_AGE_MAX)
         };
+
         self.backends.borrow_mut().retain(|_, backend| {
             backend.shrink_if_crowded(&self.account);
             let mut connections = backend.connections.borrow_mut();
             connections.retain(is_wanted);
-            // A request may be about to open one.
+            // Keep an empty entry if a request holds a reference to it, because that request may be about to open a
+            // connection.
             !connections.is_empty() || Rc::strong_count(backend) > 1
         });
     }
@@ -244,9 +267,10 @@ impl Connections {
 
 /// Does the HTTP/2 handshake on a new connection. Returns `None` if that fails.
 async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Option<Connection> {
-    // A machine that has lost its power does not close its connections. If the option cannot be set, the loss is
-    // noticed later.
+    // Set a TCP timeout, because a machine that has lost power does not close its connections. Ignore an error: the
+    // loss is then only noticed later.
     let _ = SockRef::from(upstream.stream.tcp()).set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+
     let bytes = CONNECTION_BYTES + upstream.stream.encryption_bytes();
     let wire = Wire::to_backend(upstream);
     let (sender, connection) = Builder::new()
@@ -260,6 +284,7 @@ async fn open(upstream: Upstream, load: &Arc<Load>, account: &Rc<Account>) -> Op
         .handshake::<_, Bytes>(wire.clone())
         .await
         .ok()?;
+
     let is_over = Rc::new(Cell::new(false));
     let open = Rc::new(Cell::new(0));
     let window = Rc::new(ReceiveWindow::new(account, WINDOW_BYTES, LARGE_STREAMS_MAX));

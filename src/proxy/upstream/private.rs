@@ -1,7 +1,8 @@
 //! Connections to backends that belong to one client, because of connection-based authentication (NTLM, Negotiate).
 //!
-//! These schemes authenticate a connection, not a request (RFC 4559): each later request on it counts as the same user's.
-//! Such a connection never returns to the worker's pool. It stays with the client's connection, and ends with it.
+//! These schemes authenticate a connection, not a request (RFC 4559): each later request on it counts as the same
+//! user's. Such a connection never returns to the worker's pool. It stays with the client's connection, and closes with
+//! it.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -15,8 +16,10 @@ use crate::limit::admission::{Admission, BackendSlot};
 use crate::limit::memory::{Account, Charge};
 use crate::upstream::http1_pool::Upstream;
 
-/// Maximum number of idle private connections of one client's connection. A browser opens as many to one host.
+/// Maximum number of idle private connections for one client connection. Browsers also open at most 6 connections to a
+/// host.
 const IDLE_MAX: usize = 6;
+
 /// Memory of an idle connection without TLS.
 const IDLE_BYTES: usize = 2 * 1024;
 
@@ -44,7 +47,8 @@ impl PrivateConnections {
         self.0.borrow().is_empty()
     }
 
-    /// Picks the backend of `pool` to which `owner` has a connection. Returns `None` if there is none, or if it is full.
+    /// Picks the backend of `pool` to which `owner` has a connection. Returns `None` if there is none, or if that
+    /// backend has reached its limit of requests.
     pub(crate) fn pick(&self, owner: IpAddr, pool: &Pool) -> Option<Lease> {
         let connections = self.0.borrow();
         let backend = connections
@@ -54,7 +58,8 @@ impl PrivateConnections {
         Lease::within_limit(backend)
     }
 
-    /// Takes an open connection of `owner` to `backend`. Its age does not matter: no other connection can replace it.
+    /// Takes an open connection of `owner` to `backend`. Unlike in the shared pool, its idle time is ignored, because
+    /// no other connection is authenticated as this user.
     pub(crate) fn take(&self, owner: IpAddr, backend: &Backend, server_name: Option<&str>) -> Option<Box<Upstream>> {
         let mut connections = self.0.borrow_mut();
         connections.retain_mut(|idle| idle.upstream.is_silent(true));
@@ -64,8 +69,8 @@ impl PrivateConnections {
         Some(connections.remove(at).upstream)
     }
 
-    /// Keeps a connection for later requests of `owner`. Closes it if file descriptors are short: any client can send
-    /// such credentials, and no other request can take the connection over.
+    /// Keeps a connection for later requests of `owner`. Closes it instead if file descriptors are short: any client
+    /// can make a connection private by sending NTLM credentials, and no other client can then reuse it.
     pub(crate) fn keep(
         &self,
         admission: &Arc<Admission>,
@@ -74,6 +79,7 @@ impl PrivateConnections {
         backend: &Arc<Backend>,
         mut upstream: Box<Upstream>,
     ) {
+        // Release the old slot first, so that it counts as free when the new one is taken.
         upstream.slot = None;
         upstream.slot = BackendSlot::take_spare(admission);
         if upstream.slot.is_none() {

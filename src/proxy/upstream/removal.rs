@@ -1,4 +1,5 @@
-//! Cuts connections whose backend was removed, if `lb.on-removal` is `kill` or its node was expelled.
+//! Aborts the connections to a backend that was removed, if `lb.on-removal` is `kill` or its node was expelled from the
+//! cluster.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -10,12 +11,13 @@ use tokio_util::sync::{WaitForCancellationFuture, WaitForCancellationFutureOwned
 use crate::settings::OnRemoval;
 use crate::shared::Shared;
 
-/// Whether the backend was removed and its connections are to be cut.
+/// Whether the backend was removed and its connections must be aborted.
 pub(crate) fn is_cut(shared: &Shared, load: &Load) -> bool {
     load.is_removed() && (shared.config.load().on_removal == OnRemoval::Kill || load.expelled.is_cancelled())
 }
 
-/// Runs `work` to its end. Returns `None` if its backend is removed before that and its connections are to be cut.
+/// Runs `work` to completion. Returns `None` if the backend of `lease` is removed first and its connections must be
+/// aborted.
 pub(crate) async fn run_until_removed<T>(
     shared: &Shared,
     lease: &Lease,
@@ -24,6 +26,7 @@ pub(crate) async fn run_until_removed<T>(
     let load = &lease.backend().load;
     let cancelled = pin!(load.removed.cancelled());
     let mut removal = RemovalWatch::new(shared, load, cancelled);
+
     poll_fn(|cx| match removal.poll(cx) {
         Poll::Ready(()) => Poll::Ready(None),
         Poll::Pending => work.as_mut().poll(cx).map(Some),
@@ -31,21 +34,23 @@ pub(crate) async fn run_until_removed<T>(
     .await
 }
 
-/// Waits until a backend is removed and its connections are to be cut. For tasks that also wait for other things: only
-/// the first poll takes the token's locks, which all workers share.
+/// Waits until a backend is removed and its connections must be aborted. It is cheap to poll repeatedly from a task
+/// that also waits for other events: only the first poll takes the locks of the cancellation token, which all workers
+/// share.
 pub(crate) struct RemovalWatch<'a, 'l> {
     shared: &'l Shared,
     load: &'l Load,
     cancelled: Pin<&'a mut WaitForCancellationFuture<'l>>,
     /// The waker that is registered with `cancelled`.
     waker: Option<Waker>,
-    /// Set while the backend is removed, but its connections may finish. Its node can still be expelled.
+    /// Waits for the backend's node to be expelled from the cluster. Set once the backend is removed but its
+    /// connections may finish, because expelling the node still aborts them.
     expelled: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
 impl<'a, 'l> RemovalWatch<'a, 'l> {
-    /// `cancelled` must be the future of `load.removed`. A cancelled token stays cancelled, so that no removal is
-    /// missed.
+    /// Creates a watch for the backend of `load`. `cancelled` must be the future of `load.removed`. An earlier removal
+    /// is not missed, because a cancelled token stays cancelled.
     pub(crate) fn new(
         shared: &'l Shared,
         load: &'l Load,
@@ -54,11 +59,12 @@ impl<'a, 'l> RemovalWatch<'a, 'l> {
         Self { shared, load, cancelled, waker: None, expelled: None }
     }
 
-    /// Ready when the backend was removed and its connections are to be cut.
+    /// Returns `Ready` once the backend was removed and its connections must be aborted.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(expelled) = &mut self.expelled {
             return expelled.as_mut().poll(cx);
         }
+
         ready!(self.poll_removed(cx));
         if is_cut(self.shared, self.load) {
             return Poll::Ready(());
@@ -72,9 +78,11 @@ impl<'a, 'l> RemovalWatch<'a, 'l> {
         if self.load.is_removed() {
             return Poll::Ready(());
         }
+
         if self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             return Poll::Pending;
         }
+
         self.waker = Some(cx.waker().clone());
         self.cancelled.as_mut().poll(cx)
     }

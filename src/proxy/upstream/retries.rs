@@ -10,26 +10,30 @@ use tokio::time::Instant;
 use crate::Config;
 use crate::worker::Worker;
 
-/// Maximum number of failed backends; more than most pools have.
+/// Maximum number of backends on which a request may fail before it is given up. Most pools have fewer.
 const BACKENDS_MAX: usize = 10;
+
 /// Maximum number of failed backends if the failures take longer than one connect timeout.
 const SLOW_MAX: usize = 3;
-/// Maximum number of failed backends that received the request: perhaps the request itself makes them fail.
+
+/// Maximum number of backends that may fail after receiving the request. It is low because the request itself may be
+/// crashing them.
 const RECEIVED_MAX: usize = 3;
-/// Minimum timeout of the last connect before a deadline. Most round trips are shorter.
+
+/// Minimum timeout for the last connection attempt before a deadline. It is long enough for most round trips.
 const CONNECT_MIN: Duration = Duration::from_millis(200);
 
-/// The backends on which one request or connection has failed. Backends that refuse a connection do so at once, so that
-/// up to 10 can be tried. Of backends that do not answer at all, only 3 are tried.
+/// The backends on which one request or connection has failed. Up to 10 are tried if they fail quickly, as when they
+/// refuse the connection. Only 3 are tried if they time out.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     addresses: Vec<SocketAddr>,
-    /// How many of them received the request.
+    /// How many of the failed backends had received the request.
     received: usize,
-    /// One connect timeout after the first failure.
+    /// The time from which the failures count as slow: one connect timeout after the first failure.
     slow_at: Option<Instant>,
     is_slow: bool,
-    /// The end of the time for backends that seem to be gone. `None` until such a backend is tried.
+    /// When to stop trying backends that seem to be gone. `None` until such a backend is tried.
     deadline: Option<Instant>,
     is_past_deadline: bool,
 }
@@ -54,8 +58,10 @@ impl Attempts {
         self.addresses.len() < failures_max && self.received < RECEIVED_MAX && !self.is_past_deadline
     }
 
-    /// Returns the timeout for a connect to `backend` of `pool`. Backends that seem to be gone are a last resort.
-    /// Trying them counts as waiting, so together they get `lb.hold`, or one connect timeout if that is longer.
+    /// Returns the timeout for connecting to `backend` of `pool`.
+    ///
+    /// Backends that seem to be gone are tried only as a last resort, which counts as waiting for a backend. So all
+    /// such attempts share one deadline: `lb.hold`, or one connect timeout if that is longer.
     pub(crate) fn connect_timeout(
         &mut self,
         worker: &Worker,
@@ -79,13 +85,13 @@ impl Attempts {
         self.deadline
     }
 
-    /// Whether the request may wait until its backends can take it. It may not if several have failed after they received
-    /// it: perhaps it makes them fail.
+    /// Whether the request may wait for a backend to become available. It may not if several backends have failed after
+    /// receiving it, because it may be crashing them.
     pub(crate) fn may_wait(&self) -> bool {
         self.received < RECEIVED_MAX
     }
 
-    /// Allows all backends again, after the request has waited for them.
+    /// Forgets the failed backends so that all may be tried again. Call it after the request has waited for a backend.
     pub(crate) fn begin_again(&mut self) {
         *self = Self { received: self.received, deadline: self.deadline, ..Self::default() };
     }
@@ -125,6 +131,7 @@ mod tests {
             now += each;
             tried.record_failure(SocketAddr::from(([127, 0, 0, 1], port)), was_received, CONNECT, now);
         }
+
         tried.addresses().len()
     }
 
@@ -142,6 +149,7 @@ mod tests {
                 attempts.record_failure(SocketAddr::from(([127, 0, 0, 1], 80)), false, CONNECT, now);
                 timeouts.push(timeout.as_secs());
             }
+
             assert_eq!(timeouts, expected, "hold = {hold} s");
         }
     }
