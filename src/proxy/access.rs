@@ -74,7 +74,9 @@ impl Worker {
         {
             return false;
         }
-        let (app, client) = (&backend.app, client.to_canonical());
+
+        let app = &backend.app;
+        let client = client.to_canonical();
         self.shared.counters.forbidden.inc();
         let line = || format!("connection for {client}: closed, because the setting `clients` of {app} has changed");
         self.shared.failures.record(app, line);
@@ -97,8 +99,11 @@ impl Worker {
                 notified.insert(Notified::new(&self.list_changes.notify)).register(cx);
             }
             let changed_at = self.list_changes.changed_at.get();
-            if changed_at > since && self.is_revoked(backend, client, path, std::mem::replace(&mut since, changed_at)) {
-                return Poll::Ready(None);
+            if changed_at > since {
+                let last_check = std::mem::replace(&mut since, changed_at);
+                if self.is_revoked(backend, client, path, last_check) {
+                    return Poll::Ready(None);
+                }
             }
             work.as_mut().poll(cx).map(Some)
         })

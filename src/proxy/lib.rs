@@ -35,13 +35,11 @@ mod upstream;
 mod worker;
 
 use std::num::NonZeroUsize;
-use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::thread::{JoinHandle, available_parallelism};
 use std::time::Duration;
 
 use anyhow::Context;
-use arc_swap::ArcSwap;
 #[cfg(feature = "testing")]
 pub use http::testing;
 use scrimp_model::certificate::Managed;
@@ -54,18 +52,14 @@ use scrimp_sys::watch::Watched as _;
 use scrimp_tunnel::Tunnels;
 pub use settings::{Config, Https, Limits, OnRemoval, RequestLog, RequestLogFormat, TemporaryFiles, Timeouts};
 use shared::Shared;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 #[cfg(feature = "testing")]
 pub use crate::io::proxy_protocol::check as check_proxy_protocol;
-use crate::limit::admission::Admission;
-use crate::limit::logins::Logins;
-use crate::limit::memory::{self, Budget};
-use crate::limit::rates::Rates;
+use crate::limit::memory;
 use crate::listen::manager;
-use crate::log::failures::FailureLog;
 use crate::log::requests;
 #[cfg(feature = "testing")]
 pub use crate::rules::strip_path::strip as strip_path;
@@ -104,42 +98,16 @@ impl Proxy {
     ) -> anyhow::Result<Self> {
         let worker_count = match config.workers {
             0 => available_parallelism().map_or(1, NonZeroUsize::get),
-            some => some,
+            count => count,
         };
-        let memory = memory::limit(&config.limits);
-        let budget = Budget::new(memory, &counters);
-        let shared = Arc::new(Shared {
-            tls: tls::Tls::new(&config)?,
-            tunnels,
-            state,
-            failures: FailureLog::default(),
-            reconfigured: Notify::new(),
-            admission: Arc::new(Admission::new(&config.limits, memory, worker_count)),
-            cache: cache::Cache::new(&budget, config.limits.cache),
-            memory: budget,
-            rates: Rates::new(Instant::now().into()),
-            logins: Logins::new()?,
-            login_turns: rules::Turns::default(),
-            temporary_files: Arc::default(),
-            held_requests: AtomicUsize::new(0),
-            config: ArcSwap::from_pointee(config),
-            counters,
-            listening: ArcSwap::default(),
-            listening_udp: ArcSwap::default(),
-            loads_updated: watch::Sender::new(()),
-            leaving: watch::Sender::new(false),
-            draining: CancellationToken::new(),
-            closing: CancellationToken::new(),
-            replaced_at: OnceLock::new(),
-            stop: CancellationToken::new(),
-            stopped: CancellationToken::new(),
-        });
+        let shared = Arc::new(Shared::new(config, worker_count, state, tunnels, counters)?);
+
         let (manager, output) = manager::Manager::new(Arc::clone(&shared), worker_count, pools, managed);
         let (queue, batches) = requests::queue();
         let workers = (0..worker_count)
             .map(|index| server::spawn(index, &shared, output.pools.clone(), output.sockets.clone(), queue.clone()))
             .collect::<anyhow::Result<Vec<_>>>()
-            .context("the proxy's workers do not start")
+            .context("cannot start the proxy's workers")
             .inspect_err(|_| shared.stop.cancel())?;
         shared.spawn(manager.run());
         shared.spawn(pressure::run(Arc::clone(&shared)));
@@ -223,7 +191,7 @@ impl Proxy {
         sleep(ACCEPT_MIN).await;
         let _ = timeout(deadline, self.shared.admission.all_closed()).await;
         let cut = self.shared.admission.open();
-        self.end_workers().await;
+        self.stop_workers().await;
         cut
     }
 
@@ -233,25 +201,36 @@ impl Proxy {
     /// have until `deadline` too, but at least 5 s. A UDP flow is finished 1 s after its client's last
     /// datagram. Streams and idle TCP connections end after their `drain-grace`. Returns how many connections were cut.
     pub async fn drain(mut self, deadline: Duration) -> usize {
-        let (admission, began) = (&self.shared.admission, Instant::now());
+        let admission = &self.shared.admission;
+        let began = Instant::now();
+
         admission.begin_drain();
         self.shared.draining.cancel();
         let _ = timeout(deadline, async { tokio::join!(admission.early_closed(), sleep(ACCEPT_MIN)) }).await;
         self.shared.closing.cancel();
         let _ = self.listeners.wait_for(|reports| reports.is_empty()).await;
-        let left = deadline.saturating_sub(began.elapsed()).max(LATE_MIN);
-        let _ = timeout(left, admission.late_closed()).await;
+
+        let remaining = deadline.saturating_sub(began.elapsed()).max(LATE_MIN);
+        let _ = timeout(remaining, admission.late_closed()).await;
+
         let cut = admission.open();
-        self.end_workers().await;
+        self.stop_workers().await;
         cut
     }
 
-    /// Ends the workers, and waits for the last lines of the request log.
-    async fn end_workers(&mut self) {
+    /// Stops the workers, and waits for the last lines of the request log.
+    async fn stop_workers(&mut self) {
         self.shared.stop.cancel();
         let workers = std::mem::take(&mut self.workers);
-        // The threads end soon, but joining them would block this runtime.
-        let _ = tokio::task::spawn_blocking(move || workers.into_iter().for_each(|worker| drop(worker.join()))).await;
+
+        // Join the threads on the blocking pool: they exit soon, but waiting here would block this runtime.
+        let joining = tokio::task::spawn_blocking(move || {
+            for worker in workers {
+                let _ = worker.join();
+            }
+        });
+        let _ = joining.await;
+
         let _ = timeout(LOG_MAX, &mut self.request_log).await;
     }
 }

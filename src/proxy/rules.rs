@@ -84,13 +84,17 @@ pub(crate) struct AppRules {
 impl AppRules {
     /// Finds the values for a request. Returns `None` if its application has none, or if its head was freed.
     pub(crate) fn find(pool: &Pool, request: &Request) -> Option<Self> {
-        let (table, path) = (pool.rules.as_ref()?, request.read_path()?);
+        let table = pool.rules.as_ref()?;
+        let path = request.read_path()?;
         let method = if table.has_conditions { str::from_utf8(request.method()?).ok()? } else { "" };
-        let is_override = |name: &[u8]| OVERRIDES.iter().any(|one| is_same_header(one, name));
-        let found =
-            table.find(method, &path, table.has_conditions && request.headers().any(|(name, _)| is_override(name)));
+
+        let is_override = |name: &[u8]| OVERRIDES.iter().any(|known| is_same_header(known, name));
+        let has_override = table.has_conditions && request.headers().any(|(name, _)| is_override(name));
+        let found = table.find(method, &path, has_override);
+        let may_depend_on_html = table.has_conditions && pool.settings.serves_files;
+        let of_html = if may_depend_on_html { Some(table.find_for_html(method, &path)) } else { None };
+
         let position = |values: &PathValues| table.entries().position(|other| std::ptr::eq(other, values));
-        let of_html = (table.has_conditions && pool.settings.serves_files).then(|| table.find_for_html(method, &path));
         Some(Self {
             table: Arc::clone(table),
             guard: position(found.guard)?,
@@ -135,7 +139,7 @@ impl AppRules {
 
     /// Keeps the `Host` of a request that no backend gets, for `strip-path`.
     pub(crate) fn with_authority(self, request: &Request) -> Self {
-        let authority = request.authority().filter(|_| !self.table.prefix.is_root());
+        let authority = if self.table.prefix.is_root() { None } else { request.authority() };
         Self { authority: authority.map(|authority| String::from_utf8_lossy(authority).into()), ..self }
     }
 

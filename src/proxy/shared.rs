@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cache::Cache;
 use crate::limit::admission::Admission;
 use crate::limit::logins::Logins;
-use crate::limit::memory::Budget;
+use crate::limit::memory::{self, Budget};
 use crate::limit::rates::Rates;
 use crate::limit::temporary_file::Usage;
 use crate::log::failures::FailureLog;
@@ -67,7 +67,50 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Starts a task that the proxy needs for as long as it runs.
+    /// Creates the state of a proxy with `worker_count` workers.
+    ///
+    /// # Errors
+    /// Fails if a certificate is invalid, or the verification of passwords cannot be set up.
+    pub(super) fn new(
+        config: Config,
+        worker_count: usize,
+        state: watch::Receiver<Arc<BalancerState>>,
+        tunnels: Arc<Tunnels>,
+        counters: Arc<ProxyCounters>,
+    ) -> anyhow::Result<Self> {
+        let memory = memory::limit(&config.limits);
+        let budget = Budget::new(memory, &counters);
+
+        Ok(Self {
+            tls: tls::Tls::new(&config)?,
+            tunnels,
+            state,
+            failures: FailureLog::default(),
+            reconfigured: Notify::new(),
+            admission: Arc::new(Admission::new(&config.limits, memory, worker_count)),
+            cache: Cache::new(&budget, config.limits.cache),
+            memory: budget,
+            rates: Rates::new(Instant::now().into()),
+            logins: Logins::new()?,
+            login_turns: Turns::default(),
+            temporary_files: Arc::default(),
+            held_requests: AtomicUsize::new(0),
+            config: ArcSwap::from_pointee(config),
+            counters,
+            listening: ArcSwap::default(),
+            listening_udp: ArcSwap::default(),
+            loads_updated: watch::Sender::new(()),
+            leaving: watch::Sender::new(false),
+            draining: CancellationToken::new(),
+            closing: CancellationToken::new(),
+            replaced_at: OnceLock::new(),
+            stop: CancellationToken::new(),
+            stopped: CancellationToken::new(),
+        })
+    }
+
+    /// Spawns a task that the proxy needs for as long as it runs. When the task exits or panics, `stopped` is
+    /// cancelled.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         let guard = self.stopped.clone().drop_guard();
         tokio::spawn(async move {

@@ -28,14 +28,18 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     if !path.starts_with(DIRECTORY) && !path.starts_with(OTHER_DIRECTORY) {
         return Verdict::Continue(());
     }
-    let (client, https) = (request.client, &request.client.config.https);
+
+    let client = request.client;
+    let https = &client.config.https;
     if [https.clear_port, https.tls_port].contains(&client.port)
         && let Some(thumbprint) = client.worker.shared.tls.thumbprint()
         && !client.worker.shared.tls.passes_challenge(&request.target.host, token(path))
     {
-        return Verdict::Break(match token(path).filter(|_| request.head.is_get_or_head()) {
-            Some(token) => Answer::new(200, "text/plain", format!("{token}.{thumbprint}")),
-            None => Answer::message(404, "this path is reserved for certificate authorities"),
+        return Verdict::Break(match token(path) {
+            Some(token) if request.head.is_get_or_head() => {
+                Answer::new(200, "text/plain", format!("{token}.{thumbprint}"))
+            }
+            _ => Answer::message(404, "this path is reserved for certificate authorities"),
         });
     }
     Verdict::Continue(())

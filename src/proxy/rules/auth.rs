@@ -72,7 +72,7 @@ pub(super) async fn apply(
     earlier: Option<Rc<Login>>,
 ) -> Verdict {
     let LoginServer::At(server) = server else {
-        return unavailable(route, request, "the backends name different login servers");
+        return unavailable(route, request, "the backends specify different login servers");
     };
     let login = match earlier.filter(|login| login.server == *server) {
         Some(login) => login,
@@ -96,20 +96,27 @@ pub(super) async fn apply(
 /// Answers with status 503. That does not count as an error of the application.
 #[cold]
 fn unavailable(route: &RouteContext<'_>, request: &Request, reason: &str) -> Verdict {
-    let (client, app) = (route.client, &route.pool.app);
+    let client = route.client;
+    let app = &route.pool.app;
+
     client.log_failure(request, app, format_args!("503: {reason}"));
     Verdict::Break(Answer::application_failure(Page::NoLogin, request, client.config.error_page(Some(app))))
 }
 
 /// Returns the response of the login server, whose status is below 500. The error ends a sentence about that server.
 async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> Result<Reply, String> {
-    let (client, mut tried, mut failure) = (route.client, Vec::new(), None);
+    let client = route.client;
+    let mut tried = Vec::new();
+    let mut failure = None;
+
     for _ in 0..ATTEMPTS_MAX {
         let Some((lease, server_route)) = queue::pick(route, server, request.client, &tried).await? else { break };
         let Some(mut check) = check_request(route, server, &lease, request) else { break };
         // This loop does not ask the other program of a watch, so no response may be dropped for that.
         check.has_fallen_back = true;
-        let (mut reply, connect) = (Reply::new(&client.account), client.config.timeouts.connect);
+
+        let mut reply = Reply::new(&client.account);
+        let connect = client.config.timeouts.connect;
         let mut attempt = Attempt::new(client, route.others, &mut check, &lease, &tried, server_route, connect);
         let result = timeout(TIMEOUT, attempt.run(&mut reply as &mut dyn Downstream)).await;
         let connect_error = attempt.connect_error.take();
@@ -125,14 +132,16 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
         if !matches!(error, AttemptError::ServerError(_) | AttemptError::NotSent | AttemptError::Refused) {
             lease.record_failure(Instant::now().into());
             lease.record_error(Instant::now().into());
-            error.incident().into_iter().for_each(|kind| incidents::report(lease.backend(), kind, &check));
+            if let Some(kind) = error.incident() {
+                incidents::report(lease.backend(), kind, &check);
+            }
         }
         tried.push(lease.backend().address);
         failure = Some(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
     }
     Err(match failure {
         Some(FailedAttempt { backend, error: AttemptError::BackendTimeout, .. }) => {
-            format!("has failed: {backend} has not answered within {} s", TIMEOUT.as_secs())
+            format!("has failed: {backend} did not respond within {} s", TIMEOUT.as_secs())
         }
         Some(failed) => format!("has failed: {failed}"),
         None => "has no backend that is ready and has auth-path".to_owned(),
@@ -142,7 +151,9 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
 /// Writes the request for the login server. It describes the client's request as the balancer has routed it: no header of
 /// the client or of a trusted proxy can change that.
 fn check_request(route: &RouteContext<'_>, server: &Hostname, lease: &Lease, request: &Request) -> Option<Request> {
-    let (host, target) = (format!("{}{}", request.host()?, request.port_suffix()), request.path()?);
+    let host = format!("{}{}", request.host()?, request.port_suffix());
+    let target = request.path()?;
+
     let mut fields = vec![
         Field { name: "x-forwarded-method", value: request.method()? },
         Field { name: "x-forwarded-host", value: host.as_bytes() },
@@ -150,8 +161,9 @@ fn check_request(route: &RouteContext<'_>, server: &Hostname, lease: &Lease, req
         Field { name: REQUEST_ID, value: request.id_bytes() },
     ];
     for (name, value) in request.headers() {
-        let copied = COPIED.into_iter().find(|copied| name.eq_ignore_ascii_case(copied.as_bytes()));
-        fields.extend(copied.map(|name| Field { name, value }));
+        if let Some(name) = COPIED.into_iter().find(|copied| name.eq_ignore_ascii_case(copied.as_bytes())) {
+            fields.push(Field { name, value });
+        }
     }
     let head = RequestHead {
         method: "GET",
@@ -167,8 +179,10 @@ fn check_request(route: &RouteContext<'_>, server: &Hostname, lease: &Lease, req
         upgrade: None,
         expects_continue: false,
     };
-    let (peer, is_tls) = (request.client.to_string(), route.client.is_tls() || request.is_from_https);
-    // Only a trusted peer can send the fields above.
+
+    let peer = request.client.to_string();
+    let is_tls = route.client.is_tls() || request.is_from_https;
+    // Mark the peer as trusted. Otherwise `Request::new` would drop the `X-Forwarded-*` headers of the check.
     let info = ClientInfo { peer: &peer, address: request.client, is_trusted: true, is_tls };
     Some(Request::new(&head, &info, request.is_from_https, &route.client.account))
 }
@@ -179,8 +193,9 @@ pub(super) fn add_cookies(login: &Login, fields: &[Field<'_>], headers: &mut Hea
     if login.reply.values("set-cookie").next().is_none() {
         return;
     }
-    let all = headers.replace_in(fields);
-    let controls = all.iter().filter(|field| field.name.eq_ignore_ascii_case("cache-control"));
+
+    let merged = headers.replace_in(fields);
+    let controls = merged.iter().filter(|field| field.name.eq_ignore_ascii_case("cache-control"));
     let is_about_sharing = |directive: &str| {
         let name = directive.split('=').next().unwrap_or_default();
         ["public", "private", "s-maxage"].iter().any(|shared| shared.eq_ignore_ascii_case(name))

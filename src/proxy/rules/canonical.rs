@@ -9,14 +9,16 @@ use crate::rules::{RouteContext, Verdict};
 /// Answers with status 301 or 308. Scheme, port, path and query stay as the client has written them.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let Some(canonical) = &route.table.canonical else { return Verdict::Continue(()) };
-    let (host, target) = (request.host().unwrap_or_default(), request.path().unwrap_or_default());
-    // `OPTIONS *` has no URL.
+
+    let host = request.host().unwrap_or_default();
+    let target = request.path().unwrap_or_default();
+    // A target without a leading slash is that of `OPTIONS *`, which has no URL to redirect to.
     if host == canonical.as_str() || !target.starts_with('/') {
         return Verdict::Continue(());
     }
     let scheme = if route.client.is_tls() || request.is_from_https { "https" } else { "http" };
     let port = request.port_suffix();
     let location = format!("{scheme}://{}{port}{target}", canonical.as_str());
-    let answer = Answer::redirect(request.is_get_or_head(), "this site has another name", location);
-    Verdict::Break(answer.by_step(RuleStep::Canonical))
+    let response = Answer::redirect(request.is_get_or_head(), "this site has another name", location);
+    Verdict::Break(response.by_step(RuleStep::Canonical))
 }

@@ -7,7 +7,8 @@ use crate::rules::{RouteContext, Verdict};
 
 /// Answers with status 403.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
-    let (RouteContext { client, pool, table, .. }, values) = (route, route.found.guard);
+    let RouteContext { client, pool, table, .. } = route;
+    let values = route.found.guard;
     let Some(clients) = &values.clients else { return Verdict::Continue(()) };
     let rule = if values.path == table.base.path { "" } else { values.path.as_str() };
     let separator = if rule.is_empty() { "" } else { ", rule " };

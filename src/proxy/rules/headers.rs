@@ -15,9 +15,9 @@ pub(super) fn apply<'a>(rules: &'a AppRules, response: &ResponseContext<'a>, hea
         values = of_html;
         headers.set(scrimp_model::app::HTML_FILE_HEADER, "");
     }
-    for header in
-        values.headers.as_slice().iter().filter(|header| response.status < 400 || !header.is_only_for_success())
-    {
+
+    let applies = |header: &&FixedHeader| response.status < 400 || !header.is_only_for_success();
+    for header in values.headers.as_slice().iter().filter(applies) {
         match header.is_added() {
             true => headers.add(header.name(), header.value()),
             false => headers.set(header.name(), header.value()),

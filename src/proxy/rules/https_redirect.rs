@@ -26,7 +26,8 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
 
 /// Whether the request is served on port 443, with a certificate that every balancer has.
 fn must_use_https(request: &RequestContext<'_>) -> bool {
-    let (client, Target { host, path, .. }) = (request.client, request.target);
+    let client = request.client;
+    let Target { host, path, .. } = request.target;
     let https = &client.config.https;
     client.worker.with_pools(|pools| pools.redirects(https.clear_port, https.tls_port, host, path))
         && client.serves_https()
@@ -34,7 +35,8 @@ fn must_use_https(request: &RequestContext<'_>) -> bool {
 
 /// Returns the HTTPS URL of the request, or `None` if its host has no certificate or no route on port 443.
 fn location(request: &RequestContext<'_>) -> Option<String> {
-    let (client, Target { host, path, .. }) = (request.client, request.target);
+    let client = request.client;
+    let Target { host, path, .. } = request.target;
     let port = client.config.https.tls_port;
     let has_route = client.worker.with_pools(|pools| match pools.stream(port) {
         // A client with an ambiguous path is redirected too, and gets the error there.
@@ -42,7 +44,11 @@ fn location(request: &RequestContext<'_>) -> Option<String> {
         _ => false,
     });
     let path = path.target();
-    (has_route && path.starts_with('/') && client.worker.shared.tls.is_secure(host)).then(|| match port.get() {
+    if !has_route || !path.starts_with('/') || !client.worker.shared.tls.is_secure(host) {
+        return None;
+    }
+
+    Some(match port.get() {
         443 => format!("https://{host}{path}"),
         other => format!("https://{host}:{other}{path}"),
     })

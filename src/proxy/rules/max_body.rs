@@ -25,24 +25,28 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
 /// The body filter that fails when a body of unknown length passes the limit. No byte above the limit gets through.
 pub(crate) struct BodyLimit {
     /// How many more bytes may pass.
-    left: u64,
+    remaining: u64,
 }
 
 impl BodyLimit {
     /// Creates the filter for the part of the body that is not buffered yet. Returns `None` if the request needs none.
     pub(crate) fn of(request: &Request) -> Option<Self> {
-        let limit = request.rules.as_ref().filter(|_| request.length == Length::Chunked)?.values().max_body?;
-        Some(Self { left: limit.get().saturating_sub(request.buffered_bytes()) })
+        if request.length != Length::Chunked {
+            return None;
+        }
+
+        let limit = request.rules.as_ref()?.values().max_body?;
+        Some(Self { remaining: limit.get().saturating_sub(request.buffered_bytes()) })
     }
 }
 
 impl BodyFilter for BodyLimit {
     fn poll_request_body(&mut self, _cx: &mut Context<'_>, available: usize) -> Poll<Result<usize, AttemptError>> {
-        Poll::Ready(if available as u64 <= self.left { Ok(available) } else { Err(AttemptError::OverMaxBody) })
+        Poll::Ready(if available as u64 <= self.remaining { Ok(available) } else { Err(AttemptError::OverMaxBody) })
     }
 
     fn request_body_passed(&mut self, count: usize) {
-        self.left = self.left.saturating_sub(count as u64);
+        self.remaining = self.remaining.saturating_sub(count as u64);
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, next: &mut dyn Downstream, bytes: &[u8]) -> Poll<io::Result<usize>> {

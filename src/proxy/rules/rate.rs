@@ -10,9 +10,10 @@ use crate::rules::{RouteContext, Verdict};
 
 /// Answers with status 429. A request counts once, however often it is routed.
 pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request) -> Verdict {
-    let Some(limit) = route.found.values.rate.as_ref().filter(|_| !request.has_paid_rate) else {
+    let Some(limit) = &route.found.values.rate else { return Verdict::Continue(()) };
+    if request.has_paid_rate {
         return Verdict::Continue(());
-    };
+    }
     request.has_paid_rate = true;
     match route.client.worker.shared.rates.take(route.pool.scope(), limit, request.client, Instant::now()) {
         Ok(()) => Verdict::Continue(()),
@@ -22,7 +23,7 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request) -> Verdict 
 
 /// Returns an answer with status 429 that tells the client to wait. `Retry-After` is rounded up to whole seconds.
 pub(super) fn too_many(message: &str, wait: Duration) -> Box<Answer> {
-    let mut answer = Answer::message(429, message);
-    answer.headers.set("retry-after", wait.as_nanos().div_ceil(1_000_000_000).to_string());
-    answer
+    let mut response = Answer::message(429, message);
+    response.headers.set("retry-after", wait.as_nanos().div_ceil(1_000_000_000).to_string());
+    response
 }

@@ -12,18 +12,19 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     if !ready_path::matches(request.target.path.target()) {
         return Verdict::Continue(());
     }
-    answer(request).map_or(Verdict::Continue(()), Verdict::Break)
+    ready_response(request).map_or(Verdict::Continue(()), Verdict::Break)
 }
 
 #[cold]
-fn answer(RequestContext { client, head, .. }: &RequestContext<'_>) -> Option<Box<Answer>> {
+fn ready_response(RequestContext { client, head, .. }: &RequestContext<'_>) -> Option<Box<Answer>> {
     if client.port != client.config.https.clear_port || !head.is_get_or_head() {
         return None;
     }
     let is_ready = client.worker.shared.state.get().readiness.is_ready();
     let (status, body) = client.worker.with_pools(|pools| Some(pools.identity.as_ref()?.response(is_ready)))?;
-    let mut answer = Answer::new(status, "text/plain", body);
-    answer.headers.set("cache-control", "no-store");
-    answer.is_unrecorded = true;
-    Some(answer)
+
+    let mut response = Answer::new(status, "text/plain", body);
+    response.headers.set("cache-control", "no-store");
+    response.is_unrecorded = true;
+    Some(response)
 }

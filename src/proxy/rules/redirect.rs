@@ -12,6 +12,7 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let Some(location) = path.and_then(|path| route.found.values.redirect(&path)) else {
         return Verdict::Continue(());
     };
-    let answer = Answer::redirect(request.is_get_or_head(), "this page has moved", location);
-    Verdict::Break(answer.by_step(RuleStep::Redirect))
+
+    let response = Answer::redirect(request.is_get_or_head(), "this page has moved", location);
+    Verdict::Break(response.by_step(RuleStep::Redirect))
 }

@@ -12,7 +12,8 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     if route.table.denies_dotfiles && request.read_path().is_some_and(|path| route.table.hides(&path)) {
         return Verdict::Break(Answer::page(Page::FileNotFound).by_step(RuleStep::Dotfiles));
     }
-    let Some(response) = route.found.respond() else { return Verdict::Continue(()) };
-    let answer = Answer::new(response.status(), "text/plain; charset=utf-8", response.body().to_owned());
-    Verdict::Break(answer.by_step(RuleStep::Respond))
+
+    let Some(fixed) = route.found.respond() else { return Verdict::Continue(()) };
+    let response = Answer::new(fixed.status(), "text/plain; charset=utf-8", fixed.body().to_owned());
+    Verdict::Break(response.by_step(RuleStep::Respond))
 }

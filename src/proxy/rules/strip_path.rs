@@ -17,7 +17,8 @@ const PREFIX_HEADER: &str = "x-forwarded-prefix";
 /// Returns the prefix that is removed for the chosen backend, if any.
 fn prefix(rules: &AppRules) -> Option<&PathPrefix> {
     let is_stripped = rules.backend.as_ref().is_some_and(|backend| backend.strip_path);
-    Some(&rules.table.prefix).filter(|prefix| is_stripped && !prefix.is_root())
+    let prefix = &rules.table.prefix;
+    if is_stripped && !prefix.is_root() { Some(prefix) } else { None }
 }
 
 /// Removes the prefix from the request. A GET or HEAD of the prefix itself gets a redirect that adds a slash, since
@@ -27,8 +28,8 @@ pub(super) fn apply(request: &mut Request) -> Verdict {
     let Some(target) = request.read_path() else { return Verdict::Break(Answer::page(Page::BadGateway)) };
     if request.is_get_or_head() && !request.is_upgrade() && target.rest(&prefix) == Some("") {
         let query = target.query().map(|query| format!("?{query}")).unwrap_or_default();
-        let answer = Answer::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
-        return Verdict::Break(answer.by_step(RuleStep::StripPath));
+        let response = Answer::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
+        return Verdict::Break(response.by_step(RuleStep::StripPath));
     }
     let Ok(path) = strip(&target, &prefix) else {
         return Verdict::Break(Answer::page(Page::BadRequest(UnclearPath::REASON)).by_step(RuleStep::StripPath));
@@ -56,8 +57,11 @@ pub fn strip(target: &RequestPath<'_>, prefix: &PathPrefix) -> Result<String, Un
 
 /// Puts the prefix before the path of a `Location` that leads to the request's own host, unless it has the prefix already.
 pub(super) fn restore_location(rules: &AppRules, fields: &[Field<'_>], headers: &mut Headers<'_>) {
-    let is_wanted = rules.backend.as_ref().is_some_and(|backend| !backend.keeps_location);
-    let Some(prefix) = prefix(rules).filter(|_| is_wanted) else { return };
+    if rules.backend.as_ref().is_none_or(|backend| backend.keeps_location) {
+        return;
+    }
+    let Some(prefix) = prefix(rules) else { return };
+
     let Some(field) = fields.iter().find(|field| field.name.eq_ignore_ascii_case("location")) else { return };
     let location = raw_bytes::escape(field.value);
     let Some(at) = own_path_at(&location, rules.authority.as_deref().unwrap_or_default()) else { return };
@@ -75,6 +79,10 @@ fn own_path_at(address: &str, own: &str) -> Option<usize> {
         return address.starts_with('/').then_some(0);
     };
     let authority = rest.split(['/', '?', '#']).next()?;
-    let [named, own] = [authority, own].map(|one| one.trim_end_matches(":443").trim_end_matches(":80"));
-    named.eq_ignore_ascii_case(own).then_some(address.len() - rest.len() + authority.len())
+    let is_own = without_default_port(authority).eq_ignore_ascii_case(without_default_port(own));
+    is_own.then_some(address.len() - rest.len() + authority.len())
+}
+
+fn without_default_port(authority: &str) -> &str {
+    authority.trim_end_matches(":443").trim_end_matches(":80")
 }

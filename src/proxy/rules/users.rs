@@ -48,7 +48,12 @@ pub(super) async fn apply(route: &RouteContext<'_>, request: &mut Request, earli
 /// Returns the name and password of a request. `None` unless it has exactly one valid `Authorization: Basic`.
 fn credentials(request: &Request) -> Option<Credentials> {
     let mut values = request.header_values(AUTHORIZATION);
-    let (scheme, encoded) = values.next().filter(|_| values.next().is_none())?.split_at_checked("basic ".len())?;
+    let value = values.next()?;
+    if values.next().is_some() {
+        return None;
+    }
+
+    let (scheme, encoded) = value.split_at_checked("basic ".len())?;
     if !scheme.eq_ignore_ascii_case(b"basic ") || encoded.len() > ENCODED_BYTES_MAX {
         return None;
     }
@@ -60,15 +65,15 @@ fn credentials(request: &Request) -> Option<Credentials> {
 fn refusal(route: &RouteContext<'_>, error: LoginError) -> Box<Answer> {
     match error {
         LoginError::Missing | LoginError::Wrong => {
-            let mut answer = Answer::message(401, "this path needs a name and a password");
-            answer.headers.set("www-authenticate", format!("Basic realm=\"{}\", charset=\"UTF-8\"", route.pool.app));
-            answer
+            let mut response = Answer::message(401, "this path needs a name and a password");
+            response.headers.set("www-authenticate", format!("Basic realm=\"{}\", charset=\"UTF-8\"", route.pool.app));
+            response
         }
         LoginError::Blocked(wait) => rate::too_many("too many wrong passwords from your address", wait),
         LoginError::Busy => {
-            let mut answer = Answer::message(503, "too many passwords wait to be verified");
-            answer.headers.set("retry-after", "10");
-            answer
+            let mut response = Answer::message(503, "too many passwords wait to be verified");
+            response.headers.set("retry-after", "10");
+            response
         }
     }
 }

@@ -16,8 +16,8 @@ use tokio::time::{sleep, timeout};
 use crate::forward::route::Route;
 use crate::rules::RouteContext;
 
-/// How often the first check of the queue looks for a new backend.
-const PAUSE: Duration = Duration::from_millis(100);
+/// How often a waiting check looks for an available backend of the login server.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The checks that share one lock.
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -65,13 +65,14 @@ pub(super) async fn pick(
         let skipped: Vec<SocketAddr> = others.map(|backend| backend.address).chain(tried.iter().copied()).collect();
         Some((Route { pool, changes_seen }, skipped))
     };
-    // The only backend of the login server may be restarting, or taking a new key.
-    let is_paused = || {
+
+    // Wait while the login server has no backend. Its only one may be restarting, or switching to a new key.
+    let has_no_backend = || {
         worker.with_pools(|pools| pools.login_server(server).is_some_and(|pool| pool.all_backends().next().is_none()))
     };
     let began = Instant::now();
-    while is_paused() && began.elapsed() < route.client.config.hold {
-        sleep(PAUSE).await;
+    while has_no_backend() && began.elapsed() < route.client.config.hold {
+        sleep(POLL_INTERVAL).await;
     }
     let Some((first, skipped)) = find() else { return Ok(None) };
     let Some(load) = first.pool.limited_app(&skipped) else {
@@ -95,7 +96,7 @@ pub(super) async fn pick(
                 return Some((lease, next));
             }
             let (_place, room) = next.pool.limited_app(&skipped)?.join_queue(Rank::First);
-            let _ = timeout(PAUSE, room).await;
+            let _ = timeout(POLL_INTERVAL, room).await;
         }
     };
     timeout(route.client.config.hold, wait).await.map_err(|_| {

@@ -55,13 +55,14 @@ impl Reply {
 
     /// Returns it as the response for the client.
     pub(super) fn into_answer(self) -> Box<Answer> {
-        let mut answer = Answer::new(self.status, "", self.body);
-        answer.headers.remove("content-type");
-        // The server adds the date.
+        let mut response = Answer::new(self.status, "", self.body);
+        response.headers.remove("content-type");
+
+        // Skip `Date`, because the proxy's HTTP server adds its own.
         for (name, value) in self.fields.into_iter().filter(|(name, _)| !name.eq_ignore_ascii_case("date")) {
-            answer.headers.add_bytes(name.into_string(), value.into_vec());
+            response.headers.add_bytes(name.into_string(), value.into_vec());
         }
-        answer
+        response
     }
 }
 
