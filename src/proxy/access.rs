@@ -1,5 +1,5 @@
-//! Enforces the setting `clients`, the IP allowlist of an application, for requests, connections and UDP flows. Those that
-//! are open when the list changes end if it no longer admits their client.
+//! Enforces the setting `clients`, the IP allowlist of an application, for requests, connections and UDP flows. When
+//! the list changes, open ones are closed if it no longer admits their client.
 
 use std::cell::Cell;
 use std::fmt;
@@ -17,24 +17,27 @@ use scrimp_model::pool::Pool;
 use crate::io::notify::{LocalNotify, Notified};
 use crate::worker::Worker;
 
-/// Tracks when the lists of clients change. The pools change far more often, which must not wake idle connections.
+/// Tracks changes of the `clients` allowlists. The pools change far more often, and those changes must not wake idle
+/// connections.
 #[derive(Default)]
 pub(crate) struct ListChanges {
     /// The last `Pools::clients_revision` that the worker has seen.
     revision: Cell<u64>,
-    /// The number of notifications of `Worker::changes` at the last change of a list.
+    /// The notification count of `Worker::changes` when an allowlist last changed.
     changed_at: Cell<u64>,
     notify: Rc<LocalNotify>,
 }
 
 impl Worker {
-    /// Whether a client may use a pool. A refusal is counted and logged. `context` begins its line, such as "TCP port 5432".
+    /// Whether the allowlist of a pool admits a client. A rejection is counted and logged. `context` starts the log
+    /// line, for example "TCP port 5432".
     #[inline]
     pub(crate) fn admits(&self, pool: &Pool, client: IpAddr, context: impl fmt::Display) -> bool {
         pool.settings.root.clients.as_ref().is_none_or(|clients| self.is_listed(&pool.app, clients, client, context))
     }
 
-    /// Like [`Worker::admits`], for the list of an application or of one of its rules.
+    /// Whether `clients`, the allowlist of an application or of one of its rules, admits a client. A rejection is
+    /// counted and logged like in [`Worker::admits`].
     pub(crate) fn is_listed(
         &self,
         app: &AppName,
@@ -45,6 +48,7 @@ impl Worker {
         if self.with_pools(|pools| pools.is_listed(clients, client)) {
             return true;
         }
+
         let client = client.to_canonical();
         self.shared.counters.forbidden.inc();
         self.shared.failures.record(app, || {
@@ -57,7 +61,7 @@ impl Worker {
         false
     }
 
-    /// Wakes the open connections if a list has changed. Call it after each notification of `changes`.
+    /// Wakes the open connections if an allowlist has changed. Call it after each notification of `Worker::changes`.
     pub(crate) fn note_list_changes(&self) {
         let revision = self.with_pools(|pools| pools.clients_revision);
         if self.list_changes.revision.replace(revision) != revision {
@@ -66,8 +70,9 @@ impl Worker {
         }
     }
 
-    /// Whether a client has lost its access to a backend, which is counted and logged. `since` is the number of
-    /// notifications of `changes` at the last check. `path` is that of its HTTP request, if it is known.
+    /// Whether a change of an allowlist has revoked a client's access to a backend. If so, counts and logs that.
+    /// `since` is the notification count of `Worker::changes` at the previous check. `path` is the path of the HTTP
+    /// request, if it is known.
     pub(crate) fn is_revoked(&self, backend: &Backend, client: IpAddr, path: Option<&str>, since: u64) -> bool {
         if self.list_changes.changed_at.get() <= since
             || self.with_pools(|pools| pools.still_admits(backend, client, path))
@@ -83,7 +88,7 @@ impl Worker {
         true
     }
 
-    /// Runs `work` to its end. Returns `None` if the client loses its access before: see [`Worker::is_revoked`].
+    /// Runs `work` to completion. Returns `None` if the client loses its access first: see [`Worker::is_revoked`].
     pub(crate) fn run_while_admitted<'a, T>(
         &'a self,
         backend: &'a Backend,
@@ -94,10 +99,11 @@ impl Worker {
     ) -> impl Future<Output = Option<T>> + 'a {
         let mut notified = None;
         poll_fn(move |cx| {
-            // A connection stays in its task, so one registration is enough.
+            // Register the waker only once: a connection never moves to another task.
             if notified.is_none() {
                 notified.insert(Notified::new(&self.list_changes.notify)).register(cx);
             }
+
             let changed_at = self.list_changes.changed_at.get();
             if changed_at > since {
                 let last_check = std::mem::replace(&mut since, changed_at);
@@ -105,6 +111,7 @@ impl Worker {
                     return Poll::Ready(None);
                 }
             }
+
             work.as_mut().poll(cx).map(Some)
         })
     }

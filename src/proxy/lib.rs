@@ -8,7 +8,8 @@
 //! |---|---|
 //! | `listen` | opens and closes listen ports |
 //! | `server` | accepts clients, and speaks HTTP/1 and HTTP/2 with them |
-//! | `forward` | the phases of an HTTP request; `forward/route.rs` routes it |
+//! | `forward` | the life of an HTTP request, step by step; start reading here |
+//! | `cache` | cached responses |
 //! | `rules` | the rules of the balancer, such as the HTTPS redirect, and those of applications, such as `max-body` |
 //! | `access` | the IP allowlist of an application, for all protocols |
 //! | `upstream` | connections to backends |
@@ -65,21 +66,23 @@ use crate::log::requests;
 pub use crate::rules::strip_path::strip as strip_path;
 use crate::server::pressure;
 
-/// How long a draining proxy accepts new clients at least.
+/// Minimum time for which a draining proxy keeps accepting new clients.
 const ACCEPT_MIN: Duration = Duration::from_secs(1);
-/// How long the last clients of a draining proxy have at least.
+
+/// Minimum time that connections accepted during a drain get to finish.
 const LATE_MIN: Duration = Duration::from_secs(5);
+
 /// Maximum time for writing the last lines of the request log.
 const LOG_MAX: Duration = Duration::from_secs(1);
 
-/// The running proxy. Dropping it ends all connections at once; [`Proxy::drain`] lets them finish first.
+/// The running proxy. Dropping it closes all connections immediately; [`Proxy::drain`] lets them finish first.
 #[derive(Debug)]
 pub struct Proxy {
     shared: Arc<Shared>,
     listeners: watch::Receiver<Arc<Vec<ListenReport>>>,
     sockets: watch::Receiver<listen::Sockets>,
     workers: Vec<JoinHandle<()>>,
-    /// Writes the request log until the workers have ended.
+    /// The task that writes the request log until the workers have exited.
     request_log: tokio::task::JoinHandle<()>,
 }
 
@@ -87,7 +90,7 @@ impl Proxy {
     /// Starts the workers and the task that follows the pools. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// When a certificate is invalid, or the thread or runtime of a worker cannot be created.
+    /// Fails if a certificate is invalid, or the thread or runtime of a worker cannot be created.
     pub fn start(
         config: Config,
         pools: watch::Receiver<Arc<Pools>>,
@@ -109,35 +112,38 @@ impl Proxy {
             .collect::<anyhow::Result<Vec<_>>>()
             .context("cannot start the proxy's workers")
             .inspect_err(|_| shared.stop.cancel())?;
+
         shared.spawn(manager.run());
         shared.spawn(pressure::run(Arc::clone(&shared)));
         shared.spawn({
             let reporting = shared.stop.clone().run_until_cancelled_owned(shared.temporary_files.report_failures());
             async move { reporting.await.unwrap_or_default() }
         });
+
         let logging = Arc::clone(&shared);
         shared.spawn(async move { logging.failures.run(logging.stop.clone()).await });
         let request_log = shared.spawn(requests::write_all(batches, Arc::clone(&shared.counters)));
+
         Ok(Self { shared, listeners: output.reports, sockets: output.sockets, workers, request_log })
     }
 
-    /// Returns a watch of all listen ports: where they are open, and why not.
+    /// Returns a watch of all listen ports, with the addresses on which each is open, or the reason why it is not.
     #[must_use]
     pub fn listeners(&self) -> watch::Receiver<Arc<Vec<ListenReport>>> {
         self.listeners.clone()
     }
 
-    /// Returns a future that is ready when a worker or another part of the proxy has ended. Unless the proxy was
-    /// drained or dropped, that means a panic, and that some clients are not served any more.
+    /// Returns a future that is ready when a worker or another task of the proxy has exited. Unless the proxy was
+    /// drained or dropped, that means a panic, and some clients are no longer served.
     pub fn stopped(&self) -> WaitForCancellationFutureOwned {
         self.shared.stopped.clone().cancelled_owned()
     }
 
-    /// Loads the certificates in `config`, both those for clients and the authorities for backends. They apply to new
-    /// handshakes; open connections are not affected.
+    /// Loads the certificates in `config`: those that clients are shown, and the CAs for verifying backends. They apply
+    /// to new handshakes; open connections are not affected.
     ///
     /// # Errors
-    /// When a certificate is invalid. The present ones stay in use then.
+    /// Fails if a certificate is invalid. The current certificates then stay in use.
     pub fn reload_certificates(&self, config: &Config) -> Result<(), tls::TlsError> {
         self.shared.tls.reload(config)?;
         self.shared.reconfigured.notify_one();
@@ -152,14 +158,15 @@ impl Proxy {
         self.shared.memory.set_limit(memory);
         self.shared.cache.set_limit(config.limits.cache);
         self.shared.admission.set_limits(&config.limits, memory);
+
         self.shared.config.store(Arc::new(Config { bind: old.bind.clone(), workers: old.workers, ..config }));
         self.shared.reconfigured.notify_one();
     }
 
-    /// Returns copies of all listening sockets, for the process that replaces this one.
+    /// Returns duplicates of all listening sockets, for the process that replaces this one.
     ///
     /// # Errors
-    /// If all descriptors are in use.
+    /// Fails if no file descriptor is available.
     pub fn sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
         let sockets = self.sockets.get();
         let copies: Vec<Vec<PassedSocket>> =
@@ -167,39 +174,46 @@ impl Proxy {
         Ok(copies.into_iter().flatten().collect())
     }
 
-    /// Returns a function that tells open connections that the drain of a backend has changed. The proxy no longer follows
-    /// the pools during [`Proxy::finish`].
+    /// Returns a function that notifies open connections that the drain state of a backend has changed. It is needed
+    /// during [`Proxy::finish`], when the proxy no longer follows the pools.
     pub fn drain_notifier(&self) -> impl Fn() + Send + use<> {
         let loads_updated = self.shared.loads_updated.clone();
         move || loads_updated.send_replace(())
     }
 
-    /// Returns the switch for a balancer that is leaving. While it is on, HTTP connections end after their next response,
-    /// and idle ones after 1 s, so that their clients reconnect. Streams, TCP and UDP are not affected.
+    /// Returns the switch for a balancer that is leaving. While it is on, HTTP connections close after their next
+    /// response, and idle ones after 1 s, so that their clients reconnect. Streams, TCP and UDP are not affected.
     #[must_use]
     pub fn leaving(&self) -> watch::Sender<bool> {
         self.shared.leaving.clone()
     }
 
-    /// Ends the proxy while another process accepts clients from the same sockets. Each connection ends after its next
-    /// response, and UDP flows end after 5 s. Returns how many connections were still open at `deadline`, and are cut.
+    /// Stops the proxy while another process accepts clients from the same sockets. Each connection closes after its
+    /// next response, and UDP flows after 5 s. Returns how many connections were still open after `deadline`, and were
+    /// cut.
     pub async fn finish(mut self, deadline: Duration) -> usize {
         self.shared.replaced_at.get_or_init(Instant::now);
         self.shared.draining.cancel();
         self.shared.closing.cancel();
-        // Until then, the workers have noticed that they must accept nothing more.
+
+        // Give the workers time to notice that they must stop accepting, before waiting for their connections.
         sleep(ACCEPT_MIN).await;
         let _ = timeout(deadline, self.shared.admission.all_closed()).await;
+
         let cut = self.shared.admission.open();
         self.stop_workers().await;
         cut
     }
 
-    /// Ends the proxy without losing requests. Each connection ends after its next response, and new ones are still
-    /// accepted, until all that were open at first have ended: for 1 s at least, so that others notice that this balancer
-    /// leaves, and until `deadline` at most. Then the listen ports close. Connections that were accepted in the meantime
-    /// have until `deadline` too, but at least 5 s. A UDP flow is finished 1 s after its client's last
-    /// datagram. Streams and idle TCP connections end after their `drain-grace`. Returns how many connections were cut.
+    /// Shuts the proxy down gracefully, without losing requests. Returns how many connections had to be cut.
+    ///
+    /// 1. Each connection closes after its next response, but new ones are still accepted. This lasts until the
+    ///    connections that were open at the start have closed, or until `deadline`. It lasts at least 1 s, so that
+    ///    other nodes notice that this balancer is leaving.
+    /// 2. The listen ports close. Connections that were accepted in step 1 have until `deadline` too, but at least 5 s.
+    ///
+    /// A UDP flow is finished 1 s after its client's last datagram. Streams and idle TCP connections close after their
+    /// `drain-grace`.
     pub async fn drain(mut self, deadline: Duration) -> usize {
         let admission = &self.shared.admission;
         let began = Instant::now();
@@ -207,6 +221,7 @@ impl Proxy {
         admission.begin_drain();
         self.shared.draining.cancel();
         let _ = timeout(deadline, async { tokio::join!(admission.early_closed(), sleep(ACCEPT_MIN)) }).await;
+
         self.shared.closing.cancel();
         let _ = self.listeners.wait_for(|reports| reports.is_empty()).await;
 

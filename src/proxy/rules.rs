@@ -8,15 +8,15 @@
 //! | [`on_backend`] | for each attempt | `strip-path`, `request-headers` |
 //! | [`on_response`] | once | HSTS, the `Location` of `strip-path`, `headers`, the cookies of `auth` |
 //!
-//! To add a rule, write its `apply` function in a new file, and call it in one of these. It then holds for HTTP/1 and
-//! HTTP/2, towards clients and backends. The settings of the balancer are in `client.config`, and those of the
-//! application in [`AppRules`].
+//! To add a rule, write its `apply` function in a new file, and call it from one of the functions above. It then
+//! applies to HTTP/1 and HTTP/2, towards clients and backends. The settings of the balancer are in `client.config`, and
+//! those of the application in [`AppRules`].
 //!
 //! A rule that protects an application belongs in [`on_route`]. A request is routed again after its upload and for each
 //! retry, and may then reach another application.
 //!
-//! A rule of the balancer is inlined and begins with the check whether it is turned on, so that a rule that is off costs
-//! one branch. The others run only for applications that have a [`RuleTable`].
+//! A rule of the balancer is inlined and first checks whether it is enabled, so that a disabled rule costs one branch.
+//! The rules of applications run only for applications that have a [`RuleTable`].
 
 mod acme_challenge;
 mod auth;
@@ -53,36 +53,38 @@ use crate::http::headers::Headers;
 use crate::http::page::Page;
 use crate::http::request::Request;
 
-/// The decision of a request rule: the request goes on, or the client gets this answer and no backend is asked.
+/// The decision of a request rule: the request continues, or the client gets this response and no backend is contacted.
 pub(crate) type Verdict = ControlFlow<Box<Answer>>;
 
-/// The headers with which a client asks an application for another method.
+/// The method-override headers, with which a client makes an application treat a request as another method.
 const OVERRIDES: [&[u8]; 3] = [b"x-http-method-override", b"x-http-method", b"x-method-override"];
 
-/// The values of an application's keys for one request.
+/// The settings of an application that apply to one request, selected by its path and method.
 #[derive(Clone)]
 pub(crate) struct AppRules {
     table: Arc<RuleTable>,
-    /// The position of [`Found::guard`] in [`RuleTable::entries`].
+    /// The position in [`RuleTable::entries`] of the values for `clients`, `users` and `auth`: see [`Found::guard`].
     guard: usize,
-    /// The position of [`Found::values`].
+    /// The position in [`RuleTable::entries`] of the values for all other keys: see [`Found::values`].
     entry: usize,
-    /// The position of the values that hold if `files` sends an HTML file. `None` if no rule can depend on that.
+    /// The position of the values that apply if `files` sends an HTML file. `None` if no rule can depend on the file
+    /// type.
     html_entry: Option<usize>,
     /// The settings of the chosen backend. `None` until there is one, and for the proxy's own responses.
     backend: Option<Arc<AppSettings>>,
-    /// The request's `Host`, if `strip-path` rewrites `Location`. The head may be freed before the response.
+    /// The request's `Host`, kept for `strip-path` to rewrite `Location`. The request's head may be freed before the
+    /// response.
     authority: Option<Box<str>>,
-    /// The user whose password the request has. A later route that has the same name and hash verifies nothing.
+    /// The user whose password was verified. If a later route has the same name and hash, it is not verified again.
     user: Option<User>,
-    /// The consent of a login server. A later route that names the same server does not ask again.
+    /// The login server's approval of the request. If a later route has the same server, that is not contacted again.
     login: Option<Rc<auth::Login>>,
-    /// The part of the cache in the request. It stays for later routes.
+    /// How the cache handles the response. It is kept when the request is routed again.
     pub(crate) forwarding: Option<Rc<Forwarding>>,
 }
 
 impl AppRules {
-    /// Finds the values for a request. Returns `None` if its application has none, or if its head was freed.
+    /// Finds the settings for a request. Returns `None` if its application has no rules, or if its head was freed.
     pub(crate) fn find(pool: &Pool, request: &Request) -> Option<Self> {
         let table = pool.rules.as_ref()?;
         let path = request.read_path()?;
@@ -112,17 +114,17 @@ impl AppRules {
         self.table.below.get(entry).unwrap_or(&self.table.base)
     }
 
-    /// Returns the values that hold for all backends.
+    /// Returns the settings that do not depend on the chosen backend.
     pub(crate) fn values(&self) -> &PathValues {
         self.at(self.entry)
     }
 
-    /// Returns the values that depend on the chosen backend.
+    /// Returns the settings that depend on the chosen backend.
     pub(crate) fn response(&self) -> &BackendValues {
         self.values().of_backend(self.backend.as_deref())
     }
 
-    /// Like [`Self::response`], for an HTML file of `files`.
+    /// Like [`Self::response`], for an HTML file that `files` serves. `None` if no rule can depend on the file type.
     fn response_of_html(&self) -> Option<&BackendValues> {
         Some(self.at(self.html_entry?).of_backend(self.backend.as_deref()))
     }
@@ -132,18 +134,18 @@ impl AppRules {
         [self.at(self.guard), self.values()].iter().any(|values| values.users.is_some() || values.auth.is_some())
     }
 
-    /// Returns the values for a cached response of `backend`.
+    /// Selects the settings of `backend`, for a cached response that came from it.
     pub(crate) fn with_backend(self, backend: &Backend) -> Self {
         Self { backend: Some(Arc::clone(&backend.settings)), ..self }
     }
 
-    /// Keeps the `Host` of a request that no backend gets, for `strip-path`.
+    /// Stores the request's `Host`, which `strip-path` needs to rewrite the `Location` of a cached response.
     pub(crate) fn with_authority(self, request: &Request) -> Self {
         let authority = if self.table.prefix.is_root() { None } else { request.authority() };
         Self { authority: authority.map(|authority| String::from_utf8_lossy(authority).into()), ..self }
     }
 
-    /// Returns the values for a response of the proxy, which no backend has made.
+    /// Drops the settings of the chosen backend, for a response that the proxy itself has produced.
     pub(crate) fn without_backend(self) -> Self {
         Self { backend: None, ..self }
     }
@@ -155,16 +157,16 @@ pub(crate) struct RequestContext<'a> {
     /// The head as the client has sent it. Headers such as `X-Forwarded-For` may be forged: use `target.client`.
     pub(crate) head: &'a RequestHead<'a, 'a>,
     pub(crate) target: &'a Target<'a>,
-    /// The pool of the request's application, or the page that the client gets if no rule answers.
+    /// The pool of the request's application, or the error page that the client gets unless a rule responds.
     pub(crate) pool: Result<&'a Pool, &'a Page>,
 }
 
-/// The input of a rule of an application, besides the request.
+/// The input of a rule of an application, in addition to the request.
 pub(crate) struct RouteContext<'a> {
     pub(crate) client: &'a Client,
     pub(crate) pool: &'a Pool,
     pub(crate) table: &'a RuleTable,
-    /// The values for the request.
+    /// The application's settings for the request's path and method.
     pub(crate) found: Found<'a>,
     /// The other requests of an HTTP/2 connection. They share its limit of connections to backends.
     pub(crate) others: Option<OtherRequests<'a>>,
@@ -180,7 +182,7 @@ pub(crate) struct ResponseContext<'a> {
     pub(crate) fields: &'a [Field<'a>],
 }
 
-/// Applies the rules of the balancer in order, until one of them answers.
+/// Applies the rules of the balancer in order, until one of them responds.
 #[inline]
 pub(crate) fn on_request(request: &RequestContext<'_>) -> Verdict {
     ready_path::apply(request)?;
@@ -189,15 +191,15 @@ pub(crate) fn on_request(request: &RequestContext<'_>) -> Verdict {
     https_redirect::apply(request)
 }
 
-/// Whether [`on_route`] has anything to do: the application has rules, an earlier route of the request had some, or it
-/// has an identity header.
+/// Whether [`on_route`] has anything to do: the application has rules, an earlier route of the request had some, or the
+/// request has an identity header that may have to be removed.
 #[inline]
 pub(crate) fn are_needed(request: &Request, pool: &Pool) -> bool {
     pool.rules.is_some() || request.rules.is_some() || request.has_identity()
 }
 
-/// Applies the rules of an application in order, until one of them answers. They run for each route that a request gets,
-/// and see its head as the client has sent it. Put the future in a box, so that other requests need no memory for it.
+/// Applies the rules of an application in order, until one of them responds. They run each time a request is routed,
+/// and see its head as the client has sent it. Box the future, so that requests without rules need no memory for it.
 pub(crate) async fn on_route(
     client: &Client,
     others: Option<OtherRequests<'_>>,
@@ -206,31 +208,38 @@ pub(crate) async fn on_route(
 ) -> Verdict {
     request.restore_head();
     auth::remove_identity(client, request);
+
     let forwarding = request.rules.as_mut().and_then(|earlier| earlier.forwarding.take());
     let Some(rules) = AppRules::find(pool, request) else {
         request.rules = None;
-        // A request whose head was freed cannot be checked.
+        // Fail if the application has rules but the request's head was freed, because the rules cannot check it.
         return if pool.rules.is_some() {
             Verdict::Break(Answer::page(Page::BadGateway))
         } else {
             Verdict::Continue(())
         };
     };
+
     let earlier = request.rules.replace(Box::new(AppRules { forwarding, ..rules.clone() }));
     let (user, login) = earlier.map_or((None, None), |earlier| (earlier.user, earlier.login));
+
     let found = Found { guard: rules.at(rules.guard), values: rules.values() };
     let route = &RouteContext { client, pool, table: &rules.table, found, others };
+
     canonical::apply(route, request)?;
     clients::apply(route, request)?;
     rate::apply(route, request)?;
+
     let password = users::apply(route, request, user).await;
     match &found.guard.auth {
-        // While some backends have `users` and others `auth`, either admits.
+        // If some backends have `users` and others `auth`, either a valid password or the login server admits the
+        // request.
         Some(server) if found.guard.users.is_none() || password.is_break() => {
             Box::pin(auth::apply(route, server, request, login)).await?;
         }
         _ => password?,
     }
+
     respond::apply(route, request)?;
     redirect::apply(route, request)?;
     max_body::apply(route, request)
@@ -240,12 +249,13 @@ pub(crate) async fn on_route(
 pub(crate) fn on_backend(request: &mut Request, backend: &Backend) -> Verdict {
     let Some(rules) = &mut request.rules else { return Verdict::Continue(()) };
     rules.backend = Some(Arc::clone(&backend.settings));
+
     headers::apply_to_request(request);
     strip_path::apply(request)
 }
 
-/// Applies the response rules, and returns the headers that they set. They hold for responses of backends and for
-/// the proxy's own: see [`Headers::replace_in`]. Interim responses get none, except 101.
+/// Applies the response rules, and returns the headers that they set: see [`Headers::replace_in`]. The rules apply to
+/// the responses of backends and to the proxy's own, but to no interim response except 101.
 #[inline]
 pub(crate) fn on_response<'a>(response: &ResponseContext<'a>) -> Headers<'a> {
     let mut headers = Headers::default();
@@ -260,5 +270,6 @@ pub(crate) fn on_response<'a>(response: &ResponseContext<'a>) -> Headers<'a> {
             auth::add_cookies(login, response.fields, &mut headers);
         }
     }
+
     headers
 }

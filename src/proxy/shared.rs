@@ -51,18 +51,19 @@ pub(super) struct Shared {
     pub(super) listening_udp: ArcSwap<Vec<SocketAddr>>,
     /// Changes when new pools are published and the loads of their backends are updated.
     pub(super) loads_updated: watch::Sender<()>,
-    /// Whether the balancer is leaving: each connection ends after its next response, as in a drain. This can be undone.
+    /// Whether the balancer is leaving: each connection closes after its next response. Unlike a drain, this can be
+    /// undone.
     pub(super) leaving: watch::Sender<bool>,
-    /// Cancelled when the graceful shutdown (drain) begins: each connection ends after its next response. New ones are
-    /// accepted.
+    /// Cancelled when the graceful shutdown (drain) begins: each connection closes after its next response. New
+    /// connections are still accepted.
     pub(super) draining: CancellationToken,
     /// Cancelled when the listen ports close.
     pub(super) closing: CancellationToken,
     /// When a new process has taken over the listen ports, in an upgrade. It is set before `closing` is cancelled.
     pub(super) replaced_at: OnceLock<Instant>,
-    /// Cancelled when everything must end at once.
+    /// Cancelled when all workers and tasks must stop immediately.
     pub(super) stop: CancellationToken,
-    /// Cancelled when a worker or another part of the proxy has ended, since each holds a drop guard of this token.
+    /// Cancelled when a worker or another task of the proxy has exited, since each holds a drop guard of this token.
     pub(super) stopped: CancellationToken,
 }
 

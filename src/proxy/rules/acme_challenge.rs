@@ -1,19 +1,22 @@
-//! Answers the ACME HTTP-01 challenges with which a CA validates a name (RFC 8555, 8.3).
+//! Responds to the ACME HTTP-01 challenges with which a CA validates a name (RFC 8555, 8.3).
 //!
-//! No backend gets a request for a CA's file, except for the domains of `lb.https.pass-challenges`. Otherwise it could get a
-//! certificate of its own. The answer needs no state, so it is right also for a name that this balancer has not learned yet.
+//! No backend gets a request for a CA's file, except for the domains of `lb.https.pass-challenges`. Otherwise a backend
+//! could obtain a certificate of its own. The response needs no state, so it is correct even for a name that this
+//! balancer has not learned yet.
 
 use crate::http::answer::Answer;
 use crate::rules::{RequestContext, Verdict};
 
 /// The directory of all challenges.
 const DIRECTORY: &str = "/.well-known/acme-challenge/";
+
 /// The directory in which a CA looks for a file without ACME (Baseline Requirements, 3.2.2.4.18).
 const OTHER_DIRECTORY: &str = "/.well-known/pki-validation/";
+
 /// Maximum length of a token. Let's Encrypt's have 43 characters.
 const TOKEN_BYTES_MAX: usize = 128;
 
-/// Returns the token in the path of a challenge, or `None` if the path is another one.
+/// Returns the token in the path of an ACME challenge, or `None` for any other path.
 fn token(path: &str) -> Option<&str> {
     let token = path.strip_prefix(DIRECTORY)?;
     let is_token = (1..=TOKEN_BYTES_MAX).contains(&token.len())
@@ -21,7 +24,7 @@ fn token(path: &str) -> Option<&str> {
     is_token.then_some(token)
 }
 
-/// Answers a request for a CA's file on port 80 or 443, if this balancer gets certificates by ACME.
+/// Responds to a request for a CA's file on port 80 or 443, if this balancer gets certificates by ACME.
 #[inline]
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     let path = request.target.path.target();
@@ -42,6 +45,7 @@ pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
             _ => Answer::message(404, "this path is reserved for certificate authorities"),
         });
     }
+
     Verdict::Continue(())
 }
 
@@ -53,9 +57,11 @@ mod tests {
     fn only_plain_tokens_are_challenges() {
         let path = |token: &str| format!("{DIRECTORY}{token}");
         let longest = "x".repeat(TOKEN_BYTES_MAX);
+
         for good in ["a", "aB-_9", &longest] {
             assert_eq!(token(&path(good)), Some(good));
         }
+
         for bad in ["", "a.b", "a/b", "a?b", "..", "%41", "<script>", &format!("{longest}x")] {
             assert_eq!(token(&path(bad)), None, "{bad}");
         }

@@ -1,12 +1,13 @@
-//! The key `auth`: forward authentication. A login server, such as oauth2-proxy or Authelia, decides about each request.
+//! The key `auth`: forward authentication. A login server, such as oauth2-proxy or Authelia, decides about each
+//! request.
 //!
 //! | its response | effect |
 //! |---|---|
-//! | 2xx | the request goes on with the identity headers, and its response gets the cookies |
-//! | 3xx, 4xx | the client gets it |
-//! | 5xx, or none | another backend is asked once; then the client gets 503 |
+//! | 2xx | the request continues with the identity headers, and its response gets the login server's cookies |
+//! | 3xx, 4xx | the client gets this response |
+//! | 5xx, or none | the check is retried once on another backend; then the client gets 503 |
 //!
-//! Nothing is cached, so a logout counts at once.
+//! Nothing is cached, so a logout takes effect immediately.
 
 mod queue;
 mod reply;
@@ -27,7 +28,6 @@ use crate::forward::attempt::{Attempt, AttemptError, AttemptResult, FailedAttemp
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::incidents;
-
 use crate::http::answer::Answer;
 use crate::http::head::{Field, Host, Length, RequestHead};
 use crate::http::headers::Headers;
@@ -40,23 +40,27 @@ use crate::rules::{RouteContext, Verdict};
 
 /// Timeout for one backend of the login server, from the connect to the end of its response.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of backends that are asked.
+
+/// Maximum number of the login server's backends that are tried for one request.
 const ATTEMPTS_MAX: usize = 2;
+
 /// The only headers of the client that the login server gets.
 const COPIED: [&str; 5] = ["cookie", "authorization", "accept", "user-agent", "x-requested-with"];
 
-/// The consent of a login server to one request.
+/// A login server's approval of one request.
 pub(super) struct Login {
     server: Hostname,
     reply: Reply,
 }
 
-/// Removes the identity headers of a trusted proxy if the host or its machine has `auth`. The proxy may pass on those
-/// of its client, and a program believes them on all of its routes. Other peers can send none.
+/// Removes the identity headers that a trusted proxy has sent, if the request's host or its machine has `auth`. That
+/// proxy may pass on forged headers of its client, and an application trusts them on all of its routes. Untrusted peers
+/// cannot send these headers at all.
 pub(super) fn remove_identity(client: &Client, request: &mut Request) {
     if !request.has_identity() {
         return;
     }
+
     if request.host().is_some_and(|host| client.worker.with_pools(|pools| pools.has_auth(&host))) {
         let names = request.headers().map(|(name, _)| name).filter(|name| is_identity_header(name));
         let names: Vec<String> = names.map(|name| String::from_utf8_lossy(name).into_owned()).collect();
@@ -64,7 +68,8 @@ pub(super) fn remove_identity(client: &Client, request: &mut Request) {
     }
 }
 
-/// Asks the login server, unless it has admitted the request on an earlier route.
+/// Has the login server check a request, and adds the identity headers if it approves. Skips the check if `earlier`,
+/// from a previous route of the request, is an approval of the same server.
 pub(super) async fn apply(
     route: &RouteContext<'_>,
     server: &LoginServer,
@@ -74,6 +79,7 @@ pub(super) async fn apply(
     let LoginServer::At(server) = server else {
         return unavailable(route, request, "the backends specify different login servers");
     };
+
     let login = match earlier.filter(|login| login.server == *server) {
         Some(login) => login,
         None => match ask(route, server, request).await {
@@ -82,18 +88,21 @@ pub(super) async fn apply(
             Err(reason) => return unavailable(route, request, &format!("the login server {server} {reason}")),
         },
     };
+
     let added: Vec<(&str, &[u8])> =
         login.reply.fields().filter(|(name, _)| is_identity_header(name.as_bytes())).collect();
     if !added.is_empty() {
         request.edit_head(&HeadEdit { added: &added, ..HeadEdit::default() });
     }
+
     if let Some(rules) = &mut request.rules {
         rules.login = Some(login);
     }
     Verdict::Continue(())
 }
 
-/// Answers with status 503. That does not count as an error of the application.
+/// Logs `reason`, and responds with status 503 because the login server is unavailable. That does not count as an error
+/// of the application.
 #[cold]
 fn unavailable(route: &RouteContext<'_>, request: &Request, reason: &str) -> Verdict {
     let client = route.client;
@@ -103,7 +112,8 @@ fn unavailable(route: &RouteContext<'_>, request: &Request, reason: &str) -> Ver
     Verdict::Break(Answer::application_failure(Page::NoLogin, request, client.config.error_page(Some(app))))
 }
 
-/// Returns the response of the login server, whose status is below 500. The error ends a sentence about that server.
+/// Sends the check to the login server, and returns its response, whose status is below 500. The error message
+/// completes a sentence that starts with "the login server NAME".
 async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> Result<Reply, String> {
     let client = route.client;
     let mut tried = Vec::new();
@@ -112,7 +122,9 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
     for _ in 0..ATTEMPTS_MAX {
         let Some((lease, server_route)) = queue::pick(route, server, request.client, &tried).await? else { break };
         let Some(mut check) = check_request(route, server, &lease, request) else { break };
-        // This loop does not ask the other program of a watch, so no response may be dropped for that.
+
+        // Disable the fallback of a watched deploy. It would drop a response, and this loop does not retry on the other
+        // program.
         check.has_fallen_back = true;
 
         let mut reply = Reply::new(&client.account);
@@ -121,6 +133,7 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
         let result = timeout(TIMEOUT, attempt.run(&mut reply as &mut dyn Downstream)).await;
         let connect_error = attempt.connect_error.take();
         drop(attempt);
+
         let error = match result {
             _ if reply.status >= 500 => AttemptError::ServerError(reply.status),
             Ok(Ok(AttemptResult::Complete)) => return Ok(reply),
@@ -129,6 +142,7 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
             Ok(Err(error)) => error,
             Err(_) => AttemptError::BackendTimeout,
         };
+
         if !matches!(error, AttemptError::ServerError(_) | AttemptError::NotSent | AttemptError::Refused) {
             lease.record_failure(Instant::now().into());
             lease.record_error(Instant::now().into());
@@ -136,9 +150,11 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
                 incidents::report(lease.backend(), kind, &check);
             }
         }
+
         tried.push(lease.backend().address);
         failure = Some(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
     }
+
     Err(match failure {
         Some(FailedAttempt { backend, error: AttemptError::BackendTimeout, .. }) => {
             format!("has failed: {backend} did not respond within {} s", TIMEOUT.as_secs())
@@ -148,8 +164,8 @@ async fn ask(route: &RouteContext<'_>, server: &Hostname, request: &Request) -> 
     })
 }
 
-/// Writes the request for the login server. It describes the client's request as the balancer has routed it: no header of
-/// the client or of a trusted proxy can change that.
+/// Writes the request for the login server. It describes the client's request as the balancer has routed it: no header
+/// of the client or of a trusted proxy can change that.
 fn check_request(route: &RouteContext<'_>, server: &Hostname, lease: &Lease, request: &Request) -> Option<Request> {
     let host = format!("{}{}", request.host()?, request.port_suffix());
     let target = request.path()?;
@@ -160,11 +176,13 @@ fn check_request(route: &RouteContext<'_>, server: &Hostname, lease: &Lease, req
         Field { name: "x-forwarded-uri", value: target.as_bytes() },
         Field { name: REQUEST_ID, value: request.id_bytes() },
     ];
+
     for (name, value) in request.headers() {
         if let Some(name) = COPIED.into_iter().find(|copied| name.eq_ignore_ascii_case(copied.as_bytes())) {
             fields.push(Field { name, value });
         }
     }
+
     let head = RequestHead {
         method: "GET",
         path: lease.backend().settings.auth_path.as_ref()?.as_str(),
@@ -187,8 +205,8 @@ fn check_request(route: &RouteContext<'_>, server: &Hostname, lease: &Lease, req
     Some(Request::new(&head, &info, request.is_from_https, &route.client.account))
 }
 
-/// Adds the cookies of the login server to a response, such as a refreshed session. No shared cache may keep it then.
-/// `fields` are the headers of the backend.
+/// Adds the login server's cookies, such as a refreshed session, to a response. Also makes the response private, so
+/// that no shared cache stores them. `fields` are the headers of the backend.
 pub(super) fn add_cookies(login: &Login, fields: &[Field<'_>], headers: &mut Headers<'_>) {
     if login.reply.values("set-cookie").next().is_none() {
         return;
@@ -200,15 +218,18 @@ pub(super) fn add_cookies(login: &Login, fields: &[Field<'_>], headers: &mut Hea
         let name = directive.split('=').next().unwrap_or_default();
         ["public", "private", "s-maxage"].iter().any(|shared| shared.eq_ignore_ascii_case(name))
     };
+
     let directives = controls.flat_map(|field| tokens(field.value)).filter_map(|token| str::from_utf8(token).ok());
-    // A quoted list of names would have fallen apart at its commas.
+    // Drop directives with quotes too: splitting at commas has broken up any quoted list of header names.
     let kept = directives.filter(|directive| !is_about_sharing(directive) && !directive.contains('"'));
     let control = ["private"].into_iter().chain(kept).collect::<Vec<_>>().join(", ");
     headers.set("cache-control", control);
-    // CDNs prefer these to `Cache-Control` (RFC 9213).
+
+    // Remove the headers that CDNs prefer to `Cache-Control` (RFC 9213).
     for name in ["cdn-cache-control", "cloudflare-cdn-cache-control", "surrogate-control"] {
         headers.set(name, "");
     }
+
     for cookie in login.reply.values("set-cookie") {
         headers.add_bytes("set-cookie", cookie.to_vec());
     }

@@ -6,7 +6,8 @@ use crate::http::answer::Answer;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
-/// Answers with status 301 or 308. Scheme, port, path and query stay as the client has written them.
+/// Redirects a request for a non-canonical domain with status 301 or 308. Scheme, port, path and query stay as the
+/// client has written them.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let Some(canonical) = &route.table.canonical else { return Verdict::Continue(()) };
 
@@ -16,6 +17,7 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     if host == canonical.as_str() || !target.starts_with('/') {
         return Verdict::Continue(());
     }
+
     let scheme = if route.client.is_tls() || request.is_from_https { "https" } else { "http" };
     let port = request.port_suffix();
     let location = format!("{scheme}://{}{port}{target}", canonical.as_str());

@@ -1,18 +1,20 @@
-//! Refuses a client that is not in the IP allowlist for its path, the key `clients`.
+//! The key `clients`: rejects a client that is not in the IP allowlist for the request's path.
 
 use crate::http::answer::Answer;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
-/// Answers with status 403.
+/// Responds with status 403 if the path's allowlist does not contain the client.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let RouteContext { client, pool, table, .. } = route;
     let values = route.found.guard;
     let Some(clients) = &values.clients else { return Verdict::Continue(()) };
+
     let rule = if values.path == table.base.path { "" } else { values.path.as_str() };
     let separator = if rule.is_empty() { "" } else { ", rule " };
     let context = format_args!("HTTP port {}{separator}{rule}", client.port);
+
     match client.worker.is_listed(&pool.app, clients, request.client, context) {
         true => Verdict::Continue(()),
         false => Verdict::Break(Answer::page(Page::Forbidden)),

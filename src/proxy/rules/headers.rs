@@ -6,7 +6,8 @@ use crate::http::headers::Headers;
 use crate::http::request::{HeadEdit, Request};
 use crate::rules::{AppRules, ResponseContext};
 
-/// Adds the headers for a response. Those without `+` replace the headers of earlier rules too, such as HSTS.
+/// Applies the key `headers` to a response. A header without the prefix `+` also replaces the value from an earlier
+/// rule, such as HSTS.
 pub(super) fn apply<'a>(rules: &'a AppRules, response: &ResponseContext<'a>, headers: &mut Headers<'a>) {
     let mut values = rules.response();
     if let Some(of_html) = rules.response_of_html()
@@ -29,6 +30,7 @@ pub(super) fn apply<'a>(rules: &'a AppRules, response: &ResponseContext<'a>, hea
 pub(super) fn apply_to_request(request: &mut Request) {
     let has_headers = |rules: &&AppRules| !rules.response().request_headers.is_empty();
     let Some(rules) = request.rules.as_deref().filter(has_headers).cloned() else { return };
+
     let headers = rules.response().request_headers.as_slice();
     let removed: Vec<&str> = headers.iter().map(FixedHeader::name).collect();
     let set = headers.iter().filter(|header| !header.value().is_empty());

@@ -13,13 +13,15 @@ use crate::rules::{RequestContext, Verdict};
 #[inline]
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     let https = &request.client.config.https;
-    // If a trusted proxy has terminated TLS, a redirect would lead back to that proxy.
+    // Do not redirect if a trusted proxy has terminated TLS: the redirect would lead back to that proxy, in a loop.
     if request.client.port != https.clear_port || !https.redirect || request.target.is_from_https {
         return Verdict::Continue(());
     }
+
     if !matches!(request.pool, Err(Page::NoRoute)) && !must_use_https(request) {
         return Verdict::Continue(());
     }
+
     let Some(location) = location(request) else { return Verdict::Break(Answer::page(Page::NoRoute)) };
     Verdict::Break(Answer::redirect(request.head.is_get_or_head(), "this host is served over HTTPS", location))
 }
@@ -29,6 +31,7 @@ fn must_use_https(request: &RequestContext<'_>) -> bool {
     let client = request.client;
     let Target { host, path, .. } = request.target;
     let https = &client.config.https;
+
     client.worker.with_pools(|pools| pools.redirects(https.clear_port, https.tls_port, host, path))
         && client.serves_https()
 }
@@ -38,11 +41,13 @@ fn location(request: &RequestContext<'_>) -> Option<String> {
     let client = request.client;
     let Target { host, path, .. } = request.target;
     let port = client.config.https.tls_port;
+
     let has_route = client.worker.with_pools(|pools| match pools.stream(port) {
         // A client with an ambiguous path is redirected too, and gets the error there.
         Some(PortRoutes::Http(routes)) => !matches!(routes.route(host, path), Ok(None)),
         _ => false,
     });
+
     let path = path.target();
     if !has_route || !path.starts_with('/') || !client.worker.shared.tls.is_secure(host) {
         return None;

@@ -1,5 +1,5 @@
-//! Refuses a request whose body is larger than the key `max-body`: at once if its length is known, and otherwise when
-//! it passes the limit.
+//! Rejects a request whose body is larger than the key `max-body`: immediately if its length is known, and otherwise
+//! when it exceeds the limit.
 
 use std::io;
 use std::task::{Context, Poll};
@@ -13,7 +13,7 @@ use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
-/// Answers with status 413 if the declared length, or the part that is buffered already, is too large.
+/// Responds with status 413 if the body's declared length, or the part that is already buffered, exceeds `max-body`.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let bytes = if let Length::Known(length) = request.length { length } else { request.buffered_bytes() };
     match route.found.values.max_body {
@@ -22,7 +22,7 @@ pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     }
 }
 
-/// The body filter that fails when a body of unknown length passes the limit. No byte above the limit gets through.
+/// The body filter that fails when a body of unknown length exceeds `max-body`. No byte above the limit gets through.
 pub(crate) struct BodyLimit {
     /// How many more bytes may pass.
     remaining: u64,

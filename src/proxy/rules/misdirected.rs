@@ -1,10 +1,11 @@
-//! Refuses a request for a host that the certificate of its TLS connection does not cover (RFC 9110, 15.5.20).
+//! Rejects a request for a host that the certificate of its TLS connection does not cover (RFC 9110, 15.5.20).
 
 use crate::http::answer::Answer;
 use crate::http::page::Page;
 use crate::rules::{RequestContext, Verdict};
 
-/// Answers with status 421, so that the client opens a new connection with the host as its SNI name.
+/// Responds with status 421 if the connection's certificate does not cover the host. The client then opens a new
+/// connection with the host as its SNI name.
 #[inline]
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     let client = request.client;

@@ -1,4 +1,4 @@
-//! The keys `rate` and `burst`: refuses a client that sends too many requests. No request is delayed.
+//! The keys `rate` and `burst`: rejects a client that sends too many requests. No request is delayed.
 
 use std::time::{Duration, Instant};
 
@@ -8,20 +8,22 @@ use crate::http::answer::Answer;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
-/// Answers with status 429. A request counts once, however often it is routed.
+/// Responds with status 429 if the client has exceeded the rate limit. A request counts once, however often it is
+/// routed.
 pub(super) fn apply(route: &RouteContext<'_>, request: &mut Request) -> Verdict {
     let Some(limit) = &route.found.values.rate else { return Verdict::Continue(()) };
     if request.has_paid_rate {
         return Verdict::Continue(());
     }
     request.has_paid_rate = true;
+
     match route.client.worker.shared.rates.take(route.pool.scope(), limit, request.client, Instant::now()) {
         Ok(()) => Verdict::Continue(()),
         Err(wait) => Verdict::Break(too_many("too many requests from your address", wait).by_step(RuleStep::Rate)),
     }
 }
 
-/// Returns an answer with status 429 that tells the client to wait. `Retry-After` is rounded up to whole seconds.
+/// Returns a 429 response whose `Retry-After` is `wait`, rounded up to whole seconds.
 pub(super) fn too_many(message: &str, wait: Duration) -> Box<Answer> {
     let mut response = Answer::message(429, message);
     response.headers.set("retry-after", wait.as_nanos().div_ceil(1_000_000_000).to_string());

@@ -1,4 +1,4 @@
-//! Answers the ready path on port 80, for any host and any client.
+//! Serves the ready path on port 80, for any host and any client.
 
 use scrimp_model::ready_path;
 use scrimp_sys::watch::Watched as _;
@@ -6,7 +6,7 @@ use scrimp_sys::watch::Watched as _;
 use crate::http::answer::Answer;
 use crate::rules::{RequestContext, Verdict};
 
-/// Tells whether this balancer is ready. The request is neither logged nor counted.
+/// Responds to a request for the ready path with this balancer's readiness. The request is neither logged nor counted.
 #[inline]
 pub(super) fn apply(request: &RequestContext<'_>) -> Verdict {
     if !ready_path::matches(request.target.path.target()) {
@@ -20,6 +20,7 @@ fn ready_response(RequestContext { client, head, .. }: &RequestContext<'_>) -> O
     if client.port != client.config.https.clear_port || !head.is_get_or_head() {
         return None;
     }
+
     let is_ready = client.worker.shared.state.get().readiness.is_ready();
     let (status, body) = client.worker.with_pools(|pools| Some(pools.identity.as_ref()?.response(is_ready)))?;
 

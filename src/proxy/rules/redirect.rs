@@ -6,7 +6,7 @@ use crate::http::answer::Answer;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
-/// Answers with status 301 or 308.
+/// Responds with status 301 or 308 if a `redirect` applies to the request's path.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     let path = request.read_path().filter(|path| path.target().starts_with('/'));
     let Some(location) = path.and_then(|path| route.found.values.redirect(&path)) else {

@@ -1,4 +1,4 @@
-//! The keys `dotfiles` and `respond`: fixed responses, after all protections.
+//! The keys `dotfiles` and `respond`: fixed responses, which apply only after the access checks have passed.
 
 use scrimp_report::RuleStep;
 
@@ -7,7 +7,7 @@ use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::rules::{RouteContext, Verdict};
 
-/// Answers with status 404 for a hidden name, or with the response of a rule.
+/// Responds with status 404 if the path has a hidden dotfile, or with the fixed response of the key `respond`.
 pub(super) fn apply(route: &RouteContext<'_>, request: &Request) -> Verdict {
     if route.table.denies_dotfiles && request.read_path().is_some_and(|path| route.table.hides(&path)) {
         return Verdict::Break(Answer::page(Page::FileNotFound).by_step(RuleStep::Dotfiles));

@@ -26,28 +26,34 @@ fn prefix(rules: &AppRules) -> Option<&PathPrefix> {
 pub(super) fn apply(request: &mut Request) -> Verdict {
     let Some(prefix) = request.rules.as_deref().and_then(prefix).cloned() else { return Verdict::Continue(()) };
     let Some(target) = request.read_path() else { return Verdict::Break(Answer::page(Page::BadGateway)) };
+
     if request.is_get_or_head() && !request.is_upgrade() && target.rest(&prefix) == Some("") {
         let query = target.query().map(|query| format!("?{query}")).unwrap_or_default();
         let response = Answer::redirect(true, "this path ends with a slash", format!("{prefix}/{query}"));
         return Verdict::Break(response.by_step(RuleStep::StripPath));
     }
+
     let Ok(path) = strip(&target, &prefix) else {
         return Verdict::Break(Answer::page(Page::BadRequest(UnclearPath::REASON)).by_step(RuleStep::StripPath));
     };
     drop(target);
+
     let authority = request.authority().map(|authority| String::from_utf8_lossy(authority).into());
     if let Some(rules) = &mut request.rules {
         rules.authority = authority;
     }
+
     let added = [(PREFIX_HEADER, prefix.as_str().as_bytes())];
     request.edit_head(&HeadEdit { path: Some(&path), removed: &[PREFIX_HEADER], added: &added });
     Verdict::Continue(())
 }
 
-/// Returns the path of a target without `prefix` and without the query. Escapes stay, and it begins with one slash.
+/// Returns the path of `target` without `prefix` and without the query. Percent-escapes are kept, and the result begins
+/// with exactly one slash.
 ///
 /// # Errors
-/// The rest climbs out of the prefix. For `/app/../app/x`, the backend would serve what clients know as `/app/app/x`.
+/// Fails if the path is not below `prefix`, or climbs out of it with `..`. For `/app/../app/x`, the backend would serve
+/// what clients know as `/app/app/x`.
 #[allow(unreachable_pub, reason = "the feature `testing` exports it for the fuzzer")]
 pub fn strip(target: &RequestPath<'_>, prefix: &PathPrefix) -> Result<String, UnclearPath> {
     let rest = target.rest(prefix).ok_or(UnclearPath)?;
@@ -55,7 +61,8 @@ pub fn strip(target: &RequestPath<'_>, prefix: &PathPrefix) -> Result<String, Un
     if RequestPath::read(&path).resolved().is_empty() { Err(UnclearPath) } else { Ok(path) }
 }
 
-/// Puts the prefix before the path of a `Location` that leads to the request's own host, unless it has the prefix already.
+/// Puts the prefix before the path of a `Location` that leads to the request's own host, unless it has the prefix
+/// already.
 pub(super) fn restore_location(rules: &AppRules, fields: &[Field<'_>], headers: &mut Headers<'_>) {
     if rules.backend.as_ref().is_none_or(|backend| backend.keeps_location) {
         return;
@@ -65,6 +72,7 @@ pub(super) fn restore_location(rules: &AppRules, fields: &[Field<'_>], headers: 
     let Some(field) = fields.iter().find(|field| field.name.eq_ignore_ascii_case("location")) else { return };
     let location = raw_bytes::escape(field.value);
     let Some(at) = own_path_at(&location, rules.authority.as_deref().unwrap_or_default()) else { return };
+
     let (origin, target) = location.split_at(at);
     let path = target.split(['?', '#']).next().unwrap_or_default();
     if !prefix.covers(path) {
@@ -73,11 +81,13 @@ pub(super) fn restore_location(rules: &AppRules, fields: &[Field<'_>], headers: 
     }
 }
 
-/// Returns where the path begins in an address at the host `own`. Returns `None` for other hosts and for relative paths.
+/// Returns the offset of the path in a URL that points to the host `own`. Returns `None` for other hosts and for
+/// relative paths.
 fn own_path_at(address: &str, own: &str) -> Option<usize> {
     let Some(rest) = ["https://", "http://", "//"].iter().find_map(|scheme| address.strip_prefix(scheme)) else {
         return address.starts_with('/').then_some(0);
     };
+
     let authority = rest.split(['/', '?', '#']).next()?;
     let is_own = without_default_port(authority).eq_ignore_ascii_case(without_default_port(own));
     is_own.then_some(address.len() - rest.len() + authority.len())

@@ -9,36 +9,41 @@ use crate::http::request::{HeadEdit, Request};
 use crate::limit::logins::{Credentials, LoginError};
 use crate::rules::{RouteContext, Verdict, rate};
 
-/// The header that tells the backend who has logged in.
+/// The header that passes the name of the authenticated user to the backend.
 const USER_HEADER: &str = "x-forwarded-user";
 const AUTHORIZATION: &str = "authorization";
+
 /// Maximum length of the encoded name and password. A name has at most 64 bytes, and bcrypt reads 72 of a password.
 const ENCODED_BYTES_MAX: usize = 1024;
 
-/// Answers with status 401, unless the request has the password of a user. The backend then gets the name in place of the
-/// password. `earlier` is the user that an earlier route of this request has verified.
+/// Responds with status 401, unless the request has a user's valid password. The backend then gets the user's name in
+/// place of the password. `earlier` is the user that a previous route of this request has verified.
 pub(super) async fn apply(route: &RouteContext<'_>, request: &mut Request, earlier: Option<User>) -> Verdict {
     let Some(users) = &route.found.guard.users else {
-        // A trusted proxy may pass on the header of its client, and the application believes it on all paths.
+        // Remove the user header on unprotected paths too. A trusted proxy may pass on a forged one from its client,
+        // and the application trusts it on all paths.
         if route.table.has_users {
             request.remove_headers(&[USER_HEADER]);
         }
         return Verdict::Continue(());
     };
+
     let user = match earlier.filter(|user| users.as_slice().contains(user)) {
         Some(user) => user,
         None => {
             let logins = &route.client.worker.shared.logins;
             let check = logins.check(route.pool.scope(), users, request.client, credentials(request));
-            // In a box, so that paths without a password need no memory for it.
+            // The future is boxed, so that paths without a password need no memory for it.
             match Box::pin(check).await {
                 Ok(user) => user,
                 Err(error) => return Verdict::Break(refusal(route, error).by_step(RuleStep::Users)),
             }
         }
     };
+
     let added = [(USER_HEADER, user.name.as_str().as_bytes())];
     request.edit_head(&HeadEdit { removed: &[AUTHORIZATION, USER_HEADER], added: &added, ..HeadEdit::default() });
+
     if let Some(rules) = &mut request.rules {
         rules.user = Some(user);
     }
@@ -57,6 +62,7 @@ fn credentials(request: &Request) -> Option<Credentials> {
     if !scheme.eq_ignore_ascii_case(b"basic ") || encoded.len() > ENCODED_BYTES_MAX {
         return None;
     }
+
     let decoded = BASE64_STANDARD.decode(encoded.trim_ascii()).ok()?;
     let mut parts = decoded.splitn(2, |byte| *byte == b':');
     Some(Credentials { name: String::from_utf8_lossy(parts.next()?).into_owned(), password: parts.next()?.to_vec() })

@@ -1,7 +1,7 @@
-//! Queues the checks for a login server that has as many open as its `connections` allow.
+//! Queues the checks for a login server that has reached its limit `connections`.
 //!
-//! A check passes three locks, each of which serves in the order of arrival: that of its client, of its application and of
-//! the server. So the applications take turns, and so do the clients of each.
+//! A check takes three FIFO locks: that of its client, of its application and of the login server. So the applications
+//! take turns, and so do the clients of each.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -24,21 +24,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 enum Group {
     Client(Hostname, IpAddr, AppName, Option<DomainPattern>),
     App(Hostname, AppName),
-    /// All applications of a backend with `--domain`. It must not gain turns by offering more.
+    /// All applications of a backend that is limited by `--domain`. They share one lock, so that the backend cannot
+    /// gain turns by offering more applications.
     Limited(Hostname, Option<NodeName>),
     Server(Hostname),
 }
 
-/// The locks of the checks that wait. Each belongs to a request, so the memory budget limits their number.
+/// The locks on which checks wait for a login server. Each lock lives only as long as a request uses it, so the memory
+/// budget limits their number.
 #[derive(Debug, Default)]
 pub(crate) struct Turns(parking_lot::Mutex<HashMap<Group, Weak<Mutex<()>>>>);
 
 impl Turns {
     fn take(&self, group: Group) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
         let mut locks = self.0.lock();
+
+        // Remove the unused locks before the table would grow.
         if locks.len() == locks.capacity() {
             locks.retain(|_, lock| lock.strong_count() > 0);
         }
+
         let entry = locks.entry(group).or_default();
         let lock = entry.upgrade().unwrap_or_default();
         *entry = Arc::downgrade(&lock);
@@ -49,7 +54,8 @@ impl Turns {
 /// Chooses a backend of the login server that is not in `tried`. Returns `None` if there is none.
 ///
 /// # Errors
-/// If all are full for the time `lb.hold`. The text ends a sentence about the server.
+/// Fails if all backends stay full for `lb.hold`. The message completes a sentence that starts with "the login server
+/// NAME".
 pub(super) async fn pick(
     route: &RouteContext<'_>,
     server: &Hostname,
@@ -60,7 +66,8 @@ pub(super) async fn pick(
     let find = || {
         let changes_seen = worker.changes.notifications();
         let pool = worker.with_pools(|pools| pools.login_server(server).cloned())?;
-        // A backend without `auth-path` may answer 200 to everything.
+        // Skip backends without `auth-path`: they may respond with 200 to every request, which would admit every
+        // client.
         let others = pool.all_backends().filter(|backend| backend.settings.auth_path.is_none());
         let skipped: Vec<SocketAddr> = others.map(|backend| backend.address).chain(tried.iter().copied()).collect();
         Some((Route { pool, changes_seen }, skipped))
@@ -74,10 +81,12 @@ pub(super) async fn pick(
     while has_no_backend() && began.elapsed() < route.client.config.hold {
         sleep(POLL_INTERVAL).await;
     }
+
     let Some((first, skipped)) = find() else { return Ok(None) };
     let Some(load) = first.pool.limited_app(&skipped) else {
         return Ok(first.pool.pick(address, &skipped).map(|lease| (lease, first)));
     };
+
     let wait = async {
         let turns = &worker.shared.login_turns;
         let (app, site) = route.pool.scope();
@@ -90,15 +99,18 @@ pub(super) async fn pick(
         };
         let _owner = turns.take(owner).await;
         let _server = turns.take(Group::Server(server.clone())).await;
+
         loop {
             let (next, skipped) = find()?;
             if let Some(lease) = next.pool.pick(address, &skipped) {
                 return Some((lease, next));
             }
+
             let (_place, room) = next.pool.limited_app(&skipped)?.join_queue(Rank::First);
             let _ = timeout(POLL_INTERVAL, room).await;
         }
     };
+
     timeout(route.client.config.hold, wait).await.map_err(|_| {
         load.record_turned_away(Instant::now());
         "has all its connections in use".to_owned()

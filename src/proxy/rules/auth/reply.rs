@@ -14,20 +14,21 @@ use crate::http::head::{Length, ResponseHead};
 use crate::http::write::put_response_fields;
 use crate::limit::memory::{Account, Charge};
 
-/// Maximum length of the body that a client gets. The rest is not read.
+/// Maximum length of a login server's body that is passed on to the client. The rest is not read.
 const BODY_BYTES_MAX: usize = 64 * 1024;
-/// The memory of a header, besides its name and value.
+
+/// Bytes of memory that a header uses, in addition to its name and value.
 const FIELD_BYTES: usize = 64;
 
 /// The response of a login server.
 pub(super) struct Reply {
-    /// 0 until the head has arrived.
+    /// The response's status. It is 0 until the head has arrived.
     pub(super) status: u16,
-    /// The names and values of the headers, without those of the connection.
+    /// The names and values of the headers, without hop-by-hop headers.
     fields: Vec<(Box<str>, Box<[u8]>)>,
-    /// Empty for status 2xx.
+    /// The response's body. It stays empty for a 2xx status, because the client does not get that response.
     body: Vec<u8>,
-    /// The length of the body that was read.
+    /// How many bytes of the body were read, including discarded ones.
     received: usize,
     head_bytes: usize,
     charge: Charge,
@@ -38,7 +39,7 @@ impl Reply {
         Self { status: 0, fields: Vec::new(), body: Vec::new(), received: 0, head_bytes: 0, charge: account.charge(0) }
     }
 
-    /// Whether it takes no more of the body.
+    /// Whether the body has reached [`BODY_BYTES_MAX`], so that no more of it is accepted.
     pub(super) fn is_full(&self) -> bool {
         self.received == BODY_BYTES_MAX
     }
@@ -53,7 +54,7 @@ impl Reply {
         self.fields.iter().filter(move |(other, _)| other.eq_ignore_ascii_case(name)).map(|(_, value)| &**value)
     }
 
-    /// Returns it as the response for the client.
+    /// Converts the login server's response into the response for the client.
     pub(super) fn into_answer(self) -> Box<Answer> {
         let mut response = Answer::new(self.status, "", self.body);
         response.headers.remove("content-type");
@@ -101,6 +102,7 @@ impl Downstream for Reply {
             self.head_bytes += FIELD_BYTES + field.name.len() + field.value.len();
             self.fields.push((field.name.into(), field.value.into()));
         });
+
         self.charge.set(self.head_bytes);
         Output::Plain
     }
@@ -111,8 +113,10 @@ impl Downstream for Reply {
         if self.is_full() {
             return Poll::Ready(Err(io::ErrorKind::StorageFull.into()));
         }
+
         let taken = bytes.get(..BODY_BYTES_MAX - self.received).unwrap_or(bytes);
         self.received += taken.len();
+
         if self.status >= 300 {
             self.body.extend_from_slice(taken);
             self.charge.set(self.head_bytes + self.body.capacity());
@@ -128,7 +132,7 @@ impl Downstream for Reply {
         Poll::Ready(Ok(()))
     }
 
-    /// The caller has one timeout for the whole attempt.
+    /// Never times out, because the caller has one timeout for the whole attempt.
     fn poll_deadline(&mut self, _: &mut Context<'_>, _: Instant) -> Poll<()> {
         Poll::Pending
     }
