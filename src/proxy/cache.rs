@@ -16,7 +16,7 @@ use scrimp_model::pool::{Origin, Pools, Validity};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::cache::policy::{Line, Terms};
+use crate::cache::policy::{RequestHeader, Terms};
 use crate::http::head::OwnedHead;
 use crate::limit::memory::{Budget, SharedCharge};
 
@@ -92,9 +92,9 @@ impl Cached {
         self.response.source.as_ref().is_none_or(|source| source.is(Validity::Purged))
     }
 
-    /// Whether `Vary` selects it for a request with these headers.
-    pub(crate) fn fits(&self, lines: &[Line<'_>]) -> bool {
-        self.response.terms.variant(lines) == self.variant
+    /// Whether the response matches a request with these headers, according to its `Vary`.
+    pub(crate) fn fits(&self, headers: &[RequestHeader<'_>]) -> bool {
+        self.response.terms.variant(headers) == self.variant
     }
 }
 
@@ -106,12 +106,19 @@ struct ByMemory;
 
 impl Weighter<Vec<u8>, Variants> for ByMemory {
     fn weight(&self, _: &Vec<u8>, variants: &Variants) -> u64 {
-        variants.iter().map(|copy| copy.charge.bytes() as u64).sum()
+        variants.iter().map(|cached| cached.charge.bytes() as u64).sum()
     }
 }
 
-/// The hashes of a URL and its variant, and a serial number.
-type FillId = (u64, u64, u64);
+/// Identifies a [`Fill`]. The order of the fields keeps the fills of one URL and variant together in a sorted map.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FillId {
+    /// The hash of the cache key.
+    url: u64,
+    /// The hash of the request headers that `Vary` lists.
+    variant: u64,
+    serial: u64,
+}
 
 /// A [`Fill`] as other requests see it.
 #[derive(Debug, Default)]
@@ -124,8 +131,8 @@ struct Pending {
 
 #[derive(Debug)]
 struct State {
-    copies: unsync::Cache<Vec<u8>, Variants, ByMemory, RandomState>,
-    /// The end of the [`PASS_TIME`], by the hash of the URL.
+    entries: unsync::Cache<Vec<u8>, Variants, ByMemory, RandomState>,
+    /// The URLs that recently had an uncacheable response, by their hash, each with the end of its [`PASS_TIME`].
     passes: unsync::Cache<u64, Instant>,
     fills: BTreeMap<FillId, Pending>,
     last_serial: u64,
@@ -135,18 +142,19 @@ struct State {
 }
 
 impl State {
-    fn find(&self, key: &[u8], lines: &[Line<'_>]) -> Option<Arc<Cached>> {
-        self.copies.get(key)?.iter().find(|copy| copy.fits(lines) && !copy.is_purged()).cloned()
+    fn find(&self, key: &[u8], headers: &[RequestHeader<'_>]) -> Option<Arc<Cached>> {
+        self.entries.get(key)?.iter().find(|cached| cached.fits(headers) && !cached.is_purged()).cloned()
     }
 
-    /// Replaces or deletes the copies that a request would get.
-    fn replace(&mut self, key: &[u8], lines: &[Line<'_>], new: Option<Arc<Cached>>) {
-        let others = self.copies.peek(key).into_iter().flatten().filter(|copy| !copy.fits(lines) && !copy.is_purged());
+    /// Removes the cached responses that match a request with these headers, and stores `new` if there is one.
+    fn replace(&mut self, key: &[u8], headers: &[RequestHeader<'_>], new: Option<Arc<Cached>>) {
+        let others =
+            self.entries.peek(key).into_iter().flatten().filter(|cached| !cached.fits(headers) && !cached.is_purged());
         let variants: Variants = new.into_iter().chain(others.cloned()).take(VARIANTS_MAX).collect();
         if variants.is_empty() {
-            self.copies.remove(key);
+            self.entries.remove(key);
         } else {
-            self.copies.insert(key.to_vec(), variants);
+            self.entries.insert(key.to_vec(), variants);
         }
     }
 }
@@ -175,7 +183,7 @@ impl Cache {
             OptionsBuilder::new().weight_capacity(capacity(budget, bytes)).hot_allocation(PROTECTED_SHARE).build();
         let options = options.expect("the capacity is set");
         let state = State {
-            copies: unsync::Cache::with_options(options, ByMemory, RandomState::new(), DefaultLifecycle::default()),
+            entries: unsync::Cache::with_options(options, ByMemory, RandomState::new(), DefaultLifecycle::default()),
             passes: unsync::Cache::new(PASSES_MAX),
             fills: BTreeMap::new(),
             last_serial: 0,
@@ -187,27 +195,30 @@ impl Cache {
 
     /// Sets the size in bytes. It is at most half of the memory budget.
     pub(crate) fn set_limit(&self, bytes: usize) {
-        self.state.lock().copies.set_capacity(capacity(&self.budget, bytes));
+        self.state.lock().entries.set_capacity(capacity(&self.budget, bytes));
     }
 
     /// Applies new pools to the copies. Call it before requests use them.
     pub(crate) fn follow(&self, pools: &Arc<Pools>) {
         let state = &mut *self.state.lock();
         let last = std::mem::replace(&mut state.pools, Arc::clone(pools));
-        let (mut stale, mut has_purged) = (0, false);
+
+        let mut stale_sources = 0;
+        let mut has_purged = false;
         for source in state.sources.iter().rev().filter_map(Weak::upgrade) {
             let mut validity = source.validity.lock();
             // Only the last pools show that a machine was removed.
             *validity = validity.max(source.origin.validity(&last)).max(source.origin.validity(pools));
-            stale += usize::from(*validity == Validity::Stale);
-            if *validity == Validity::Stale && stale > STALE_SOURCES_MAX {
+
+            stale_sources += usize::from(*validity == Validity::Stale);
+            if *validity == Validity::Stale && stale_sources > STALE_SOURCES_MAX {
                 *validity = Validity::Purged;
             }
             has_purged |= *validity == Validity::Purged;
         }
         state.sources.retain(|source| source.upgrade().is_some_and(|source| !source.is(Validity::Purged)));
         if has_purged {
-            state.copies.retain(|_, variants| !variants.iter().all(|copy| copy.is_purged()));
+            state.entries.retain(|_, variants| !variants.iter().all(|cached| cached.is_purged()));
         }
     }
 
@@ -215,48 +226,73 @@ impl Cache {
     pub(crate) fn source(&self, backend: &Arc<Backend>) -> Option<Arc<Source>> {
         let mut state = self.state.lock();
         let origin = Origin::new(backend, &state.pools)?;
-        let validity = Some(origin.validity(&state.pools)).filter(|validity| *validity != Validity::Purged)?;
-        state.sources.retain(|source| source.strong_count() > 0);
-        let known =
-            state.sources.iter().filter_map(Weak::upgrade).find(|one| one.is(validity) && one.origin.is_same(&origin));
-        Some(known.unwrap_or_else(|| {
-            let source = Arc::new(Source { origin, validity: Mutex::new(validity) });
-            state.sources.push(Arc::downgrade(&source));
-            source
-        }))
-    }
-
-    /// Returns the copy for a request. It may be stale.
-    pub(crate) fn find(&self, key: &[u8], lines: &[Line<'_>]) -> Option<Arc<Cached>> {
-        self.state.lock().find(key, lines)
-    }
-
-    /// Lets one request for a copy fetch it. The others wait, if they `may_wait`.
-    pub(crate) fn take_turn(self: &Arc<Self>, key: &[u8], lines: &[Line<'_>], limit: Duration, may_wait: bool) -> Turn {
-        let (mut state, now) = (self.state.lock(), Instant::now());
-        if let Some(copy) = state.find(key, lines).filter(|copy| copy.is_fresh(limit, now)) {
-            return Turn::Hit(copy);
+        let validity = origin.validity(&state.pools);
+        if validity == Validity::Purged {
+            return None;
         }
-        let newest = state.copies.peek(key).and_then(|variants| variants.first());
-        let variant = newest.map(|copy| copy.response.terms.variant(lines)).unwrap_or_default();
-        let (url, variant) = (self.hasher.hash_one(key), self.hasher.hash_one(variant));
+
+        state.sources.retain(|source| source.strong_count() > 0);
+        let mut sources = state.sources.iter().filter_map(Weak::upgrade);
+        if let Some(known) = sources.find(|source| source.is(validity) && source.origin.is_same(&origin)) {
+            return Some(known);
+        }
+
+        let source = Arc::new(Source { origin, validity: Mutex::new(validity) });
+        state.sources.push(Arc::downgrade(&source));
+        Some(source)
+    }
+
+    /// Returns the cached response for a request, if there is one. It may be stale.
+    pub(crate) fn find(&self, key: &[u8], headers: &[RequestHeader<'_>]) -> Option<Arc<Cached>> {
+        self.state.lock().find(key, headers)
+    }
+
+    /// Decides the next step of a request after a cache miss. Only one request fetches a response. Concurrent requests
+    /// for it wait for that fetch if `may_wait` is set, and otherwise fetch it too.
+    pub(crate) fn take_turn(
+        self: &Arc<Self>,
+        key: &[u8],
+        headers: &[RequestHeader<'_>],
+        limit: Duration,
+        may_wait: bool,
+    ) -> Turn {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        if let Some(cached) = state.find(key, headers).filter(|cached| cached.is_fresh(limit, now)) {
+            return Turn::Hit(cached);
+        }
+
+        let newest = state.entries.peek(key).and_then(|variants| variants.first());
+        let variant = newest.map(|cached| cached.response.terms.variant(headers)).unwrap_or_default();
+        let url = self.hasher.hash_one(key);
+        let variant = self.hasher.hash_one(variant);
+        let fill_id = |serial| FillId { url, variant, serial };
+
         if may_wait
             && state.passes.get(&url).is_none_or(|end| *end <= now)
-            && let Some((_, pending)) = state.fills.range((url, variant, 0)..(url, variant, u64::MAX)).next_back()
+            && let Some((_, pending)) = state.fills.range(fill_id(0)..fill_id(u64::MAX)).next_back()
         {
             return Turn::Wait(pending.result.subscribe());
         }
         state.last_serial += 1;
-        let id = (url, variant, state.last_serial);
+        let id = fill_id(state.last_serial);
         state.fills.insert(id, Pending::default());
         Turn::Fetch(Fill { cache: Arc::clone(self), id, key: key.to_vec(), limit })
     }
 
     /// Makes the copies of a URL stale, also those on their way.
     pub(crate) fn invalidate(&self, key: &[u8]) {
-        let (mut state, url) = (self.state.lock(), self.hasher.hash_one(key));
-        state.copies.peek(key).into_iter().flatten().for_each(|copy| copy.is_outdated.store(true, Relaxed));
-        state.fills.range_mut((url, 0, 0)..(url, u64::MAX, u64::MAX)).for_each(|(_, fill)| fill.is_outdated = true);
+        let mut state = self.state.lock();
+        for cached in state.entries.peek(key).into_iter().flatten() {
+            cached.is_outdated.store(true, Relaxed);
+        }
+
+        let url = self.hasher.hash_one(key);
+        let first = FillId { url, variant: 0, serial: 0 };
+        let last = FillId { url, variant: u64::MAX, serial: u64::MAX };
+        for (_, fill) in state.fills.range_mut(first..last) {
+            fill.is_outdated = true;
+        }
     }
 }
 
@@ -279,35 +315,37 @@ impl Fill {
         self.cache.state.lock().fills.get(&self.id).is_some_and(|pending| !pending.result.is_closed())
     }
 
-    /// Stores a complete response.
-    pub(crate) fn store(self, lines: &[Line<'_>], response: Storable, body: Box<[u8]>) -> Arc<Cached> {
-        let (variant, now) = (response.terms.variant(lines), Instant::now());
+    /// Stores a complete response. If it is fresh, also passes it to the requests that wait for it.
+    pub(crate) fn store(self, headers: &[RequestHeader<'_>], response: Storable, body: Box<[u8]>) -> Arc<Cached> {
+        let variant = response.terms.variant(headers);
+        let now = Instant::now();
         let bytes = OVERHEAD_BYTES + self.key.len() + variant.capacity() + response.head.memory() + body.len();
         let charge = SharedCharge::new(&self.cache.budget, bytes);
         let mut state = self.cache.state.lock();
         let is_outdated = state.fills.get(&self.id).is_some_and(|fill| fill.is_outdated).into();
-        let copy = Arc::new(Cached { response, body, stored_at: now, variant, is_outdated, charge });
-        if !copy.is_purged() {
-            state.replace(&self.key, lines, Some(Arc::clone(&copy)));
+        let cached = Arc::new(Cached { response, body, stored_at: now, variant, is_outdated, charge });
+        if !cached.is_purged() {
+            state.replace(&self.key, headers, Some(Arc::clone(&cached)));
         }
-        if copy.response.terms.fresh_for(self.limit).is_zero() {
-            state.passes.insert(self.id.0, now + PASS_TIME);
+
+        if cached.response.terms.fresh_for(self.limit).is_zero() {
+            state.passes.insert(self.id.url, now + PASS_TIME);
         } else if let Some(pending) = state.fills.get(&self.id).filter(|pending| !pending.is_outdated) {
-            pending.result.send_replace(Some(Arc::clone(&copy)));
-            state.passes.remove(&self.id.0);
+            pending.result.send_replace(Some(Arc::clone(&cached)));
+            state.passes.remove(&self.id.url);
         }
-        copy
+        cached
     }
 
-    /// Deletes the old copy, because the URL now has a response that must not be stored.
-    pub(crate) fn delete(self, lines: &[Line<'_>]) {
-        self.cache.state.lock().replace(&self.key, lines, None);
+    /// Deletes the old cached response, because the URL now has a response that must not be stored.
+    pub(crate) fn delete(self, headers: &[RequestHeader<'_>]) {
+        self.cache.state.lock().replace(&self.key, headers, None);
         self.pass();
     }
 
     /// Keeps the old copy, and lets all waiting requests ask a backend.
     pub(crate) fn pass(self) {
-        self.cache.state.lock().passes.insert(self.id.0, Instant::now() + PASS_TIME);
+        self.cache.state.lock().passes.insert(self.id.url, Instant::now() + PASS_TIME);
     }
 
     /// Tells the waiting requests that no backend could answer.

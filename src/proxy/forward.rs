@@ -49,7 +49,7 @@ mod stream;
 mod upload;
 
 use std::net::IpAddr;
-use std::ops::ControlFlow;
+use std::ops::ControlFlow::Break;
 use std::rc::Rc;
 
 use scrimp_model::backend::Lease;
@@ -68,7 +68,7 @@ use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::http::request_id::REQUEST_ID;
 use crate::log::requests::{Entry, RuleAnswer};
-use crate::rules::{self, AppRules, RequestContext, ResponseContext};
+use crate::rules::{self, AppRules, RequestContext, ResponseContext, Verdict};
 use crate::upstream::http1_pool::Upstream;
 
 /// How a request ended.
@@ -130,57 +130,46 @@ pub(super) fn run_phases<S: Server>(
     // 4. Write the head. A request that a rule has answered needs it too, for its id and its line in the log.
     let mut request = Request::new(&head, &client.info(target.client), target.is_from_https, &client.account);
     request.keep_path(target.path);
-    if !matches!(&verdict, ControlFlow::Break(answer) if answer.is_unrecorded) {
-        client.count_request();
-        if let Some(config) = &client.worker.shared.config.load().request_log {
-            request.begin_log(&head, config, &client.worker.request_lines);
-        }
-    }
+    begin_recording(client, &head, &verdict, &mut request);
     if S::IS_MULTIPLEXED {
         request.shrink();
     }
 
     let has_cache = pool.is_ok_and(Pool::has_cache);
-    let (client, mut route) = (Rc::clone(client), route.ok());
+    let client = Rc::clone(client);
+    let mut route = route.ok();
+
     async move |server: &mut S, others: Option<OtherRequests<'_>>| {
         let panic_log = PanicLog { client: &client, request: &mut request };
-        let (client, request) = (panic_log.client, &mut *panic_log.request);
+        let client = panic_log.client;
+        let request = &mut *panic_log.request;
         #[cfg(test)]
         assert!(request.path().as_deref() != Some(PANIC_PATH), "a test wants this panic");
         let forwarded = 'forward: {
             // 5. Receive the body. Its beginning is read in any case, so that the connection can stay open.
             let has_body = !server.is_body_done();
             if has_body {
-                let pool = route.as_ref().filter(|_| verdict.is_continue()).map(|route| &route.pool);
-                request.is_streamed = pool.is_some_and(|pool| upload::is_stream(pool, request));
+                request.is_streamed = verdict.is_continue()
+                    && route.as_ref().is_some_and(|route| upload::is_stream(&route.pool, request));
                 if let Err(error) = server.begin_body(request).await {
                     break 'forward body_failure(error);
                 }
             }
-            if let ControlFlow::Break(answer) = verdict {
-                break 'forward Ok(Outcome::Answer(answer));
+
+            // Buffer no more of a request that will not reach a backend.
+            if let Break(response) = verdict {
+                break 'forward Ok(Outcome::Answer(response));
             }
             if request.passes() > PASSES_MAX {
                 client.log_page(request, Page::Loop, None);
                 break 'forward Err(Page::Loop);
             }
             if has_body && !request.is_streamed {
-                // An upload can take long, so the request is routed again after it. The future is in a box, so that
-                // requests without a body need no memory for it.
-                if !server.is_body_done() {
-                    let route = match route.take().map_or_else(|| route::find_again(client, request), Ok) {
-                        Ok(route) => route,
-                        Err(page) => break 'forward Err(page),
-                    };
-                    if rules::are_needed(request, &route.pool)
-                        && let ControlFlow::Break(answer) =
-                            Box::pin(rules::on_route(client, others, request, &route.pool)).await
-                    {
-                        break 'forward Ok(Outcome::Answer(answer));
-                    }
-                    if let Err(end) = Box::pin(upload::receive(client, route, request, server)).await {
-                        break 'forward end;
-                    }
+                if !server.is_body_done()
+                    && let Break(result) =
+                        Box::pin(upload::receive(client, others, server, request, route.take())).await
+                {
+                    break 'forward result;
                 }
                 request.finish_body();
             }
@@ -188,36 +177,56 @@ pub(super) fn run_phases<S: Server>(
             // 6. Attempt. The pools may have changed while the request waited for the beginning of its body.
             let route = route.filter(|route| route.changes_seen == client.worker.changes.notifications());
             if has_cache {
-                break 'forward Box::pin(cached::answer(client, others, server, request, route)).await;
+                break 'forward Box::pin(cached::respond(client, others, server, request, route)).await;
             }
-            retry::until_answered(client, others, server, request, route).await
+            retry::until_response(client, others, server, request, route).await
         };
 
-        // 7. Response rules. A backend's response is streamed, so `Attempt::begin_response` has applied them to it.
-        let mut outcome = forwarded.unwrap_or_else(|page| Outcome::Answer(page_answer(client, request, page)));
-        if let Outcome::Answer(answer) = &mut outcome {
-            finish_request(client, request, answer);
+        // 7. Finish the proxy's own response. A backend's response has already been relayed in phase 6.
+        let mut outcome = forwarded.unwrap_or_else(|page| Outcome::Answer(page_response(client, request, page)));
+        if let Outcome::Answer(response) = &mut outcome {
+            finish_own_response(client, request, response);
         }
 
-        // 8. Log. The line is written when its entry is dropped.
-        match &mut outcome {
-            Outcome::Complete => request.log(Entry::complete),
-            Outcome::Answer(answer) => request.log(|entry| entry.set_page(answer.status, answer.body.len())),
-            Outcome::Upgraded(upgrade) => upgrade.log_entry = request.take_log_entry(),
-            Outcome::Interrupted(_) | Outcome::ClientGone | Outcome::Refused => {}
-        }
+        // 8. Log.
+        log_outcome(request, &mut outcome);
         outcome
     }
 }
 
 /// Returns the answer to a request whose head cannot be parsed. `is_head` tells whether its method seems to be HEAD.
 pub(super) fn refuse(client: &Client, page: Page, is_head: bool) -> Box<Answer> {
-    let mut answer = Answer::page(page);
-    finish_answer(client, None, is_head, &mut answer);
-    answer
+    let mut response = Answer::page(page);
+    apply_response_rules(client, None, is_head, &mut response);
+    response
 }
 
-/// Returns the end of a request whose body could not be received.
+/// Counts a request and begins its line in the request log. Skips requests that a rule has marked as unrecorded, such
+/// as those for the ready path.
+#[inline]
+fn begin_recording(client: &Client, head: &RequestHead<'_, '_>, verdict: &Verdict, request: &mut Request) {
+    if matches!(verdict, Break(response) if response.is_unrecorded) {
+        return;
+    }
+
+    client.count_request();
+    if let Some(config) = &client.worker.shared.config.load().request_log {
+        request.begin_log(head, config, &client.worker.request_lines);
+    }
+}
+
+/// Records the outcome in the request's log entry. The line is written later, when the entry is dropped.
+#[inline]
+fn log_outcome(request: &mut Request, outcome: &mut Outcome) {
+    match outcome {
+        Outcome::Complete => request.log(Entry::complete),
+        Outcome::Answer(response) => request.log(|entry| entry.set_page(response.status, response.body.len())),
+        Outcome::Upgraded(upgrade) => upgrade.log_entry = request.take_log_entry(),
+        Outcome::Interrupted(_) | Outcome::ClientGone | Outcome::Refused => {}
+    }
+}
+
+/// Converts an error in receiving a request's body into an error page, or into `ClientGone` if no page can be sent.
 fn body_failure(error: AttemptError) -> Result<Outcome, Page> {
     match error {
         AttemptError::InvalidRequestBody(reason) => Err(Page::BadRequest(reason)),
@@ -227,8 +236,9 @@ fn body_failure(error: AttemptError) -> Result<Outcome, Page> {
     }
 }
 
-/// Writes a page. If the application has failed, that may be its error page from the settings.
-fn page_answer(client: &Client, request: &Request, page: Page) -> Box<Answer> {
+/// Builds the response for an error page. If the application has failed, uses its custom error page if one is
+/// configured.
+fn page_response(client: &Client, request: &Request, page: Page) -> Box<Answer> {
     if !page.is_application_failure() {
         return Answer::page(page);
     }
@@ -236,45 +246,52 @@ fn page_answer(client: &Client, request: &Request, page: Page) -> Box<Answer> {
     Answer::application_failure(page, request, client.config.error_page(pool.as_ref().map(|pool| &pool.app)))
 }
 
-/// Completes the proxy's own response to a request. If a rule of the application has made it, names that in the log.
-fn finish_request(client: &Client, request: &mut Request, answer: &mut Answer) {
-    answer.headers.set(REQUEST_ID, request.id().to_owned());
-    let pool = route::current_pool(client, request).filter(|_| !answer.is_unrecorded);
-    // The request has no values yet if a rule of the balancer has answered it.
+/// Completes a response that the proxy itself has produced: adds the request id and applies the response rules. If one
+/// of the application's rules has produced the response, records that rule in the request log.
+fn finish_own_response(client: &Client, request: &mut Request, response: &mut Answer) {
+    response.headers.set(REQUEST_ID, request.id().to_owned());
+
+    let pool = if response.is_unrecorded { None } else { route::current_pool(client, request) };
+    // If a rule of the balancer has responded, the application's rules have not been looked up yet.
     let rules = match request.rules.take() {
         Some(rules) => Some(rules.without_backend()),
         None => pool.as_ref().and_then(|pool| AppRules::find(pool, request)),
     };
-    if let Some(step) = answer.step {
+
+    if let Some(step) = response.step {
         let app = pool.map(|pool| pool.app.clone());
         let rule = rules.as_ref().map_or_else(PathPrefix::root, |rules| rules.values().path.clone());
         request.log(|entry| entry.set_rule(RuleAnswer { step, app, rule }));
     }
-    // The application's `Cache-Control` would let browsers remember a redirect to the login server.
-    let rules = rules.filter(|_| answer.step != Some(RuleStep::Auth));
-    finish_answer(client, rules.as_ref(), request.is_head, answer);
+
+    // Skip the application's headers for a response of the login server. Its `Cache-Control` would let browsers cache
+    // the redirect to the login page.
+    let rules = if response.step == Some(RuleStep::Auth) { None } else { rules };
+    apply_response_rules(client, rules.as_ref(), request.is_head, response);
 }
 
 /// Applies the response rules to one of the proxy's own responses, and counts it.
-fn finish_answer(client: &Client, rules: Option<&AppRules>, is_head: bool, answer: &mut Answer) {
-    for header in rules::on_response(&ResponseContext { client, rules, status: answer.status, fields: &[] }).as_slice()
-    {
-        // The server adds the date.
+fn apply_response_rules(client: &Client, rules: Option<&AppRules>, is_head: bool, response: &mut Answer) {
+    let context = ResponseContext { client, rules, status: response.status, fields: &[] };
+    for header in rules::on_response(&context).as_slice() {
+        // An empty value removes a header. `Date` is removed too, because the server adds its own.
         if header.value.is_empty() || header.name.eq_ignore_ascii_case("date") {
-            answer.headers.remove(&header.name);
+            response.headers.remove(&header.name);
         } else {
             let name = header.name.to_string().into();
-            answer.headers.push(Header { name, value: header.value.to_vec().into(), replaces: header.replaces });
+            response.headers.push(Header { name, value: header.value.to_vec().into(), replaces: header.replaces });
         }
     }
-    if let Some(step) = answer.step {
+
+    if let Some(step) = response.step {
         client.worker.shared.counters.rule_answers[step as usize].inc();
     }
-    answer.omits_body = is_head;
-    if !answer.is_unrecorded {
-        client.count_response(answer.status);
+
+    response.omits_body = is_head;
+    if !response.is_unrecorded {
+        client.count_response(response.status);
     }
-    if let Some(page) = answer.page {
+    if let Some(page) = response.page {
         client.worker.count(page);
     }
 }

@@ -53,7 +53,7 @@ const PAGE_TYPES: [&str; 12] = [
 ];
 
 /// The name and value of a request's header.
-pub(crate) type Line<'a> = (&'a [u8], &'a [u8]);
+pub(crate) type RequestHeader<'a> = (&'a [u8], &'a [u8]);
 
 /// The name of something that may make a response personal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,15 +65,15 @@ pub(crate) enum Personal<'a> {
 
 /// Returns `None` if a request with these headers is anonymous.
 pub(crate) fn find_personal<'a>(
-    lines: impl Iterator<Item = Line<'a>>,
+    headers: impl Iterator<Item = RequestHeader<'a>>,
     ignored: &BTreeSet<IgnoredName>,
 ) -> Option<Personal<'a>> {
     let mut cookie = None;
-    for (name, value) in lines {
+    for (name, value) in headers {
         if name.eq_ignore_ascii_case(b"cookie") {
             let mut pairs = value.split(|byte| *byte == b';').map(<[u8]>::trim_ascii).filter(|pair| !pair.is_empty());
             cookie = cookie.or_else(|| pairs.find_map(|pair| personal_cookie(pair, ignored)));
-        } else if !is_anonymous(name) && !ignored.iter().any(|one| one.covers_header(name)) {
+        } else if !is_anonymous(name) && !ignored.iter().any(|pattern| pattern.covers_header(name)) {
             return Some(Personal::Header(name));
         }
     }
@@ -88,11 +88,17 @@ fn is_anonymous(name: &[u8]) -> bool {
 /// Returns the name of a cookie, unless it is ignored.
 fn personal_cookie<'a>(pair: &'a [u8], ignored: &BTreeSet<IgnoredName>) -> Option<&'a [u8]> {
     let name = &pair[..memchr::memchr(b'=', pair).unwrap_or(0)];
-    // Some programs find a second cookie behind a comma or a space.
+    let is_ignored = name.starts_with(b"scrimp-")
+        || name == b"scrimp_visitor"
+        || ignored.iter().any(|pattern| pattern.covers_cookie(name));
+    if !is_ignored {
+        return Some(name);
+    }
+
+    // Some applications also split cookies at a comma or a space, so an ignored cookie could hide a personal one.
     let mut rest = pair.iter().skip_while(|byte| byte.is_ascii_graphic() && **byte != b',');
-    let is_ignored =
-        name.starts_with(b"scrimp-") || name == b"scrimp_visitor" || ignored.iter().any(|one| one.covers_cookie(name));
-    (!is_ignored || rest.any(|byte| *byte == b'=')).then_some(name)
+    let hides_cookie = rest.any(|byte| *byte == b'=');
+    hides_cookie.then_some(name)
 }
 
 fn begins_with(text: &[u8], prefix: &str) -> bool {
@@ -108,13 +114,14 @@ pub(crate) fn is_outage(status: u16) -> bool {
     matches!(status, 500 | 502..=504)
 }
 
-/// Whether a status says nothing about the page. Any client can cause such a 4xx, for example with a long header.
-pub(crate) fn keeps_copy(status: u16) -> bool {
+/// Whether a response with this status leaves the cached response in place, because it says nothing about the page. Any
+/// client can cause these 4xx statuses, for example with a long header, and must not evict a page that way.
+pub(crate) fn keeps_cached(status: u16) -> bool {
     matches!(status, 400 | 406 | 408 | 413 | 414 | 429 | 431 | 500..)
 }
 
 /// Whether a header is the `Origin` of the site itself, which browsers send for fonts and JavaScript modules.
-pub(crate) fn is_own_origin((name, value): Line<'_>, authority: Option<&[u8]>) -> bool {
+pub(crate) fn is_own_origin((name, value): RequestHeader<'_>, authority: Option<&[u8]>) -> bool {
     name.eq_ignore_ascii_case(b"origin")
         && authority.is_some()
         && value.strip_prefix(b"https://").or_else(|| value.strip_prefix(b"http://")) == authority
@@ -141,42 +148,29 @@ impl Terms {
     /// # Errors
     /// Why it must not be stored, as a `detail` of `Cache-Status`.
     pub(crate) fn of(head: &ResponseHead<'_, '_>, is_file: bool, now: SystemTime) -> Result<Self, &'static str> {
-        let all = |name| values(head.fields, name);
-        let has = |name| all(name).next().is_some();
-        let own = Directives::parse(all("cache-control").filter(|_| !is_file))?;
-        let for_cdn = Directives::parse(all("cdn-cache-control"))?;
+        let header = |name| values(head.fields, name);
+        let own = if is_file { Directives::default() } else { Directives::parse(header("cache-control"))? };
+        let for_cdn = Directives::parse(header("cdn-cache-control"))?;
         let lifetime = for_cdn.lifetime().or_else(|| own.lifetime()).or_else(|| expires(head.fields, now));
-        let media_type = all("content-type").last().unwrap_or_default();
-        let is_page = PAGE_TYPES.iter().any(|known| begins_with(media_type, known))
-            || media_type.is_empty() && matches!(head.status, 301 | 308);
-        let mut vary: Vec<Box<[u8]>> = all("vary").flat_map(tokens).take(VARY_MAX + 1).map(Box::from).collect();
-        let refusals = [
-            ("set-cookie", has("set-cookie")),
-            ("no-cache", !has("cache-control") && all("pragma").any(|value| begins_with(value, "no-cache"))),
-            ("status", matches!(head.status, 206 | 304) || keeps_copy(head.status) || head.challenges_connection()),
-            ("status", lifetime.is_none() && !matches!(head.status, 200 | 301 | 308 | 404 | 410)),
-            ("content-type", lifetime.is_none() && !is_page),
-            (
-                "content-type",
-                begins_with(media_type, "text/event-stream") || begins_with(media_type, "multipart/x-mixed"),
-            ),
-            ("vary", vary.len() > VARY_MAX || vary.iter().flatten().any(|byte| *byte == b'*' || !is_token_byte(*byte))),
-            ("trailers", has("trailer")),
-            ("too-large", matches!(head.length, Length::Known(bytes) if bytes > BODY_BYTES_MAX as u64)),
-        ];
-        if let Some((reason, _)) = refusals.into_iter().find(|(_, applies)| *applies) {
+
+        let mut vary: Vec<Box<[u8]>> = header("vary").flat_map(tokens).take(VARY_MAX + 1).map(Box::from).collect();
+        if let Some(reason) = refusal(head, lifetime, &vary) {
             return Err(reason);
         }
         // Many programs forget these two.
         vary.push(b"origin"[..].into());
-        vary.extend(has("content-encoding").then(|| Box::from(&b"accept-encoding"[..])));
-        let age = all("age").flat_map(tokens).next().and_then(seconds).unwrap_or_default();
-        let usual = if own.forbids_stale || for_cdn.forbids_stale { Duration::ZERO } else { CACHE_TIME_MAX };
+        if header("content-encoding").next().is_some() {
+            vary.push(b"accept-encoding"[..].into());
+        }
+
+        let age = header("age").flat_map(tokens).next().and_then(seconds).unwrap_or_default();
+        let default_stale_for =
+            if own.forbids_stale || for_cdn.forbids_stale { Duration::ZERO } else { CACHE_TIME_MAX };
         Ok(Self {
             age,
             is_public: own.is_public || for_cdn.is_public,
             lifetime: lifetime.map(|lifetime| lifetime.saturating_sub(age)),
-            stale_for: for_cdn.stale_if_error.or(own.stale_if_error).unwrap_or(usual),
+            stale_for: for_cdn.stale_if_error.or(own.stale_if_error).unwrap_or(default_stale_for),
             vary,
         })
     }
@@ -191,12 +185,13 @@ impl Terms {
         !self.stale_for.is_zero() && elapsed < CACHE_TIME_MAX.min(self.lifetime.unwrap_or(limit) + self.stale_for)
     }
 
-    /// Returns the values of the headers in `Vary`. Only requests with the same result share the copy.
-    pub(crate) fn variant(&self, lines: &[Line<'_>]) -> Vec<u8> {
+    /// Returns a request's values of the headers in `Vary`. Only requests with equal results share a cached response.
+    pub(crate) fn variant(&self, headers: &[RequestHeader<'_>]) -> Vec<u8> {
         let mut variant = Vec::new();
         for wanted in &self.vary {
-            // Some programs read `A_B` as `A-B`, and others do not.
-            for (name, value) in lines.iter().filter(|(name, _)| scrimp_model::app::is_same_header(name, wanted)) {
+            // Some applications read the header `A_B` as `A-B`, and others do not. So match both, and include the
+            // spelling in the result.
+            for (name, value) in headers.iter().filter(|(name, _)| scrimp_model::app::is_same_header(name, wanted)) {
                 variant.extend(name.iter().map(u8::to_ascii_lowercase));
                 variant.extend_from_slice(value);
                 variant.push(b'\n');
@@ -204,6 +199,30 @@ impl Terms {
         }
         variant
     }
+}
+
+/// Returns why a response must not be stored even though its directives allow it, as a `detail` of `Cache-Status`.
+fn refusal(head: &ResponseHead<'_, '_>, lifetime: Option<Duration>, vary: &[Box<[u8]>]) -> Option<&'static str> {
+    let header = |name| values(head.fields, name);
+    let has = |name| header(name).next().is_some();
+
+    let media_type = header("content-type").last().unwrap_or_default();
+    let is_page = PAGE_TYPES.iter().any(|known| begins_with(media_type, known))
+        || (media_type.is_empty() && matches!(head.status, 301 | 308));
+    let is_stream = begins_with(media_type, "text/event-stream") || begins_with(media_type, "multipart/x-mixed");
+
+    let refusals = [
+        ("set-cookie", has("set-cookie")),
+        ("no-cache", !has("cache-control") && header("pragma").any(|value| begins_with(value, "no-cache"))),
+        ("status", matches!(head.status, 206 | 304) || keeps_cached(head.status) || head.challenges_connection()),
+        ("status", lifetime.is_none() && !matches!(head.status, 200 | 301 | 308 | 404 | 410)),
+        ("content-type", lifetime.is_none() && !is_page),
+        ("content-type", is_stream),
+        ("vary", vary.len() > VARY_MAX || vary.iter().flatten().any(|byte| *byte == b'*' || !is_token_byte(*byte))),
+        ("trailers", has("trailer")),
+        ("too-large", matches!(head.length, Length::Known(bytes) if bytes > BODY_BYTES_MAX as u64)),
+    ];
+    refusals.into_iter().find(|(_, applies)| *applies).map(|(reason, _)| reason)
 }
 
 /// The directives of `Cache-Control` that allow storing.
@@ -217,34 +236,42 @@ struct Directives {
 }
 
 impl Directives {
-    /// Of repeated times, the shortest counts. The error is like that of [`Terms::of`].
-    fn parse<'b>(lines: impl Iterator<Item = &'b [u8]>) -> Result<Self, &'static str> {
+    /// Parses the values of `Cache-Control` headers. If a duration is repeated, the shortest counts. Fails with a
+    /// `detail` of `Cache-Status` if a directive forbids storing or is malformed.
+    fn parse<'b>(headers: impl Iterator<Item = &'b [u8]>) -> Result<Self, &'static str> {
         const MALFORMED: &str = "malformed-cache-control";
-        let mut all = Self::default();
-        for directive in lines.flat_map(tokens) {
+        let mut parsed = Self::default();
+
+        for directive in headers.flat_map(tokens) {
             let (name, rest) = directive.split_at(memchr::memchr(b'=', directive).unwrap_or(directive.len()));
-            let (name, value) = (name.to_ascii_lowercase(), rest.get(1..).unwrap_or_default());
-            if let Some(reason) = ["private", "no-store", "no-cache"].into_iter().find(|one| one.as_bytes() == name) {
+            let name = name.to_ascii_lowercase();
+            let value = rest.get(1..).unwrap_or_default();
+            if let Some(reason) = ["private", "no-store", "no-cache"].into_iter().find(|word| word.as_bytes() == name) {
                 return Err(reason);
             }
             let quoted = value
                 .strip_prefix(b"\"")
                 .and_then(|rest| rest.strip_suffix(b"\""))
                 .filter(|text| !text.contains(&b'"'));
-            if !name.iter().chain(if quoted.is_some() { &[] } else { value }).all(|byte| is_token_byte(*byte)) {
+            let unquoted = if quoted.is_some() { &[] } else { value };
+            if !name.iter().chain(unquoted).all(|byte| is_token_byte(*byte)) {
                 return Err(MALFORMED);
             }
-            all.is_public |= name == b"public";
-            all.forbids_stale |= matches!(&name[..], b"must-revalidate" | b"proxy-revalidate" | b"s-maxage");
+
+            parsed.is_public |= name == b"public";
+            parsed.forbids_stale |= matches!(&name[..], b"must-revalidate" | b"proxy-revalidate" | b"s-maxage");
+
             let time = match &name[..] {
-                b"max-age" => &mut all.max_age,
-                b"s-maxage" => &mut all.shared_max_age,
-                b"stale-if-error" => &mut all.stale_if_error,
+                b"max-age" => &mut parsed.max_age,
+                b"s-maxage" => &mut parsed.shared_max_age,
+                b"stale-if-error" => &mut parsed.stale_if_error,
                 _ => continue,
             };
-            *time = Some(seconds(quoted.unwrap_or(value)).ok_or(MALFORMED)?.min(time.unwrap_or(Duration::MAX)));
+            let duration = seconds(quoted.unwrap_or(value)).ok_or(MALFORMED)?;
+            *time = Some(duration.min(time.unwrap_or(Duration::MAX)));
         }
-        Ok(all)
+
+        Ok(parsed)
     }
 
     fn lifetime(&self) -> Option<Duration> {
@@ -254,7 +281,11 @@ impl Directives {
 
 /// Parses a number of seconds. One that is too large counts as the largest (RFC 9111, 1.2.2).
 fn seconds(text: &[u8]) -> Option<Duration> {
-    let digits = str::from_utf8(text).ok().filter(|_| !text.is_empty() && text.iter().all(u8::is_ascii_digit))?;
+    if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
+        return None;
+    }
+
+    let digits = str::from_utf8(text).ok()?;
     Some(Duration::from_secs(digits.parse().unwrap_or(u32::MAX).into()))
 }
 
@@ -264,19 +295,22 @@ fn date(text: &[u8]) -> Option<SystemTime> {
 
 /// Returns the lifetime that `Expires` gives. An invalid or repeated one is in the past (RFC 9111, 4.2.1 and 5.3).
 fn expires(fields: &[Field<'_>], now: SystemTime) -> Option<Duration> {
-    let mut lines = values(fields, "expires");
-    let end = date(lines.next()?).filter(|_| lines.next().is_none());
-    let made = values(fields, "date").find_map(date).unwrap_or(now);
-    Some(end.and_then(|end| end.duration_since(made).ok()).unwrap_or_default())
+    let mut headers = values(fields, "expires");
+    let first = headers.next()?;
+    let is_repeated = headers.next().is_some();
+    let end = if is_repeated { None } else { date(first) };
+
+    let created = values(fields, "date").find_map(date).unwrap_or(now);
+    Some(end.and_then(|end| end.duration_since(created).ok()).unwrap_or_default())
 }
 
-/// Whether the conditions of a request say that its client has this response (RFC 9110, 13.2.2).
-pub(crate) fn is_not_modified(lines: &[Line<'_>], head: &ResponseHead<'_, '_>) -> bool {
+/// Whether a request's conditional headers show that its client already has this response (RFC 9110, 13.2.2).
+pub(crate) fn is_not_modified(headers: &[RequestHeader<'_>], head: &ResponseHead<'_, '_>) -> bool {
     fn weak(tag: &[u8]) -> &[u8] {
         tag.strip_prefix(b"W/").unwrap_or(tag)
     }
     let asked = |wanted: &'static [u8]| {
-        lines.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| *value)
+        headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| *value)
     };
     if head.status != 200 {
         return false;

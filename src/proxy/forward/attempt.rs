@@ -137,9 +137,9 @@ impl fmt::Display for FailedAttempt {
             (AttemptError::NotSent, Some(error)) => return f.write_str(&connect::explain(error)),
             (AttemptError::NotSent | AttemptError::Refused, _) => "accepted no request",
             (AttemptError::InvalidResponse(reason), _) => return write!(f, "sent an invalid response: {reason}"),
-            (AttemptError::ServerError(status), _) => return write!(f, "has answered with {status}"),
-            (AttemptError::ConnectionFailed, _) => "has not answered: its connection failed, or it reset the request",
-            (AttemptError::BackendSuspected, _) => "does not answer any more",
+            (AttemptError::ServerError(status), _) => return write!(f, "responded with status {status}"),
+            (AttemptError::ConnectionFailed, _) => "did not respond: its connection failed, or it reset the request",
+            (AttemptError::BackendSuspected, _) => "no longer responds",
             (AttemptError::BackendTimeout, _) => "sent nothing for too long (response-timeout, lb.timeouts)",
             (AttemptError::FileUnreadable, _) => "was given up: cannot read the buffered body from its temporary file",
             (AttemptError::BackendRemoved, _) => "was removed (lb.on-removal)",
@@ -192,8 +192,8 @@ pub(crate) enum AttemptResult {
     Interrupted(AttemptError),
     /// The backend has switched to another protocol on this connection.
     Upgraded(Box<Upstream>),
-    /// A drain has ended a stream. The client's response must still be ended.
-    Drained(Box<stream::Farewell>),
+    /// A drain has cut off a streaming response. The caller must still finish the response with this message.
+    Drained(Box<stream::FinalMessage>),
 }
 
 /// An attempt to get a response from one backend.
@@ -245,13 +245,13 @@ impl<'a> Attempt<'a> {
         connect_timeout: Duration,
     ) -> Self {
         request.log(|entry| entry.attempt(lease.backend()));
-        let pool = Some(pool);
+
         Self {
             client,
             others,
             request,
             lease,
-            pool,
+            pool: Some(pool),
             tried,
             notified: None,
             changes_seen,
@@ -295,7 +295,9 @@ impl<'a> Attempt<'a> {
                 Err(AttemptError::NotSent) => {}
                 // The connection was closed just as the request was sent. Try a new one if the request may be sent
                 // twice.
-                Err(error @ AttemptError::ConnectionLost) if retry::take(error, self.lease, self.request) => break,
+                Err(error @ AttemptError::ConnectionLost) if retry::take_retry(error, self.lease, self.request) => {
+                    break;
+                }
                 other => return other,
             }
         }
@@ -323,7 +325,9 @@ impl<'a> Attempt<'a> {
     /// Takes an idle connection to the backend: one of the client's own, or else one of the worker's pool.
     #[inline]
     fn take_idle(&self, server_name: Option<&str>, now: Instant) -> Option<Box<Upstream>> {
-        let (private, backend) = (&self.client.private_connections, self.lease.backend());
+        let private = &self.client.private_connections;
+        let backend = self.lease.backend();
+
         if !private.is_empty()
             && cached::fetch_of(self.request).is_none()
             && let Some(upstream) = private.take(self.request.client, backend, server_name)
@@ -336,7 +340,9 @@ impl<'a> Attempt<'a> {
     /// Keeps the connection to the backend for another request. It has been idle since `since`.
     #[inline]
     pub(crate) fn keep_idle(&self, mut upstream: Box<Upstream>, since: Instant) {
-        let (worker, backend) = (&self.client.worker, self.lease.backend());
+        let worker = &self.client.worker;
+        let backend = self.lease.backend();
+
         upstream.is_private |= self.request.authenticates_connection();
         if upstream.is_private {
             let Client { private_connections, account, .. } = self.client;
@@ -354,7 +360,10 @@ impl<'a> Attempt<'a> {
         let backend = self.lease.backend();
         let (mut bounded, mut limited, mut compressed);
         let mut downstream: &mut dyn Downstream = downstream;
-        if let Some(limit) = BodyLimit::of(self.request).filter(|_| self.request.is_streamed) {
+
+        if self.request.is_streamed
+            && let Some(limit) = BodyLimit::of(self.request)
+        {
             bounded = Filtered::new(downstream, limit);
             downstream = &mut bounded;
         }
@@ -405,8 +414,10 @@ impl<'a> Attempt<'a> {
                 if !stream.may_be_unary() {
                     self.lease.begin_stream();
                 }
-                // The backend's chunks are not passed on, so that the stream can end in the middle of one.
-                (head.length, length) = (Length::UntilClose, Length::UntilClose);
+
+                // Do not pass the backend's chunk framing through, so that a drain can stop the stream inside a chunk.
+                head.length = Length::UntilClose;
+                length = Length::UntilClose;
             }
         }
         self.with_rules(&head, |head| {
@@ -422,10 +433,16 @@ impl<'a> Attempt<'a> {
     fn with_cookies<T>(&self, head: &ResponseHead<'_, '_>, send: impl FnOnce(&ResponseHead<'_, '_>) -> T) -> T {
         let is_https = self.client.is_tls() || self.request.is_from_https;
         let is_sticky = self.request.needs_cookie && !challenge::is_for_all(head);
-        let sticky = sticky::set_cookie(self.lease.backend(), is_https).filter(|_| is_sticky);
-        let visitor = self.request.visitor_cookie.as_deref();
-        let private = visitor.and_then(|_| challenge::private_cache_control(self.request, head));
-        let visitor = visitor.filter(|_| private.is_some() || !challenge::is_public(head));
+        let sticky = if is_sticky { sticky::set_cookie(self.lease.backend(), is_https) } else { None };
+
+        // A shared cache must not pass the visitor's cookie to other clients. So an HTML page is made private, and
+        // other public responses get no cookie.
+        let mut visitor = self.request.visitor_cookie.as_deref();
+        let private = if visitor.is_some() { challenge::private_cache_control(self.request, head) } else { None };
+        if visitor.is_some() && private.is_none() && challenge::is_public(head) {
+            visitor = None;
+        }
+
         let private = private.as_deref().map(|value| Field { name: "cache-control", value });
         let is_kept = |field: &Field<'_>| private.is_none() || !challenge::controls_caches(field.name);
         let cookies = sticky.as_deref().into_iter().chain(visitor);
@@ -442,15 +459,19 @@ impl<'a> Attempt<'a> {
         head: &ResponseHead<'_, '_>,
         send: impl FnOnce(&ResponseHead<'_, '_>) -> T,
     ) -> T {
-        let (client, rules) = (self.client, self.request.rules.as_deref());
+        let client = self.client;
+        let rules = self.request.rules.as_deref();
         let added = rules::on_response(&ResponseContext { client, rules, status: head.status, fields: head.fields });
         let fields;
         let mut head = ResponseHead { request_id: Some(self.request.id_bytes()), added: added.as_slice(), ..*head };
         if rules.is_some() {
             // Body filters read and extend an application's headers, such as `Cache-Control` and `Vary`.
             fields = added.replace_in(head.fields);
-            (head.fields, head.added) = (&fields, &[]);
-            head.request_id = head.request_id.filter(|_| !added.has(REQUEST_ID));
+            head.fields = &fields;
+            head.added = &[];
+            if added.has(REQUEST_ID) {
+                head.request_id = None;
+            }
         }
         send(&head)
     }
@@ -465,11 +486,16 @@ impl<'a> Attempt<'a> {
             && self.request.is_safe_to_repeat()
             && self.tried.len() < NOT_FOUND_RETRIES_MAX
             && self.pool.as_ref().is_some_and(|pool| self.has_untried_backend(pool));
-        if may_seek && std::mem::replace(&mut self.request.seeks_file, true) {
+        if !may_seek {
+            return false;
+        }
+
+        let was_seeking = std::mem::replace(&mut self.request.seeks_file, true);
+        if was_seeking {
             backend.load.app().cancel_earning();
             return true;
         }
-        may_seek && backend.load.app().take_retry(Instant::now().into())
+        backend.load.app().take_retry(Instant::now().into())
     }
 
     /// Frees the backend before the attempt ends, because it has sent the whole response.
@@ -482,9 +508,9 @@ impl<'a> Attempt<'a> {
     /// Waits until the request may connect to a backend. When connections are short, the requests of one client take
     /// turns.
     async fn connect_permit(&self) -> Result<ConnectPermit<'a>, AttemptError> {
-        let (Some(others), shared) = (self.others, &self.client.worker.shared) else {
-            return Ok(ConnectPermit::OfClient(None));
-        };
+        let Some(others) = self.others else { return Ok(ConnectPermit::OfClient(None)) };
+        let shared = &self.client.worker.shared;
+
         if let Ok(turn) = others.turn.try_acquire() {
             return Ok(ConnectPermit::OfClient(Some(turn)));
         }
@@ -516,8 +542,14 @@ impl<'a> Attempt<'a> {
     /// Opens a connection that many clients share. Returns `None` if that failed or the attempt was given up.
     pub(crate) async fn connect_shared(&mut self) -> Option<Upstream> {
         let worker = &self.client.worker;
-        let take = || BackendSlot::take(&worker.shared.admission, 0);
-        let slot = take().or_else(|| worker.upstreams.clear().then(take).flatten())?;
+
+        // If no slot is free, close the idle connections and try once more.
+        let mut slot = BackendSlot::take(&worker.shared.admission, 0);
+        if slot.is_none() && worker.upstreams.clear() {
+            slot = BackendSlot::take(&worker.shared.admission, 0);
+        }
+        let slot = slot?;
+
         Some(Upstream::new(self.connect().await?, Some(slot), None))
     }
 
@@ -539,12 +571,21 @@ impl<'a> Attempt<'a> {
         if connected.as_ref().is_err_and(connect::is_out_of_descriptors) && self.client.worker.upstreams.clear() {
             connected = self.dial().await?;
         }
-        connected.map_err(|error| self.connect_error = Some(error)).ok()
+
+        match connected {
+            Ok(stream) => Some(stream),
+            Err(error) => {
+                self.connect_error = Some(error);
+                None
+            }
+        }
     }
 
     /// Connects to the backend. Returns `None` if the attempt was given up.
     async fn dial(&mut self) -> Option<io::Result<Stream>> {
-        let (lease, deadline, is_retry) = (self.lease, self.connect_timeout, !self.tried.is_empty());
+        let lease = self.lease;
+        let deadline = self.connect_timeout;
+        let is_retry = !self.tried.is_empty();
         let server_name = self.server_name();
         let hello = BackendHello { host: server_name.as_deref(), is_http2: self.uses_http2() };
         let mut connecting = pin!(connect::backend(&self.client.worker, lease, hello, deadline, is_retry));
@@ -561,7 +602,10 @@ impl<'a> Attempt<'a> {
     /// of `cx` when that may have changed. `is_waiting` means that no response has begun.
     pub(crate) fn check_backend(&mut self, cx: &Context<'_>, is_waiting: bool) -> Option<AttemptError> {
         let error = self.watch_backend(cx, is_waiting && self.request.is_safe_to_repeat())?;
-        (error != AttemptError::BackendSuspected || !self.stays_with_busy_backend()).then_some(error)
+        if error == AttemptError::BackendSuspected && self.stays_with_busy_backend() {
+            return None;
+        }
+        Some(error)
     }
 
     /// Whether the backend is only busy, and a backup would be next. A slow request would then occupy that too.
@@ -583,12 +627,12 @@ impl<'a> Attempt<'a> {
         self.notified.get_or_insert_with(|| Notified::new(changes)).register(cx);
         let notifications = changes.notifications();
         let seen = std::mem::replace(&mut self.changes_seen, notifications);
-        if seen == notifications { None } else { self.judge_change(seen, can_retry) }
+        if seen == notifications { None } else { self.check_after_change(seen, can_retry) }
     }
 
     /// Checks the backend after a change of the pools. `seen` is the number of notifications at the last check.
     #[cold]
-    fn judge_change(&self, seen: u64, can_retry: bool) -> Option<AttemptError> {
+    fn check_after_change(&self, seen: u64, can_retry: bool) -> Option<AttemptError> {
         if self.client.worker.is_revoked(
             self.lease.backend(),
             self.request.client,
@@ -606,7 +650,7 @@ impl<'a> Attempt<'a> {
         // If a second backend seems to be stuck as well, the request itself is slow: it keeps the only process of each
         // application busy. It stays and waits for its response, unless the backend's node is down.
         let may_move = !self.request.has_moved || load.health() == BackendHealth::Down;
-        (can_retry && may_move && self.has_better_backend()).then_some(AttemptError::BackendSuspected)
+        if can_retry && may_move && self.has_better_backend() { Some(AttemptError::BackendSuspected) } else { None }
     }
 
     /// Whether the request should go to another backend: this one is removed, or it is suspected while an untried one is
@@ -625,7 +669,7 @@ impl<'a> Attempt<'a> {
 
     /// Whether a pool has a healthy backend that was not tried.
     fn has_untried_backend(&self, pool: &Pool) -> bool {
-        let is_tried = |at: &SocketAddr| *at == self.lease.backend().address || self.tried.contains(at);
+        let is_tried = |address: &SocketAddr| *address == self.lease.backend().address || self.tried.contains(address);
         !pool.is_last_resort && pool.all_backends().any(|backend| !is_tried(&backend.address))
     }
 }

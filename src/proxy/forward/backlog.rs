@@ -59,7 +59,9 @@ impl Backlog {
                 }
                 match ready!(self.file.poll_append(cx, &self.held)) {
                     Ok(count) if count == self.held.len() => self.held = Vec::new(),
-                    Ok(count) => drop(self.held.drain(..count)),
+                    Ok(count) => {
+                        self.held.drain(..count);
+                    }
                     Err(_) => self.has_failed = true,
                 }
                 continue;
@@ -129,9 +131,11 @@ impl Backlog {
             return Poll::Pending;
         };
         let count = count.map_err(gone)?;
-        match is_stored {
-            true => self.reader.consume(count),
-            false => drop(self.held.drain(..count)),
+
+        if is_stored {
+            self.reader.consume(count);
+        } else {
+            self.held.drain(..count);
         }
         Poll::Ready(Ok(count))
     }

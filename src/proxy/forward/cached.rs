@@ -27,7 +27,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::time::{Instant, sleep_until};
 
 use crate::cache::Turn;
-use crate::cache::policy::{self, Line, Personal};
+use crate::cache::policy::{self, Personal, RequestHeader};
 use crate::forward::attempt::OtherRequests;
 use crate::forward::client::Client;
 use crate::forward::downstream::Server;
@@ -92,8 +92,8 @@ pub(super) fn fetch_of(request: &Request) -> Option<&Fetch> {
     }
 }
 
-/// Like [`retry::until_answered`], but a copy may answer.
-pub(super) async fn answer<S: Server>(
+/// Like [`retry::until_response`], but serves the request from the cache if possible.
+pub(super) async fn respond<S: Server>(
     client: &Client,
     others: Option<OtherRequests<'_>>,
     server: &mut S,
@@ -101,26 +101,30 @@ pub(super) async fn answer<S: Server>(
     route: Option<Route>,
 ) -> Result<Outcome, Page> {
     let pool = route.map_or_else(|| route::find_again(client, request), Ok)?.pool;
-    if let Break(answer) = rules::on_route(client, others, request, &pool).await {
-        return Ok(Outcome::Answer(answer));
+    if let Break(response) = rules::on_route(client, others, request, &pool).await {
+        return Ok(Outcome::Answer(response));
     }
-    let lines: Vec<Line<'_>> = request.headers().collect();
-    let key = key(client, request, &lines, &pool);
+
+    let headers: Vec<RequestHeader<'_>> = request.headers().collect();
+    let key = key(client, request, &headers, &pool);
     let mut status = None;
     if let Some(recipient) = Recipient::new(client, request) {
-        let unproven = lines.iter().copied().filter(|line| !policy::is_own_origin(*line, request.authority()));
-        let personal = policy::find_personal(unproven, &pool.settings.cache_ignore);
-        let obstacle = obstacle(client, request, &pool);
-        if obstacle.is_none()
+        let foreign = headers.iter().copied().filter(|header| !policy::is_own_origin(*header, request.authority()));
+        let personal = policy::find_personal(foreign, &pool.settings.cache_ignore);
+        let bypass_reason = bypass_reason(client, request, &pool);
+
+        // A request with cookies may get a cached response too, but only one that is marked as public.
+        if bypass_reason.is_none()
             && !matches!(personal, Some(Personal::Header(_)))
-            && let Some(copy) = client.worker.shared.cache.find(&key, &lines)
-            && copy.is_fresh(recipient.limit, Instant::now())
-            && (personal.is_none() || copy.response.terms.is_public)
+            && let Some(cached) = client.worker.shared.cache.find(&key, &headers)
+            && cached.is_fresh(recipient.limit, Instant::now())
+            && (personal.is_none() || cached.response.terms.is_public)
         {
-            let sent = recipient.send_copy(server, &lines, copy, CacheResult::Hit).await;
+            let sent = recipient.send_cached(server, &headers, cached, CacheResult::Hit).await;
             return Ok(sent.record(client, request, &pool));
         }
-        let Some(detail) = obstacle.map(str::to_owned).or_else(|| personal.map(describe)) else {
+
+        let Some(detail) = bypass_reason.map(str::to_owned).or_else(|| personal.map(describe)) else {
             return Box::pin(miss(&recipient, others, server, request, &pool, &key)).await;
         };
         let reason = if request.is_get_or_head() { "bypass" } else { "method" };
@@ -129,7 +133,7 @@ pub(super) async fn answer<S: Server>(
     }
     let is_safe = matches!(request.method(), Some(b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE"));
     begin_forwarding(request, Forwarding::Bypass { status, changes: (!is_safe).then_some(key) });
-    Box::pin(retry::until_answered(client, others, server, request, None)).await
+    Box::pin(retry::until_response(client, others, server, request, None)).await
 }
 
 /// Answers an anonymous request that has found no fresh copy.
@@ -142,24 +146,34 @@ async fn miss<S: Server>(
     key: &[u8],
 ) -> Result<Outcome, Page> {
     let Recipient { client, limit, .. } = *recipient;
-    let (cache, began) = (&client.worker.shared.cache, Instant::now());
-    let lines: Vec<Line<'_>> = request.headers().collect();
-    let find_stale = || cache.find(key, &lines).filter(|copy| copy.allows_stale(limit));
-    let is_out = pool.is_last_resort || pool.backends.is_empty() || pool.are_backends_full();
+    let cache = &client.worker.shared.cache;
+    let began = Instant::now();
+    let headers: Vec<RequestHeader<'_>> = request.headers().collect();
+    let find_stale = || cache.find(key, &headers).filter(|cached| cached.allows_stale(limit));
+    let is_unavailable = pool.is_last_resort || pool.backends.is_empty() || pool.are_backends_full();
     let mut may_wait = !limit.is_zero();
-    let (copy, result) = loop {
-        let mut fetched = match cache.take_turn(key, &lines, limit, may_wait) {
-            Turn::Hit(copy) => break (copy, CacheResult::Hit),
+
+    let (cached, result) = loop {
+        let mut fetched = match cache.take_turn(key, &headers, limit, may_wait) {
+            Turn::Hit(cached) => break (cached, CacheResult::Hit),
             Turn::Wait(fetched) => fetched,
             Turn::Fetch(fill) => {
-                let fetch = Fetch::new(recipient, pool, &lines, Some(fill).filter(|_| !request.is_head), find_stale());
+                // A response to HEAD has no body to store. Drop the fill now, so that no other request waits for it.
+                let fill = if request.is_head {
+                    drop(fill);
+                    None
+                } else {
+                    Some(fill)
+                };
+
+                let fetch = Fetch::new(recipient, pool, &headers, fill, find_stale());
                 begin_forwarding(request, Forwarding::Fetch(Rc::clone(&fetch)));
-                let stale_at = if is_out { began } else { began + LONG_WAIT };
+                let stale_at = if is_unavailable { began } else { began + LONG_WAIT };
                 return Box::pin(fetch.run(recipient, others, server, request, pool, stale_at)).await;
             }
         };
         let wait = match find_stale() {
-            Some(_) if is_out => Duration::ZERO,
+            Some(_) if is_unavailable => Duration::ZERO,
             Some(_) => SHORT_WAIT,
             None => LONG_WAIT,
         };
@@ -168,22 +182,26 @@ async fn miss<S: Server>(
             () = sleep_until(began + wait) => false,
             () = poll_fn(|cx| server.poll_client_gone(cx)) => return Ok(Outcome::ClientGone),
         };
-        if let Some(copy) = fetched.get().filter(|copy| copy.fits(&lines)) {
-            break (copy, CacheResult::Hit);
+
+        if let Some(cached) = fetched.get().filter(|cached| cached.fits(&headers)) {
+            break (cached, CacheResult::Hit);
         }
-        if !may_wait && let Some(copy) = find_stale().filter(|copy| !copy.is_fresh(limit, Instant::now())) {
-            break (copy, CacheResult::Stale);
+
+        if !may_wait && let Some(cached) = find_stale().filter(|cached| !cached.is_fresh(limit, Instant::now())) {
+            break (cached, CacheResult::Stale);
         }
     };
-    let sent = recipient.send_copy(server, &lines, copy, result).await;
+
+    let sent = recipient.send_cached(server, &headers, cached, result).await;
     Ok(sent.record(client, request, pool))
 }
 
-/// Returns the key of a request's URL. A trusted proxy names scheme and host, and may pass on a forged one.
-fn key(client: &Client, request: &Request, lines: &[Line<'_>], pool: &Pool) -> Vec<u8> {
+/// Returns the cache key of a request's URL. It includes `X-Forwarded-Proto` and `X-Forwarded-Host`, because a trusted
+/// proxy may pass on forged values, which must not poison the responses for other clients.
+fn key(client: &Client, request: &Request, headers: &[RequestHeader<'_>], pool: &Pool) -> Vec<u8> {
     let (_, line) = request.host_and_line().unwrap_or_default();
     let target = &line[request.method().map_or(0, <[u8]>::len)..];
-    let forwarded = lines.iter().filter(|(name, _)| matches!(*name, b"x-forwarded-proto" | b"x-forwarded-host"));
+    let forwarded = headers.iter().filter(|(name, _)| matches!(*name, b"x-forwarded-proto" | b"x-forwarded-host"));
     let parts = [pool.app.as_str().as_bytes(), request.authority().unwrap_or_default(), target];
     let mut key = Vec::with_capacity(128);
     key.extend(client.port.get().to_be_bytes());
@@ -194,18 +212,20 @@ fn key(client: &Client, request: &Request, lines: &[Line<'_>], pool: &Pool) -> V
     key
 }
 
-/// Returns why a request cannot use the cache, whatever its headers are.
-fn obstacle(client: &Client, request: &Request, pool: &Pool) -> Option<&'static str> {
-    // After NTLM, the connection itself is logged in.
+/// Returns why a request must bypass the cache, as a `detail` of `Cache-Status`. `policy::find_personal` checks its
+/// headers separately.
+fn bypass_reason(client: &Client, request: &Request, pool: &Pool) -> Option<&'static str> {
+    // After NTLM authentication, the connection itself is logged in, so its requests are personal without any header.
     let is_logged_in = request.has_identity() || !client.private_connections.is_empty();
-    let obstacles = [
+
+    let reasons = [
         ("method", !request.is_get_or_head()),
         ("body", request.length.has_body() || request.framing().expects_continue),
         ("stream", request.is_upgrade() || request.awaits_stream()),
         ("login", is_logged_in || request.rules.as_deref().is_some_and(AppRules::needs_login)),
         ("maintenance", pool.is_in_maintenance()),
     ];
-    obstacles.into_iter().find_map(|(detail, applies)| applies.then_some(detail))
+    reasons.into_iter().find(|(_, applies)| *applies).map(|(detail, _)| detail)
 }
 
 /// Returns a `detail` such as `cookie:sessionid`.

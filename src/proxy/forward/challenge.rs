@@ -46,7 +46,10 @@ pub(super) fn rank(client: &Client, request: &mut Request, pool: &Pool) -> Rank 
 
 /// Returns a new cookie as the value of `Set-Cookie`, if the request needs one to go first.
 fn missing_cookie(client: &Client, request: &Request, pool: &Pool) -> Option<Box<str>> {
-    let (method, path, host) = (str::from_utf8(request.method()?).ok()?, request.read_path()?, request.host()?);
+    let method = str::from_utf8(request.method()?).ok()?;
+    let path = request.read_path()?;
+    let host = request.host()?;
+
     let challenges = |backend: &Backend| backend.settings.challenges(method, &path);
     if !pool.all_backends().any(|backend| challenges(backend)) {
         return None;
@@ -54,29 +57,38 @@ fn missing_cookie(client: &Client, request: &Request, pool: &Pool) -> Option<Box
     client.worker.with_pools(|pools| {
         let visitor = Visitor { key: &pools.cookie_key, host: &host, client: request.client, now: SystemTime::now() };
         let is_https = client.is_tls() || request.is_from_https;
-        (!visitor.has_cookie(request.header_values("cookie"))).then(|| visitor.set_cookie(is_https).into())
+        if visitor.has_cookie(request.header_values("cookie")) {
+            None
+        } else {
+            Some(visitor.set_cookie(is_https).into())
+        }
     })
 }
 
 /// Returns the waiting page. Its status is 503, because a feed reader would take a 200 for the feed.
 pub(super) fn waiting_page(request: &Request) -> Box<Answer> {
-    let mut answer = Answer::message(503, "this site is busy: try again, with the cookie of this response");
+    let mut response = Answer::message(503, "this site is busy: try again, with the cookie of this response");
     if request.accepts_html() {
-        answer = Answer::new(503, "text/html; charset=utf-8", PAGE);
-        answer.headers.set("refresh", "1");
+        response = Answer::new(503, "text/html; charset=utf-8", PAGE);
+        response.headers.set("refresh", "1");
     }
-    answer.headers.set("retry-after", "5");
-    answer.headers.set("cache-control", "no-store");
+
+    response.headers.set("retry-after", "5");
+    response.headers.set("cache-control", "no-store");
     if let Some(cookie) = &request.visitor_cookie {
-        answer.headers.set("set-cookie", cookie.to_string());
+        response.headers.set("set-cookie", cookie.to_string());
     }
-    answer.by_step(RuleStep::Challenge)
+
+    response.by_step(RuleStep::Challenge)
 }
 
 /// Whether a shared cache may keep a response, and so would pass its cookie on to other clients (RFC 9111, 3).
 pub(super) fn is_public(head: &ResponseHead<'_, '_>) -> bool {
     let directives = cache_directives(head);
-    let has = |names: &[&str]| directives.iter().any(|one| names.iter().any(|name| one.starts_with(name.as_bytes())));
+    let has = |names: &[&str]| {
+        directives.iter().any(|directive| names.iter().any(|name| directive.starts_with(name.as_bytes())))
+    };
+
     let has_lifetime = if has(&["max-age"]) { !has(&["max-age=0"]) } else { values(head, "expires").next().is_some() };
     !has(&["private", "no-store"]) && (has_lifetime || has(&["public", "s-maxage"]))
 }
@@ -85,7 +97,7 @@ pub(super) fn is_public(head: &ResponseHead<'_, '_>) -> bool {
 pub(super) fn is_for_all(head: &ResponseHead<'_, '_>) -> bool {
     is_public(head)
         && values(head, "set-cookie").next().is_none()
-        && !cache_directives(head).iter().any(|one| one == b"no-cache")
+        && !cache_directives(head).iter().any(|directive| directive == b"no-cache")
 }
 
 /// Returns the value of `Cache-Control` with which an HTML page can set the cookie, which its assets need. Returns `None`
@@ -103,7 +115,9 @@ pub(super) fn private_cache_control(request: &Request, head: &ResponseHead<'_, '
     if directives.is_empty() && head.status == 304 {
         return None;
     }
-    directives.retain(|one| one != b"public" && one != b"private" && !one.starts_with(b"s-maxage"));
+
+    directives
+        .retain(|directive| directive != b"public" && directive != b"private" && !directive.starts_with(b"s-maxage"));
     directives.insert(0, b"private".to_vec());
     Some(directives.join(&b", "[..]))
 }
@@ -117,11 +131,11 @@ pub(super) fn controls_caches(name: &str) -> bool {
 /// Returns the directives of `Cache-Control`, in lower case.
 fn cache_directives(head: &ResponseHead<'_, '_>) -> Vec<Vec<u8>> {
     let directives = values(head, "cache-control").flat_map(|value| value.split(|byte| *byte == b','));
-    directives.map(|one| one.trim_ascii().to_ascii_lowercase()).collect()
+    directives.map(|directive| directive.trim_ascii().to_ascii_lowercase()).collect()
 }
 
 /// Returns the values of a header, from the backend and from rules.
 fn values<'h>(head: &'h ResponseHead<'_, '_>, name: &'static str) -> impl Iterator<Item = &'h [u8]> {
-    let all = head.fields.iter().copied().chain(head.added.iter().map(Header::as_field));
-    all.filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
+    let fields = head.fields.iter().copied().chain(head.added.iter().map(Header::as_field));
+    fields.filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
 }

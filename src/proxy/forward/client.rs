@@ -88,8 +88,8 @@ impl Client {
 
     /// Creates the throttles for a request from `address` to `backend` and for its response.
     pub(crate) fn throttles(&self, address: IpAddr, backend: &Backend) -> [Throttle; 2] {
-        // A trusted proxy that names no client forwards requests of many.
-        let client = Some(address).filter(|client| !self.config.trusts(*client));
+        // If the address is a trusted proxy's, it stands for many clients, so no limit per client applies to it.
+        let client = if self.config.trusts(address) { None } else { Some(address) };
         let [up, down] = self.paces.get_or_init(Default::default);
         [(Way::Up, up), (Way::Down, down)].map(|(way, pace)| Throttle::new(backend, way, client, Arc::clone(pace)))
     }

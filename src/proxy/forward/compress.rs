@@ -24,7 +24,10 @@ const PIECE_BYTES: usize = 16 * 1024;
 const GZIP_LEVEL: u32 = 4;
 const ZSTD_LEVEL: i32 = 1;
 
-/// Compressed types besides `text/*`. The nginx template has the same list.
+/// A zstd window of 128 KiB keeps the memory small, for the client too.
+const ZSTD_WINDOW_LOG: u32 = 17;
+
+/// The media types that are compressed, in addition to `text/*`. The nginx template has the same list.
 const TYPES: [&str; 7] = [
     "application/javascript",
     "application/json",
@@ -84,8 +87,8 @@ impl BodyFilter for Compression {
             self.coding = None;
             return next.begin_response(head, length);
         }
-        let mut weak_tag = b"W/".to_vec();
-        // Caches must keep the compressed response apart from the other one.
+
+        // `Vary` makes caches keep the compressed and the uncompressed response apart.
         let mut fields = head.fields.to_vec();
         fields.push(Field { name: "vary", value: b"accept-encoding" });
         self.coding = self.coding.filter(|coding| self.reserve(*coding));
@@ -95,6 +98,7 @@ impl BodyFilter for Compression {
         fields.push(Field { name: "content-encoding", value: coding.name() });
         // Ranges and strong tags refer to the bytes of the uncompressed response.
         fields.retain(|field| !field.name.eq_ignore_ascii_case("accept-ranges"));
+        let mut weak_tag = b"W/".to_vec();
         if let Some(tag) = fields.iter_mut().find(|field| field.name.eq_ignore_ascii_case("etag"))
             && !tag.value.starts_with(b"W/")
         {
@@ -144,7 +148,9 @@ impl BodyFilter for Compression {
 
 /// Returns the best coding that a request accepts. `values` are those of its `Accept-Encoding` headers.
 pub(crate) fn accepted_coding<'b>(values: impl IntoIterator<Item = &'b [u8]>) -> Option<Coding> {
-    let (mut gzip, mut zstd) = (false, false);
+    let mut gzip = false;
+    let mut zstd = false;
+
     for coding in values.into_iter().flat_map(tokens) {
         let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let name = parts.next().unwrap_or_default();
@@ -171,9 +177,11 @@ fn is_compressible(head: &ResponseHead<'_, '_>, length: Length) -> bool {
         (kind.starts_with(b"text/") && kind != b"text/event-stream")
             || TYPES.iter().any(|other| other.as_bytes() == kind)
     });
-    let is_fixed = values("cache-control").flat_map(tokens).any(|word| word.eq_ignore_ascii_case(b"no-transform"));
+    let forbids_transform =
+        values("cache-control").flat_map(tokens).any(|word| word.eq_ignore_ascii_case(b"no-transform"));
     let is_encoded = values("content-encoding").next().is_some();
-    matches!(head.status, 200 | 403 | 404) && is_text && !is_short && !is_fixed && !is_encoded
+
+    matches!(head.status, 200 | 403 | 404) && is_text && !is_short && !forbids_transform && !is_encoded
 }
 
 /// Compresses one response.
@@ -215,8 +223,7 @@ impl Encoder {
             Coding::Gzip => Writer::Gzip(GzEncoder::new(Vec::new(), flate2::Compression::new(GZIP_LEVEL))),
             Coding::Zstd => {
                 let mut encoder = zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL)?;
-                // A window of 128 KiB keeps the memory small, for the client too.
-                encoder.window_log(17)?;
+                encoder.window_log(ZSTD_WINDOW_LOG)?;
                 Writer::Zstd(encoder)
             }
         };

@@ -46,7 +46,7 @@ fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
         && request.is_get_or_head()
         && request.is_safe_to_repeat()
         && !request.length.has_body();
-    lease.backend().load.other_program().filter(|_| may_repeat)
+    if may_repeat { lease.backend().load.other_program() } else { None }
 }
 
 /// Returns the other program if it gets a request that the backend of `lease` has failed. Then counts the failure.
@@ -65,7 +65,11 @@ pub(super) fn begin(
     }
     // A suspicion concerns the machine, which has both programs.
     let has_failed = failed.status().is_some() && failed.error != AttemptError::BackendSuspected;
-    let other = chosen.or_else(|| other_program(lease, request).filter(|_| has_failed))?;
+    let other = match chosen {
+        Some(other) => other,
+        None if has_failed => other_program(lease, request)?,
+        None => return None,
+    };
     request.has_fallen_back = true;
     if has_failed {
         lease.record_failure(now);

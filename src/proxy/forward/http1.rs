@@ -54,8 +54,8 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     has_no_pipe: bool,
     /// How much of the response's body the client has accepted.
     accepted: u64,
-    /// When the response began to wait for the client, and the value of `accepted` at that time.
-    blocked: Option<(Instant, u64)>,
+    /// The start of the current measurement of the client's speed, while the response waits for the client.
+    blocked: Option<SpeedSample>,
     /// The rest of the response, if the client is slow. If `upstream` is `None`, the backend has sent all of it.
     backlog: Option<Box<Backlog>>,
     /// The error that ended the backend's part of the response. The client first gets the bytes that had arrived.
@@ -65,6 +65,14 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     body: RequestBody,
     /// Frames a streamed body of unknown length.
     chunks: Option<Box<Chunks>>,
+}
+
+/// The starting point for measuring how fast a client reads.
+#[derive(Clone, Copy)]
+struct SpeedSample {
+    since: Instant,
+    /// How many bytes of the body the client had accepted at `since`.
+    accepted: u64,
 }
 
 /// Progress of the request, towards the backend.
@@ -162,7 +170,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         let upstream =
             self.upstream.as_ref().map_or(0, |upstream| upstream.input.memory() + upstream.stream.encryption_bytes());
         let request = self.body.memory() + self.chunks.as_ref().map_or(0, |chunks| chunks.memory());
-        self.buffers.set(upstream + self.backlog.as_ref().map_or(0, |backlog| backlog.memory()) + request);
+        let backlog = self.backlog.as_ref().map_or(0, |backlog| backlog.memory());
+        self.buffers.set(upstream + backlog + request);
     }
 
     fn poll_both(&mut self, cx: &mut Context<'_>) -> Poll<Result<AttemptResult, AttemptError>> {
@@ -231,10 +240,11 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             return Poll::Pending;
         }
         loop {
-            let (since, before) = *self.blocked.get_or_insert_with(|| (Instant::now(), self.accepted));
-            ready!(self.downstream.poll_deadline(cx, since + SLOW_AFTER));
+            let sample =
+                *self.blocked.get_or_insert_with(|| SpeedSample { since: Instant::now(), accepted: self.accepted });
+            ready!(self.downstream.poll_deadline(cx, sample.since + SLOW_AFTER));
             self.blocked = None;
-            if !is_slow(self.accepted - before, since.elapsed()) {
+            if !is_slow(self.accepted - sample.accepted, sample.since.elapsed()) {
                 continue;
             }
             let file = self.attempt.client.temporary_file(self.attempt.request, Purpose::Response);
@@ -346,20 +356,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 return Poll::Pending;
             };
             match written {
-                Ok(count @ 1..) if is_head => {
-                    self.sent += count;
-                    let request = &mut *self.attempt.request;
-                    let length = request.bytes().len();
-                    // An upload takes several writes. Each of them counts as progress.
-                    self.progress.has_moved |= count < length;
-                    if self.sent == length {
-                        if !self.downstream.head_sent() {
-                            request.release();
-                        } else if !request.is_repeatable {
-                            request.release_upload();
-                        }
-                    }
-                }
+                Ok(count @ 1..) if is_head => self.record_head_written(count),
                 Ok(count @ 1..) => {
                     match &mut self.chunks {
                         Some(chunks) => chunks.consume(count),
@@ -379,6 +376,25 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             self.up = Up::Broken;
         }
         Poll::Ready(Ok(Sent::All))
+    }
+
+    /// Records that `count` more bytes of the head, or of a body in memory, were written. After the last one, frees the
+    /// parts of the request that no retry can use.
+    #[inline]
+    fn record_head_written(&mut self, count: usize) {
+        self.sent += count;
+        let request = &mut *self.attempt.request;
+        let length = request.bytes().len();
+        // A large body takes several writes. Each counts as progress, which restarts the timeout.
+        self.progress.has_moved |= count < length;
+
+        if self.sent == length {
+            if !self.downstream.head_sent() {
+                request.release();
+            } else if !request.is_repeatable {
+                request.release_upload();
+            }
+        }
     }
 
     /// Relays the response. Ready when all of it was sent, or when the backend has switched protocols.
@@ -452,8 +468,9 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         else {
             return Poll::Ready(Ok(()));
         };
-        let is_long = |body: &Body| body.left().is_some_and(|left| left >= LONG_BYTES);
-        // Bytes in the buffer must be sent first.
+
+        let is_long = |body: &Body| body.left().is_some_and(|remaining| remaining >= LONG_BYTES);
+        // Splice only when the input buffer is empty, because its bytes must be sent first.
         let can_splice = upstream.input.is_bulk() && upstream.input.is_empty() && !*has_no_pipe;
         if pipe.is_none() && !(can_splice && is_long(body)) {
             return Poll::Ready(Ok(()));
@@ -464,7 +481,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             return Poll::Ready(Ok(()));
         };
         let mut turn_bytes = 0;
-        while let Some(left @ 1..) = body.left().map(|left| left + pipe.as_ref().map_or(0, Pipe::held) as u64) {
+        while let Some(remaining @ 1..) = body.left().map(|unread| unread + pipe.as_ref().map_or(0, Pipe::held) as u64)
+        {
             if pipe.is_none() {
                 *pipe = Pipe::take();
             }
@@ -485,7 +503,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 progress.waits_for_backend = true;
                 return Poll::Pending;
             }
-            let filled = current.poll_fill(cx, from, usize::try_from(left).unwrap_or(usize::MAX));
+
+            let filled = current.poll_fill(cx, from, usize::try_from(remaining).unwrap_or(usize::MAX));
             match filled {
                 Poll::Ready(Ok(count @ 1..)) => {
                     body.skip(count);
@@ -500,7 +519,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 }
                 // The end, an urgent byte, or a socket that cannot be spliced: a normal read tells which.
                 Poll::Ready(Ok(0) | Err(_)) => {
-                    (*pipe, *has_no_pipe) = (None, true);
+                    *pipe = None;
+                    *has_no_pipe = true;
                     return Poll::Ready(Ok(()));
                 }
             }

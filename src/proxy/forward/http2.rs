@@ -43,7 +43,9 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
     downstream: &mut F,
 ) -> Result<AttemptResult, AttemptError> {
     for _ in 0..CONNECTIONS_MAX {
-        let (worker, account, lease) = (&attempt.client.worker, &attempt.client.account, attempt.lease);
+        let worker = &attempt.client.worker;
+        let account = &attempt.client.account;
+        let lease = attempt.lease;
         let mut permit = worker
             .http2_connections
             .take(lease.backend(), account, attempt.request.is_repeatable, Box::pin(attempt.connect_shared()))
@@ -137,7 +139,9 @@ impl Up {
             Uri::builder().scheme(scheme).authority(from.authority()?).path_and_query(target(&from.backend_path()?)?);
         *request.uri_mut() = uri.build().ok()?;
         *request.version_mut() = http::Version::HTTP_2;
-        let (headers, framing) = (request.headers_mut(), from.framing());
+
+        let headers = request.headers_mut();
+        let framing = from.framing();
         for (name, value) in from.headers() {
             // HTTP/2 forbids whitespace around a value (RFC 9113, 8.2.1).
             let value = HeaderValue::from_bytes(value.trim_ascii()).ok()?;
@@ -149,7 +153,9 @@ impl Up {
         if framing.expects_continue {
             headers.try_insert(EXPECT, HeaderValue::from_static("100-continue")).ok()?;
         }
-        let (body, ready) = (RequestBody::default(), Bytes::copy_from_slice(from.body()));
+
+        let body = RequestBody::default();
+        let ready = Bytes::copy_from_slice(from.body());
         Some((request, Self { body, ready, has_taken: false, is_done: !framing.length.has_body() }))
     }
 }
@@ -195,7 +201,10 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         let is_waiting = matches!(self.down, Down::Head(_));
         let usage = match self.down {
             Down::Body { is_read: true, .. } => Usage::Request,
-            _ => self.attempt.usage(self.is_grpc && is_waiting, (!self.up.is_done).then_some(self.progress.since)),
+            _ => {
+                let quiet_since = if self.up.is_done { None } else { Some(self.progress.since) };
+                self.attempt.usage(self.is_grpc && is_waiting, quiet_since)
+            }
         };
         let Some(drained) = self.attempt.poll_drain(cx, usage) else { return Poll::Pending };
         if is_waiting {
@@ -287,35 +296,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         self.progress.waits_for_backend = false;
         loop {
             match &mut self.down {
-                Down::Head(response) => {
-                    while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
-                        // The proxy never asks for another protocol.
-                        if interim.status() == StatusCode::SWITCHING_PROTOCOLS {
-                            return Poll::Ready(Err(AttemptError::InvalidResponse("it switches to another protocol")));
-                        }
-                        self.permit
-                            .connection
-                            .wire
-                            .with_meter(|meter| meter.count_interim(field_bytes(interim.headers())));
-                        with_head(&interim, Length::None, |head| {
-                            self.interims.forward(head, self.attempt, &mut self.progress, self.downstream)
-                        })?;
-                    }
-                    let response = match Pin::new(response).poll(cx) {
-                        Poll::Ready(Ok(response)) => response,
-                        Poll::Ready(Err(error)) => {
-                            let error = self.attempt_error(&error);
-                            return Poll::Ready(Err(error));
-                        }
-                        Poll::Pending => {
-                            if let Poll::Ready(Err(_)) = self.downstream.poll_flush(cx) {
-                                return Poll::Ready(Err(AttemptError::ClientGone));
-                            }
-                            return Poll::Pending;
-                        }
-                    };
-                    self.begin(response)?;
-                }
+                Down::Head(_) => ready!(self.poll_head(cx))?,
                 Down::Body { body, piece, trailers, is_read } => {
                     // Needed even if the client is slow: see `incoming_body`.
                     body.fill(cx);
@@ -345,11 +326,8 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                         Poll::Ready(Ok(None)) => {
                             if let Some(fields) = body.take_trailers() {
                                 if self.awaits_status {
-                                    self.attempt.record_outcome(
-                                        200,
-                                        has_grpc_server_error(&fields),
-                                        self.progress.since,
-                                    );
+                                    let is_error = has_grpc_server_error(&fields);
+                                    self.attempt.record_outcome(200, is_error, self.progress.since);
                                 }
                                 self.response_bytes += field_bytes(&fields);
                                 put_lines(&fields, trailers);
@@ -367,7 +345,35 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         }
     }
 
-    /// Begins the response.
+    /// Forwards interim responses, and then the final head. Ready when the response has begun.
+    #[inline]
+    fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
+        let Down::Head(response) = &mut self.down else { return Poll::Ready(Ok(())) };
+
+        while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
+            // A 101 is invalid here, because the proxy never requests an upgrade over HTTP/2.
+            if interim.status() == StatusCode::SWITCHING_PROTOCOLS {
+                return Poll::Ready(Err(AttemptError::InvalidResponse("it switches to another protocol")));
+            }
+
+            self.permit.connection.wire.with_meter(|meter| meter.count_interim(field_bytes(interim.headers())));
+            with_head(&interim, Length::None, |head| {
+                self.interims.forward(head, self.attempt, &mut self.progress, self.downstream)
+            })?;
+        }
+
+        match Pin::new(response).poll(cx) {
+            Poll::Ready(Ok(response)) => Poll::Ready(self.begin(response)),
+            Poll::Ready(Err(error)) => Poll::Ready(Err(self.attempt_error(&error))),
+            Poll::Pending => match self.downstream.poll_flush(cx) {
+                Poll::Ready(Err(_)) => Poll::Ready(Err(AttemptError::ClientGone)),
+                Poll::Ready(Ok(())) | Poll::Pending => Poll::Pending,
+            },
+        }
+    }
+
+    /// Forwards the final head to the client, and prepares to relay the body. Fails if the response is invalid, or is
+    /// dropped for a retry.
     fn begin(&mut self, response: Response<RecvStream>) -> Result<(), AttemptError> {
         let status = response.status().as_u16();
         if status < 200 {
@@ -399,7 +405,8 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         let body = IncomingBody::new(body, &self.permit.connection.window, &self.attempt.client.account);
         self.down = Down::Body { body, piece: Bytes::new(), trailers: Vec::new(), is_read: has_no_body };
         self.progress.response_began(self.attempt, status);
-        let is_error = status >= 500 || self.is_grpc && has_grpc_server_error(response.headers());
+
+        let is_error = status >= 500 || (self.is_grpc && has_grpc_server_error(response.headers()));
         self.awaits_status = self.is_grpc && may_trail && !is_error;
         if !self.awaits_status {
             self.attempt.record_outcome(status, is_error, self.progress.since);
@@ -411,18 +418,25 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
     fn attempt_error(&mut self, error: &h2::Error) -> AttemptError {
         // Two errors mean that the backend has not processed the request (RFC 9113, 8.7).
         let is_refused = error.reason() == Some(Reason::REFUSED_STREAM) && error.is_reset();
-        let is_beyond = error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR);
+        let is_after_go_away = error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR);
         self.connection_ended = !error.is_reset();
-        match is_refused || is_beyond {
-            true if self.up.has_taken => AttemptError::ConnectionLost,
-            // Without the head, only the client can send the request again.
-            true if self.attempt.request.bytes().is_empty() => AttemptError::Refused,
-            true => AttemptError::NotSent,
-            // After a violation, the proxy itself has closed the connection.
-            false => match error.get_io().filter(|_| self.permit.connection.wire.violation().is_none()) {
-                Some(error) => AttemptError::of_connection(error),
-                None => AttemptError::ConnectionFailed,
-            },
+
+        if is_refused || is_after_go_away {
+            return if self.up.has_taken {
+                AttemptError::ConnectionLost
+            } else if self.attempt.request.bytes().is_empty() {
+                // The request's head was freed, so only the client can send the request again.
+                AttemptError::Refused
+            } else {
+                AttemptError::NotSent
+            };
+        }
+
+        // After a protocol violation, the proxy itself has closed the connection. The I/O error then does not mean that
+        // the backend has closed it.
+        match error.get_io() {
+            Some(error) if self.permit.connection.wire.violation().is_none() => AttemptError::of_connection(error),
+            _ => AttemptError::ConnectionFailed,
         }
     }
 
@@ -432,7 +446,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         match error {
             _ if !self.connection_ended => false,
             AttemptError::NotSent => true,
-            _ => !self.permit.is_fresh() && retry::take(error, self.attempt.lease, self.attempt.request),
+            _ => !self.permit.is_fresh() && retry::take_retry(error, self.attempt.lease, self.attempt.request),
         }
     }
 }
@@ -456,14 +470,15 @@ pub(crate) fn field_bytes(fields: &HeaderMap) -> usize {
     fields.iter().map(|(name, value)| name.as_str().len() + value.len()).sum()
 }
 
-/// Calls `look` with a response head in the form that both versions of HTTP share.
-fn with_head<T>(response: &Response<()>, length: Length, look: impl FnOnce(&ResponseHead<'_, '_>) -> T) -> T {
+/// Converts a response head of `h2` into the form that both HTTP versions share, and calls `use_head` with it.
+fn with_head<T>(response: &Response<()>, length: Length, use_head: impl FnOnce(&ResponseHead<'_, '_>) -> T) -> T {
     let fields: Vec<Field<'_>> = response
         .headers()
         .iter()
         .map(|(name, value)| Field { name: name.as_str(), value: value.as_bytes().trim_ascii() })
         .collect();
-    look(&ResponseHead {
+
+    use_head(&ResponseHead {
         status: response.status().as_u16(),
         reason: response.status().canonical_reason().unwrap_or_default().as_bytes(),
         text: &[],

@@ -1,5 +1,7 @@
 //! Reports the outcomes of requests to the judge, which is in the crate `scrimp-judge`.
 
+use std::borrow::Cow;
+
 use scrimp_model::backend::{Backend, IncidentKind, QUICK};
 use scrimp_model::smoke::Page;
 use tokio::time::Instant;
@@ -48,7 +50,9 @@ impl Attempt<'_> {
     #[cold]
     pub(super) fn report_late(&self) {
         report(self.lease.backend(), IncidentKind::Late, self.request);
-        self.request.split.iter().for_each(|split| split.record_late());
+        if let Some(split) = &self.request.split {
+            split.record_late();
+        }
     }
 
     /// Gives the result of the attempt to the split in which it takes part.
@@ -97,7 +101,7 @@ fn report_page(backend: &Backend, kind: IncidentKind, request: &Request, is_exac
         let mut page = Page { host: Some(host), path, timeout, ..Page::default() };
         let may_repeat =
             method == "GET" && request.is_safe_to_repeat() && !request.length.has_body() && !request.awaits_stream();
-        let target = request.backend_path().filter(|_| may_repeat).unwrap_or_default();
+        let target = if may_repeat { request.backend_path().unwrap_or_default() } else { Cow::default() };
         if is_exact && request.bytes().len() <= HEAD_BYTES_MAX {
             page.target = target.into_owned();
             page.headers = request.headers().map(|(name, value)| (name.to_vec(), value.to_vec())).collect();

@@ -45,7 +45,8 @@ impl Interims {
         if self.bytes <= FORWARDED_BYTES_MAX || (head.status == 100 && downstream.awaits_continue()) {
             downstream.send_interim(head);
         }
-        progress.backend_works();
+
+        progress.record_backend_activity();
         attempt.lease.backend().load.record_success(Instant::now().into());
         Ok(())
     }

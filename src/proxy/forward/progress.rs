@@ -62,8 +62,9 @@ impl Progress {
         self.waits_for_client = waits_for_client;
     }
 
-    /// Records that the backend works on the request. That gives a slow client no more time.
-    pub(crate) fn backend_works(&mut self) {
+    /// Counts activity of the backend as progress, unless the proxy waits for the client: a slow client must not gain
+    /// time from it.
+    pub(crate) fn record_backend_activity(&mut self) {
         self.has_moved |= !self.waits_for_client;
     }
 
@@ -76,8 +77,13 @@ impl Progress {
     #[inline]
     pub(crate) fn response_began(&mut self, attempt: &mut Attempt<'_>, status: u16) {
         let now = Instant::now();
-        // The time of a streamed body is the client's, so the response time then counts from the last progress.
-        let began = attempt.request.waits_since.filter(|_| !attempt.request.is_streamed).unwrap_or(self.since);
+
+        // The backend is not to blame for the time that a client takes to stream its body. So the response time of such
+        // a request counts from the last progress.
+        let began = match attempt.request.waits_since {
+            Some(since) if !attempt.request.is_streamed => since,
+            _ => self.since,
+        };
         let waited = now - began;
         attempt.lease.backend().load.responses.record_time(waited);
         if waited >= scrimp_model::backend::QUICK && status < 500 {
@@ -117,10 +123,10 @@ impl Progress {
         let timeouts = &attempt.client.config.timeouts;
         let (wait, error) = match stage {
             Stage::Head { .. } if !self.waits_for_client => {
-                let own = attempt.request.rules.as_ref().and_then(|rules| rules.response().timeout);
+                let app_timeout = attempt.request.rules.as_ref().and_then(|rules| rules.response().timeout);
                 let wait = match self.awaits_stream {
-                    true => timeouts.response_pause.max(own.unwrap_or_default()),
-                    false => own.unwrap_or(timeouts.response),
+                    true => timeouts.response_pause.max(app_timeout.unwrap_or_default()),
+                    false => app_timeout.unwrap_or(timeouts.response),
                 };
                 if !self.is_late && !self.awaits_stream && wait > LATE {
                     ready!(downstream.poll_deadline(cx, self.since + LATE));

@@ -23,12 +23,15 @@ use crate::forward::{challenge, route};
 use crate::http::request::Request;
 use crate::shared::Shared;
 
-/// How often a held request looks for a backend, if at most [`REQUESTS_PER_PAUSE`] are held. With twice as many, each
-/// looks half as often.
-const PAUSE: Duration = Duration::from_millis(100);
-const REQUESTS_PER_PAUSE: usize = 2000;
-/// How long a GET or HEAD of the second rank waits before it gets the waiting page. This applies from the first
-/// timeout in the queue until the queue is empty. At other times, it waits for all of `lb.hold`.
+/// How often a held request looks for a backend, while fewer than [`REQUESTS_PER_INTERVAL`] are held.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The interval grows by [`POLL_INTERVAL`] for each multiple of this many held requests.
+const REQUESTS_PER_INTERVAL: usize = 2000;
+
+/// How long a GET or HEAD without a visitor's cookie (the second rank) waits before it gets the waiting page. This
+/// applies only from the first timeout in the queue until the queue is empty. At other times, the request waits for all
+/// of `lb.hold`.
 const SECOND_RANK_WAIT: Duration = Duration::from_secs(1);
 
 /// A held request. It is counted until this is dropped.
@@ -72,8 +75,8 @@ impl Hold {
         request: &mut Request,
         downstream: &mut F,
     ) -> HoldEnd {
-        let full = route::current_pool(client, request).and_then(|pool| {
-            // Requests that are held during a restart have no rank.
+        let limited_app = route::current_pool(client, request).and_then(|pool| {
+            // Ranks matter only in an overload. A request that is held during a restart keeps the first rank.
             let has_rank = pool.are_backends_full() || request.visitor_cookie.is_some();
             if has_rank && challenge::rank(client, request, &pool) == Rank::Second {
                 self.second_since.get_or_insert_with(Instant::now);
@@ -81,18 +84,21 @@ impl Hold {
             pool.limited_app(&[]).cloned()
         });
         let rank = if self.second_since.is_some() { Rank::Second } else { Rank::First };
-        let next_end = || async {
-            match &full {
+
+        let wait_for_room = || async {
+            match &limited_app {
                 Some(app) => client.account.wait_for_room(app, rank).await,
                 None => pending().await,
             }
         };
-        let mut freed = pin!(next_end());
-        let queued = full.as_ref().map(|app| app.count_queued());
+        let mut freed = pin!(wait_for_room());
+        let queued = limited_app.as_ref().map(|app| app.count_queued());
+
         while Instant::now() < self.until {
             let held = self.shared.held_requests.load(Ordering::Relaxed);
-            let pause = PAUSE * u32::try_from(held / REQUESTS_PER_PAUSE + 1).unwrap_or(u32::MAX);
-            let mut sleep = pin!(sleep_until(self.until.min(Instant::now() + pause)));
+            let interval = POLL_INTERVAL * u32::try_from(held / REQUESTS_PER_INTERVAL + 1).unwrap_or(u32::MAX);
+            let mut sleep = pin!(sleep_until(self.until.min(Instant::now() + interval)));
+
             let is_gone = poll_fn(|cx| {
                 let gone = match downstream.is_body_done() {
                     true => downstream.poll_client_gone(cx),
@@ -102,7 +108,7 @@ impl Hold {
                     return Poll::Ready(true);
                 }
                 if freed.as_mut().poll(cx).is_ready() {
-                    freed.set(next_end());
+                    freed.set(wait_for_room());
                     return Poll::Ready(false);
                 }
                 sleep.as_mut().poll(cx).map(|()| false)
@@ -111,33 +117,47 @@ impl Hold {
                 return HoldEnd::ClientGone;
             }
             let now = Instant::now().into();
-            let pool = route::current_pool(client, request);
+            let Some(pool) = route::current_pool(client, request) else { continue };
             let may_take = |backend: &Arc<Backend>| backend.has_room() && backend.load.may_connect(now);
-            let Some(pool) = pool else { continue };
-            let is_behind = rank == Rank::Second && full.as_ref().is_some_and(|app| app.next_rank() == Rank::First);
-            if pool.is_in_maintenance() || !is_behind && pool.all_backends().any(may_take) {
+            let is_behind =
+                rank == Rank::Second && limited_app.as_ref().is_some_and(|app| app.next_rank() == Rank::First);
+            if pool.is_in_maintenance() || (!is_behind && pool.all_backends().any(may_take)) {
                 return HoldEnd::TryAgain;
             }
-            if let Some(since) = self.second_since.filter(|_| pool.are_backends_full()) {
-                let is_crowded = client.account.is_budget_crowded();
-                let is_late =
-                    Instant::now() >= since + SECOND_RANK_WAIT && queued.as_ref().is_some_and(Queued::is_overloaded);
-                // A page would lose the data of a form.
-                match request.is_get_or_head() {
-                    true if is_crowded || is_late => return HoldEnd::Challenged,
-                    false if is_crowded => return HoldEnd::TimedOut,
-                    _ => {}
-                }
+
+            if let Some(since) = self.second_since
+                && pool.are_backends_full()
+                && let Some(end) = shed_second_rank(client, request, since, queued.as_ref())
+            {
+                return end;
             }
         }
         let is_full = route::current_pool(client, request).is_some_and(|pool| pool.are_backends_full());
-        let Some(queued) = queued.filter(|_| is_full) else { return HoldEnd::TimedOut };
-        queued.time_out();
-        if rank == Rank::Second && request.is_get_or_head() { HoldEnd::Challenged } else { HoldEnd::TimedOut }
+        if is_full && let Some(queued) = queued {
+            queued.time_out();
+            if rank == Rank::Second && request.is_get_or_head() {
+                return HoldEnd::Challenged;
+            }
+        }
+        HoldEnd::TimedOut
     }
 }
 
-/// Counts a request that ends without a backend as turned away, if all backends are full.
+/// Decides whether a request in the second rank leaves the queue early, because memory is short or
+/// the queue is overloaded. `since` is when it got that rank. Returns `None` if it keeps waiting.
+fn shed_second_rank(client: &Client, request: &Request, since: Instant, queued: Option<&Queued>) -> Option<HoldEnd> {
+    let is_crowded = client.account.is_budget_crowded();
+    let is_late = Instant::now() >= since + SECOND_RANK_WAIT && queued.is_some_and(Queued::is_overloaded);
+
+    // Only GET and HEAD get the waiting page, because reloading it would lose the data of a form.
+    match request.is_get_or_head() {
+        true if is_crowded || is_late => Some(HoldEnd::Challenged),
+        false if is_crowded => Some(HoldEnd::TimedOut),
+        _ => None,
+    }
+}
+
+/// Counts a request that got no backend as turned away, if all backends are at their connection limit.
 pub(super) fn record_if_full(client: &Client, request: &Request) {
     let pool = route::current_pool(client, request).filter(|pool| pool.are_backends_full());
     if let Some(app) = pool.as_ref().and_then(|pool| pool.limited_app(&[])) {

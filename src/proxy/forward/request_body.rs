@@ -102,7 +102,8 @@ impl Chunks {
     pub(crate) fn consume(&mut self, count: usize) {
         self.sent += count;
         if self.sent >= self.chunk.len() {
-            (self.chunk, self.sent) = (Vec::new(), 0);
+            self.chunk = Vec::new();
+            self.sent = 0;
         }
     }
 }

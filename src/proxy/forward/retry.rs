@@ -48,8 +48,8 @@ struct Retries {
 /// there is one. Each other attempt routes the request again, since backends may have changed.
 ///
 /// # Errors
-/// The page that the client must get instead. Nothing was sent to it yet.
-pub(super) async fn until_answered<F: Downstream>(
+/// Returns the error page for the client if no backend has responded. Nothing was sent to the client yet.
+pub(super) async fn until_response<F: Downstream>(
     client: &Client,
     others: Option<OtherRequests<'_>>,
     downstream: &mut F,
@@ -64,8 +64,8 @@ pub(super) async fn until_answered<F: Downstream>(
             if let Ok(Route { pool, changes_seen }) = &route
                 && rules::are_needed(request, pool)
             {
-                if let Break(answer) = Box::pin(rules::on_route(client, others, request, pool)).await {
-                    return Ok(Outcome::Answer(answer));
+                if let Break(response) = Box::pin(rules::on_route(client, others, request, pool)).await {
+                    return Ok(Outcome::Answer(response));
                 }
                 // The pools may have changed while a password was verified, or a login server was asked.
                 if *changes_seen != client.worker.changes.notifications() {
@@ -83,8 +83,8 @@ pub(super) async fn until_answered<F: Downstream>(
         };
         let mut has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
         if request.rules.is_some() {
-            if let Break(answer) = rules::on_backend(request, lease.backend()) {
-                return Ok(Outcome::Answer(answer));
+            if let Break(response) = rules::on_backend(request, lease.backend()) {
+                return Ok(Outcome::Answer(response));
             }
             has_filters |= request.is_streamed && BodyLimit::of(request).is_some();
             if cached::fetch_of(request).is_some() {
@@ -111,10 +111,11 @@ pub(super) async fn until_answered<F: Downstream>(
                 drop(attempt);
                 return Ok(upgraded(request, lease, *upstream));
             }
-            Ok(AttemptResult::Drained(farewell)) => {
+            Ok(AttemptResult::Drained(message)) => {
                 drop(attempt);
                 lease.end();
-                return Ok(Box::pin(stream::finish(client, downstream, &farewell)).await);
+
+                return Ok(Box::pin(stream::finish(client, downstream, &message)).await);
             }
             Err(AttemptError::ClientGone) => {
                 let was_late = attempt.began.is_some_and(|began| began.elapsed() >= LATE);
@@ -123,7 +124,8 @@ pub(super) async fn until_answered<F: Downstream>(
             }
             Err(AttemptError::Refused) => return Ok(Outcome::Refused),
             Err(error) => {
-                let (connect_error, fallback) = (attempt.connect_error.take(), attempt.fallback.take());
+                let connect_error = attempt.connect_error.take();
+                let fallback = attempt.fallback.take();
                 drop(attempt);
                 let failed = FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error };
                 retries.fallback = fallback::begin(request, &lease, &failed, fallback);
@@ -163,7 +165,8 @@ impl Retries {
         if self.lacks_file {
             return Err(Page::FileNotFound);
         }
-        if !self.attempts.may_wait() || !self.failed.as_ref().is_none_or(FailedAttempt::is_transient) {
+        let is_transient = || self.failed.as_ref().is_none_or(FailedAttempt::is_transient);
+        if !self.attempts.may_wait() || !is_transient() {
             return Err(self.give_up(client, request, Page::BadGateway));
         }
         if cached::fetch_of(request).is_none_or(Fetch::may_queue) {
@@ -222,7 +225,10 @@ impl Retries {
         if retries > 0 && !attempt.lacks_file {
             attempt.lease.backend().load.app().refund_retries(retries);
         }
-        if let Some(earlier) = self.unlisted.as_deref().filter(|_| !matches!(end, AttemptResult::Interrupted(_))) {
+
+        if let Some(earlier) = self.unlisted.as_deref()
+            && !matches!(end, AttemptResult::Interrupted(_))
+        {
             attempt.list_saved(earlier.clone());
         }
     }
@@ -246,11 +252,14 @@ impl Retries {
         if self.fallback.is_none() {
             retry_or_fail(client, error, lease, request).map_err(|page| self.give_up(client, request, page))?;
         }
-        // A fallback takes nothing from the retry budget. A 404 does no harm to a backend.
-        let was_given = self.fallback.is_none() && !matches!(error, AttemptError::NotSent | AttemptError::FileNotFound);
+
+        // Two kinds of attempts do not count as received by a backend: one before a fallback, which takes nothing from
+        // the retry budget, and a 404 for a file, which does the backend no harm.
+        let was_received =
+            self.fallback.is_none() && !matches!(error, AttemptError::NotSent | AttemptError::FileNotFound);
         self.attempts.record_failure(
             lease.backend().address,
-            was_given,
+            was_received,
             client.config.timeouts.connect,
             Instant::now(),
         );
@@ -325,9 +334,9 @@ fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>)
 /// Returns whether a request that a backend has received is sent again after `error`, and counts that.
 ///
 /// A request that changes nothing may run twice at the same time. PUT and DELETE are idempotent (RFC 9110, 9.2.2), but
-/// they are sent again only if the backend itself has closed the connection. A suspicion or a timeout is not enough: the
-/// application may only be busy.
-pub(super) fn take(error: AttemptError, lease: &Lease, request: &Request) -> bool {
+/// they are sent again only if the backend itself has closed the connection. A suspicion or a timeout is not enough:
+/// the application may only be busy.
+pub(super) fn take_retry(error: AttemptError, lease: &Lease, request: &Request) -> bool {
     let is_allowed = match error {
         AttemptError::ConnectionLost => request.is_repeatable,
         AttemptError::ConnectionFailed | AttemptError::BackendSuspected => request.is_safe_to_repeat(),
@@ -342,12 +351,14 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
     let is_excused = request.is_upgrade() && lease.backend().protocol.is_http2();
     let is_failure = !is_excused && (error.incident().is_some() || error == AttemptError::BackendSuspected);
     if is_failure {
-        error.incident().into_iter().for_each(|kind| incidents::report(lease.backend(), kind, request));
+        if let Some(kind) = error.incident() {
+            incidents::report(lease.backend(), kind, request);
+        }
         lease.record_failure(Instant::now().into());
     }
     let result = match error {
         AttemptError::NotSent | AttemptError::FileNotFound | AttemptError::PageNotFound => Ok(()),
-        _ if take(error, lease, request) => Ok(()),
+        _ if take_retry(error, lease, request) => Ok(()),
         AttemptError::ConnectionLost
         | AttemptError::ConnectionFailed
         | AttemptError::BackendSuspected

@@ -68,7 +68,7 @@ pub(super) fn find(client: &Client, host: &str, path: &RequestPath<'_>, is_from_
             Err(Page::NoRoute) if client.port == https.clear_port && is_from_https => {
                 find_on_port(pools, https.tls_port, host, path)
             }
-            Err(Page::NoRoute) if client.port == https.tls_port && awaits_copy(client, pools, host) => {
+            Err(Page::NoRoute) if client.port == https.tls_port && awaits_https_routes(client, pools, host) => {
                 Err(Page::NoBackend)
             }
             found => found,
@@ -104,7 +104,7 @@ fn find_on_port<'p>(pools: &'p Pools, port: Port, host: &str, path: &RequestPath
 /// Whether port 443 is about to get the routes that a host has on port 80. A certificate from another balancer reaches the
 /// proxy a moment before the pools that have these copies.
 #[cold]
-fn awaits_copy(client: &Client, pools: &Pools, host: &str) -> bool {
+fn awaits_https_routes(client: &Client, pools: &Pools, host: &str) -> bool {
     let https = &client.config.https;
     let has_host =
         |port| matches!(pools.stream(port), Some(PortRoutes::Http(routes)) if routes.exact.contains_key(host));

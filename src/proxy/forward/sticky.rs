@@ -14,16 +14,25 @@ use crate::http::request::Request;
 #[inline(never)]
 pub(super) fn pick(pool: &Pool, request: &mut Request, tried: &[SocketAddr]) -> Option<Lease> {
     let cookie = request.header_values("cookie").find_map(|header| Cookie::find(header, &pool.app));
-    let section = || Some(Section::of(str::from_utf8(request.method()?).ok()?, &request.path()?));
-    let section = (tried.is_empty() && pool.ejection.has_splits()).then(section).flatten();
+    let may_join_split = tried.is_empty() && pool.ejection.has_splits();
+    let section = if may_join_split { section_of(request) } else { None };
+
     let choice = pool.pick_for_request(request.client, cookie, section.as_ref(), tried)?;
     request.needs_cookie = choice.sets_cookie;
     request.split = choice.split.map(Box::new);
     Some(choice.lease)
 }
 
-/// Returns the value of a `Set-Cookie` that names `backend`. The cookie ends with the browser's session.
+/// Returns the section of the site that a request belongs to. `None` if its head was freed.
+fn section_of(request: &Request) -> Option<Section> {
+    let method = str::from_utf8(request.method()?).ok()?;
+    Some(Section::of(method, &request.path()?))
+}
+
+/// Returns the `Set-Cookie` value that pins a client to `backend` for the browser's session. `None` if the backend has
+/// no cookie.
 pub(super) fn set_cookie(backend: &Backend, is_https: bool) -> Option<String> {
-    let (name, secure) = (Cookie::name(&backend.app), if is_https { "; Secure" } else { "" });
+    let name = Cookie::name(&backend.app);
+    let secure = if is_https { "; Secure" } else { "" };
     Some(format!("{name}={}; Path=/; HttpOnly; SameSite=Lax{secure}", backend.cookie?))
 }

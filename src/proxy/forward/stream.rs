@@ -13,8 +13,8 @@ use crate::http::head::ResponseHead;
 use crate::io::boundary::{Boundaries, GRPC_UNAVAILABLE, Rpc};
 use crate::upstream::drain::{Demand, Usage};
 
-/// The message that tells a client that a drain has ended its stream. Both parts may be empty.
-pub(crate) struct Farewell {
+/// The last bytes and trailers of a stream that a drain closes, which notify the client. Both may be empty.
+pub(crate) struct FinalMessage {
     /// The last bytes of the body.
     frame: &'static [u8],
     trailers: &'static [u8],
@@ -30,8 +30,12 @@ pub(crate) fn recognize(head: &ResponseHead<'_, '_>) -> Option<Box<Boundaries>> 
     } else if is_type(content_type, b"multipart/x-mixed-replace") {
         Boundaries::opaque()
     } else {
-        // Without its messages, a stream cannot be told from the answer to a unary call.
-        Boundaries::call(rpc(content_type).filter(|rpc| *rpc == Rpc::Grpc || !is_encoded())?)
+        let protocol = rpc(content_type)?;
+        // An encoded body hides its messages. Without them, a stream cannot be told from the response to a unary call.
+        if protocol != Rpc::Grpc && is_encoded() {
+            return None;
+        }
+        Boundaries::call(protocol)
     };
     Some(Box::new(boundaries))
 }
@@ -44,7 +48,7 @@ fn rpc(content_type: &[u8]) -> Option<Rpc> {
         (b"application/grpc-web-text", Rpc::GrpcWebText),
         (b"application/connect", Rpc::Connect),
     ];
-    TYPES.into_iter().find_map(|(name, rpc)| is_type(content_type, name).then_some(rpc))
+    TYPES.into_iter().find(|(name, _)| is_type(content_type, name)).map(|(_, rpc)| rpc)
 }
 
 /// Whether this value of `Content-Type` stands for gRPC.
@@ -79,14 +83,19 @@ impl Attempt<'_> {
     /// Returns the result of the attempt if a drain ends it now.
     pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>, usage: Usage) -> Option<AttemptResult> {
         let demand = self.drain.poll(cx, &self.client.worker, self.lease.backend(), usage)?;
-        let (frame, trailers) = match &mut self.stream {
+
+        let message = match &mut self.stream {
             _ if usage == Usage::Request => return None,
             Some(stream) => {
-                (stream.end() || demand == Demand::EndNow).then(|| (stream.farewell(), stream.trailers()))?
+                let is_at_boundary = stream.end();
+                if !is_at_boundary && demand != Demand::EndNow {
+                    return None;
+                }
+                FinalMessage { frame: stream.farewell(), trailers: stream.trailers() }
             }
-            None => (&[][..], GRPC_UNAVAILABLE),
+            None => FinalMessage { frame: &[], trailers: GRPC_UNAVAILABLE },
         };
-        Some(AttemptResult::Drained(Box::new(Farewell { frame, trailers })))
+        Some(AttemptResult::Drained(Box::new(message)))
     }
 
     /// Returns the part of `bytes` that the client may get. It is empty if a drain ends the response here.
@@ -105,15 +114,16 @@ impl Attempt<'_> {
     }
 }
 
-/// Ends the body of a response whose backend was drained.
-pub(super) async fn finish<F: Downstream>(client: &Client, downstream: &mut F, farewell: &Farewell) -> Outcome {
-    let mut rest = farewell.frame;
+/// Sends the final message of a stream whose backend was drained, and finishes the response.
+pub(super) async fn finish<F: Downstream>(client: &Client, downstream: &mut F, message: &FinalMessage) -> Outcome {
+    let mut rest = message.frame;
+
     let finished = poll_fn(|cx| {
         while !rest.is_empty() {
             let count = ready!(downstream.poll_send(cx, rest))?;
             rest = rest.get(count..).unwrap_or_default();
         }
-        downstream.poll_finish(cx, farewell.trailers)
+        downstream.poll_finish(cx, message.trailers)
     });
     match timeout(client.config.timeouts.body_progress, finished).await {
         Ok(Ok(())) => Outcome::Complete,

@@ -10,6 +10,7 @@
 //! client gets an error.
 
 use std::future::poll_fn;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -17,18 +18,19 @@ use scrimp_model::backend::Backend;
 use scrimp_model::pool::Pool;
 use tokio::time::Instant;
 
-use crate::forward::attempt::AttemptError;
+use crate::forward::attempt::{AttemptError, OtherRequests};
 use crate::forward::bandwidth::Bandwidth;
 use crate::forward::client::Client;
 use crate::forward::downstream::Downstream;
 use crate::forward::filter::Filtered;
-use crate::forward::route::Route;
+use crate::forward::route::{self, Route};
 use crate::forward::{Outcome, body_failure, stream};
 use crate::http::body_timeout::BodyTimeout;
 use crate::http::head::Length;
 use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::limit::temporary_file::{FileError, Purpose, TemporaryFile};
+use crate::rules;
 use crate::rules::max_body::BodyLimit;
 
 /// Maximum length of a body that stays in memory. A longer one goes to a temporary file, in pieces of this length.
@@ -39,12 +41,12 @@ const MEMORY_BYTES_MIN: usize = 4 << 10;
 /// Whether the body of `request` is a stream for all backends of `pool`.
 pub(super) fn is_stream(pool: &Pool, request: &Request) -> bool {
     pool.settings.streams_requests()
-        || pool.all_backends().all(|backend| backend.protocol.is_http2()) && is_grpc(request)
+        || (pool.all_backends().all(|backend| backend.protocol.is_http2()) && is_grpc(request))
 }
 
 /// Whether `backend` accepts the body of `request` as a stream.
 pub(super) fn takes_stream(backend: &Backend, request: &Request) -> bool {
-    backend.settings.streams_requests() || backend.protocol.is_http2() && is_grpc(request)
+    backend.settings.streams_requests() || (backend.protocol.is_http2() && is_grpc(request))
 }
 
 /// Whether a request is a gRPC call. An upgrade is not, because it reaches the backend over HTTP/1.1. Nor is gRPC-Web,
@@ -79,31 +81,46 @@ impl From<FileError> for Failure {
 /// How the request ends instead: the body is malformed or cannot be buffered, or the client has stopped sending.
 pub(super) async fn receive<F: Downstream>(
     client: &Client,
-    Route { pool, .. }: Route,
-    request: &mut Request,
+    others: Option<OtherRequests<'_>>,
     downstream: &mut F,
-) -> Result<(), Result<Outcome, Page>> {
-    // An HTTP/2 client may not send more while too many heads wait for a backend, so this one must not count as waiting.
+    request: &mut Request,
+    route: Option<Route>,
+) -> ControlFlow<Result<Outcome, Page>> {
+    let pool = match route.map_or_else(|| route::find_again(client, request), Ok) {
+        Ok(route) => route.pool,
+        Err(page) => return Break(Err(page)),
+    };
+
+    // The rules come first, so that a rejected client fills no temporary file.
+    if rules::are_needed(request, &pool)
+        && let Break(response) = Box::pin(rules::on_route(client, others, request, &pool)).await
+    {
+        return Break(Ok(Outcome::Answer(response)));
+    }
+
+    // An HTTP/2 client is throttled while too many of its heads wait for a backend, which would stall this upload. So
+    // count the head as sent. If it may not be kept in memory after that, refuse the request.
     if !downstream.head_sent() {
         client.worker.shared.counters.requests_refused.inc();
-        return Err(Ok(Outcome::Refused));
+        return Break(Ok(Outcome::Refused));
     }
-    let limited = pool.all_backends().next().filter(|backend| backend.limits.has_bandwidth());
+
     let (mut throttled, mut bounded);
     let mut downstream: &mut dyn Downstream = downstream;
     if let Some(limit) = BodyLimit::of(request) {
         bounded = Filtered::new(downstream, limit);
         downstream = &mut bounded;
     }
-    if let Some(backend) = limited {
+    if let Some(backend) = pool.all_backends().next().filter(|backend| backend.limits.has_bandwidth()) {
         throttled = Filtered::new(downstream, Bandwidth::new(client.throttles(request.client, backend)));
         downstream = &mut throttled;
     }
     let received = Upload::new(client, request, downstream).receive().await;
-    received.map_err(|failure| match failure {
-        Failure::Client(error) => body_failure(error),
-        Failure::File(error) => Err(refuse(client, &pool, request, &error)),
-    })
+    match received {
+        Ok(()) => Continue(()),
+        Err(Failure::Client(error)) => Break(body_failure(error)),
+        Err(Failure::File(error)) => Break(Err(refuse(client, &pool, request, &error))),
+    }
 }
 
 /// Reports a body that cannot be buffered, and returns the page for its client.
@@ -167,8 +184,9 @@ impl<'a> Upload<'a> {
             let Poll::Ready(bytes) = self.downstream.poll_body(cx)? else {
                 return self.poll_failure(cx).map(Err);
             };
-            let most = if self.client.account.is_short() { MEMORY_BYTES_MIN } else { MEMORY_BYTES_MAX };
-            let count = bytes.len().min(most.saturating_sub(self.request.body().len()));
+
+            let memory_max = if self.client.account.is_short() { MEMORY_BYTES_MIN } else { MEMORY_BYTES_MAX };
+            let count = bytes.len().min(memory_max.saturating_sub(self.request.body().len()));
             if count == 0 && !bytes.is_empty() {
                 break;
             }
@@ -203,7 +221,8 @@ impl<'a> Upload<'a> {
         };
         // The thread that writes the file gets a copy.
         let _copy = self.client.account.charge(self.request.body().len());
-        let (file, mut rest) = (self.file.insert(file), self.request.body());
+        let file = self.file.insert(file);
+        let mut rest = self.request.body();
         while !rest.is_empty() {
             let count = poll_fn(|cx| file.poll_append(cx, rest)).await?;
             rest = rest.get(count..).unwrap_or_default();

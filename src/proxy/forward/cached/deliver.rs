@@ -13,7 +13,7 @@ use scrimp_report::CacheResult;
 use tokio::time::Instant;
 
 use crate::cache::Cached;
-use crate::cache::policy::{self, Line};
+use crate::cache::policy::{self, RequestHeader};
 use crate::forward::attempt::AttemptError;
 use crate::forward::bandwidth::Bandwidth;
 use crate::forward::client::Client;
@@ -28,15 +28,18 @@ use crate::limit::memory::Charge;
 use crate::rules::{self, AppRules, ResponseContext};
 use crate::tcp::relay::TURN_BYTES;
 
-/// The least and the most bytes that a client is offered at once. A server may copy them.
-const PIECE_BYTES: (usize, usize) = (1024, 64 * 1024);
+/// Minimum number of bytes that are offered to a client at once, even if it reports less room.
+const PIECE_BYTES_MIN: usize = 1024;
+
+/// Maximum number of bytes that are offered to a client at once, because the server may copy them.
+const PIECE_BYTES_MAX: usize = 64 * 1024;
 
 /// The body of a response on its way to a client.
 pub(super) struct Outbox {
     /// The bytes from a backend, unless `copy` has them.
     pub(super) buffer: Vec<u8>,
-    pub(super) copy: Option<Arc<Cached>>,
-    /// How many of these bytes the client has taken.
+    pub(super) cached: Option<Arc<Cached>>,
+    /// How many bytes of `buffer` or `cached` the client has accepted.
     pub(super) sent: usize,
     /// The trailers, or why the body is incomplete. `None` while more can arrive.
     pub(super) end: Option<Result<Vec<u8>, AttemptError>>,
@@ -44,30 +47,33 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn new(client: &Client, copy: Option<Arc<Cached>>) -> RefCell<Self> {
-        let end = copy.is_some().then(|| Ok(Vec::new()));
-        RefCell::new(Self { buffer: Vec::new(), copy, sent: 0, end, charge: client.account.charge(0) })
+    pub(super) fn new(client: &Client, cached: Option<Arc<Cached>>) -> RefCell<Self> {
+        let end = if cached.is_some() { Some(Ok(Vec::new())) } else { None };
+        RefCell::new(Self { buffer: Vec::new(), cached, sent: 0, end, charge: client.account.charge(0) })
     }
 
     pub(super) fn unsent(&self) -> &[u8] {
-        self.copy.as_ref().map_or(&self.buffer[..], |copy| &copy.body).get(self.sent..).unwrap_or_default()
+        self.cached.as_ref().map_or(&self.buffer[..], |cached| &cached.body).get(self.sent..).unwrap_or_default()
     }
 
     /// Updates the charge. The clients of a copy share its size, because they keep it in memory after its eviction.
     pub(super) fn count_memory(&self) {
-        let share = self.copy.as_ref().map_or(0, |copy| copy.body.len() / Arc::strong_count(copy));
+        let share = self.cached.as_ref().map_or(0, |cached| cached.body.len() / Arc::strong_count(cached));
         self.charge.set(self.buffer.capacity() + share);
     }
 
     /// Ready when the client has all bytes so far. Returns whether the body has ended.
     fn poll_send(&mut self, cx: &mut Context<'_>, client: &mut dyn Downstream) -> Poll<Result<bool, AttemptError>> {
-        let (gone, turn_end) = (|_| AttemptError::ClientGone, self.sent + TURN_BYTES);
+        let gone = |_| AttemptError::ClientGone;
+        let turn_end = self.sent + TURN_BYTES;
+
         while let bytes @ [_, ..] = self.unsent() {
             if self.sent >= turn_end {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
-            let room = ready!(client.poll_room(cx)).map_err(gone)?.clamp(PIECE_BYTES.0, PIECE_BYTES.1);
+
+            let room = ready!(client.poll_room(cx)).map_err(gone)?.clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
             self.sent += ready!(client.poll_send(cx, bytes.get(..room).unwrap_or(bytes))).map_err(gone)?;
         }
         match &self.end {
@@ -122,21 +128,26 @@ impl<'a> Recipient<'a> {
         })
     }
 
-    /// Applies the response rules to a copy, and sends it. `lines` are the headers of the request.
-    pub(super) async fn send_copy(
+    /// Applies the response rules to a cached response, and sends it. `headers` are those of the request.
+    pub(super) async fn send_cached(
         &self,
         server: &mut dyn Downstream,
-        lines: &[Line<'_>],
-        copy: Arc<Cached>,
+        headers: &[RequestHeader<'_>],
+        cached: Arc<Cached>,
         result: CacheResult,
     ) -> Sent {
-        let (response, elapsed) = (&copy.response, copy.stored_at.elapsed());
-        let (stored, rules) = (response.head.fields(), self.rules.clone().with_backend(copy.backend()));
+        let response = &cached.response;
+        let elapsed = cached.stored_at.elapsed();
+        let stored = response.head.fields();
+        let rules = self.rules.clone().with_backend(cached.backend());
         let context =
             ResponseContext { client: self.client, rules: Some(&rules), status: response.head.status, fields: &stored };
         let added = rules::on_response(&context);
-        let (mut digits, stale_status);
-        let (mut fields, mut status) = (added.replace_in(&stored), "scrimp; hit");
+        let mut fields = added.replace_in(&stored);
+
+        // Browsers and CDNs must not reuse a stale response without revalidating it.
+        let stale_status;
+        let mut status = "scrimp; hit";
         if result == CacheResult::Stale {
             fields.retain(|field| !challenge::controls_caches(field.name));
             fields.push(Field { name: "cache-control", value: b"no-cache" });
@@ -144,24 +155,27 @@ impl<'a> Recipient<'a> {
             stale_status = format!("{status}; ttl=-{}", overdue.as_secs().max(1));
             status = &stale_status;
         }
-        digits = itoa::Buffer::new();
+
+        let mut digits = itoa::Buffer::new();
         let own = [("age", digits.format((response.terms.age + elapsed).as_secs())), ("cache-status", status)];
         fields.extend(
             own.into_iter()
                 .filter(|(name, _)| !added.has(name))
                 .map(|(name, value)| Field { name, value: value.as_bytes() }),
         );
-        let mut head = response.head.with(&fields, Length::Known(copy.body.len() as u64));
-        head.request_id = Some(&*self.id).filter(|_| !added.has(REQUEST_ID));
-        let outbox = Outbox::new(self.client, Some(Arc::clone(&copy)));
-        Sent { result, ..self.send(server, lines, Some(copy.backend()), head, &outbox).await }
+
+        let mut head = response.head.with(&fields, Length::Known(cached.body.len() as u64));
+        head.request_id = if added.has(REQUEST_ID) { None } else { Some(&self.id) };
+
+        let outbox = Outbox::new(self.client, Some(Arc::clone(&cached)));
+        Sent { result, ..self.send(server, headers, Some(cached.backend()), head, &outbox).await }
     }
 
     /// Sends a response through the body filters of `backend`, or 304 if the client has it already.
     pub(super) async fn send(
         &self,
         server: &mut dyn Downstream,
-        lines: &[Line<'_>],
+        headers: &[RequestHeader<'_>],
         backend: Option<&Backend>,
         mut head: ResponseHead<'_, '_>,
         outbox: &RefCell<Outbox>,
@@ -173,13 +187,16 @@ impl<'a> Recipient<'a> {
             client = &mut *limited;
         }
         if backend.is_some_and(|backend| backend.settings.compress) {
-            let accepted = lines.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"accept-encoding"));
+            let accepted = headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(b"accept-encoding"));
             let coding = accepted_coding(accepted.map(|(_, value)| *value));
             compressed = Box::new(Filtered::new(client, Compression::new(coding, &self.client.account)));
             client = &mut *compressed;
         }
-        if policy::is_not_modified(lines, &head) {
-            (head.status, head.reason, head.length) = (304, b"Not Modified", Length::None);
+
+        if policy::is_not_modified(headers, &head) {
+            head.status = 304;
+            head.reason = b"Not Modified";
+            head.length = Length::None;
         }
         let has_body = !self.is_head && !matches!(head.status, 204 | 304);
         client.begin_response(&head, if has_body { head.length } else { Length::None });
@@ -195,7 +212,9 @@ impl<'a> Recipient<'a> {
         client: &mut dyn Downstream,
         outbox: &RefCell<Outbox>,
     ) -> (Result<(), AttemptError>, usize) {
-        let (mut bytes, mut blocked_since) = (0, None);
+        let mut bytes = 0;
+        let mut blocked_since = None;
+
         let end = poll_fn(|cx| {
             let mut outbox = outbox.borrow_mut();
             let before = outbox.sent;

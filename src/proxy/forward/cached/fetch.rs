@@ -18,7 +18,7 @@ use scrimp_report::CacheResult;
 use tokio::time::{Instant, Sleep};
 
 use super::deliver::{Outbox, Recipient, Sent};
-use crate::cache::policy::{self, BODY_BYTES_MAX, Line, Terms};
+use crate::cache::policy::{self, BODY_BYTES_MAX, RequestHeader, Terms};
 use crate::cache::{Cache, Cached, Fill, Storable};
 use crate::forward::attempt::{AttemptError, OtherRequests};
 use crate::forward::downstream::{Downstream, Server};
@@ -43,9 +43,24 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClientState {
     Reading,
-    /// The client has its answer without the body: a stale copy, or 304. The fetch goes on for the cache.
-    Answered,
+    /// The client has a complete response that needed no new body: a stale response, or 304. The fetch continues for
+    /// the cache.
+    Served,
     Gone,
+}
+
+/// The head of a backend's response, kept until it is sent to the client.
+struct FetchedHead {
+    head: OwnedHead,
+    length: Length,
+    /// Whether trailers may follow the body.
+    may_trail: bool,
+}
+
+/// The response that the client of a fetch gets.
+enum Delivery {
+    Stale(Arc<Cached>),
+    Fetched(FetchedHead),
 }
 
 /// The state that the attempts of a request share with the delivery of its response.
@@ -53,7 +68,7 @@ pub(crate) struct Fetch {
     app: AppName,
     limit: Duration,
     /// The headers of the request before any rule has changed them.
-    lines: Vec<(Vec<u8>, Vec<u8>)>,
+    headers: Vec<(Vec<u8>, Vec<u8>)>,
     stale: Option<Arc<Cached>>,
     /// Whether it renews the copy of a site whose backends are all full.
     renews_in_overload: bool,
@@ -64,8 +79,8 @@ pub(crate) struct Fetch {
     refusal: Cell<Option<&'static str>>,
     /// Stays `None` if a later route has no rules. The attempt then applies the body filters itself.
     backend: Cell<Option<Arc<Backend>>>,
-    /// The head for the client, with its length and [`ResponseHead::may_trail`].
-    head: Cell<Option<(OwnedHead, Length, bool)>>,
+    /// The response's head, from its arrival until the delivery takes it.
+    head: Cell<Option<FetchedHead>>,
     outbox: RefCell<Outbox>,
     client: Cell<ClientState>,
     charge: Charge,
@@ -76,15 +91,16 @@ impl Fetch {
     pub(super) fn new(
         recipient: &Recipient<'_>,
         pool: &Pool,
-        lines: &[Line<'_>],
+        headers: &[RequestHeader<'_>],
         fill: Option<Fill>,
         stale: Option<Arc<Cached>>,
     ) -> Rc<Self> {
-        let texts: usize = lines.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let header_bytes: usize = headers.iter().map(|(name, value)| name.len() + value.len()).sum();
+
         Rc::new(Self {
             app: pool.app.clone(),
             limit: recipient.limit,
-            lines: lines.iter().map(|(name, value)| (name.to_vec(), value.to_vec())).collect(),
+            headers: headers.iter().map(|(name, value)| (name.to_vec(), value.to_vec())).collect(),
             stale,
             renews_in_overload: fill.is_some() && !recipient.limit.is_zero() && pool.are_backends_full(),
             refusal: Cell::new(Some(if fill.is_some() { "no-response" } else { "method" })),
@@ -94,7 +110,7 @@ impl Fetch {
             head: Cell::default(),
             outbox: Outbox::new(recipient.client, None),
             client: Cell::new(ClientState::Reading),
-            charge: recipient.client.account.charge(STATE_BYTES + texts),
+            charge: recipient.client.account.charge(STATE_BYTES + header_bytes),
         })
     }
 
@@ -105,7 +121,7 @@ impl Fetch {
 
     /// Returns the copy that answers if no backend can.
     fn stale(&self) -> Option<Arc<Cached>> {
-        self.stale.clone().filter(|copy| copy.allows_stale(self.limit))
+        self.stale.clone().filter(|cached| cached.allows_stale(self.limit))
     }
 
     /// Returns the value of `Cache-Status`.
@@ -114,8 +130,8 @@ impl Fetch {
         format!("scrimp; fwd={reason}; detail={}", self.refusal.get().unwrap_or(cause))
     }
 
-    fn lines(&self) -> Vec<Line<'_>> {
-        self.lines.iter().map(|(name, value)| (&name[..], &value[..])).collect()
+    fn headers(&self) -> Vec<RequestHeader<'_>> {
+        self.headers.iter().map(|(name, value)| (&name[..], &value[..])).collect()
     }
 
     /// Decides whether a backend's response is stored.
@@ -132,10 +148,18 @@ impl Fetch {
         let has_cache = backend.app == self.app && rules.values().cache.is_some() && !rules.needs_login();
         // The end of an HTTP/1 connection may also be a crash.
         let has_end = head.length != Length::UntilClose || head.status == 204 || backend.protocol.is_http2();
-        let terms = Terms::of(head, backend.settings.serves_files, SystemTime::now());
-        let terms = terms.and_then(|terms| has_end.then_some(terms).ok_or("no-length"));
-        let source = cache.source(backend).filter(|_| has_cache);
-        self.refusal.set(terms.as_ref().err().copied().or_else(|| source.is_none().then_some("deploy")));
+        let terms = match Terms::of(head, backend.settings.serves_files, SystemTime::now()) {
+            Ok(_) if !has_end => Err("no-length"),
+            terms => terms,
+        };
+
+        let source = if has_cache { cache.source(backend) } else { None };
+        self.refusal.set(match &terms {
+            Err(reason) => Some(*reason),
+            Ok(_) if source.is_none() => Some("deploy"),
+            Ok(_) => None,
+        });
+
         match terms {
             Ok(terms) if has_cache => {
                 self.storable.replace(Some(Storable {
@@ -147,8 +171,8 @@ impl Fetch {
                 self.fill.replace(Some(fill));
             }
             _ if policy::is_outage(head.status) => fill.fail(),
-            _ if policy::keeps_copy(head.status) || source.is_none() => fill.pass(),
-            _ => fill.delete(&self.lines()),
+            _ if policy::keeps_cached(head.status) || source.is_none() => fill.pass(),
+            _ => fill.delete(&self.headers()),
         }
     }
 
@@ -165,8 +189,10 @@ impl Fetch {
         let client = recipient.client;
         let attempts = async {
             let mut sink = Sink { fetch: self, timer: Alarm::boxed(stale_at) };
-            let outcome = retry::until_answered(client, others, &mut sink, request, None).await;
-            if let Some(fill) = self.fill.take().filter(|_| self.client.get() != ClientState::Gone)
+            let outcome = retry::until_response(client, others, &mut sink, request, None).await;
+
+            if let Some(fill) = self.fill.take()
+                && self.client.get() != ClientState::Gone
                 && matches!(outcome, Err(_) | Ok(Outcome::Interrupted(_)))
             {
                 fill.fail();
@@ -178,8 +204,8 @@ impl Fetch {
         };
         let delivery = async {
             let sent = self.deliver(recipient, server, stale_at).await;
-            let is_answered = sent.as_ref().is_some_and(|sent| sent.end.is_ok());
-            self.client.set(if is_answered { ClientState::Answered } else { ClientState::Gone });
+            let is_served = sent.as_ref().is_some_and(|sent| sent.end.is_ok());
+            self.client.set(if is_served { ClientState::Served } else { ClientState::Gone });
             if self.outbox.borrow().end.is_none() {
                 // The attempts must notice that.
                 tokio::task::yield_now().await;
@@ -187,10 +213,14 @@ impl Fetch {
             sent
         };
         let (outcome, mut sent) = tokio::join!(biased; attempts, delivery);
-        if let (None, Err(Page::NoBackend | Page::Busy | Page::BadGateway | Page::GatewayTimeout), Some(copy)) =
-            (&sent, &outcome, self.stale())
+
+        // If no backend could respond, fall back to a stale response.
+        let is_outage = matches!(outcome, Err(Page::NoBackend | Page::Busy | Page::BadGateway | Page::GatewayTimeout));
+        if sent.is_none()
+            && is_outage
+            && let Some(cached) = self.stale()
         {
-            sent = Some(recipient.send_copy(server, &self.lines(), copy, CacheResult::Stale).await);
+            sent = Some(recipient.send_cached(server, &self.headers(), cached, CacheResult::Stale).await);
         }
         if let Some(sent) = sent {
             return Ok(sent.record(client, request, pool));
@@ -202,49 +232,69 @@ impl Fetch {
 
     /// Returns `None` if nothing was sent: the attempts have brought no response, or the client is gone.
     async fn deliver<S: Server>(&self, recipient: &Recipient<'_>, server: &mut S, stale_at: Instant) -> Option<Sent> {
-        let first = poll_fn(|cx| {
-            // With a stale copy, the client waits for the end of the new one. That may still break off.
-            if (self.fill.borrow().is_none() || self.stale().is_none())
-                && let Some(response) = self.head.take()
-            {
-                let has_failed = policy::is_outage(response.0.status)
-                    || self.refusal.get().is_none() && matches!(self.outbox.borrow().end, Some(Err(_)));
-                return Poll::Ready(Some(self.stale().filter(|_| has_failed).ok_or(response)));
+        let delivery = poll_fn(|cx| self.poll_delivery(cx, server, stale_at)).await?;
+        let headers = self.headers();
+
+        Some(match delivery {
+            Delivery::Stale(cached) => {
+                self.client.set(ClientState::Served);
+                recipient.send_cached(server, &headers, cached, CacheResult::Stale).await
             }
-            if self.outbox.borrow().end.is_some() || server.poll_client_gone(cx).is_ready() {
-                return Poll::Ready(None);
-            }
-            let Some(copy) = self.stale().filter(|_| server.poll_deadline(cx, stale_at).is_ready()) else {
-                return Poll::Pending;
-            };
-            // The fetch goes on, so that a slow page gets a new copy too. The client's next request must not wait for that.
-            server.end_keep_alive();
-            Poll::Ready(Some(Ok(copy)))
-        });
-        let (first, lines) = (first.await?, self.lines());
-        Some(match first {
-            Ok(copy) => {
-                self.client.set(ClientState::Answered);
-                recipient.send_copy(server, &lines, copy, CacheResult::Stale).await
-            }
-            Err((head, length, may_trail)) => {
-                let (fields, backend) = (head.fields(), self.backend.take());
+            Delivery::Fetched(FetchedHead { head, length, may_trail }) => {
+                let fields = head.fields();
+                let backend = self.backend.take();
                 let head = ResponseHead { may_trail, ..head.with(&fields, length) };
-                if self.fill.borrow().is_some() && policy::is_not_modified(&lines, &head) {
+
+                // After a 304, the fetch continues for the cache. The client's next request must not wait for it.
+                if self.fill.borrow().is_some() && policy::is_not_modified(&headers, &head) {
                     server.end_keep_alive();
                 }
-                recipient.send(server, &lines, backend.as_deref(), head, &self.outbox).await
+                recipient.send(server, &headers, backend.as_deref(), head, &self.outbox).await
             }
         })
     }
 
-    /// Accepts bytes of the body. Those for a copy never wait for the client.
+    /// Ready when it is clear which response the client gets. `None` if there is none, or the client has disconnected.
+    fn poll_delivery<S: Server>(
+        &self,
+        cx: &mut Context<'_>,
+        server: &mut S,
+        stale_at: Instant,
+    ) -> Poll<Option<Delivery>> {
+        // If a stale response is available, hold the new one back until it is complete, because it may still break off.
+        let holds_back = self.fill.borrow().is_some() && self.stale().is_some();
+        if !holds_back && let Some(fetched) = self.head.take() {
+            let has_failed = policy::is_outage(fetched.head.status)
+                || (self.refusal.get().is_none() && matches!(self.outbox.borrow().end, Some(Err(_))));
+            if has_failed && let Some(cached) = self.stale() {
+                return Poll::Ready(Some(Delivery::Stale(cached)));
+            }
+            return Poll::Ready(Some(Delivery::Fetched(fetched)));
+        }
+
+        if self.outbox.borrow().end.is_some() || server.poll_client_gone(cx).is_ready() {
+            return Poll::Ready(None);
+        }
+
+        if let Some(cached) = self.stale()
+            && server.poll_deadline(cx, stale_at).is_ready()
+        {
+            // The fetch continues, so that a slow page is refreshed too. The client's next request must not wait for
+            // it.
+            server.end_keep_alive();
+            return Poll::Ready(Some(Delivery::Stale(cached)));
+        }
+        Poll::Pending
+    }
+
+    /// Accepts bytes of the body from the backend. A body that will be stored is buffered whole, without waiting for
+    /// the client. For any other body, this is pending until the client has accepted the previous bytes.
     fn accept(&self, bytes: &[u8]) -> Poll<usize> {
         let mut outbox = self.outbox.borrow_mut();
         let length = outbox.buffer.len() + bytes.len();
         if let Some(fill) = self.fill.take() {
             if length > BODY_BYTES_MAX {
-                fill.delete(&self.lines());
+                fill.delete(&self.headers());
             } else if length > outbox.buffer.capacity().max(BUFFER_BYTES) && length > self.charge.account().spare() {
                 fill.pass();
             } else {
@@ -255,7 +305,8 @@ impl Fetch {
             if !outbox.unsent().is_empty() {
                 return Poll::Pending;
             }
-            (outbox.buffer, outbox.sent) = (Vec::new(), 0);
+            outbox.buffer = Vec::new();
+            outbox.sent = 0;
         }
         outbox.buffer.extend_from_slice(bytes);
         outbox.count_memory();
@@ -270,9 +321,9 @@ impl Fetch {
             Some((fill, response)) if trailers.is_empty() => {
                 // The allocator would not shrink the buffer.
                 let body = std::mem::take(&mut outbox.buffer)[..].into();
-                outbox.copy = Some(fill.store(&self.lines(), response, body));
+                outbox.cached = Some(fill.store(&self.headers(), response, body));
             }
-            Some((fill, _)) => fill.delete(&self.lines()),
+            Some((fill, _)) => fill.delete(&self.headers()),
             None => {}
         }
     }
@@ -316,12 +367,13 @@ impl Downstream for Sink<'_> {
     fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self.fetch.client.get() {
             ClientState::Reading => Poll::Pending,
-            ClientState::Answered if self.fetch.fill.borrow().is_some() => Poll::Pending,
-            // If each client gave up before the page is made, no copy would ever exist.
+            ClientState::Served if self.fetch.fill.borrow().is_some() => Poll::Pending,
+            // Keep fetching while other requests wait. Otherwise a page that is slower than its clients' patience would
+            // never be cached.
             ClientState::Gone if self.fetch.fill.borrow().as_ref().is_some_and(Fill::is_awaited) => {
                 self.timer.poll(cx, Instant::now() + CHECK_INTERVAL)
             }
-            ClientState::Answered | ClientState::Gone => Poll::Ready(()),
+            ClientState::Served | ClientState::Gone => Poll::Ready(()),
         }
     }
 
@@ -332,14 +384,15 @@ impl Downstream for Sink<'_> {
     fn send_interim(&mut self, _head: &ResponseHead<'_, '_>) {}
 
     fn begin_response(&mut self, head: &ResponseHead<'_, '_>, _length: Length) -> Output {
-        let (Fetch { charge, .. }, owned) = (self.fetch, OwnedHead::new(head));
+        let charge = &self.fetch.charge;
+        let owned = OwnedHead::new(head);
         if self.fetch.storable.borrow().is_none() {
             self.fetch.fill.take();
         }
         // The copy has a head of its own.
         charge.set(charge.bytes() + 2 * owned.memory());
         let length = if head.length == Length::Chunked { Length::UntilClose } else { head.length };
-        self.fetch.head.set(Some((owned, length, head.may_trail)));
+        self.fetch.head.set(Some(FetchedHead { head: owned, length, may_trail: head.may_trail }));
         Output::Plain
     }
 
