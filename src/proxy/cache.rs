@@ -20,24 +20,31 @@ use crate::cache::policy::{RequestHeader, Terms};
 use crate::http::head::OwnedHead;
 use crate::limit::memory::{Budget, SharedCharge};
 
-/// Maximum number of copies of one URL.
+/// Maximum number of cached responses for one URL, which differ in the request headers that `Vary` lists.
 const VARIANTS_MAX: usize = 8;
-/// After a response that is not stored, the requests for its URL do not wait for each other for this long.
+
+/// After an uncacheable response, requests for its URL go straight to a backend for this long, instead of waiting for
+/// each other.
 const PASS_TIME: Duration = Duration::from_secs(10);
-/// Maximum number of such URLs.
+
+/// Maximum number of URLs that are remembered as uncacheable for [`PASS_TIME`].
 const PASSES_MAX: usize = 4096;
-/// Maximum number of former backends that have copies. Each keeps its settings in memory.
+
+/// Maximum number of former backends whose stale responses are kept. Each keeps its settings in memory.
 const STALE_SOURCES_MAX: usize = 128;
-/// The memory of a copy besides its texts: its structures, and its entry in the table.
+
+/// Bytes of memory that a cached response uses in addition to its key, head and body: its structs and its table entry.
 const OVERHEAD_BYTES: usize = 640;
-/// The part of the cache that URLs with only one request cannot take from others.
+
+/// The share of the cache that is reserved for URLs with repeated requests. URLs that are requested only once cannot
+/// evict them.
 const PROTECTED_SHARE: f64 = 0.75;
 
-/// The backend of some copies.
+/// A backend from which cached responses came. They share it, so one update makes them all stale or purges them.
 #[derive(Debug)]
 pub(crate) struct Source {
     origin: Origin,
-    /// The worst validity so far.
+    /// The worst validity that the backend has had so far. It never improves.
     validity: Mutex<Validity>,
 }
 
@@ -53,37 +60,38 @@ pub(crate) struct Storable {
     pub(crate) head: OwnedHead,
     pub(crate) terms: Terms,
     pub(crate) backend: Arc<Backend>,
-    /// With `None`, only the requests that wait for it get it.
+    /// Tracks whether the backend's responses are still valid. If `None`, the response is not stored, and only goes to
+    /// the requests that already wait for it.
     pub(crate) source: Option<Arc<Source>>,
 }
 
-/// A copy of a response.
+/// A cached response.
 #[derive(Debug)]
 pub(crate) struct Cached {
     pub(crate) response: Storable,
     pub(crate) body: Box<[u8]>,
     pub(crate) stored_at: Instant,
-    /// See [`Terms::variant`].
+    /// The request headers that select this response among those for its URL: see [`Terms::variant`].
     variant: Vec<u8>,
-    /// Whether a request such as a POST has changed the URL since.
+    /// Whether a request such as a POST has changed the URL since the response was fetched.
     is_outdated: AtomicBool,
     charge: SharedCharge,
 }
 
 impl Cached {
-    /// Returns the backend that has made it.
+    /// Returns the backend that has sent the response.
     pub(crate) fn backend(&self) -> &Arc<Backend> {
         &self.response.backend
     }
 
-    /// Whether it answers without a backend. `limit` is the value of the key `cache`.
+    /// Whether the response may be served without contacting a backend. `limit` is the value of the key `cache`.
     pub(crate) fn is_fresh(&self, limit: Duration, now: Instant) -> bool {
         now - self.stored_at < self.response.terms.fresh_for(limit)
             && self.response.source.as_ref().is_some_and(|source| source.is(Validity::Current))
             && !self.is_outdated.load(Relaxed)
     }
 
-    /// Whether it may answer while no backend can.
+    /// Whether the response may be served stale, while no backend can respond. `limit` is the value of the key `cache`.
     pub(crate) fn allows_stale(&self, limit: Duration) -> bool {
         self.response.terms.allows_stale(self.stored_at.elapsed(), limit) && !self.is_purged()
     }
@@ -98,7 +106,7 @@ impl Cached {
     }
 }
 
-/// The copies of one URL, the newest first.
+/// The cached responses for one URL, the newest first.
 type Variants = Vec<Arc<Cached>>;
 
 #[derive(Clone)]
@@ -120,12 +128,13 @@ struct FillId {
     serial: u64,
 }
 
-/// A [`Fill`] as other requests see it.
+/// The state of a [`Fill`] that other requests can see and wait for.
 #[derive(Debug, Default)]
 struct Pending {
-    /// Sends the new copy, or `None` if no backend could answer. Only closes if each request needs a response of its own.
+    /// Sends the new response to the waiting requests, or `None` if no backend could respond. It closes without a value
+    /// if the response cannot be shared, or the fetch was abandoned.
     result: watch::Sender<Option<Arc<Cached>>>,
-    /// See [`Cached::is_outdated`].
+    /// Whether a request such as a POST has changed the URL during the fetch.
     is_outdated: bool,
 }
 
@@ -136,7 +145,7 @@ struct State {
     passes: unsync::Cache<u64, Instant>,
     fills: BTreeMap<FillId, Pending>,
     last_serial: u64,
-    /// The oldest first.
+    /// The backends from which cached responses came, the oldest first.
     sources: Vec<Weak<Source>>,
     pools: Arc<Pools>,
 }
@@ -159,16 +168,17 @@ impl State {
     }
 }
 
-/// The next step of a request that has found no fresh copy.
+/// The next step of a request that has found no fresh cached response.
 pub(crate) enum Turn {
-    /// One has arrived meanwhile.
+    /// A fresh response has been stored in the meantime.
     Hit(Arc<Cached>),
-    /// Another request fetches one: see [`Pending::result`].
+    /// Another request is fetching the response. This receiver gets it: see [`Pending::result`].
     Wait(watch::Receiver<Option<Arc<Cached>>>),
+    /// The request must fetch the response itself.
     Fetch(Fill),
 }
 
-/// The cache of a balancer. A `key` stands for a URL, and `lines` are the headers of a request.
+/// The response cache of a balancer. In its methods, `key` identifies a URL, and `headers` are those of a request.
 #[derive(Debug)]
 pub(crate) struct Cache {
     state: Mutex<State>,
@@ -177,11 +187,12 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Creates an empty cache: see [`Self::set_limit`].
+    /// Creates an empty cache with a capacity of `bytes`, but at most half of the memory budget.
     pub(crate) fn new(budget: &Arc<Budget>, bytes: usize) -> Arc<Self> {
         let options =
             OptionsBuilder::new().weight_capacity(capacity(budget, bytes)).hot_allocation(PROTECTED_SHARE).build();
         let options = options.expect("the capacity is set");
+
         let state = State {
             entries: unsync::Cache::with_options(options, ByMemory, RandomState::new(), DefaultLifecycle::default()),
             passes: unsync::Cache::new(PASSES_MAX),
@@ -198,7 +209,8 @@ impl Cache {
         self.state.lock().entries.set_capacity(capacity(&self.budget, bytes));
     }
 
-    /// Applies new pools to the copies. Call it before requests use them.
+    /// Marks cached responses as stale, or purges them, if their backends have changed in the new `pools`. Call it
+    /// before requests use these pools.
     pub(crate) fn follow(&self, pools: &Arc<Pools>) {
         let state = &mut *self.state.lock();
         let last = std::mem::replace(&mut state.pools, Arc::clone(pools));
@@ -207,7 +219,7 @@ impl Cache {
         let mut has_purged = false;
         for source in state.sources.iter().rev().filter_map(Weak::upgrade) {
             let mut validity = source.validity.lock();
-            // Only the last pools show that a machine was removed.
+            // Check the previous pools too: only they show that a machine was removed from the cluster.
             *validity = validity.max(source.origin.validity(&last)).max(source.origin.validity(pools));
 
             stale_sources += usize::from(*validity == Validity::Stale);
@@ -216,13 +228,15 @@ impl Cache {
             }
             has_purged |= *validity == Validity::Purged;
         }
+
         state.sources.retain(|source| source.upgrade().is_some_and(|source| !source.is(Validity::Purged)));
         if has_purged {
             state.entries.retain(|_, variants| !variants.iter().all(|cached| cached.is_purged()));
         }
     }
 
-    /// Returns the source for a response of `backend`, or `None` if a deploy forbids storing that.
+    /// Returns the source for a response of `backend`. Returns `None` if the response must not be stored, for example
+    /// during a watched deploy.
     pub(crate) fn source(&self, backend: &Arc<Backend>) -> Option<Arc<Source>> {
         let mut state = self.state.lock();
         let origin = Origin::new(backend, &state.pools)?;
@@ -274,13 +288,14 @@ impl Cache {
         {
             return Turn::Wait(pending.result.subscribe());
         }
+
         state.last_serial += 1;
         let id = fill_id(state.last_serial);
         state.fills.insert(id, Pending::default());
         Turn::Fetch(Fill { cache: Arc::clone(self), id, key: key.to_vec(), limit })
     }
 
-    /// Makes the copies of a URL stale, also those on their way.
+    /// Makes the cached responses for a URL stale, including those that are still being fetched.
     pub(crate) fn invalidate(&self, key: &[u8]) {
         let mut state = self.state.lock();
         for cached in state.entries.peek(key).into_iter().flatten() {
@@ -300,17 +315,18 @@ fn capacity(budget: &Budget, bytes: usize) -> u64 {
     bytes.min(budget.limit() / 2) as u64
 }
 
-/// A request that fetches a copy. If it is only dropped, a waiting request takes over.
+/// A request's claim to fetch a response for the cache. If it is dropped without a result, a waiting request takes
+/// over.
 pub(crate) struct Fill {
     cache: Arc<Cache>,
     id: FillId,
     key: Vec<u8>,
-    /// The value of the key `cache`.
+    /// The maximum time for which the response is fresh: the value of the key `cache`.
     limit: Duration,
 }
 
 impl Fill {
-    /// Whether other requests wait for it.
+    /// Whether other requests wait for this fetch.
     pub(crate) fn is_awaited(&self) -> bool {
         self.cache.state.lock().fills.get(&self.id).is_some_and(|pending| !pending.result.is_closed())
     }
@@ -321,6 +337,7 @@ impl Fill {
         let now = Instant::now();
         let bytes = OVERHEAD_BYTES + self.key.len() + variant.capacity() + response.head.memory() + body.len();
         let charge = SharedCharge::new(&self.cache.budget, bytes);
+
         let mut state = self.cache.state.lock();
         let is_outdated = state.fills.get(&self.id).is_some_and(|fill| fill.is_outdated).into();
         let cached = Arc::new(Cached { response, body, stored_at: now, variant, is_outdated, charge });
@@ -343,12 +360,12 @@ impl Fill {
         self.pass();
     }
 
-    /// Keeps the old copy, and lets all waiting requests ask a backend.
+    /// Keeps the old cached response, and lets each waiting request go to a backend itself.
     pub(crate) fn pass(self) {
         self.cache.state.lock().passes.insert(self.id.url, Instant::now() + PASS_TIME);
     }
 
-    /// Tells the waiting requests that no backend could answer.
+    /// Notifies the waiting requests that no backend could respond.
     pub(crate) fn fail(self) {
         if let Some(pending) = self.cache.state.lock().fills.get(&self.id) {
             pending.result.send_replace(None);

@@ -1,28 +1,39 @@
-//! The phases of an HTTP request. [`run_phases`] runs them for the servers of both HTTP versions.
+//! The life of an HTTP request, for both HTTP versions. [`run_phases`] is the place to start reading.
 //!
-//! ```text
-//!  1 parse             server/http1, server/http2 ── malformed ──────────┐
-//!  2 route             forward/route                                     │
-//!  3 balancer's rules  rules ─────────────────────── a rule answers ─────┤
-//!  4 write the head    http/request                                      │
-//!  5 receive the body  forward/upload ────────────── bad or slow body ───┤
-//!  6 attempt           forward/retry ─────────────── no route, failure ──┤
-//!                        │ a backend's response                          │ the proxy's own answer
-//!  7 response rules    rules ◄───────────────────────────────────────────┘
-//!  8 log               log/requests
-//! ```
+//! 1. **Parse.** `server/http1.rs` or `server/http2.rs` parses the head, and calls [`run_phases`]. If the head is
+//!    malformed, it calls [`refuse`] instead.
+//! 2. **Route.** [`route::find`] looks up the application's pool of backends by listen port, host and path.
+//! 3. **Apply the balancer's rules.** [`rules::on_request`] may respond itself, for example with a redirect to HTTPS.
+//! 4. **Write the head.** [`Request::new`] writes the head that backends get.
+//! 5. **Receive the body.** [`upload::receive`] buffers it, so that a slow client occupies no backend.
+//! 6. **Get a response.** [`retry::until_response`] tries one backend after another, and relays the response to the
+//!    client. If the application has a cache, [`cached::respond`] looks there first.
+//! 7. **Finish the proxy's own response.** If a rule or a failure has produced the response,
+//!    [`finish_own_response`] applies the response rules to it. The server then sends it.
+//! 8. **Log.** [`log_outcome`] completes the request's line in the request log.
 //!
 //! Phases 1 to 4 never wait. They borrow the parsed head from the server's input, so nothing is copied for them. Later
 //! phases use the [`Request`] that phase 4 has written, and a [`Downstream`](downstream::Downstream) that supplies the
 //! rest of the body and receives the response.
 //!
-//! Phase 5 and each attempt begin with the rules of the application (`rules::on_route`). So a client that they refuse
-//! fills no temporary file, and a request that is routed again meets the rules of its new application.
+//! The application's rules ([`rules::on_route`]) run before the body is buffered, and again before each attempt. So a
+//! rejected client fills no temporary file, and a request that is routed again must pass its new application's rules.
 //!
-//! An attempt (`attempt`) runs the exchange of the backend's HTTP version (`http1`, `http2`), whose timeouts are in
-//! `progress`. `compress` and `bandwidth` are body filters (`filter`). `queue` holds a request while no backend can take
-//! it, and `backlog` buffers the response for a slow client. `stream` ends endless responses during a drain.
-//! `fallback` asks the old program during a watched deploy. `cached` answers with copies.
+//! These modules make up phase 6:
+//!
+//! | module | job |
+//! |---|---|
+//! | `retry`, `sticky` | choose a backend, and decide whether to try another one |
+//! | `queue`, `challenge` | hold a request while no backend can take it |
+//! | `attempt` | gets a connection to one backend |
+//! | `http1`, `http2` | send the request and relay the response, in the backend's HTTP version |
+//! | `request_body`, `interim`, `progress` | request bodies, 1xx responses and timeouts, for both HTTP versions |
+//! | `filter`, `compress`, `bandwidth` | change or throttle a body on its way |
+//! | `backlog` | buffers the response for a slow client |
+//! | `stream` | closes endless responses during a drain |
+//! | `fallback` | retries on the other program during a watched deploy |
+//! | `cached` | serves and fills the cache |
+//! | `incidents`, `error_list` | report failures to the judge and to `scrimp errors` |
 
 pub(crate) mod attempt;
 mod backlog;
@@ -75,15 +86,16 @@ use crate::upstream::http1_pool::Upstream;
 pub(super) enum Outcome {
     /// The client has the whole response.
     Complete,
-    /// The server must send this response of the proxy. It is logged and counted already.
+    /// The proxy has produced its own response, which the server must send. It is already logged and counted.
     Answer(Box<Answer>),
-    /// The response began, but is incomplete. The client must be able to notice that.
+    /// The response began, but is incomplete. The server must signal that, so that the client does not take it for
+    /// complete.
     Interrupted(AttemptError),
-    /// The client was gone before a response began.
+    /// The client disconnected before a response began.
     ClientGone,
     /// Nothing was sent, because this client has too many requests in progress. It may send the request again.
     Refused,
-    /// The backend has switched to another protocol. The client has the response to that.
+    /// The backend has switched to another protocol, and the client has received its 101 response.
     Upgraded(Box<Upgrade>),
 }
 
@@ -96,25 +108,28 @@ pub(super) struct Upgrade {
     pub(super) client: IpAddr,
     /// The path of the request, without the query.
     pub(super) path: Option<Box<str>>,
-    /// The line in the request log. It is written when this is dropped, so keep it until the connection ends.
+    /// The request's entry in the request log. Dropping it writes the line, so keep it until the connection closes.
     pub(super) log_entry: Option<Box<Entry>>,
 }
 
-/// Phases 5 to 8 of a request. The server calls them with itself and, for HTTP/2, the connection's other requests.
+/// Phases 5 to 8 of a request, as an async closure. The server passes itself and, for HTTP/2, the other requests of the
+/// connection.
 pub(super) trait LaterPhases<S>: AsyncFnOnce(&mut S, Option<OtherRequests<'_>>) -> Outcome {}
 
 impl<S, F: AsyncFnOnce(&mut S, Option<OtherRequests<'_>>) -> Outcome> LaterPhases<S> for F {}
 
-/// Maximum number of times that other scrimps may have forwarded a request. A cluster in front of another one causes
-/// one; a loop soon causes many.
+/// Maximum number of scrimp balancers that may have forwarded a request already. A cluster in front of another cluster
+/// adds one. A higher count is treated as a forwarding loop.
 const PASSES_MAX: usize = 7;
 
 /// A request for this path panics, so that a test can check the consequences.
 #[cfg(test)]
 pub(super) const PANIC_PATH: &str = "/a-defect";
 
-/// Runs the phases of a request whose head a server has parsed. Phases that need `head` run at once. The others are
-/// returned, so that the server can free its input before anything waits.
+/// Runs the phases of a request whose head a server has parsed. The module's documentation lists them.
+///
+/// Phases 2 to 4 borrow `head` and run immediately. Phases 5 to 8 are returned as a closure, so that the server can
+/// free its input buffer before the request waits for anything.
 pub(super) fn run_phases<S: Server>(
     client: &Rc<Client>,
     mut head: RequestHead<'_, '_>,
@@ -123,11 +138,11 @@ pub(super) fn run_phases<S: Server>(
     let target = Target::read(client, &mut head);
     let route = route::find(client, &target.host, &target.path, target.is_from_https);
 
-    // 3. The rules of the balancer.
+    // 3. Apply the balancer's rules.
     let pool = route.as_ref().map(|route| &*route.pool);
     let verdict = rules::on_request(&RequestContext { client, head: &head, target: &target, pool });
 
-    // 4. Write the head. A request that a rule has answered needs it too, for its id and its line in the log.
+    // 4. Write the head. Even if a rule has responded, the request needs it for its id and its log line.
     let mut request = Request::new(&head, &client.info(target.client), target.is_from_https, &client.account);
     request.keep_path(target.path);
     begin_recording(client, &head, &verdict, &mut request);
@@ -145,8 +160,10 @@ pub(super) fn run_phases<S: Server>(
         let request = &mut *panic_log.request;
         #[cfg(test)]
         assert!(request.path().as_deref() != Some(PANIC_PATH), "a test wants this panic");
+
+        // A block rather than an `async fn`, because a nested future would add to the cost of every request.
         let forwarded = 'forward: {
-            // 5. Receive the body. Its beginning is read in any case, so that the connection can stay open.
+            // 5. Receive the body. Read its start even if a rule has responded, so that the connection can stay open.
             let has_body = !server.is_body_done();
             if has_body {
                 request.is_streamed = verdict.is_continue()
@@ -164,6 +181,9 @@ pub(super) fn run_phases<S: Server>(
                 client.log_page(request, Page::Loop, None);
                 break 'forward Err(Page::Loop);
             }
+
+            // An upload can take long, so it uses up the route, and phase 6 routes the request again. Its future is
+            // boxed, so that requests without a body need no memory for it.
             if has_body && !request.is_streamed {
                 if !server.is_body_done()
                     && let Break(result) =
@@ -174,7 +194,7 @@ pub(super) fn run_phases<S: Server>(
                 request.finish_body();
             }
 
-            // 6. Attempt. The pools may have changed while the request waited for the beginning of its body.
+            // 6. Get a response. Discard the route if the pools have changed while the request waited for its body.
             let route = route.filter(|route| route.changes_seen == client.worker.changes.notifications());
             if has_cache {
                 break 'forward Box::pin(cached::respond(client, others, server, request, route)).await;
@@ -194,7 +214,7 @@ pub(super) fn run_phases<S: Server>(
     }
 }
 
-/// Returns the answer to a request whose head cannot be parsed. `is_head` tells whether its method seems to be HEAD.
+/// Returns the error response for a request whose head cannot be parsed. Set `is_head` if its method seems to be HEAD.
 pub(super) fn refuse(client: &Client, page: Page, is_head: bool) -> Box<Answer> {
     let mut response = Answer::page(page);
     apply_response_rules(client, None, is_head, &mut response);
@@ -242,6 +262,7 @@ fn page_response(client: &Client, request: &Request, page: Page) -> Box<Answer> 
     if !page.is_application_failure() {
         return Answer::page(page);
     }
+
     let pool = route::current_pool(client, request);
     Answer::application_failure(page, request, client.config.error_page(pool.as_ref().map(|pool| &pool.app)))
 }
@@ -296,7 +317,8 @@ fn apply_response_rules(client: &Client, rules: Option<&AppRules>, is_head: bool
     }
 }
 
-/// Logs a request whose task panics. The panic itself is logged with its source line, but without the request.
+/// A drop guard that logs the request if its task panics. The panic's own message has the source line, but not the
+/// request.
 struct PanicLog<'a> {
     client: &'a Client,
     request: &'a mut Request,

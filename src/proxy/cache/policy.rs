@@ -1,4 +1,5 @@
-//! Decides which requests are anonymous, which responses are stored, and for how long (RFC 9111). This module does no I/O.
+//! Decides which requests are anonymous, which responses are stored, and for how long (RFC 9111).
+//! This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
@@ -10,10 +11,13 @@ use crate::http::names::{is_token_byte, tokens};
 
 /// Maximum size of a stored body.
 pub(crate) const BODY_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of names in `Vary`. Each is compared with each header of a request.
+
+/// Maximum number of names in `Vary`. It bounds the CPU time, because each name is compared with each header of a
+/// request.
 const VARY_MAX: usize = 16;
 
-/// The headers that an anonymous request may have. It lists what may pass, because no list of secrets is complete.
+/// The headers that an anonymous request may have. This is an allowlist, because no list of the headers that carry
+/// secrets can be complete.
 const ANONYMOUS: [&str; 18] = [
     "x-forwarded-for",
     "x-forwarded-proto",
@@ -34,9 +38,11 @@ const ANONYMOUS: [&str; 18] = [
     "if-none-match",
     "if-modified-since",
 ];
+
 const ANONYMOUS_PREFIXES: [&str; 3] = ["accept-", "sec-fetch-", "sec-ch-"];
 
-/// The beginnings of the media types that are stored without a lifetime. JSON is often polled.
+/// Prefixes of the media types that are stored even if the response specifies no lifetime. Plain JSON is not among
+/// them, because clients often poll it for changes.
 const PAGE_TYPES: [&str; 12] = [
     "text/html",
     "text/css",
@@ -55,7 +61,7 @@ const PAGE_TYPES: [&str; 12] = [
 /// The name and value of a request's header.
 pub(crate) type RequestHeader<'a> = (&'a [u8], &'a [u8]);
 
-/// The name of something that may make a response personal.
+/// The name of a request's header or cookie that may make the response personal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Personal<'a> {
     Header(&'a [u8]),
@@ -63,7 +69,8 @@ pub(crate) enum Personal<'a> {
     Cookie(&'a [u8]),
 }
 
-/// Returns `None` if a request with these headers is anonymous.
+/// Returns a header or cookie that may make the response personal, or `None` if the request is anonymous. Names in
+/// `ignored` do not count.
 pub(crate) fn find_personal<'a>(
     headers: impl Iterator<Item = RequestHeader<'a>>,
     ignored: &BTreeSet<IgnoredName>,
@@ -85,7 +92,7 @@ fn is_anonymous(name: &[u8]) -> bool {
         || ANONYMOUS_PREFIXES.iter().any(|prefix| begins_with(name, prefix))
 }
 
-/// Returns the name of a cookie, unless it is ignored.
+/// Returns the name of the cookie in a `name=value` pair, or `None` if the cache ignores that cookie.
 fn personal_cookie<'a>(pair: &'a [u8], ignored: &BTreeSet<IgnoredName>) -> Option<&'a [u8]> {
     let name = &pair[..memchr::memchr(b'=', pair).unwrap_or(0)];
     let is_ignored = name.starts_with(b"scrimp-")
@@ -109,7 +116,7 @@ fn values<'f, 'b>(fields: &'f [Field<'b>], name: &'static str) -> impl Iterator<
     fields.iter().filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
 }
 
-/// Whether a stale copy may replace a response with this status (RFC 5861, 4).
+/// Whether a stale response may be served in place of one with this status (RFC 5861, 4).
 pub(crate) fn is_outage(status: u16) -> bool {
     matches!(status, 500 | 502..=504)
 }
@@ -130,23 +137,24 @@ pub(crate) fn is_own_origin((name, value): RequestHeader<'_>, authority: Option<
 /// How a stored response may be used.
 #[derive(Debug)]
 pub(crate) struct Terms {
-    /// Its age when it arrived.
+    /// The response's `Age` when it arrived.
     pub(crate) age: Duration,
-    /// Whether a request with cookies may use it.
+    /// Whether the response may be served to requests with cookies.
     pub(crate) is_public: bool,
-    /// The rest of its own lifetime when it arrived.
+    /// The lifetime that the response had left when it arrived. `None` if it specifies none.
     lifetime: Option<Duration>,
-    /// For how long it may be used after its lifetime.
+    /// For how long after its lifetime the response may be served during an outage.
     stale_for: Duration,
-    /// The names of the request headers that select it.
+    /// The names of the request headers that select the response: those in its `Vary`, and implied ones.
     vary: Vec<Box<[u8]>>,
 }
 
 impl Terms {
-    /// Reads the response to an anonymous GET, which has arrived at `now`. `is_file` means that `files` has sent it.
+    /// Reads the caching terms from the response to an anonymous GET, which arrived at `now`. `is_file` means that it
+    /// comes from a backend with `files`, whose `Cache-Control` is ignored.
     ///
     /// # Errors
-    /// Why it must not be stored, as a `detail` of `Cache-Status`.
+    /// Returns the reason why the response must not be stored, as a `detail` of `Cache-Status`.
     pub(crate) fn of(head: &ResponseHead<'_, '_>, is_file: bool, now: SystemTime) -> Result<Self, &'static str> {
         let header = |name| values(head.fields, name);
         let own = if is_file { Directives::default() } else { Directives::parse(header("cache-control"))? };
@@ -157,7 +165,8 @@ impl Terms {
         if let Some(reason) = refusal(head, lifetime, &vary) {
             return Err(reason);
         }
-        // Many programs forget these two.
+
+        // Many applications forget to list `Origin` and `Accept-Encoding` in `Vary`, so add them.
         vary.push(b"origin"[..].into());
         if header("content-encoding").next().is_some() {
             vary.push(b"accept-encoding"[..].into());
@@ -175,12 +184,13 @@ impl Terms {
         })
     }
 
-    /// Returns for how long the copy is fresh. `limit` is the value of the key `cache`.
+    /// Returns for how long the cached response is fresh. `limit` is the value of the key `cache`.
     pub(crate) fn fresh_for(&self, limit: Duration) -> Duration {
         self.lifetime.map_or(limit, |lifetime| lifetime.min(limit))
     }
 
-    /// Whether the copy may answer in an outage, this long after it was stored.
+    /// Whether the cached response may be served during an outage, `elapsed` after it was stored. `limit` is the value
+    /// of the key `cache`.
     pub(crate) fn allows_stale(&self, elapsed: Duration, limit: Duration) -> bool {
         !self.stale_for.is_zero() && elapsed < CACHE_TIME_MAX.min(self.lifetime.unwrap_or(limit) + self.stale_for)
     }
@@ -249,6 +259,7 @@ impl Directives {
             if let Some(reason) = ["private", "no-store", "no-cache"].into_iter().find(|word| word.as_bytes() == name) {
                 return Err(reason);
             }
+
             let quoted = value
                 .strip_prefix(b"\"")
                 .and_then(|rest| rest.strip_suffix(b"\""))
@@ -279,7 +290,7 @@ impl Directives {
     }
 }
 
-/// Parses a number of seconds. One that is too large counts as the largest (RFC 9111, 1.2.2).
+/// Parses a number of seconds. A number that overflows counts as `u32::MAX` (RFC 9111, 1.2.2).
 fn seconds(text: &[u8]) -> Option<Duration> {
     if text.is_empty() || !text.iter().all(u8::is_ascii_digit) {
         return None;
@@ -293,7 +304,8 @@ fn date(text: &[u8]) -> Option<SystemTime> {
     httpdate::parse_http_date(str::from_utf8(text).ok()?).ok()
 }
 
-/// Returns the lifetime that `Expires` gives. An invalid or repeated one is in the past (RFC 9111, 4.2.1 and 5.3).
+/// Returns the lifetime that `Expires` specifies, or `None` without that header. An invalid or repeated header counts
+/// as already expired (RFC 9111, 4.2.1 and 5.3).
 fn expires(fields: &[Field<'_>], now: SystemTime) -> Option<Duration> {
     let mut headers = values(fields, "expires");
     let first = headers.next()?;
@@ -312,14 +324,18 @@ pub(crate) fn is_not_modified(headers: &[RequestHeader<'_>], head: &ResponseHead
     let asked = |wanted: &'static [u8]| {
         headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| *value)
     };
+
     if head.status != 200 {
         return false;
     }
+
     if asked(b"if-none-match").next().is_some() {
         let own = values(head.fields, "etag").next().map(weak);
         return asked(b"if-none-match").flat_map(tokens).any(|tag| tag == b"*" || Some(weak(tag)) == own);
     }
-    // Only the same date counts, as in nginx. A rollback brings files with earlier ones.
+
+    // Only an exact match of the date counts, as in nginx. A rollback restores older files, which clients must download
+    // again.
     asked(b"if-modified-since")
         .find_map(date)
         .is_some_and(|since| values(head.fields, "last-modified").find_map(date) == Some(since))

@@ -1,7 +1,7 @@
-//! One attempt to get a response from a backend. `retry` makes one after another until a backend has answered.
+//! One attempt to get a response from a backend. `retry` makes one attempt after another until a backend responds.
 //!
-//! The exchange of the backend's HTTP version (`http1`, `http2`) runs an [`Attempt`]. It reads the request's body from a
-//! [`Downstream`] and writes the response to it.
+//! The exchange of the backend's HTTP version (`http1`, `http2`) runs an [`Attempt`]. It reads the request's body from
+//! a [`Downstream`] and writes the response to it.
 
 use std::cell::Cell;
 use std::fmt;
@@ -59,11 +59,12 @@ pub(crate) enum AttemptError {
     Refused,
     /// The backend closed the connection too early.
     ConnectionLost,
-    /// The connection or the stream failed, but the backend has not closed the connection. It may still run the request.
+    /// The connection or the stream failed, but the backend has not closed the connection. It may still run the
+    /// request.
     ConnectionFailed,
-    /// The backend sent an invalid response. The text says what is wrong with it.
+    /// The backend sent an invalid response. The message says what is wrong with it.
     InvalidResponse(&'static str),
-    /// The backend is suspected to be down, and another one can answer the request.
+    /// The backend is suspected to be down, and another backend can take the request.
     BackendSuspected,
     /// The client stopped sending the request, or reading the response.
     ClientTimeout,
@@ -73,35 +74,36 @@ pub(crate) enum AttemptError {
     ClientForbidden,
     /// The client sent a malformed body.
     InvalidRequestBody(&'static str),
-    /// The body has passed the limit `max-body`.
+    /// The request's body has exceeded the limit `max-body`.
     OverMaxBody,
-    /// The backend did not answer in time.
+    /// The backend did not respond in time.
     BackendTimeout,
     /// The temporary file with the rest of the body cannot be read.
     FileUnreadable,
     /// The backend was removed, and the setting `on-removal` is `kill`.
     BackendRemoved,
-    /// A backend that serves `files` has answered with 404, and another one may have the file.
+    /// A backend that serves `files` has responded with 404, and another backend may have the file.
     FileNotFound,
-    /// A watched program has answered with 404, and the other one gets the request: see `fallback`.
+    /// During a watched deploy, one program has responded with 404, so the request is retried on the other: see
+    /// `fallback`.
     PageNotFound,
-    /// Like [`Self::PageNotFound`], with this status of 500 or more.
+    /// During a watched deploy, one program has responded with this 5xx status, so the request is retried on the other.
     ServerError(u16),
 }
 
 impl AttemptError {
-    /// Converts the error of a connection to a backend, from before the response.
+    /// Converts an I/O error that occurred on a backend connection before the response began.
     pub(crate) fn of_connection(error: &io::Error) -> Self {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         match error.kind() {
             BrokenPipe | ConnectionReset | UnexpectedEof => Self::ConnectionLost,
-            // For example, TCP keepalive has given up.
+            // The backend has not closed the connection. For example, TCP keepalive has timed out.
             _ => Self::ConnectionFailed,
         }
     }
 }
 
-/// A failed attempt to use a backend. Its text names the backend and the reason.
+/// A failed attempt to use a backend. It displays as the backend and the reason.
 pub(crate) struct FailedAttempt {
     pub(crate) backend: Arc<Backend>,
     pub(crate) error: AttemptError,
@@ -110,7 +112,7 @@ pub(crate) struct FailedAttempt {
 }
 
 impl FailedAttempt {
-    /// Returns the status that stands for this failure. `None` if the backend has done nothing wrong.
+    /// Returns the HTTP status that represents this failure. `None` if the backend is not to blame.
     pub(super) fn status(&self) -> Option<u16> {
         match self.error {
             AttemptError::ServerError(status) => Some(status),
@@ -144,7 +146,7 @@ impl fmt::Display for FailedAttempt {
             (AttemptError::FileUnreadable, _) => "was given up: cannot read the buffered body from its temporary file",
             (AttemptError::BackendRemoved, _) => "was removed (lb.on-removal)",
             (AttemptError::FileNotFound | AttemptError::PageNotFound, _) => "does not have the file",
-            // The errors of clients are not logged.
+            // Errors that the client has caused are never logged, so they need no message of their own.
             (
                 AttemptError::ConnectionLost
                 | AttemptError::ClientTimeout
@@ -161,26 +163,27 @@ impl fmt::Display for FailedAttempt {
 /// Maximum number of requests of one client that wait for a connection to a backend, since each of them takes memory.
 /// Further ones are refused.
 const WAITING_MAX: usize = 16;
+
 /// How long a request waits for a connection to a backend.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Maximum number of other backends that are asked for a file after a 404. So a file is found on one of ten machines.
+/// Maximum number of other backends that are tried after a 404 for a file. So a file is found among up to ten machines.
 const NOT_FOUND_RETRIES_MAX: usize = 9;
 
 /// The other requests on an HTTP/2 connection.
 #[derive(Clone, Copy)]
 pub(crate) struct OtherRequests<'a> {
-    /// How many were in progress when this one arrived.
+    /// How many requests were in progress on the connection when the current request arrived.
     pub(crate) count: usize,
-    /// Guards the connection to a backend that each client may always have. One request at a time can use it.
+    /// Guards the one backend connection that each client is guaranteed. One request at a time can use it.
     pub(crate) turn: &'a Semaphore,
 }
 
 /// Permission to connect to a backend.
 enum ConnectPermit<'a> {
-    /// The one connection that each client may always have. Dropping the permit lets the client's next request have it.
+    /// The one connection that each client is guaranteed. Dropping the permit passes it to the client's next request.
     OfClient(Option<SemaphorePermit<'a>>),
-    /// An additional connection.
+    /// A connection beyond the client's guaranteed one, which counts against the proxy's limit.
     Additional(BackendSlot),
 }
 
@@ -203,33 +206,36 @@ pub(crate) struct Attempt<'a> {
     others: Option<OtherRequests<'a>>,
     pub(crate) request: &'a mut Request,
     pub(crate) lease: &'a Lease,
-    /// The pool of the backend. `None` after the response has begun, which can take hours.
+    /// The backend's pool. It is dropped when the response begins, so that a response that takes hours does not keep it
+    /// alive.
     pool: Option<Arc<Pool>>,
     /// Backends of earlier attempts.
     tried: &'a [SocketAddr],
     /// Wakes the task when backends have changed.
     notified: Option<Notified>,
-    /// The number of changes that [`Self::check_backend`] has seen.
+    /// How often the pools had changed at the last call of [`Self::check_backend`].
     changes_seen: u64,
-    /// Held until the attempt ends, if it uses the one connection that each client may always have.
+    /// The permit for the client's one guaranteed backend connection, if this attempt uses it.
     turn: Option<SemaphorePermit<'a>>,
-    /// The position in the response, if that is a stream.
+    /// Tracks the message boundaries of a streaming response, so that a drain can stop between two messages.
     pub(super) stream: Option<Box<Boundaries>>,
     pub(super) drain: DrainWatch,
     connect_timeout: Duration,
-    /// When it began to wait for this backend.
+    /// When the attempt began to wait for its backend.
     pub(super) began: Option<Instant>,
     /// Why the last connect failed.
     pub(crate) connect_error: Option<io::Error>,
-    /// Whether a backend that serves `files` has answered with 404.
+    /// Whether a backend that serves `files` has responded with 404.
     pub(super) lacks_file: bool,
-    /// The other program of a watch, which gets the request after this attempt has dropped a response.
+    /// During a watched deploy: the other program, which gets the request because this attempt has dropped its
+    /// response.
     pub(super) fallback: Option<Arc<Backend>>,
-    /// The attempt at a watched program, if this one asks the other program in its place.
+    /// During a watched deploy: the failed attempt on one program, if this attempt is its fallback to the other
+    /// program.
     pub(super) replaces: Option<&'a FailedAttempt>,
     /// The status of the response. A gRPC stream has 200 until its trailers arrive.
     pub(super) status: Cell<u16>,
-    /// Whether the response has a 5xx status, or a gRPC status of that kind.
+    /// Whether the response has a 5xx status, or an equivalent gRPC status.
     pub(super) has_error_response: Cell<bool>,
 }
 
@@ -274,24 +280,27 @@ impl<'a> Attempt<'a> {
         &mut self,
         downstream: &mut F,
     ) -> Result<AttemptResult, AttemptError> {
-        // `check_backend` notices later changes only.
+        // Skip a backend that is already unhealthy. `check_backend` only notices changes from now on.
         if self.lease.backend().load.health() != BackendHealth::Healthy && self.has_better_backend() {
             return Err(AttemptError::NotSent);
         }
         if self.request.is_streamed && !upload::takes_stream(self.lease.backend(), self.request) {
-            // The backend has joined the pool since the request arrived.
+            // This backend needs a buffered body. It joined the pool after the proxy had decided to stream.
             return Err(AttemptError::NotSent);
         }
+
         let now = Instant::now();
         self.began = Some(now);
         self.request.waits_since.get_or_insert(now);
+
         if self.uses_http2() {
             return Box::pin(http2::run(self, downstream)).await;
         }
+
         let server_name = self.server_name();
         while let Some(upstream) = self.take_idle(server_name.as_deref(), now) {
             match self.send(upstream, downstream, now).await {
-                // The connection was closed while it was idle, and nothing was sent.
+                // The connection was closed while it was idle, and nothing was sent. Try the next idle one.
                 Err(AttemptError::NotSent) => {}
                 // The connection was closed just as the request was sent. Try a new one if the request may be sent
                 // twice.
@@ -301,9 +310,10 @@ impl<'a> Attempt<'a> {
                 other => return other,
             }
         }
+
         let upstream = {
             let mut connecting = Box::pin(self.connect_alone());
-            // Stop connecting if the client is gone.
+            // Stop connecting if the client disconnects.
             poll_fn(|cx| match connecting.as_mut().poll(cx) {
                 Poll::Ready(connected) => Poll::Ready(connected),
                 Poll::Pending if downstream.is_body_done() => {
@@ -313,16 +323,19 @@ impl<'a> Attempt<'a> {
             })
             .await?
         };
+
         self.send(Box::new(upstream), downstream, Instant::now()).await
     }
 
-    /// Whether the request goes to the backend in HTTP/2. Only HTTP/1.1 has upgrades.
+    /// Whether the request is sent to the backend in HTTP/2. An upgrade request never is, because only HTTP/1.1 has
+    /// upgrades.
     #[inline]
     fn uses_http2(&self) -> bool {
         self.lease.backend().protocol.is_http2() && !self.request.is_upgrade()
     }
 
-    /// Takes an idle connection to the backend: one of the client's own, or else one of the worker's pool.
+    /// Takes an idle connection to the backend: one of the client's private connections, or else one from the worker's
+    /// pool.
     #[inline]
     fn take_idle(&self, server_name: Option<&str>, now: Instant) -> Option<Box<Upstream>> {
         let private = &self.client.private_connections;
@@ -334,10 +347,11 @@ impl<'a> Attempt<'a> {
         {
             return Some(upstream);
         }
+
         self.client.worker.upstreams.take(backend, server_name, self.request.is_repeatable, now)
     }
 
-    /// Keeps the connection to the backend for another request. It has been idle since `since`.
+    /// Keeps a connection to the backend for reuse. `since` is when it became idle.
     #[inline]
     pub(crate) fn keep_idle(&self, mut upstream: Box<Upstream>, since: Instant) {
         let worker = &self.client.worker;
@@ -352,7 +366,7 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Like [`Self::run`], for an application that compresses responses, or limits its bandwidth or a streamed body.
+    /// Like [`Self::run`], with body filters: compression, a bandwidth limit, or `max-body` for a streamed body.
     pub(crate) async fn run_with_filters<F: Downstream>(
         &mut self,
         downstream: &mut F,
@@ -367,16 +381,19 @@ impl<'a> Attempt<'a> {
             bounded = Filtered::new(downstream, limit);
             downstream = &mut bounded;
         }
-        // The limit is nearer to the client, so that it counts compressed bytes.
+
+        // The bandwidth limit sits between the compression and the client, so that it counts compressed bytes.
         if backend.limits.has_bandwidth() {
             limited = Filtered::new(downstream, Bandwidth::new(self.client.throttles(self.request.client, backend)));
             downstream = &mut limited;
         }
+
         if backend.settings.compress {
             let coding = accepted_coding(self.request.header_values("accept-encoding"));
             compressed = Filtered::new(downstream, Compression::new(coding, &self.client.account));
             downstream = &mut compressed;
         }
+
         self.run(downstream).await
     }
 
@@ -390,6 +407,7 @@ impl<'a> Attempt<'a> {
         if let Some(tunnel) = upstream.stream.tunnel() {
             tunnel.set_repeatable(self.request.is_safe_to_repeat() && !self.request.is_upgrade());
         }
+
         let mut exchange = Exchange::new(self, upstream, downstream, now);
         poll_fn(|cx| exchange.poll(cx)).await
     }
@@ -407,6 +425,7 @@ impl<'a> Attempt<'a> {
         {
             forwarding.on_response(self.client, rules, self.lease.backend(), head);
         }
+
         let mut head = *head;
         if matches!(length, Length::Chunked | Length::UntilClose) {
             self.stream = stream::recognize(&head);
@@ -420,6 +439,7 @@ impl<'a> Attempt<'a> {
                 length = Length::UntilClose;
             }
         }
+
         self.with_rules(&head, |head| {
             if self.request.needs_cookie || self.request.visitor_cookie.is_some() {
                 return self.with_cookies(head, |head| downstream.begin_response(head, length));
@@ -428,7 +448,7 @@ impl<'a> Attempt<'a> {
         })
     }
 
-    /// Calls `send` with `head` and the proxy's own cookies. Those of the backend stay.
+    /// Calls `send` with `head` plus the proxy's sticky-session and visitor cookies. The backend's cookies are kept.
     #[cold]
     fn with_cookies<T>(&self, head: &ResponseHead<'_, '_>, send: impl FnOnce(&ResponseHead<'_, '_>) -> T) -> T {
         let is_https = self.client.is_tls() || self.request.is_from_https;
@@ -452,7 +472,7 @@ impl<'a> Attempt<'a> {
         send(&ResponseHead { fields: &fields, ..*head })
     }
 
-    /// Calls `send` with a head of the backend to which the response rules are applied.
+    /// Applies the response rules to a backend's head, and calls `send` with the result.
     #[inline]
     pub(crate) fn with_rules<T>(
         &self,
@@ -462,10 +482,12 @@ impl<'a> Attempt<'a> {
         let client = self.client;
         let rules = self.request.rules.as_deref();
         let added = rules::on_response(&ResponseContext { client, rules, status: head.status, fields: head.fields });
+
         let fields;
         let mut head = ResponseHead { request_id: Some(self.request.id_bytes()), added: added.as_slice(), ..*head };
         if rules.is_some() {
-            // Body filters read and extend an application's headers, such as `Cache-Control` and `Vary`.
+            // Merge the added headers into `fields`, where body filters read and extend headers such as `Cache-Control`
+            // and `Vary`.
             fields = added.replace_in(head.fields);
             head.fields = &fields;
             head.added = &[];
@@ -473,15 +495,17 @@ impl<'a> Attempt<'a> {
                 head.request_id = None;
             }
         }
+
         send(&head)
     }
 
-    /// Returns whether the backend's 404 is dropped and another backend is asked. During a deploy, only some
-    /// backends of an application with `files` have a new file. The search counts as one retry in the budget.
+    /// Returns whether to drop the backend's 404 and try another backend. During a deploy, only some backends of an
+    /// application with `files` have a new file. The whole search counts as one retry in the retry budget.
     #[cold]
     pub(super) fn retries_not_found(&mut self) -> bool {
         let backend = self.lease.backend();
         self.lacks_file = backend.settings.serves_files;
+
         let may_seek = self.lacks_file
             && self.request.is_safe_to_repeat()
             && self.tried.len() < NOT_FOUND_RETRIES_MAX
@@ -498,15 +522,15 @@ impl<'a> Attempt<'a> {
         backend.load.app().take_retry(Instant::now().into())
     }
 
-    /// Frees the backend before the attempt ends, because it has sent the whole response.
+    /// Releases the backend before the attempt is over. Call it when the backend has sent the whole response.
     pub(crate) fn free_backend(&mut self) {
         self.lease.end();
         self.drain = DrainWatch::default();
         self.turn = None;
     }
 
-    /// Waits until the request may connect to a backend. When connections are short, the requests of one client take
-    /// turns.
+    /// Waits until the request may connect to a backend. When backend connections are scarce, the requests of one
+    /// HTTP/2 client take turns. Returns `Refused` if too many of them wait, or the wait times out.
     async fn connect_permit(&self) -> Result<ConnectPermit<'a>, AttemptError> {
         let Some(others) = self.others else { return Ok(ConnectPermit::OfClient(None)) };
         let shared = &self.client.worker.shared;
@@ -514,14 +538,17 @@ impl<'a> Attempt<'a> {
         if let Ok(turn) = others.turn.try_acquire() {
             return Ok(ConnectPermit::OfClient(Some(turn)));
         }
+
         if let Some(slot) = BackendSlot::take(&shared.admission, others.count) {
             return Ok(ConnectPermit::Additional(slot));
         }
+
         if others.count <= WAITING_MAX
             && let Ok(Ok(turn)) = timeout(WAIT_MAX, others.turn.acquire()).await
         {
             return Ok(ConnectPermit::OfClient(Some(turn)));
         }
+
         shared.counters.requests_refused.inc();
         Err(AttemptError::Refused)
     }
@@ -535,11 +562,12 @@ impl<'a> Attempt<'a> {
             }
             ConnectPermit::Additional(slot) => Some(slot),
         };
+
         let stream = self.connect().await.ok_or(AttemptError::NotSent)?;
         Ok(Upstream::new(stream, slot, self.server_name()))
     }
 
-    /// Opens a connection that many clients share. Returns `None` if that failed or the attempt was given up.
+    /// Opens a connection that many clients share. Returns `None` if that failed or the attempt was abandoned.
     pub(crate) async fn connect_shared(&mut self) -> Option<Upstream> {
         let worker = &self.client.worker;
 
@@ -553,19 +581,20 @@ impl<'a> Attempt<'a> {
         Some(Upstream::new(self.connect().await?, Some(slot), None))
     }
 
-    /// Returns the host of the request as the name for the TLS handshake, if the backend needs one and its application has
-    /// domains. The backend may have another certificate for each.
+    /// Returns the request's host as the SNI name for an HTTPS backend, which may have a certificate for each domain.
+    /// `None` if the backend is not HTTPS, its application has no domains, or a fixed name is configured.
     pub(crate) fn server_name(&self) -> Option<Box<str>> {
         let backend = self.lease.backend();
         let is_fixed = || self.client.config.backend_tls.server_name.is_some();
         if backend.protocol != Protocol::Https || !backend.has_domains || is_fixed() {
             return None;
         }
+
         self.request.host().map(|host| host.into_owned().into_boxed_str())
     }
 
-    /// Connects to the backend. If file descriptors are short, closes idle connections and tries again. Returns `None`
-    /// if that failed or the attempt was given up.
+    /// Connects to the backend. If the process is out of file descriptors, closes idle connections and tries again.
+    /// Returns `None` if the attempt was abandoned, or if the connect failed, which sets `connect_error`.
     async fn connect(&mut self) -> Option<Stream> {
         let mut connected = self.dial().await?;
         if connected.as_ref().is_err_and(connect::is_out_of_descriptors) && self.client.worker.upstreams.clear() {
@@ -581,7 +610,8 @@ impl<'a> Attempt<'a> {
         }
     }
 
-    /// Connects to the backend. Returns `None` if the attempt was given up.
+    /// Connects to the backend once. Returns `None` if the attempt was abandoned, for example because the backend was
+    /// removed.
     async fn dial(&mut self) -> Option<io::Result<Stream>> {
         let lease = self.lease;
         let deadline = self.connect_timeout;
@@ -589,17 +619,18 @@ impl<'a> Attempt<'a> {
         let server_name = self.server_name();
         let hello = BackendHello { host: server_name.as_deref(), is_http2: self.uses_http2() };
         let mut connecting = pin!(connect::backend(&self.client.worker, lease, hello, deadline, is_retry));
+
         poll_fn(|cx| match self.watch_backend(cx, true) {
             Some(_) => Poll::Ready(None),
-            // Until the backend has the request, it may go elsewhere as often as necessary.
+            // A request that has already left one suspected backend may move again, as long as it was not sent.
             None if self.request.has_moved && self.has_better_backend() => Poll::Ready(None),
             None => connecting.as_mut().poll(cx).map(Some),
         })
         .await
     }
 
-    /// Returns an error if the attempt must be given up because its backend was removed or is suspected. Wakes the task
-    /// of `cx` when that may have changed. `is_waiting` means that no response has begun.
+    /// Returns an error if the attempt must be abandoned: its backend was removed or is suspected, or its client has
+    /// lost access. Registers the task to be woken when that may change. `is_waiting` means that no response has begun.
     pub(crate) fn check_backend(&mut self, cx: &Context<'_>, is_waiting: bool) -> Option<AttemptError> {
         let error = self.watch_backend(cx, is_waiting && self.request.is_safe_to_repeat())?;
         if error == AttemptError::BackendSuspected && self.stays_with_busy_backend() {
@@ -608,7 +639,8 @@ impl<'a> Attempt<'a> {
         Some(error)
     }
 
-    /// Whether the backend is only busy, and a backup would be next. A slow request would then occupy that too.
+    /// Whether the request keeps waiting for a backend that is only busy, because the next choice would be a backup.
+    /// Moving a slow request there would occupy the backup too.
     #[cold]
     fn stays_with_busy_backend(&self) -> bool {
         let own = self.lease.backend();
@@ -616,21 +648,25 @@ impl<'a> Attempt<'a> {
             let is_untried = other.address != own.address && !self.tried.contains(&other.address);
             is_untried && other.priority <= own.priority
         };
+
         !own.load.is_removed()
             && self.client.worker.with_pools(|pools| pools.is_busy(own))
             && route::current_pool(self.client, self.request).is_some_and(|pool| !pool.all_backends().any(is_peer))
     }
 
-    /// Like [`Self::check_backend`]. `can_retry` means that another backend could take over without harm.
+    /// Like [`Self::check_backend`], without its exception for busy backends. `can_retry` means that the request can
+    /// safely be sent to another backend.
     fn watch_backend(&mut self, cx: &Context<'_>, can_retry: bool) -> Option<AttemptError> {
         let changes = &self.client.worker.changes;
         self.notified.get_or_insert_with(|| Notified::new(changes)).register(cx);
+
         let notifications = changes.notifications();
         let seen = std::mem::replace(&mut self.changes_seen, notifications);
         if seen == notifications { None } else { self.check_after_change(seen, can_retry) }
     }
 
-    /// Checks the backend after a change of the pools. `seen` is the number of notifications at the last check.
+    /// Returns an error if a change of the pools means that the attempt must be abandoned. `seen` is the number of
+    /// changes at the previous check.
     #[cold]
     fn check_after_change(&self, seen: u64, can_retry: bool) -> Option<AttemptError> {
         if self.client.worker.is_revoked(
@@ -641,21 +677,23 @@ impl<'a> Attempt<'a> {
         ) {
             return Some(AttemptError::ClientForbidden);
         }
+
         let load = &self.lease.backend().load;
         if is_cut(&self.client.worker.shared, load) {
-            // If another backend can answer, the client does not notice the removal.
+            // If the request can be retried on another backend, the client does not notice the removal.
             let is_harmless = can_retry && load.health() == BackendHealth::Down;
             return Some(if is_harmless { AttemptError::BackendSuspected } else { AttemptError::BackendRemoved });
         }
-        // If a second backend seems to be stuck as well, the request itself is slow: it keeps the only process of each
-        // application busy. It stays and waits for its response, unless the backend's node is down.
+
+        // A request moves only once. If a second backend seems stuck too, the request itself is probably slow, and
+        // would block each backend that it reaches. So it keeps waiting, unless the backend's node is down.
         let may_move = !self.request.has_moved || load.health() == BackendHealth::Down;
         if can_retry && may_move && self.has_better_backend() { Some(AttemptError::BackendSuspected) } else { None }
     }
 
-    /// Whether the request should go to another backend: this one is removed, or it is suspected while an untried one is
-    /// healthy. A machine that has lost power or network sends no reset, so its requests would otherwise wait for the
-    /// timeout.
+    /// Whether the request should go to another backend: its current one was removed, or is suspected while an untried
+    /// one is healthy. A machine that has lost power or network sends no reset, so its requests would otherwise wait
+    /// for the timeout.
     fn has_better_backend(&self) -> bool {
         let load = &self.lease.backend().load;
         match load.health() {

@@ -1,7 +1,7 @@
 //! The rest of a response that a slow client has not read yet.
 //!
-//! The proxy receives it as fast as the backend sends, into a temporary file. So the application can answer other requests
-//! while the client still reads.
+//! The proxy receives it into a temporary file, as fast as the backend sends. So the application can serve other
+//! requests while the client still reads.
 
 use std::io;
 use std::task::{Context, Poll, ready};
@@ -14,23 +14,25 @@ use crate::io::buffer::BUFFER_BYTES;
 use crate::limit::temporary_file::{Reader, TemporaryFile};
 use crate::upstream::http1_pool::Upstream;
 
-/// A client gets at least this many bytes at once.
+/// Minimum number of bytes that are offered to the client at once, even if it reports less room.
 const PIECE_BYTES_MIN: usize = 1024;
-/// A client that reads more than this many bytes per second needs no backlog. A disk may be slower.
+
+/// A client that reads more than this many bytes per second gets no backlog, because the disk may be slower than the
+/// client.
 const FAST_BYTES_PER_SECOND: u128 = 8 << 20;
 
-/// Whether a client that has read `bytes` in this time is slow.
+/// Whether a client that has read `bytes` within `time` is slow enough to get a backlog.
 pub(crate) fn is_slow(bytes: u64, time: Duration) -> bool {
     u128::from(bytes) * 1000 < FAST_BYTES_PER_SECOND * time.as_millis()
 }
 
-/// See the module.
+/// The part of a response that the backend has sent and a slow client has not read yet.
 pub(crate) struct Backlog {
     file: TemporaryFile,
     reader: Reader,
-    /// Bytes that follow those in the file, and precede those of the backend.
+    /// Bytes in memory. In the response, they come after the file's contents and before the backend's unread bytes.
     held: Vec<u8>,
-    /// Whether a write has failed. Then the backend must wait until the client has read all that the file has.
+    /// Whether a write to the file has failed. The backend must then wait until the client has read the whole file.
     has_failed: bool,
 }
 
@@ -40,12 +42,12 @@ impl Backlog {
         Self { file, reader: Reader::freeing(), held, has_failed: false }
     }
 
-    /// Returns the memory of the bytes that are not in the file, or on their way to it or from it.
+    /// Returns the bytes of memory that the backlog uses, including the buffers for writing and reading its file.
     pub(crate) fn memory(&self) -> usize {
         size_of::<Self>() + self.held.capacity() + self.file.memory() + self.reader.memory()
     }
 
-    /// Receives the body. Ready when all of it was received. Pending too while the file has no room.
+    /// Receives the body from the backend. Ready when all of it was received. Also pending while the file has no room.
     pub(crate) fn poll_receive(
         &mut self,
         cx: &mut Context<'_>,
@@ -66,15 +68,17 @@ impl Backlog {
                 }
                 continue;
             }
+
             let ready = body.ready(&mut upstream.input).map_err(AttemptError::InvalidResponse)?;
             if ready > 0 {
                 let bytes = upstream.input.filled().get(..ready).unwrap_or_default();
                 if body.is_read() && ready <= BUFFER_BYTES && !self.file.is_writing() {
-                    // The last bytes need no file.
+                    // Keep the last bytes of the body in memory, which saves a write to the file.
                     self.held = bytes.to_vec();
                     body.consume(&mut upstream.input, ready);
                     return Poll::Ready(Ok(()));
                 }
+
                 if !self.file.has_room(ready as u64) {
                     break;
                 }
@@ -84,9 +88,11 @@ impl Backlog {
                 }
                 continue;
             }
+
             if body.is_done() {
                 return Poll::Ready(Ok(()));
             }
+
             if !self.file.has_room(body.unread().unwrap_or(u64::MAX)) {
                 break;
             }
@@ -96,6 +102,7 @@ impl Backlog {
                 Ok(0) | Err(_) => return Poll::Ready(Err(AttemptError::ConnectionLost)),
             }
         }
+
         upstream.input.shrink();
         Poll::Pending
     }
@@ -107,25 +114,30 @@ impl Backlog {
         client: &mut F,
     ) -> Poll<Result<usize, AttemptError>> {
         let gone = |_: io::Error| AttemptError::ClientGone;
+
         if self.file.poll_evicted(cx).is_ready() {
-            // The client reads too slowly for the space that its address holds.
+            // The file was evicted: the client reads too slowly for the disk space that its address occupies.
             return Poll::Ready(Err(AttemptError::ClientTimeout));
         }
+
         let is_stored = !self.reader.is_at_end(&self.file);
         if !is_stored && (self.held.is_empty() || self.file.is_writing()) {
             ready!(client.poll_flush(cx)).map_err(gone)?;
-            // A piece that is being written follows soon.
+            // A piece that is still being written to the file must be sent too, so the client has not caught up yet.
             return if self.file.is_writing() { Poll::Pending } else { Poll::Ready(Ok(0)) };
         }
+
         let Poll::Ready(room) = client.poll_room(cx) else {
             self.reader.shrink();
             return Poll::Pending;
         };
         let room = room.map_err(gone)?.max(PIECE_BYTES_MIN);
+
         let bytes = match is_stored {
             true => ready!(self.reader.poll_read(cx, &self.file, room)).map_err(|_| AttemptError::FileUnreadable)?,
             false => self.held.get(..room).unwrap_or(&self.held),
         };
+
         let Poll::Ready(count) = client.poll_send(cx, bytes) else {
             self.reader.shrink();
             return Poll::Pending;

@@ -1,4 +1,4 @@
-//! Slows down the requests and responses of applications with a limit of bandwidth.
+//! Throttles the requests and responses of applications with a bandwidth limit.
 
 use std::io;
 use std::task::{Context, Poll, ready};
@@ -35,10 +35,11 @@ impl BodyFilter for Bandwidth {
     fn poll_send(&mut self, cx: &mut Context<'_>, next: &mut dyn Downstream, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let Poll::Ready(permitted) = self.down.poll_permit(cx, bytes.len()) else {
             self.waits_for_throttle = true;
-            // The head may still wait to be written.
+            // Flush while the throttle delays the body: the response's head may still be buffered.
             let _ = next.poll_flush(cx)?;
             return Poll::Pending;
         };
+
         let count = ready!(next.poll_send(cx, bytes.get(..permitted).unwrap_or(bytes)))?;
         self.down.record(count);
         Poll::Ready(Ok(count))

@@ -1,13 +1,13 @@
-//! The attempt phase for an application with the key `cache`.
+//! Phase 6 of a request, for an application with the key `cache`: serves it from the cache, or fills the cache.
 //!
 //! ```text
 //!  rules ──► anonymous? ──no──► retry ─────────────────────────────────► client
-//!               ├── a fresh copy ──────────────────────────► deliver ──► client
+//!               ├── a fresh cached response ───────────────► deliver ──► client
 //!               ├── another request fetches ──► wait ──────────┤
-//!               └── retry ──► fetch: fills the copy ───────────┘
+//!               └── retry ──► fetch: fills the cache ──────────┘
 //! ```
 //!
-//! A fetch is an ordinary request, so the judge sees its result even if the client gets a stale copy.
+//! A fetch is an ordinary request, so the judge sees its result even if the client gets a stale response.
 
 mod deliver;
 mod fetch;
@@ -39,20 +39,23 @@ use crate::http::page::Page;
 use crate::http::request::Request;
 use crate::rules::{self, AppRules};
 
-/// How long a request with a stale copy waits for another request's fetch.
+/// How long a request waits for another request's fetch if a stale response is available.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
-/// How long one without a copy waits. Also how long a fetch may take to begin, before its client gets a stale copy.
+
+/// How long a request waits for another request's fetch if no stale response is available. Also how long a request
+/// waits for its own fetch before it gets a stale response.
 const LONG_WAIT: Duration = Duration::from_secs(5);
+
 /// Maximum length of the name of a header or cookie in `Cache-Status`.
 const NAME_BYTES_MAX: usize = 64;
 
-/// The cache's part in a request that goes to a backend.
+/// How the cache handles the response to a request that goes to a backend.
 pub(crate) enum Forwarding {
     /// The response is not stored.
     Bypass {
-        /// The value of `Cache-Status`, if the path has the key.
+        /// The value of `Cache-Status`. `None` if the request's path has no `cache`.
         status: Option<String>,
-        /// The key of the copies that a success makes stale.
+        /// For a request such as a POST: the cache key of the URL, whose cached responses become stale if it succeeds.
         changes: Option<Vec<u8>>,
     },
     Fetch(Rc<Fetch>),
@@ -67,7 +70,7 @@ impl Forwarding {
         }
     }
 
-    /// Takes note of a backend's head, before any rule has changed it.
+    /// Updates the cache when a backend's response head arrives. Call it before any rule has changed the head.
     #[cold]
     pub(super) fn on_response(
         &self,
@@ -84,7 +87,7 @@ impl Forwarding {
     }
 }
 
-/// Returns the fetch that a request is part of.
+/// Returns the fetch that a request performs for the cache, if it performs one.
 pub(super) fn fetch_of(request: &Request) -> Option<&Fetch> {
     match request.rules.as_ref()?.forwarding.as_deref()? {
         Forwarding::Fetch(fetch) => Some(fetch),
@@ -108,6 +111,7 @@ pub(super) async fn respond<S: Server>(
     let headers: Vec<RequestHeader<'_>> = request.headers().collect();
     let key = key(client, request, &headers, &pool);
     let mut status = None;
+
     if let Some(recipient) = Recipient::new(client, request) {
         let foreign = headers.iter().copied().filter(|header| !policy::is_own_origin(*header, request.authority()));
         let personal = policy::find_personal(foreign, &pool.settings.cache_ignore);
@@ -127,16 +131,19 @@ pub(super) async fn respond<S: Server>(
         let Some(detail) = bypass_reason.map(str::to_owned).or_else(|| personal.map(describe)) else {
             return Box::pin(miss(&recipient, others, server, request, &pool, &key)).await;
         };
+
         let reason = if request.is_get_or_head() { "bypass" } else { "method" };
         status = Some(format!("scrimp; fwd={reason}; detail={detail}"));
         count(client, request, &pool, CacheResult::Bypass);
     }
+
     let is_safe = matches!(request.method(), Some(b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE"));
     begin_forwarding(request, Forwarding::Bypass { status, changes: (!is_safe).then_some(key) });
     Box::pin(retry::until_response(client, others, server, request, None)).await
 }
 
-/// Answers an anonymous request that has found no fresh copy.
+/// Serves an anonymous request that has found no fresh cached response. It either fetches one, or waits for another
+/// request's fetch.
 async fn miss<S: Server>(
     recipient: &Recipient<'_>,
     others: Option<OtherRequests<'_>>,
@@ -172,11 +179,15 @@ async fn miss<S: Server>(
                 return Box::pin(fetch.run(recipient, others, server, request, pool, stale_at)).await;
             }
         };
+
         let wait = match find_stale() {
             Some(_) if is_unavailable => Duration::ZERO,
             Some(_) => SHORT_WAIT,
             None => LONG_WAIT,
         };
+
+        // If the other request's fetch is abandoned or brings another variant, this request may wait for the next one.
+        // After an outage or a timeout, it waits no more.
         may_wait = tokio::select! {
             sent = fetched.changed() => sent.is_err() || fetched.get().is_some(),
             () = sleep_until(began + wait) => false,
@@ -203,6 +214,7 @@ fn key(client: &Client, request: &Request, headers: &[RequestHeader<'_>], pool: 
     let target = &line[request.method().map_or(0, <[u8]>::len)..];
     let forwarded = headers.iter().filter(|(name, _)| matches!(*name, b"x-forwarded-proto" | b"x-forwarded-host"));
     let parts = [pool.app.as_str().as_bytes(), request.authority().unwrap_or_default(), target];
+
     let mut key = Vec::with_capacity(128);
     key.extend(client.port.get().to_be_bytes());
     for part in parts.into_iter().chain(forwarded.map(|(_, value)| *value)) {
@@ -228,12 +240,13 @@ fn bypass_reason(client: &Client, request: &Request, pool: &Pool) -> Option<&'st
     reasons.into_iter().find(|(_, applies)| *applies).map(|(detail, _)| detail)
 }
 
-/// Returns a `detail` such as `cookie:sessionid`.
+/// Returns the `detail` of `Cache-Status` for a personal header or cookie, such as `cookie:sessionid`.
 fn describe(personal: Personal<'_>) -> String {
     let (kind, name) = match personal {
         Personal::Header(name) => ("header", name.to_ascii_lowercase()),
         Personal::Cookie(name) => ("cookie", name.to_vec()),
     };
+
     let name: String =
         name.into_iter().take(NAME_BYTES_MAX).take_while(|byte| is_token_byte(*byte)).map(char::from).collect();
     format!("{kind}:{name}")

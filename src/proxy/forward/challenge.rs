@@ -1,6 +1,6 @@
 //! The key `challenge`: while all backends are full, clients with a visitor's cookie go first.
 //!
-//! While no request waits, none has its cookie read or gets one.
+//! As long as no request is queued, the proxy neither reads nor sets that cookie.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -19,7 +19,8 @@ use crate::http::request::Request;
 
 /// The waiting page for browsers. It has no script, and nothing from the request.
 ///
-/// If the URL has a fragment, `Refresh` only scrolls in Chromium. A frameset is the exception: it is loaded again.
+/// It is a frameset, because Chromium reloads those. For any other page whose URL has a fragment, `Refresh` only
+/// scrolls.
 const PAGE: &str = "<!doctype html>
 <html lang=\"en\">
 <meta charset=\"utf-8\">
@@ -29,7 +30,8 @@ const PAGE: &str = "<!doctype html>
 This site is busy, and your page will load in a moment if you allow cookies.\"></frameset>
 ";
 
-/// Whether a request must leave a free connection to a waiting visitor. A pipelined request would be quicker.
+/// Whether a request without a visitor's cookie must queue, because one with a cookie is waiting. Otherwise a pipelined
+/// request would take a freed connection before the waiting visitor.
 #[inline]
 pub(super) fn must_wait(client: &Client, request: &mut Request, pool: &Pool) -> bool {
     let is_awaited =
@@ -37,7 +39,8 @@ pub(super) fn must_wait(client: &Client, request: &mut Request, pool: &Pool) -> 
     pool.backends.first().is_some_and(is_awaited) && rank(client, request, pool) == Rank::Second
 }
 
-/// Returns the rank of a request that waits. One of the second rank gets a cookie with its response.
+/// Returns the rank of a waiting request: second if it lacks a required visitor's cookie. In that case, also stores a
+/// new cookie in `request`, for its response.
 #[cold]
 pub(super) fn rank(client: &Client, request: &mut Request, pool: &Pool) -> Rank {
     request.visitor_cookie = request.visitor_cookie.take().or_else(|| missing_cookie(client, request, pool));
@@ -54,6 +57,7 @@ fn missing_cookie(client: &Client, request: &Request, pool: &Pool) -> Option<Box
     if !pool.all_backends().any(|backend| challenges(backend)) {
         return None;
     }
+
     client.worker.with_pools(|pools| {
         let visitor = Visitor { key: &pools.cookie_key, host: &host, client: request.client, now: SystemTime::now() };
         let is_https = client.is_tls() || request.is_from_https;
@@ -82,7 +86,8 @@ pub(super) fn waiting_page(request: &Request) -> Box<Answer> {
     response.by_step(RuleStep::Challenge)
 }
 
-/// Whether a shared cache may keep a response, and so would pass its cookie on to other clients (RFC 9111, 3).
+/// Whether a shared cache may store a response (RFC 9111, 3). It would then pass the response's cookies on to other
+/// clients.
 pub(super) fn is_public(head: &ResponseHead<'_, '_>) -> bool {
     let directives = cache_directives(head);
     let has = |names: &[&str]| {
@@ -93,15 +98,15 @@ pub(super) fn is_public(head: &ResponseHead<'_, '_>) -> bool {
     !has(&["private", "no-store"]) && (has_lifetime || has(&["public", "s-maxage"]))
 }
 
-/// Whether a response is public, and neither begins a session nor has to be fetched again for each client.
+/// Whether a shared cache may serve a response to all clients: it is public, sets no cookie, and has no `no-cache`.
 pub(super) fn is_for_all(head: &ResponseHead<'_, '_>) -> bool {
     is_public(head)
         && values(head, "set-cookie").next().is_none()
         && !cache_directives(head).iter().any(|directive| directive == b"no-cache")
 }
 
-/// Returns the value of `Cache-Control` with which an HTML page can set the cookie, which its assets need. Returns `None`
-/// for other responses.
+/// Returns a private `Cache-Control` value for an HTML page, so that the page can safely set the visitor's cookie that
+/// the requests for its assets need. Returns `None` for other responses.
 pub(super) fn private_cache_control(request: &Request, head: &ResponseHead<'_, '_>) -> Option<Vec<u8>> {
     let is_html = match values(head, "content-type").next() {
         Some(value) => is_type(value, b"text/html"),
@@ -110,8 +115,9 @@ pub(super) fn private_cache_control(request: &Request, head: &ResponseHead<'_, '
     if !is_html {
         return None;
     }
+
     let mut directives = cache_directives(head);
-    // A 304 without the header must not replace the directives that the browser has stored.
+    // Add no `Cache-Control` to a 304 that has none. It would replace the directives that the browser has stored.
     if directives.is_empty() && head.status == 304 {
         return None;
     }

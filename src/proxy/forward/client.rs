@@ -41,7 +41,8 @@ pub(crate) struct Client {
     /// The address of `peer` as text.
     address: Box<str>,
     is_trusted: bool,
-    /// How fast the client sends and receives, if an application limits that.
+    /// The bandwidth that this connection uses, for uploads and for downloads. Created when an application first limits
+    /// it.
     paces: OnceCell<[Arc<Pace>; 2]>,
     /// Connections to backends on which the client has authenticated itself.
     pub(crate) private_connections: PrivateConnections,
@@ -57,6 +58,7 @@ impl Client {
     ) -> Self {
         let config = worker.config();
         let address = peer.ip().to_canonical();
+
         Self {
             is_trusted: config.trusts(address),
             address: address.to_string().into_boxed_str(),
@@ -94,11 +96,11 @@ impl Client {
         [(Way::Up, up), (Way::Down, down)].map(|(way, pace)| Throttle::new(backend, way, client, Arc::clone(pace)))
     }
 
-    /// Creates a temporary file for the body of `request` or of its response. Behind a trusted proxy, the file counts for
-    /// that proxy's client.
+    /// Creates a temporary file for the body of `request` or of its response. Behind a trusted proxy, the file counts
+    /// for that proxy's client.
     ///
     /// # Errors
-    /// No file descriptor is left.
+    /// Fails if no file descriptor is available.
     pub(crate) fn temporary_file(&self, request: &Request, purpose: Purpose) -> Result<TemporaryFile, FileError> {
         let shared = &self.worker.shared;
         shared.temporary_files.create(&self.config.temporary_files, &shared.admission, request.client, purpose)
@@ -109,7 +111,7 @@ impl Client {
         !matches!(self.encryption, tls::ClientEncryption::Plain)
     }
 
-    /// Returns the facts that backends get. `address` is that of the original client.
+    /// Returns the data for the forwarding headers that backends get. `address` is that of the original client.
     pub(crate) fn info(&self, address: IpAddr) -> ClientInfo<'_> {
         ClientInfo { peer: &self.address, address, is_trusted: self.is_trusted, is_tls: self.is_tls() }
     }
@@ -126,7 +128,7 @@ impl Client {
         }
     }
 
-    /// Whether this balancer serves HTTP on port 443. It does not while another program has the port.
+    /// Whether this balancer serves HTTPS on port 443. It does not while another program has bound the port.
     pub(crate) fn serves_https(&self) -> bool {
         let port = self.config.https.tls_port;
         self.worker.with_pools(|pools| matches!(pools.stream(port), Some(PortRoutes::Http(_))))
@@ -141,7 +143,8 @@ impl Client {
         });
     }
 
-    /// Logs and counts a request that is answered with `page`, unless that is the client's own fault. `failed` is the last attempt.
+    /// Logs and counts a request that fails with `page`, unless the client is to blame. `failed` is its last failed
+    /// attempt.
     pub(crate) fn log_page(&self, request: &Request, page: Page, failed: Option<&FailedAttempt>) {
         let status = page.status();
         let counts = &self.worker.shared.counters.unanswered;
@@ -150,15 +153,18 @@ impl Client {
             self.list_failure(request, &failed.backend.app, Some(&failed.backend), status);
             return self.log_failure(request, &failed.backend.app, format_args!("{status}: {failed}"));
         }
+
         let reason = match page {
             Page::NoBackend => "has no backend that is ready",
             Page::Busy => "has as many open requests as lb.limits.app-connections allows",
             Page::Loop => "has a backend that leads back to a balancer",
             _ => return,
         };
+
         if let Some(pool) = route::current_pool(self, request) {
             let is_full = page == Page::NoBackend && pool.are_backends_full();
             let reason = if is_full { "has as many open requests as its limit `connections` allows" } else { reason };
+
             counts.inc(&pool.app);
             self.list_failure(request, &pool.app, None, status);
             self.log_failure(request, &pool.app, format_args!("{status}: {} {reason}", pool.app));

@@ -1,7 +1,7 @@
 //! Compresses responses of applications that ask for it (`compress = true`).
 //!
-//! Only text is compressed, and only if the backend has not done so and does not forbid it. Streams of events stay as they
-//! are. So do responses for an address that has no spare memory for an encoder.
+//! Only text is compressed, and only if the backend has not compressed it and does not forbid that. Event streams are
+//! not compressed. Nor are responses for a client address that has no memory left for an encoder.
 
 use std::io::{self, Write};
 use std::rc::Rc;
@@ -16,11 +16,13 @@ use crate::http::head::{Field, Length, ResponseHead};
 use crate::http::names::tokens;
 use crate::limit::memory::{Account, Charge};
 
-/// Shorter responses hardly shrink.
+/// Minimum length of a response that is compressed. Shorter ones hardly shrink.
 const BYTES_MIN: u64 = 1000;
+
 /// Maximum number of bytes that are compressed at once, so that other connections need not wait long.
 const PIECE_BYTES: usize = 16 * 1024;
-/// The levels of gzip and zstd: a good part of the gain for little time.
+
+/// The compression levels of gzip and zstd. Low levels give most of the gain for little CPU time.
 const GZIP_LEVEL: u32 = 4;
 const ZSTD_LEVEL: i32 = 1;
 
@@ -47,11 +49,12 @@ pub(crate) enum Coding {
 
 /// The body filter that compresses a response.
 pub(crate) struct Compression {
-    /// The coding that the client accepts. After the head, `None` if the response stays as it is.
+    /// The coding that the client accepts. It is reset to `None` when the response's head shows that it stays
+    /// uncompressed.
     coding: Option<Coding>,
-    /// `None` until the client can take bytes.
+    /// Created only when the client has room for bytes, and `None` until then.
     encoder: Option<Encoder>,
-    /// Reserves the memory of the encoder from the head on, which promises the coding.
+    /// Reserves the encoder's memory as soon as the head is sent, because the head promises the coding.
     charge: Charge,
 }
 
@@ -61,8 +64,8 @@ impl Compression {
         Self { coding: accepted, encoder: None, charge: account.charge(0) }
     }
 
-    /// Reserves the memory for an encoder. Returns `false` if there is none to spare. One connection may hold only as
-    /// much as it leaves to the others of its address.
+    /// Reserves the memory for an encoder. Returns `false` if there is not enough. One connection may use at most as
+    /// much as remains for the other connections from its address.
     fn reserve(&self, coding: Coding) -> bool {
         let account = self.charge.account();
         let has_room = account.bytes() + coding.memory() <= account.spare();
@@ -72,7 +75,7 @@ impl Compression {
         has_room
     }
 
-    /// Returns the encoder, and creates it at the first call. `None` if the response stays as it is.
+    /// Returns the encoder, and creates it at the first call. `None` if the response stays uncompressed.
     fn encoder(&mut self) -> io::Result<Option<&mut Encoder>> {
         if let (Some(coding), None) = (self.coding, &self.encoder) {
             self.encoder = Some(Encoder::new(coding)?);
@@ -91,12 +94,14 @@ impl BodyFilter for Compression {
         // `Vary` makes caches keep the compressed and the uncompressed response apart.
         let mut fields = head.fields.to_vec();
         fields.push(Field { name: "vary", value: b"accept-encoding" });
+
         self.coding = self.coding.filter(|coding| self.reserve(*coding));
         let Some(coding) = self.coding else {
             return next.begin_response(&ResponseHead { fields: &fields, ..*head }, length);
         };
+
         fields.push(Field { name: "content-encoding", value: coding.name() });
-        // Ranges and strong tags refer to the bytes of the uncompressed response.
+        // Byte ranges and strong ETags refer to the uncompressed response. So disable ranges, and weaken the ETag.
         fields.retain(|field| !field.name.eq_ignore_ascii_case("accept-ranges"));
         let mut weak_tag = b"W/".to_vec();
         if let Some(tag) = fields.iter_mut().find(|field| field.name.eq_ignore_ascii_case("etag"))
@@ -105,6 +110,7 @@ impl BodyFilter for Compression {
             weak_tag.extend_from_slice(tag.value);
             tag.value = &weak_tag;
         }
+
         let length = Length::UntilClose;
         next.begin_response(&ResponseHead { fields: &fields, length, ..*head }, length);
         Output::Plain
@@ -115,27 +121,32 @@ impl BodyFilter for Compression {
         if self.coding.is_some() && self.encoder.is_none() {
             ready!(next.poll_room(cx))?;
         }
+
         let Some(encoder) = self.encoder()? else { return next.poll_send(cx, bytes) };
         let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes);
         encoder.writer.write_all(piece)?;
         encoder.is_flushed = false;
-        // The next call sends the bytes that the client does not take now.
+
+        // Do not wait for the client here: the next call sends the output that it does not accept now.
         let _ = self.poll_drain(cx, next, Drain::Ready)?;
         Poll::Ready(Ok(piece.len()))
     }
 
     fn poll_drain(&mut self, cx: &mut Context<'_>, next: &mut dyn Downstream, how: Drain) -> Poll<io::Result<()>> {
-        // An empty body has a compressed form too.
+        // At the end, create the encoder if it is still missing: even an empty body needs a valid compressed form.
         let encoder = if how == Drain::End { self.encoder()? } else { self.encoder.as_mut() };
         let Some(encoder) = encoder else { return Poll::Ready(Ok(())) };
+
         match how {
             Drain::Ready => {}
             Drain::Flush => encoder.flush()?,
             Drain::End => encoder.finish()?,
         }
+
         while let Some(bytes @ [_, ..]) = encoder.writer.output().get(encoder.sent..) {
             encoder.sent += ready!(next.poll_send(cx, bytes))?;
         }
+
         encoder.writer.output().clear();
         encoder.sent = 0;
         Poll::Ready(Ok(()))
@@ -154,14 +165,17 @@ pub(crate) fn accepted_coding<'b>(values: impl IntoIterator<Item = &'b [u8]>) ->
     for coding in values.into_iter().flat_map(tokens) {
         let mut parts = coding.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
         let name = parts.next().unwrap_or_default();
-        // A quality of 0 means that the client refuses it.
+
+        // A quality of 0 means that the client rejects the coding.
         let is_refused = parts.any(|part| {
             let quality = part.strip_prefix(b"q=").or_else(|| part.strip_prefix(b"Q="));
             quality.is_some_and(|quality| quality.iter().all(|byte| matches!(byte, b'0' | b'.')))
         });
+
         gzip |= name.eq_ignore_ascii_case(b"gzip") && !is_refused;
         zstd |= name.eq_ignore_ascii_case(b"zstd") && !is_refused;
     }
+
     if zstd { Some(Coding::Zstd) } else { gzip.then_some(Coding::Gzip) }
 }
 
@@ -170,6 +184,7 @@ fn is_compressible(head: &ResponseHead<'_, '_>, length: Length) -> bool {
     let values = |name: &'static str| {
         head.fields.iter().filter(move |field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value)
     };
+
     let is_short = matches!(length, Length::None | Length::Known(..BYTES_MIN));
     let is_text = values("content-type").next().is_some_and(|value| {
         let end = value.iter().position(|byte| *byte == b';').unwrap_or(value.len());
@@ -189,7 +204,7 @@ struct Encoder {
     writer: Writer,
     /// Number of compressed bytes that the client has taken.
     sent: usize,
-    /// Whether the compressed bytes stand for all bytes so far.
+    /// Whether the output covers all input so far, so that the encoder holds nothing back.
     is_flushed: bool,
     is_finished: bool,
 }
@@ -230,9 +245,9 @@ impl Encoder {
         Ok(Self { writer, sent: 0, is_flushed: true, is_finished: false })
     }
 
-    /// Makes the compressed bytes stand for all bytes so far.
+    /// Makes the encoder emit the output for all input so far.
     fn flush(&mut self) -> io::Result<()> {
-        // After the end there is nothing to flush, and `GzEncoder` would panic.
+        // Do not flush a finished encoder: it has nothing left, and `GzEncoder` would panic.
         if !self.is_flushed && !self.is_finished {
             self.writer.flush()?;
             self.is_flushed = true;
@@ -240,7 +255,7 @@ impl Encoder {
         Ok(())
     }
 
-    /// Ends the compressed bytes, if that has not happened yet.
+    /// Finishes the compressed stream, unless it is already finished.
     fn finish(&mut self) -> io::Result<()> {
         if !self.is_finished {
             self.writer.finish()?;
@@ -293,8 +308,10 @@ mod tests {
             let mut encoder = Encoder::new(coding).unwrap();
             encoder.writer.write_all(&[b'x'; 100_000]).unwrap();
             encoder.is_flushed = false;
+
             encoder.finish().unwrap();
             let length = encoder.writer.output().len();
+
             encoder.flush().unwrap();
             encoder.finish().unwrap();
             assert_eq!(encoder.writer.output().len(), length, "{coding:?}");
@@ -320,6 +337,7 @@ mod tests {
             is_compressible(&head, head.length)
         };
         let html = "Content-Type: Text/HTML; charset=utf-8";
+
         assert!(is_compressible(200, html) && is_compressible(404, "Content-Type: application/json"));
         assert!(is_compressible(200, &format!("{html}\r\nContent-Length: 1000\r\nCache-Control: private")));
         assert!(!is_compressible(206, html) && !is_compressible(200, "Content-Length: 5000"));

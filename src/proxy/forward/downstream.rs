@@ -11,7 +11,7 @@ use crate::http::chunked::Output;
 use crate::http::head::{Length, ResponseHead};
 use crate::http::request::Request;
 
-/// Tells the client to send the body.
+/// The interim response that lets a client with `Expect: 100-continue` send its body.
 const CONTINUE: ResponseHead<'static, 'static> = ResponseHead {
     status: 100,
     reason: b"Continue",
@@ -31,21 +31,23 @@ pub(crate) trait Server: Downstream {
     /// Whether one connection can have many requests in progress. Each then keeps only the memory that its head needs.
     const IS_MULTIPLEXED: bool;
 
-    /// Tells `request` how its body begins: HTTP/1 appends the part that arrived with the head, unless the body is a
-    /// stream. HTTP/2 finds out whether an undeclared body follows. Called once, unless the body is done already.
+    /// Prepares `request` for its body. HTTP/1 appends the part that arrived with the head, unless the body is
+    /// streamed. HTTP/2 finds out whether an undeclared body follows. Called once, and only if the body is not done
+    /// yet.
     ///
     /// # Errors
-    /// The body is malformed, or the client is gone.
+    /// Fails if the body is malformed, or the client has disconnected.
     async fn begin_body(&mut self, request: &mut Request) -> Result<(), AttemptError>;
 
-    /// Makes the client use another connection for its next request, if that would have to wait for this one.
+    /// Closes an HTTP/1 connection after the current response. Call it if the request stays in progress after its
+    /// response, so that the client's next request does not wait for it.
     fn end_keep_alive(&mut self) {}
 }
 
 /// The client's side of a request: an HTTP/1 connection, or a stream of an HTTP/2 connection.
 pub(crate) trait Downstream {
-    /// Returns the next part of the request's body, or nothing at its end. The part that was pushed into the request is
-    /// not repeated. The bytes have no framing.
+    /// Returns the next bytes of the request's body without framing, or an empty slice at its end. Bytes that
+    /// `Server::begin_body` has already appended to the request are not returned again.
     fn poll_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<&[u8], AttemptError>>;
 
     /// Removes the first `count` bytes that [`Self::poll_body`] has returned, after they were sent.
@@ -54,7 +56,8 @@ pub(crate) trait Downstream {
     /// Whether the whole body was read and consumed.
     fn is_body_done(&self) -> bool;
 
-    /// Returns the trailers of the request that may be forwarded, as lines. They are complete when the body is done.
+    /// Returns the request's trailers that may be forwarded, as HTTP/1 header lines. They are complete when the body is
+    /// done.
     fn trailers(&self) -> &[u8];
 
     /// Whether the client waits for `100 Continue` before it sends the body.
@@ -70,10 +73,11 @@ pub(crate) trait Downstream {
         true
     }
 
-    /// Ready when the client is gone. May be called only after the whole body was read.
+    /// Ready when the client has disconnected. May be called only after the whole body was read.
     fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
-    /// Like [`Self::poll_client_gone`], for the time in which the body is not read because it cannot be forwarded.
+    /// Like [`Self::poll_client_gone`], but for use while the body is not fully read, because it cannot be forwarded
+    /// yet.
     fn poll_client_reset(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
     /// Forwards an interim response (1xx), if the client understands it.
@@ -86,14 +90,14 @@ pub(crate) trait Downstream {
     /// Forwards the response with which the backend switches to the protocol that the client wants.
     fn send_upgrade(&mut self, head: &ResponseHead<'_, '_>);
 
-    /// Returns how much may be read at once while the head of the response is incomplete. The read may include a part
-    /// of the body, which is held in memory if the client does not accept it yet.
+    /// Returns how many bytes may be read from the backend at once while the response's head is incomplete. The read
+    /// may include a part of the body, which stays in memory until the client accepts it.
     fn head_room(&self) -> usize {
         usize::MAX
     }
 
-    /// Ready when the client accepts more of the body. Returns how much of it may be read at once. HTTP/1 connections
-    /// are always ready, since [`Self::poll_send`] waits for them.
+    /// Ready when the client accepts more of the response's body. Returns how many bytes may be read from the backend
+    /// at once. HTTP/1 connections are always ready, since their backpressure comes from [`Self::poll_send`].
     fn poll_room(&mut self, _cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         Poll::Ready(Ok(usize::MAX))
     }
@@ -101,7 +105,7 @@ pub(crate) trait Downstream {
     /// Accepts bytes of the body and returns their number. They may be written later.
     fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>>;
 
-    /// Whether bytes were written since the last call.
+    /// Whether bytes were written to the client since the last call. That counts as progress for the timeouts.
     fn has_written(&mut self) -> bool {
         false
     }
@@ -115,8 +119,8 @@ pub(crate) trait Downstream {
     /// Ready when all accepted bytes were written.
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 
-    /// Ends the body. `trailers` are lines, and empty if the body was already framed. Ready when everything was
-    /// written.
+    /// Finishes the response's body. `trailers` are HTTP/1 header lines, and empty if the body was passed with its
+    /// chunk framing. Ready when everything was written.
     fn poll_finish(&mut self, cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>>;
 
     /// Ready at `deadline`, which replaces that of an earlier call.

@@ -1,4 +1,5 @@
-//! Fills the lists of `scrimp errors`. A request is listed as failed or as saved, by what its client got in the end.
+//! Fills the lists of `scrimp errors`. A request is listed as failed if its client got an error, and as saved if a
+//! retry succeeded.
 
 use std::time::SystemTime;
 
@@ -27,7 +28,7 @@ fn entry(request: &Request, app: &AppName, backend: Option<&Backend>, status: u1
 }
 
 impl Client {
-    /// Lists a request that its client sees fail.
+    /// Adds a request whose client got an error to the list of failed requests.
     #[cold]
     pub(super) fn list_failure(&self, request: &Request, app: &AppName, backend: Option<&Backend>, status: u16) {
         self.worker.shared.counters.failed_requests.add(request.client, entry(request, app, backend, status));
@@ -35,7 +36,7 @@ impl Client {
 
     /// Lists a request whose response began with `status`, and then broke off.
     pub(super) fn list_incomplete(&self, request: &Request, backend: &Backend, status: u16) {
-        // A 5xx was listed when it began.
+        // Skip a 5xx response: it was already listed when its head arrived.
         if status < 500 {
             let mut failed = entry(request, &backend.app, Some(backend), status);
             failed.outcome = RequestOutcome::Incomplete;
@@ -45,7 +46,7 @@ impl Client {
 }
 
 impl FailedAttempt {
-    /// Returns the entry to list if a later attempt saves the request. `None` if the backend has done nothing wrong.
+    /// Returns the entry to list if a later attempt saves the request. `None` if the backend is not to blame.
     #[cold]
     pub(super) fn entry(&self, request: &Request) -> Option<Box<FailedRequest>> {
         Some(Box::new(entry(request, &self.backend.app, Some(&self.backend), self.status()?)))
@@ -62,12 +63,14 @@ impl Attempt<'_> {
         self.client.worker.shared.counters.slow_requests.add(self.request.client, slow);
     }
 
-    /// Lists a request that an earlier attempt has failed, and whose client now has the whole response.
+    /// Lists a request as saved: the attempt in `earlier` failed, but a retry has delivered the response. Does nothing
+    /// if that response is an error too.
     #[cold]
     pub(super) fn list_saved(&self, mut earlier: FailedRequest) {
         if self.has_error_response.get() {
             return;
         }
+
         earlier.outcome = match self.replaces {
             Some(_) => RequestOutcome::SavedByOldProgram,
             None => RequestOutcome::SavedByRetry,

@@ -1,7 +1,8 @@
-//! During `scrimp restart --watch`, each of the two programs answers the requests that the other one fails.
+//! During `scrimp restart --watch`, the old and the new program both run. A request that one of them fails is retried
+//! on the other.
 //!
-//! So visitors see no error of a bad release, and a page finds the assets of its own release. Only GET and HEAD without a
-//! body are repeated, and only once.
+//! So visitors see no error of a bad release, and a page finds the assets of its own release. Only GET and HEAD without
+//! a body are repeated, and only once.
 
 use std::sync::Arc;
 
@@ -13,11 +14,12 @@ use crate::forward::incidents;
 use crate::http::request::Request;
 
 impl Attempt<'_> {
-    /// Decides whether a response with `status` is dropped, because the other program gets the request. Keeps that program
-    /// for [`begin`]: the watch may end in between, and the client would then get neither response.
+    /// Decides whether a response with `status` is dropped, so that the request can be retried on the other program of
+    /// a watched deploy. Remembers that program for [`begin`]: if the watch ended in between, the client would get
+    /// neither response.
     ///
     /// # Errors
-    /// If the response is dropped.
+    /// Returns an error if the response is dropped.
     #[inline]
     pub(super) fn check_fallback(&mut self, status: u16) -> Result<(), AttemptError> {
         if status == 404 || status >= 500 { self.choose_fallback(status) } else { Ok(()) }
@@ -34,12 +36,14 @@ impl Attempt<'_> {
         }
     }
 
-    /// Whether the other program has answered with 404. That answer stands if this one fails or is late.
+    /// Whether this attempt is a fallback after the first program responded with 404. If the fallback fails or is late,
+    /// the client gets a 404.
     pub(super) fn follows_not_found(&self) -> bool {
         self.replaces.is_some_and(|failed| failed.error == AttemptError::PageNotFound)
     }
 }
 
+/// Returns the second program of a watched deploy, if there is one and the request may be retried on it.
 #[cold]
 fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
     let may_repeat = !request.has_fallen_back
@@ -49,8 +53,9 @@ fn other_program(lease: &Lease, request: &Request) -> Option<Arc<Backend>> {
     if may_repeat { lease.backend().load.other_program() } else { None }
 }
 
-/// Returns the other program if it gets a request that the backend of `lease` has failed. Then counts the failure.
-/// `chosen` is the program that [`Attempt::check_fallback`] has kept.
+/// Starts a fallback after the backend of `lease` has failed a request: counts the failure, and returns the other
+/// program of the watched deploy. Returns `None` if there is no fallback. `chosen` is the program that
+/// [`Attempt::check_fallback`] has remembered, if any.
 #[cold]
 pub(super) fn begin(
     request: &mut Request,
@@ -60,10 +65,11 @@ pub(super) fn begin(
 ) -> Option<Arc<Backend>> {
     let now = Instant::now().into();
     if chosen.is_some() {
-        // The program speaks its protocol, although no client gets this response.
+        // The program has sent a valid response, so it is alive, even though the response was dropped.
         lease.backend().load.record_success(now);
     }
-    // A suspicion concerns the machine, which has both programs.
+
+    // A suspected backend gets no fallback: the suspicion concerns the machine, which runs both programs.
     let has_failed = failed.status().is_some() && failed.error != AttemptError::BackendSuspected;
     let other = match chosen {
         Some(other) => other,
@@ -71,6 +77,7 @@ pub(super) fn begin(
         None => return None,
     };
     request.has_fallen_back = true;
+
     if has_failed {
         lease.record_failure(now);
         lease.record_error(now);

@@ -15,7 +15,7 @@ use crate::http::head::{Length, ResponseHead};
 /// A filter between an exchange and the client. `next` is the client, or the next filter towards it.
 pub(crate) trait BodyFilter {
     /// Ready when a part of the request's body may pass. Returns its length: at least 1 and at most `available`. An
-    /// error ends the request.
+    /// error fails the request.
     fn poll_request_body(&mut self, _cx: &mut Context<'_>, available: usize) -> Poll<Result<usize, AttemptError>> {
         Poll::Ready(Ok(available))
     }
@@ -52,13 +52,13 @@ pub(crate) trait BodyFilter {
 pub(crate) enum Drain {
     /// The output that is ready. More input follows.
     Ready,
-    /// The output for all input so far, because the backend pauses.
+    /// The output for all input so far, because the backend has nothing more to send for now.
     Flush,
     /// All output, because the body has ended.
     End,
 }
 
-/// A client behind a body filter.
+/// A [`Downstream`] that passes the bodies of a request and its response through a filter.
 pub(crate) struct Filtered<'a, B> {
     next: &'a mut dyn Downstream,
     filter: B,
@@ -76,6 +76,7 @@ impl<B: BodyFilter> Downstream for Filtered<'_, B> {
         if bytes.is_empty() {
             return Poll::Ready(Ok(bytes));
         }
+
         let permitted = ready!(self.filter.poll_request_body(cx, bytes.len()))?;
         Poll::Ready(Ok(bytes.get(..permitted).unwrap_or(bytes)))
     }

@@ -24,20 +24,24 @@ use crate::upstream::http1_pool::Upstream;
 
 /// Maximum length of a response head.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
-/// How many pieces of a request body are sent before the next look for a response.
+
+/// Maximum number of pieces of a request body that are sent before checking for a response again.
 const PIECES_MAX: usize = 4;
-/// If at least this much of a response body is left, it is spliced through a pipe.
+
+/// Minimum remaining length of a response body for splicing it through a pipe instead of copying it.
 const LONG_BYTES: u64 = 128 * 1024;
-/// How long a response waits for its client before the backend is freed from it, if the client is slow.
+
+/// The interval at which the speed of a client is measured while the response waits for it. If the client is slow, the
+/// rest of the response is buffered, which frees the backend.
 const SLOW_AFTER: Duration = Duration::from_millis(200);
 
 /// One request to a backend and its response.
 pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     attempt: &'x mut Attempt<'a>,
     downstream: &'x mut F,
-    /// `None` after the connection was handed on.
+    /// The connection to the backend. `None` after it was returned to the pool, closed or upgraded.
     upstream: Option<Box<Upstream>>,
-    /// How much of `attempt.request` was sent: the head, and a body that is buffered in memory.
+    /// How many bytes of `attempt.request` were sent: the head, and a body that is buffered in memory.
     sent: usize,
     up: Up,
     down: Down,
@@ -46,13 +50,13 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     /// Whether the backend's connection can be used for another request.
     keeps_alive: bool,
     progress: Progress,
-    /// The backend accepts no more of the request for now.
+    /// Whether the last write of the request to the backend would have blocked.
     is_blocked: bool,
     /// The pipe through which a long body is spliced.
     pipe: Option<Pipe>,
-    /// No pipe is available, or the sockets cannot be spliced.
+    /// Whether splicing is ruled out, for example because no pipe is available or a socket uses TLS.
     has_no_pipe: bool,
-    /// How much of the response's body the client has accepted.
+    /// How many bytes of the response's body the client has accepted.
     accepted: u64,
     /// The start of the current measurement of the client's speed, while the response waits for the client.
     blocked: Option<SpeedSample>,
@@ -60,7 +64,7 @@ pub(crate) struct Exchange<'x, 'a, F: ?Sized> {
     backlog: Option<Box<Backlog>>,
     /// The error that ended the backend's part of the response. The client first gets the bytes that had arrived.
     interrupted: Option<AttemptError>,
-    /// Counts the buffers while the exchange waits.
+    /// Charges the buffers to the memory budget while the exchange waits.
     buffers: Charge,
     body: RequestBody,
     /// Frames a streamed body of unknown length.
@@ -80,14 +84,14 @@ struct SpeedSample {
 enum Up {
     Sending,
     Done,
-    /// The backend accepts no more of the request, but may have answered it.
+    /// Writing to the backend has failed. It may still have sent a response.
     Broken,
 }
 
 /// Result of [`Exchange::poll_up`].
 enum Sent {
     All,
-    /// Some pieces of the body. There may be more.
+    /// Some pieces of the body were sent, and more may follow.
     Pieces,
 }
 
@@ -137,6 +141,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             Some(error) if self.upstream.is_some() => Poll::Ready(Err(error)),
             _ => self.poll_both(cx),
         };
+
         if polled.is_pending()
             && let Poll::Ready(slow) = self.poll_slow(cx)
         {
@@ -145,10 +150,12 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 Err(error) => Poll::Ready(Err(error)),
             };
         }
+
         if polled.is_pending() {
             self.count_buffers();
             polled = self.poll_deadline(cx).map(Err);
         }
+
         if polled.is_pending() && self.attempt.is_drain_near() && self.upstream.is_some() {
             let is_read = matches!(&self.down, Down::Body(body) if body.is_read());
             let usage = if is_read { Usage::Request } else { self.attempt.usage(false, None) };
@@ -156,9 +163,10 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 return Poll::Ready(Ok(drained));
             }
         }
+
         match polled {
             Poll::Ready(Err(error)) if !matches!(self.down, Down::Head) => {
-                // Forward the bytes that have arrived, as far as that is possible without waiting.
+                // Before reporting the error, flush what has arrived, as far as that is possible without waiting.
                 let _ = self.downstream.poll_flush(cx);
                 Poll::Ready(Ok(AttemptResult::Interrupted(error)))
             }
@@ -174,13 +182,15 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         self.buffers.set(upstream + backlog + request);
     }
 
+    /// Relays the request and the response, through the backlog if there is one, and watches for the client to
+    /// disconnect.
     fn poll_both(&mut self, cx: &mut Context<'_>) -> Poll<Result<AttemptResult, AttemptError>> {
         if self.backlog.is_some() {
             match self.poll_backlog(cx) {
                 Poll::Ready(Ok(())) if self.upstream.is_none() => return Poll::Ready(Ok(AttemptResult::Complete)),
                 // The client has caught up with the backend.
                 Poll::Ready(Ok(())) => self.backlog = None,
-                // The fault of the backend counts, even if the client has left in the meantime.
+                // Report the backend's error if there was one, even if the client has disconnected since.
                 Poll::Ready(Err(error)) => return Poll::Ready(Err(self.interrupted.unwrap_or(error))),
                 Poll::Pending => {
                     let gone = self.interrupted.unwrap_or(AttemptError::ClientGone);
@@ -188,21 +198,25 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 }
             }
         }
+
         let Some(mut upstream) = self.upstream.take() else {
             return Poll::Ready(Err(AttemptError::ConnectionLost));
         };
         let mut polled = self.poll_directions(cx, &mut upstream);
+
         if polled.is_pending() {
             let gone = match self.up {
                 Up::Done => self.downstream.poll_client_gone(cx),
-                // The backend gets the whole of a buffered body, even if the client has left.
+                // Do not watch the client yet: the backend gets all of a buffered body, even if the client has
+                // disconnected.
                 Up::Sending if !self.attempt.request.is_streamed => Poll::Pending,
-                // The client's connection is being read, which shows whether it is still there.
+                // The body is being read from the client, so a disconnect shows up there.
                 Up::Sending if !self.is_blocked => Poll::Pending,
                 Up::Sending | Up::Broken => self.downstream.poll_client_reset(cx),
             };
             polled = gone.map(|()| Err(AttemptError::ClientGone));
         }
+
         match polled {
             Poll::Pending => {
                 self.upstream = Some(upstream);
@@ -226,19 +240,22 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
 
     /// Keeps the connection to the backend for another request, if possible.
     fn keep(&self, upstream: Box<Upstream>, now: Instant) {
-        // Unexpected bytes would be taken for the next response, and the rest of this request for the next one.
+        // Reuse only a clean connection. Leftover input would be read as the next response, and after a partly sent
+        // request, the backend would read the next request as its remainder.
         if self.keeps_alive && self.up == Up::Done && upstream.input.is_empty() {
             self.attempt.keep_idle(upstream, now);
         }
     }
 
-    /// Ready when the client is slow and the rest of the response goes to a temporary file.
+    /// Measures the speed of a client for which the response waits. Ready when the client turns out to be slow, and a
+    /// backlog was created for the rest of the response.
     fn poll_slow(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         let Down::Body(body) = &self.down else { return Poll::Pending };
         if self.up != Up::Done || self.progress.waits_for_backend || self.backlog.is_some() {
             self.blocked = None;
             return Poll::Pending;
         }
+
         loop {
             let sample =
                 *self.blocked.get_or_insert_with(|| SpeedSample { since: Instant::now(), accepted: self.accepted });
@@ -247,11 +264,13 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             if !is_slow(self.accepted - sample.accepted, sample.since.elapsed()) {
                 continue;
             }
+
             let file = self.attempt.client.temporary_file(self.attempt.request, Purpose::Response);
             if let Some(file) = file.ok().filter(|file| file.has_room(body.unread().unwrap_or(1))) {
                 let held = self.pipe.take().map_or_else(|| Ok(Vec::new()), Pipe::into_bytes);
                 let held = held.map_err(|_| AttemptError::FileUnreadable)?;
-                // Without a file, the rest must not take a pipe again.
+
+                // Do not splice the rest of the response, even after the client has caught up and the backlog is gone.
                 self.has_no_pipe = true;
                 self.backlog = Some(Box::new(Backlog::new(file, held)));
                 return Poll::Ready(Ok(()));
@@ -259,11 +278,13 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         }
     }
 
-    /// Relays the rest of the response through a temporary file. Ready when the client has read everything that was received.
+    /// Relays the rest of the response through a temporary file. Ready when the client has read everything that was
+    /// received.
     fn poll_backlog(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         let (Some(backlog), Down::Body(body)) = (&mut self.backlog, &mut self.down) else {
             return Poll::Ready(Ok(()));
         };
+
         if let Some(upstream) = &mut self.upstream
             && let Poll::Ready(received) = backlog.poll_receive(cx, upstream, body)
             && let Some(upstream) = self.upstream.take()
@@ -274,6 +295,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 Err(error) => self.interrupted = Some(error),
             }
         }
+
         let (Some(backlog), Down::Body(body)) = (&mut self.backlog, &self.down) else {
             return Poll::Ready(Ok(()));
         };
@@ -281,23 +303,26 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
             self.attempt.request.log(|entry| entry.add_bytes(count));
             self.progress.has_moved = true;
         }
+
         if let Some(error) = self.interrupted {
             return Poll::Ready(Err(error));
         }
+
         if self.upstream.is_none() {
             ready!(self.downstream.poll_finish(cx, body.trailers())).map_err(|_| AttemptError::ClientGone)?;
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Relays both directions, the response first: an early response is seen before more of the request is sent.
-    /// Nothing is read before the first byte is sent, since it could not belong to this request.
+    /// Relays both directions. The response goes first, so that an early response is seen before more of the request is
+    /// sent. Nothing is read before the first byte is sent, since such input could not belong to this request.
     fn poll_directions(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
         loop {
             let was_sent = self.sent > 0;
             if was_sent && let Poll::Ready(done) = self.poll_down(cx, upstream) {
                 return Poll::Ready(done);
             }
+
             match self.poll_up(cx, upstream)? {
                 Poll::Ready(Sent::Pieces) => {}
                 Poll::Ready(Sent::All) if matches!(self.down, Down::Switched) => return self.poll_down(cx, upstream),
@@ -328,6 +353,8 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 return Poll::Ready(Ok(Sent::Pieces));
             }
             pieces += 1;
+
+            // Take the next piece: first the head with a body in memory, then the temporary file or the stream.
             let request = &*self.attempt.request;
             let head = request.bytes().get(self.sent..).unwrap_or_default();
             let is_head = !head.is_empty();
@@ -341,6 +368,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 let _ = Pin::new(&mut upstream.stream).poll_flush(cx);
                 return Poll::Pending;
             };
+
             if bytes.is_empty() {
                 self.up = Up::Done;
                 self.progress.set_waits_for_client(false);
@@ -349,12 +377,14 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 }
                 break;
             }
+
             self.progress.set_waits_for_client(false);
             let Poll::Ready(written) = Pin::new(&mut upstream.stream).poll_write(cx, bytes) else {
                 self.is_blocked = true;
                 self.body.shrink();
                 return Poll::Pending;
             };
+
             match written {
                 Ok(count @ 1..) if is_head => self.record_head_written(count),
                 Ok(count @ 1..) => {
@@ -365,13 +395,15 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                     self.progress.has_moved = true;
                 }
                 Ok(_) | Err(_) if self.sent == 0 => return Poll::Ready(Err(AttemptError::NotSent)),
-                // A socket reports its error once. The next read would take it for a close by the backend.
+                // Return the error now, because a socket reports it only once. The next read would look like a normal
+                // close by the backend.
                 Err(error) if AttemptError::of_connection(&error) == AttemptError::ConnectionFailed => {
                     return Poll::Ready(Err(AttemptError::ConnectionFailed));
                 }
                 Ok(_) | Err(_) => self.up = Up::Broken,
             }
         }
+
         if self.up == Up::Done && ready!(Pin::new(&mut upstream.stream).poll_flush(cx)).is_err() {
             self.up = Up::Broken;
         }
@@ -401,53 +433,62 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
     fn poll_down(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
         self.progress.waits_for_backend = false;
         let mut turn_bytes = 0;
+
         loop {
             ready!(self.poll_splice(cx, upstream))?;
             match &mut self.down {
                 Down::Head => ready!(self.poll_head(cx, upstream))?,
-                // The rest of the request's body precedes the new protocol.
+                // The rest of the request's body must be sent before the new protocol begins.
                 Down::Switched if self.up == Up::Sending => return Poll::Pending,
                 Down::Switched if self.up == Up::Broken => return Poll::Ready(Err(AttemptError::ConnectionLost)),
                 Down::Switched => return self.downstream.poll_finish(cx, &[]).map_err(|_| AttemptError::ClientGone),
                 Down::Body(body) => {
+                    // Send the bytes that have arrived.
                     let ready = body.ready(&mut upstream.input).map_err(AttemptError::InvalidResponse)?;
+
                     if ready > 0 {
                         let bytes = upstream.input.filled().get(..ready).unwrap_or_default();
                         let bytes = if body.is_read() { bytes } else { self.attempt.sendable(bytes) };
                         if bytes.is_empty() {
                             return Poll::Pending;
                         }
+
                         let Poll::Ready(count) = self.downstream.poll_send(cx, bytes) else {
                             upstream.input.shrink();
                             return Poll::Pending;
                         };
                         let count = count.map_err(|_| AttemptError::ClientGone)?;
+
                         self.attempt.record_sent(bytes, count);
                         self.accepted += count as u64;
                         body.consume(&mut upstream.input, count);
                         self.progress.has_moved = true;
+
                         turn_bytes += count;
                         if turn_bytes >= TURN_BYTES {
-                            // Compression and TLS take time, in which no other connection is served.
+                            // Yield to the worker's other connections, which are not served during compression and TLS.
                             cx.waker().wake_by_ref();
                             self.progress.waits_for_backend = true;
                             return Poll::Pending;
                         }
                         continue;
                     }
+
                     if body.is_done() {
                         let finished = ready!(self.downstream.poll_finish(cx, body.trailers()));
                         return Poll::Ready(finished.map_err(|_| AttemptError::ClientGone));
                     }
+
                     // While the client accepts nothing, read nothing and hold no buffer.
                     let Poll::Ready(room) = self.downstream.poll_room(cx) else {
                         upstream.input.release();
                         return Poll::Pending;
                     };
                     let room = room.map_err(|_| AttemptError::ClientGone)?;
+
                     match upstream.input.poll_fill_some(cx, &mut upstream.stream, room) {
                         Poll::Pending => {
-                            // Nothing more has arrived, so write the buffered bytes now.
+                            // Nothing more has arrived from the backend, so flush the buffered bytes to the client now.
                             ready!(self.downstream.poll_flush(cx)).map_err(|_| AttemptError::ClientGone)?;
                             self.progress.waits_for_backend = true;
                             return Poll::Pending;
@@ -475,11 +516,13 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         if pipe.is_none() && !(can_splice && is_long(body)) {
             return Poll::Ready(Ok(()));
         }
+
         let socket = ready!(downstream.poll_socket(cx)).map_err(|_| AttemptError::ClientGone)?;
         let (Some(from), Some(to)) = (upstream.stream.plain(), socket) else {
             *has_no_pipe = true;
             return Poll::Ready(Ok(()));
         };
+
         let mut turn_bytes = 0;
         while let Some(remaining @ 1..) = body.left().map(|unread| unread + pipe.as_ref().map_or(0, Pipe::held) as u64)
         {
@@ -490,6 +533,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 *has_no_pipe = true;
                 return Poll::Ready(Ok(()));
             };
+
             if current.held() > 0 {
                 let count = ready!(current.poll_empty(cx, to)).map_err(|_| AttemptError::ClientGone)?;
                 attempt.request.log(|entry| entry.add_bytes(count));
@@ -497,9 +541,10 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 progress.has_moved = true;
                 continue;
             }
+
             if turn_bytes >= TURN_BYTES {
                 cx.waker().wake_by_ref();
-                // At least, it does not wait for the client.
+                // This only yields to other connections. Set the flag so that the delay is not blamed on a slow client.
                 progress.waits_for_backend = true;
                 return Poll::Pending;
             }
@@ -511,13 +556,14 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                     turn_bytes += count;
                     progress.has_moved = true;
                 }
-                // Other connections can use the pipe while nothing arrives.
+                // Release the pipe, so that other connections can use it while nothing arrives.
                 Poll::Pending => {
                     *pipe = None;
                     progress.waits_for_backend = true;
                     return Poll::Pending;
                 }
-                // The end, an urgent byte, or a socket that cannot be spliced: a normal read tells which.
+                // This may be EOF, TCP urgent data, or a socket that cannot be spliced. Fall back to normal reads,
+                // which can tell these apart.
                 Poll::Ready(Ok(0) | Err(_)) => {
                     *pipe = None;
                     *has_no_pipe = true;
@@ -525,17 +571,20 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 }
             }
         }
+
         *pipe = None;
         Poll::Ready(Ok(()))
     }
 
-    /// Reads a response head and handles it.
+    /// Reads one response head from the backend, interim or final, and forwards it to the client.
     fn poll_head(&mut self, cx: &mut Context<'_>, upstream: &mut Upstream) -> Poll<Result<(), AttemptError>> {
         loop {
             if !self.interims.is_empty() {
-                // Interim responses are forwarded one at a time. They must not pile up for a client that does not read.
+                // Flush each interim response before reading the next, so that they cannot pile up for a client that
+                // does not read.
                 ready!(self.downstream.poll_flush(cx)).map_err(|_| AttemptError::ClientGone)?;
             }
+
             if let Some(end) =
                 self.scan.find_response(upstream.input.filled()).map_err(AttemptError::InvalidResponse)?
             {
@@ -547,6 +596,7 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 upstream.input.consume(end);
                 upstream.input.release();
                 let (status, down) = taken.map_err(AttemptError::InvalidResponse)??;
+
                 if let Some(down) = down {
                     if self.up == Up::Done {
                         self.attempt.request.release_upload();
@@ -558,12 +608,14 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 }
                 return Poll::Ready(Ok(()));
             }
+
             if upstream.input.is_full() {
                 if upstream.input.filled().len() >= HEAD_BYTES_MAX {
                     return Poll::Ready(Err(AttemptError::InvalidResponse("its header has more than 64 KiB")));
                 }
                 upstream.input.grow(HEAD_BYTES_MAX);
             }
+
             match upstream.input.poll_fill_some(cx, &mut upstream.stream, self.downstream.head_room()) {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(1..)) => {}
@@ -573,13 +625,16 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
         }
     }
 
-    /// Handles a response head. Returns the state that follows, or `None` after an interim response.
+    /// Forwards a response head to the client, unless the response is dropped for a retry. Returns the next state, or
+    /// `None` after an interim response.
     fn take_head(&mut self, head: &ResponseHead<'_, '_>) -> Result<Option<Down>, AttemptError> {
         if head.status == 404 && self.attempt.retries_not_found() {
             self.keeps_alive = head.keeps_alive && head.length == Length::Known(0);
             return Err(AttemptError::FileNotFound);
         }
+
         self.attempt.check_fallback(head.status)?;
+
         let request = &*self.attempt.request;
         match head.status {
             101 if head.upgrade.is_some_and(|to| request.asked_for_protocols(to)) => {
@@ -595,11 +650,14 @@ impl<'x, 'a, F: Downstream + ?Sized> Exchange<'x, 'a, F> {
                 let has_no_body = request.is_head || status == 204 || status == 304;
                 let length = if has_no_body { Length::None } else { head.length };
                 let declares_body = status == 204 && !matches!(head.length, Length::Known(0) | Length::UntilClose);
-                // A backend that answers early may never read the rest of the request.
+
+                // Do not reuse the connection after an early response: the backend may never read the rest of the
+                // request.
                 let is_early = self.up != Up::Done;
                 self.keeps_alive = head.keeps_alive
                     && length != Length::UntilClose
                     && !(declares_body || is_early || request.framing().ends_connection);
+
                 let output = self.attempt.begin_response(self.downstream, head, length);
                 Ok(Some(Down::Body(Body::of_response(length, output))))
             }

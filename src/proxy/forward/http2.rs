@@ -30,8 +30,8 @@ use crate::limit::memory::Charge;
 use crate::upstream::drain::Usage;
 use crate::upstream::http2_pool::StreamPermit;
 
-/// How many connections a request may be tried on before its backend counts as unreachable. Several may have been
-/// closed while they were idle.
+/// Maximum number of connections on which a request is tried before its backend counts as unreachable. Several may have
+/// been closed while they were idle.
 const CONNECTIONS_MAX: usize = 5;
 
 /// Memory of an exchange and of its stream in `h2`, without heads and bodies.
@@ -55,6 +55,7 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             permit.connection.retire();
             continue;
         }
+
         let scheme = if lease.backend().protocol.is_tls() { "https" } else { "http" };
         let (request, up) = Up::of(attempt.request, scheme).ok_or(AttemptError::NotSent)?;
         let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|value| stream::is_grpc(value.as_bytes()));
@@ -63,12 +64,15 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             continue;
         };
         permit.connection.wire.with_meter(|meter| meter.count_sent(0));
-        // `h2` has a copy of the head, and `up` one of the body. Further pieces of the body wait in both.
+
+        // Charge the copies to the memory budget: `h2` has one of the head, and `up` one of the body. Each of them can
+        // also hold one further piece of the body.
         let pieces = if up.is_done { 0 } else { 2 * PIECE_BYTES };
         let copies = attempt.client.account.charge(STATE_BYTES + attempt.request.bytes().len() + pieces);
         if !downstream.head_sent() {
             attempt.request.release();
         }
+
         let now = Instant::now();
         let mut exchange = Exchange {
             progress: Progress::new(attempt, now),
@@ -86,14 +90,17 @@ pub(crate) async fn run<F: Downstream + ?Sized>(
             awaits_status: false,
             connection_ended: false,
         };
+
         match poll_fn(|cx| exchange.poll(cx)).await {
             Err(error) if exchange.can_retry_on_new_connection(error) => exchange.permit.connection.retire(),
             ended => return ended,
         }
     }
+
     Err(AttemptError::NotSent)
 }
 
+/// One request to a backend and its response, on a stream of an HTTP/2 connection.
 struct Exchange<'x, 'a, F: ?Sized> {
     attempt: &'x mut Attempt<'a>,
     downstream: &'x mut F,
@@ -103,14 +110,14 @@ struct Exchange<'x, 'a, F: ?Sized> {
     send: SendStream<Bytes>,
     down: Down,
     interims: Interims,
-    /// Length of the response's head and trailers, uncompressed.
+    /// Length in bytes of the response's head and trailers, uncompressed.
     response_bytes: usize,
     progress: Progress,
     began: Instant,
     is_grpc: bool,
     /// Whether a gRPC response has begun whose outcome follows in its trailers.
     awaits_status: bool,
-    /// Whether the connection ended before a response began.
+    /// Whether the whole connection, not only this stream, failed or closed before a response began.
     connection_ended: bool,
 }
 
@@ -119,7 +126,7 @@ struct Up {
     body: RequestBody,
     /// Bytes of the body that wait to be sent.
     ready: Bytes,
-    /// Whether some of a streamed body was taken from `downstream`. It cannot be sent to another backend then.
+    /// Whether a part of a streamed body was consumed from the client. If so, the request cannot be retried.
     has_taken: bool,
     is_done: bool,
 }
@@ -131,7 +138,8 @@ enum Down {
 }
 
 impl Up {
-    /// Builds the head for `h2`. Returns `None` if HTTP/2 cannot express it, or if it was freed.
+    /// Converts a request into a head for `h2`, and the state for sending its body. Returns `None` if HTTP/2 cannot
+    /// express the head, or if the head was freed.
     fn of(from: &Request, scheme: &str) -> Option<(http::Request<()>, Self)> {
         let mut request = http::Request::new(());
         *request.method_mut() = Method::from_bytes(from.method()?).ok()?;
@@ -147,6 +155,7 @@ impl Up {
             let value = HeaderValue::from_bytes(value.trim_ascii()).ok()?;
             headers.try_append(HeaderName::from_bytes(name).ok()?, value).ok()?;
         }
+
         if let Length::Known(length) = framing.length {
             headers.try_insert(CONTENT_LENGTH, length.into()).ok()?;
         }
@@ -169,9 +178,11 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
             Some(error) => Poll::Ready(Err(error)),
             None => self.poll_both(cx),
         };
+
         if polled.is_pending() {
             polled = self.poll_deadline(cx).map(Err);
         }
+
         match polled {
             Poll::Ready(Ok(())) => {
                 let bytes = self.attempt.request.bytes().len() + self.response_bytes;
@@ -196,7 +207,8 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         }
     }
 
-    /// Ready when a drain ends the response. A gRPC call without a response gets a head, so that its status can follow.
+    /// Ready when a drain cuts off the response. If a gRPC call has no response yet, sends a head, so that the gRPC
+    /// status can follow in trailers.
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<AttemptResult> {
         let is_waiting = matches!(self.down, Down::Head(_));
         let usage = match self.down {
@@ -206,7 +218,9 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                 self.attempt.usage(self.is_grpc && is_waiting, quiet_since)
             }
         };
+
         let Some(drained) = self.attempt.poll_drain(cx, usage) else { return Poll::Pending };
+
         if is_waiting {
             let mut response = Response::new(());
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
@@ -221,6 +235,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         if let Poll::Ready(Err(error)) = self.poll_up(cx) {
             return Poll::Ready(Err(error));
         }
+
         let polled = self.poll_down(cx);
         if polled.is_pending() && self.up.is_done && self.downstream.poll_client_gone(cx).is_ready() {
             return Poll::Ready(Err(AttemptError::ClientGone));
@@ -243,6 +258,7 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
     /// Sends the request. Ready when all of it was sent.
     fn poll_up(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         while !self.up.is_done {
+            // Send the bytes that were read, as far as flow control allows.
             if !self.up.ready.is_empty() {
                 let wanted = self.up.ready.len().min(PIECE_BYTES);
                 let mut room = self.send.capacity();
@@ -250,24 +266,28 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                     self.send.reserve_capacity(wanted);
                     room = match ready!(self.send.poll_capacity(cx)) {
                         Some(Ok(room)) => room,
-                        // The backend accepts no more of the body, but may have answered.
+                        // Stop sending without an error: the backend accepts no more of the body, but may have
+                        // responded.
                         Some(Err(_)) | None => {
                             self.up.is_done = true;
                             break;
                         }
                     };
                 }
+
                 let piece = self.up.ready.split_to(room.min(wanted));
                 self.permit.connection.wire.with_meter(|meter| meter.count_sent(piece.len()));
                 self.up.is_done = self.send.send_data(piece, false).is_err();
                 self.progress.has_moved = true;
                 continue;
             }
+
             let request = &*self.attempt.request;
             let Poll::Ready(bytes) = self.up.body.poll_read(cx, request, self.downstream, PIECE_BYTES)? else {
                 self.progress.set_waits_for_client(request.is_streamed && !self.downstream.awaits_continue());
                 return Poll::Pending;
             };
+
             self.up.ready = Bytes::copy_from_slice(bytes.get(..PIECE_BYTES).unwrap_or(bytes));
             self.progress.set_waits_for_client(false);
             if self.up.ready.is_empty() {
@@ -280,10 +300,11 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         Poll::Ready(Ok(()))
     }
 
-    /// Ends the request. Only a streamed body has trailers.
+    /// Sends the end of the request's stream, with trailers if the body is streamed and has any.
     fn end_request(&mut self) {
         self.permit.connection.wire.with_meter(|meter| meter.count_sent(0));
-        // After an error, the backend may still have answered.
+
+        // Ignore a failed send: the backend may still have responded.
         let _ = match self.downstream.trailers() {
             lines @ [_, ..] if self.attempt.request.is_streamed => self.send.send_trailers(read_lines(lines)),
             _ => self.send.send_data(Bytes::new(), true),
@@ -298,8 +319,10 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
             match &mut self.down {
                 Down::Head(_) => ready!(self.poll_head(cx))?,
                 Down::Body { body, piece, trailers, is_read } => {
-                    // Needed even if the client is slow: see `incoming_body`.
+                    // Take the arrived frames out of `h2` even if the client is slow. `h2` closes the whole connection
+                    // if too many pile up: see `incoming_body`.
                     body.fill(cx);
+
                     if !piece.is_empty() {
                         let bytes @ [_, ..] = self.attempt.sendable(piece) else { return Poll::Pending };
                         let count =
@@ -310,13 +333,16 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
                         self.progress.has_moved = true;
                         continue;
                     }
+
                     if *is_read {
                         return self.downstream.poll_finish(cx, trailers).map_err(|_| AttemptError::ClientGone);
                     }
-                    // The end needs no room.
+
+                    // Wait until the client has room for more, unless only the end of the body is left.
                     if !body.is_over() {
                         ready!(self.downstream.poll_room(cx)).map_err(|_| AttemptError::ClientGone)?;
                     }
+
                     match body.poll_piece(cx) {
                         Poll::Ready(Ok(Some(bytes))) => {
                             *piece = bytes;
@@ -380,27 +406,33 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
             return Err(AttemptError::InvalidResponse("its status is below 200"));
         }
         self.attempt.check_fallback(status)?;
+
         self.response_bytes += field_bytes(response.headers());
         let (parts, body) = response.into_parts();
         let response = Response::from_parts(parts, ());
+
         let has_no_body = self.attempt.request.is_head || status == 204 || status == 304;
         let declared = response.headers().get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-        // After HEAD, the length is that of the body a GET would have had. Otherwise `h2` has checked it.
+        // In a response to HEAD, `Content-Length` describes the body that a GET would have had. For other responses,
+        // `h2` checks it against the body.
         let declared = declared.map_or(Length::UntilClose, Length::Known);
         let length = match declared {
             _ if has_no_body => Length::None,
             Length::UntilClose if body.is_end_stream() => Length::Known(0),
             declared => declared,
         };
+
         if self.up.is_done {
             self.attempt.request.release_upload();
             self.attempt.request.file = None;
         }
+
         let may_trail = !body.is_end_stream();
         with_head(&response, declared, |head| {
             self.attempt.begin_response(self.downstream, &ResponseHead { may_trail, ..*head }, length)
         });
-        // The body of a response that must not have one is never read: a client would take it for the next response.
+
+        // If the response must not have a body, never read one: an HTTP/1 client would take it for the next response.
         // Dropping the stream resets it.
         let body = IncomingBody::new(body, &self.permit.connection.window, &self.attempt.client.account);
         self.down = Down::Body { body, piece: Bytes::new(), trailers: Vec::new(), is_read: has_no_body };
@@ -414,9 +446,11 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         Ok(())
     }
 
-    /// Converts an error that came instead of a response.
+    /// Converts an error that `h2` has returned instead of a response, and records whether it affects the whole
+    /// connection.
     fn attempt_error(&mut self, error: &h2::Error) -> AttemptError {
-        // Two errors mean that the backend has not processed the request (RFC 9113, 8.7).
+        // REFUSED_STREAM and a graceful GOAWAY both mean that the backend has not processed the request (RFC 9113,
+        // 8.7).
         let is_refused = error.reason() == Some(Reason::REFUSED_STREAM) && error.is_reset();
         let is_after_go_away = error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR);
         self.connection_ended = !error.is_reset();
@@ -440,8 +474,8 @@ impl<F: Downstream + ?Sized> Exchange<'_, '_, F> {
         }
     }
 
-    /// Whether the request can be sent to the same backend over another connection. That is so if the backend has
-    /// announced the end of this one, or closed it just as the request was sent.
+    /// Whether the request can be sent to the same backend over another connection. It can if the backend has announced
+    /// the shutdown of the current connection, or closed it just as the request was sent.
     fn can_retry_on_new_connection(&self, error: AttemptError) -> bool {
         match error {
             _ if !self.connection_ended => false,
@@ -493,20 +527,21 @@ fn with_head<T>(response: &Response<()>, length: Length, use_head: impl FnOnce(&
     })
 }
 
-/// Appends those trailers that may be forwarded, as lines.
+/// Appends the trailers that may be forwarded to `lines`, as HTTP/1 header lines.
 pub(crate) fn put_lines(fields: &HeaderMap, lines: &mut Vec<u8>) {
     for (name, value) in fields.iter().filter(|(name, _)| may_trail(name.as_str())) {
         put_field(lines, name.as_str().as_bytes(), value.as_bytes());
     }
 }
 
-/// Reads trailers from lines that were checked before.
+/// Parses trailers from HTTP/1 header lines that were already validated. Skips invalid lines.
 pub(crate) fn read_lines(lines: &[u8]) -> HeaderMap {
     let mut trailers = HeaderMap::new();
     for line in lines.split(|byte| *byte == b'\n') {
         let Some(colon) = memchr::memchr(b':', line) else { continue };
         let (name, value) = line.split_at(colon);
         let value = value.get(1..).unwrap_or_default().trim_ascii();
+
         if let (Ok(name), Ok(value)) = (HeaderName::from_bytes(name), HeaderValue::from_bytes(value)) {
             trailers.append(name, value);
         }
@@ -527,6 +562,7 @@ mod tests {
                 assert!(converted.as_str() == text || converted.as_str() == escaped, "{text}: {converted}");
             }
         }
+
         assert_eq!(target("/\u{fc}?\u{fc}").unwrap(), "/\u{fc}?\u{fc}");
         assert_eq!(target("*").unwrap(), "*");
     }

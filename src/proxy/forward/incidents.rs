@@ -9,25 +9,32 @@ use tokio::time::Instant;
 use crate::forward::attempt::{Attempt, AttemptError, AttemptResult};
 use crate::http::request::Request;
 
-/// A request with a longer path is not checked. With the limit of incidents, this bounds their memory.
+/// Maximum length of a path that the judge repeats in a page check. Together with the limit on incidents, this bounds
+/// their memory.
 const PATH_BYTES_MAX: usize = 512;
-/// A request with a longer head is checked without its headers.
+
+/// Maximum length of a request's head for a page check with the original headers. A longer request is checked without
+/// them.
 const HEAD_BYTES_MAX: usize = 8 * 1024;
 
 impl Attempt<'_> {
-    /// Counts the outcome of the request, whose response has `status`. Call it once.
+    /// Records the outcome of a request whose response has `status`, for the judge and the statistics. Call it once per
+    /// attempt.
     #[inline]
     pub(crate) fn record_outcome(&self, status: u16, is_error: bool, now: Instant) {
         self.status.set(status);
         self.has_error_response.set(is_error);
+
         if is_error {
             return self.record_error(status, now);
         }
+
         if status < 400
             && let Some((host, line)) = self.request.host_and_line()
         {
             let paths = self.lease.backend().load.app().good_paths();
             paths.record(paths.hash(host, line), || self.began.is_some_and(|began| now - began < QUICK));
+
             if let Some(failed) = self.replaces {
                 let is_missing = self.follows_not_found();
                 let kind = if is_missing { IncidentKind::Missing } else { IncidentKind::Regressed };
@@ -46,7 +53,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Reports that the backend has let the request wait for 2 s.
+    /// Reports to the judge that the backend has kept the request waiting for about 2 s.
     #[cold]
     pub(super) fn report_late(&self) {
         report(self.lease.backend(), IncidentKind::Late, self.request);
@@ -55,7 +62,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Gives the result of the attempt to the split in which it takes part.
+    /// Reports the attempt's result to the judge's split, if the request takes part in one.
     #[cold]
     pub(super) fn finish_split(&mut self, result: &Result<AttemptResult, AttemptError>) {
         let Some(split) = self.request.split.take() else { return };
@@ -72,7 +79,8 @@ impl Attempt<'_> {
 }
 
 impl AttemptError {
-    /// Returns what the judge hears of this error. The health checks judge connections and machines.
+    /// Returns the kind of incident to report to the judge. `None` for errors that it does not evaluate, such as failed
+    /// connects, which the health checks cover.
     pub(crate) fn incident(self) -> Option<IncidentKind> {
         match self {
             Self::ServerError(_) | Self::ConnectionLost | Self::ConnectionFailed | Self::InvalidResponse(_) => {
@@ -84,21 +92,23 @@ impl AttemptError {
     }
 }
 
-/// Reports a request that has gone wrong at `backend`.
+/// Reports a request that has gone wrong at `backend` to the judge.
 #[cold]
 pub(crate) fn report(backend: &Backend, kind: IncidentKind, request: &Request) {
     report_page(backend, kind, request, false);
 }
 
-/// Like [`report`]. If `is_exact`, a page check may use the request's query and cookies.
+/// Like [`report`]. If `is_exact`, the judge may repeat the request with its query and headers, including cookies.
 #[cold]
 fn report_page(backend: &Backend, kind: IncidentKind, request: &Request, is_exact: bool) {
     let (host, line) = request.host_and_line().unwrap_or_default();
     backend.load.report(kind, backend.load.app().good_paths().hash(host, line), request.client, || {
         let [mut method, host, path] = request.summary();
         method.truncate(method.floor_char_boundary(PATH_BYTES_MAX));
+
         let timeout = request.rules.as_ref().and_then(|rules| rules.response().timeout).unwrap_or_default();
         let mut page = Page { host: Some(host), path, timeout, ..Page::default() };
+
         let may_repeat =
             method == "GET" && request.is_safe_to_repeat() && !request.length.has_body() && !request.awaits_stream();
         let target = if may_repeat { request.backend_path().unwrap_or_default() } else { Cow::default() };

@@ -7,16 +7,18 @@ use crate::forward::downstream::Downstream;
 use crate::forward::progress::Progress;
 use crate::http::head::ResponseHead;
 
-/// How many bytes of interim responses are forwarded for one request: as many as a final head may have. Further ones are
-/// dropped, because they would pile up for an HTTP/2 client that does not read.
+/// How many bytes of interim responses are forwarded for one request: as many as a final head may have. Further ones
+/// are dropped, because they would pile up for an HTTP/2 client that does not read.
 const FORWARDED_BYTES_MAX: u32 = 64 * 1024;
-/// The memory that an interim response takes besides its headers while it waits to be sent.
+
+/// Bytes of memory that an interim response uses while it waits to be sent, in addition to its headers.
 const OVERHEAD_BYTES: usize = 256;
 
 /// The interim responses to one request.
 #[derive(Default)]
 pub(crate) struct Interims {
-    /// Its overflow ends a flood. A backend that sends one each second needs 18 hours for that.
+    /// How many interim responses have arrived. An overflow fails the attempt, which stops a flood. A backend that
+    /// sends one each second reaches that only after 18 hours.
     count: u16,
     bytes: u32,
 }
@@ -26,10 +28,11 @@ impl Interims {
         self.count == 0
     }
 
-    /// Forwards or drops an interim response. It is a sign of life, so the timeout for the final response begins again.
+    /// Forwards or drops an interim response. It shows that the backend is alive, so the timeout for the final response
+    /// restarts.
     ///
     /// # Errors
-    /// The backend has sent more than 65,535.
+    /// Fails if the backend has sent more than 65,535 interim responses.
     pub(crate) fn forward<F: Downstream + ?Sized>(
         &mut self,
         head: &ResponseHead<'_, '_>,
@@ -39,6 +42,7 @@ impl Interims {
     ) -> Result<(), AttemptError> {
         self.count =
             self.count.checked_add(1).ok_or(AttemptError::InvalidResponse("its interim responses do not end"))?;
+
         let bytes =
             OVERHEAD_BYTES + head.fields.iter().map(|field| field.name.len() + field.value.len()).sum::<usize>();
         self.bytes = self.bytes.saturating_add(u32::try_from(bytes).unwrap_or(u32::MAX));

@@ -10,14 +10,15 @@ use crate::forward::attempt::{Attempt, AttemptError};
 use crate::forward::downstream::Downstream;
 use crate::http::body_timeout::BodyTimeout;
 
-/// How long a backend may take to answer `Expect: 100-continue`. Then the proxy asks the client for the body, because many
-/// applications ignore that header. curl waits 1 s before it sends the body anyway.
+/// How long a backend may take to respond to `Expect: 100-continue`. After that, the proxy sends `100 Continue` itself,
+/// because many applications ignore the header. curl waits 1 s before it sends the body anyway.
 const CONTINUE_WAIT: Duration = Duration::from_millis(400);
 
-/// How far an exchange has come.
+/// The stage of an exchange, which selects its timeout.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Stage {
-    /// No response has begun. If `is_stream`, the client may pause as long as a response may, as in a gRPC call.
+    /// No response has begun. If `is_stream`, as in a gRPC call, the client may stay silent as long as a streaming
+    /// response may.
     Head { is_stream: bool },
     /// The response has begun. If `is_upload_open`, the client still has to send a body of known length.
     Body { is_upload_open: bool },
@@ -33,15 +34,16 @@ pub(crate) struct Progress {
     pub(crate) waits_for_backend: bool,
     /// Until the response begins: whether the proxy waits for the client to send more, not for the backend.
     waits_for_client: bool,
-    /// Whether the response is a stream, which may be silent before its head as long as after it.
+    /// Whether the client expects a stream. The backend may then stay silent before the head as long as between
+    /// messages.
     awaits_stream: bool,
     body_timeout: BodyTimeout,
-    /// Whether the judge has heard that the response is late.
+    /// Whether the response was already reported to the judge as late.
     is_late: bool,
 }
 
 impl Progress {
-    /// Begins the exchange of an attempt at `now`.
+    /// Starts tracking the progress of an attempt's exchange at `now`.
     pub(crate) fn new(attempt: &Attempt<'_>, now: Instant) -> Self {
         let body_timeout = BodyTimeout::new(attempt.request.is_upload(), attempt.client.config.timeouts.body_progress);
         let awaits_stream = attempt.request.awaits_stream();
@@ -73,7 +75,8 @@ impl Progress {
         self.body_timeout.add_bytes(count);
     }
 
-    /// Records that the response has begun: here, in the load of the backend and in the request log.
+    /// Records that the response has begun: restarts the timeout, and updates the backend's statistics and the request
+    /// log.
     #[inline]
     pub(crate) fn response_began(&mut self, attempt: &mut Attempt<'_>, status: u16) {
         let now = Instant::now();
@@ -89,8 +92,10 @@ impl Progress {
         if waited >= scrimp_model::backend::QUICK && status < 500 {
             attempt.list_slow(status);
         }
+
         attempt.lease.backend().load.record_response(status, now.into(), now - self.since);
         attempt.request.log(|entry| entry.begin_response(status, now));
+
         self.since = now;
         self.has_moved = false;
     }
@@ -104,22 +109,26 @@ impl Progress {
         attempt: &Attempt<'_>,
         stage: Stage,
     ) -> Poll<AttemptError> {
-        // Writing a response's last bytes may take a while and counts as progress. Writing interim responses does not.
+        // Bytes written to the client count as progress, because flushing the end of a response may take a while.
+        // Interim responses do not count.
         let has_written = downstream.has_written() && matches!(stage, Stage::Body { .. });
         if std::mem::take(&mut self.has_moved) || has_written {
             let now = Instant::now();
             self.body_timeout.begin_wait(now - self.since, self.waits_for_client);
             self.since = now;
         }
+
         if downstream.awaits_continue() && matches!(stage, Stage::Head { .. }) {
             ready!(downstream.poll_deadline(cx, self.since + CONTINUE_WAIT));
             downstream.send_continue();
-            // An error occurs again when the body is read.
+            // Ignore a failed flush: the error occurs again when the body is read.
             let _ = downstream.poll_flush(cx);
-            // The exchange must notice that it waits for the client now.
+
+            // Poll the exchange again, so that it notices that it now waits for the client.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let timeouts = &attempt.client.config.timeouts;
         let (wait, error) = match stage {
             Stage::Head { .. } if !self.waits_for_client => {
@@ -128,6 +137,7 @@ impl Progress {
                     true => timeouts.response_pause.max(app_timeout.unwrap_or_default()),
                     false => app_timeout.unwrap_or(timeouts.response),
                 };
+
                 if !self.is_late && !self.awaits_stream && wait > LATE {
                     ready!(downstream.poll_deadline(cx, self.since + LATE));
                     self.is_late = true;
@@ -140,12 +150,14 @@ impl Progress {
             }
             Stage::Head { is_stream: true } => (timeouts.response_pause, AttemptError::ClientTimeout),
             Stage::Head { is_stream: false } => (self.body_timeout.left(), AttemptError::ClientTimeout),
-            // Events may be rare. TCP keepalive finds out whether both sides are still there.
+            // A stream's events may be rare, so the timeout for silence in a response applies. TCP keepalive detects a
+            // dead peer meanwhile.
             Stage::Body { is_upload_open: false } if self.waits_for_backend => {
                 (timeouts.response_pause, AttemptError::BackendTimeout)
             }
             Stage::Body { .. } => (timeouts.body_progress, AttemptError::ClientTimeout),
         };
+
         downstream.poll_deadline(cx, self.since + wait).map(|()| error)
     }
 }

@@ -1,7 +1,7 @@
 //! Holds requests while no backend of their application can take them, for example because the only one restarts.
 //!
-//! A held request looks for a backend every 100 ms. While the backends refuse connections, only one of the held requests
-//! tries each of them again, every 100 ms. The others follow as soon as a connection was accepted.
+//! A held request looks for a backend every 100 ms. While a backend refuses connections, only one of the held requests
+//! tries it again every 100 ms. The other requests follow as soon as it has accepted a connection.
 //!
 //! If all backends have as many requests open as their limits allow (`connections`), each finished request releases one
 //! queued request. Addresses take turns (`Account::wait_for_room`). The memory budget limits the length of the queue.
@@ -34,21 +34,21 @@ const REQUESTS_PER_INTERVAL: usize = 2000;
 /// of `lb.hold`.
 const SECOND_RANK_WAIT: Duration = Duration::from_secs(1);
 
-/// A held request. It is counted until this is dropped.
+/// A request that waits for a backend. It counts in `Shared::held_requests` until this is dropped.
 pub(crate) struct Hold {
     shared: Arc<Shared>,
-    /// When the client gets an error instead.
+    /// When the wait times out, and the client gets an error.
     until: Instant,
-    /// When it got the second rank, if it has that.
+    /// When the request was put in the second rank, behind those with a visitor's cookie. `None` in the first rank.
     second_since: Option<Instant>,
 }
 
 /// Why a request is not held any longer.
 pub(crate) enum HoldEnd {
-    /// A backend may be able to take it, or a maintenance has begun.
+    /// A backend may be able to take the request, or the application has gone into maintenance.
     TryAgain,
     TimedOut,
-    /// The request has the second rank, and gets the waiting page.
+    /// The request has no visitor's cookie (the second rank), and gets the waiting page.
     Challenged,
     ClientGone,
 }
@@ -59,16 +59,18 @@ impl Hold {
         if client.config.hold.is_zero() {
             return None;
         }
+
         request.shrink();
         let shared = Arc::clone(&client.worker.shared);
         shared.held_requests.fetch_add(1, Ordering::Relaxed);
+
         let now = Instant::now();
         request.waits_since.get_or_insert(now);
         let until = now + client.config.hold;
         Some(Self { shared, until: deadline.map_or(until, |deadline| deadline.min(until)), second_since: None })
     }
 
-    /// Waits until a backend may be able to take the request.
+    /// Waits until a backend may be able to take the request, the wait times out, or the client disconnects.
     pub(crate) async fn wait<F: Downstream>(
         &mut self,
         client: &Client,
@@ -95,6 +97,7 @@ impl Hold {
         let queued = limited_app.as_ref().map(|app| app.count_queued());
 
         while Instant::now() < self.until {
+            // Sleep until a connection is freed, the interval has passed, or the client disconnects.
             let held = self.shared.held_requests.load(Ordering::Relaxed);
             let interval = POLL_INTERVAL * u32::try_from(held / REQUESTS_PER_INTERVAL + 1).unwrap_or(u32::MAX);
             let mut sleep = pin!(sleep_until(self.until.min(Instant::now() + interval)));
@@ -107,6 +110,7 @@ impl Hold {
                 if gone.is_ready() {
                     return Poll::Ready(true);
                 }
+
                 if freed.as_mut().poll(cx).is_ready() {
                     freed.set(wait_for_room());
                     return Poll::Ready(false);
@@ -116,6 +120,7 @@ impl Hold {
             if is_gone.await {
                 return HoldEnd::ClientGone;
             }
+
             let now = Instant::now().into();
             let Some(pool) = route::current_pool(client, request) else { continue };
             let may_take = |backend: &Arc<Backend>| backend.has_room() && backend.load.may_connect(now);
@@ -132,6 +137,7 @@ impl Hold {
                 return end;
             }
         }
+
         let is_full = route::current_pool(client, request).is_some_and(|pool| pool.are_backends_full());
         if is_full && let Some(queued) = queued {
             queued.time_out();

@@ -18,7 +18,7 @@ pub(crate) struct RequestBody {
 }
 
 impl RequestBody {
-    /// Returns the next bytes of the body, or none at its end. Reads at most `limit` bytes from a file.
+    /// Returns the next bytes of the body, or an empty slice at its end. Reads at most `limit` bytes from a file.
     #[inline]
     pub(crate) fn poll_read<'a, F: Downstream + ?Sized>(
         &'a mut self,
@@ -50,12 +50,12 @@ impl RequestBody {
         }
     }
 
-    /// Returns the memory that the present piece takes.
+    /// Returns the bytes of memory that the current piece uses.
     pub(crate) fn memory(&self) -> usize {
         self.reader.memory()
     }
 
-    /// Frees memory while the backend accepts nothing.
+    /// Frees the read buffer. Call it while the backend accepts no more bytes.
     pub(crate) fn shrink(&mut self) {
         self.reader.shrink();
     }
@@ -71,7 +71,7 @@ pub(crate) struct Chunks {
 }
 
 impl Chunks {
-    /// Returns the next bytes of the framed body, or none after the last chunk and the trailers.
+    /// Returns the next bytes of the framed body, or an empty slice after the last chunk and the trailers.
     pub(crate) fn poll_read<F: Downstream + ?Sized>(
         &mut self,
         cx: &mut Context<'_>,
@@ -85,15 +85,17 @@ impl Chunks {
             put_chunk(&mut self.chunk, bytes);
             downstream.consume_body(count);
             progress.add_request_bytes(count);
+
             if count == 0 {
                 put_end(&mut self.chunk, downstream.trailers());
                 self.is_last = true;
             }
         }
+
         Poll::Ready(Ok(self.chunk.get(self.sent..).unwrap_or_default()))
     }
 
-    /// Returns the memory that the present chunk takes.
+    /// Returns the bytes of memory that the current chunk uses.
     pub(crate) fn memory(&self) -> usize {
         self.chunk.capacity()
     }

@@ -1,8 +1,9 @@
-//! The attempt phase: tries one backend after another until one has answered.
+//! Phase 6 of a request: tries one backend after another until one responds.
 //!
-//! While nothing was sent, every request can go to another backend: the connect may have failed, or an idle connection
-//! turned out to be closed. After bytes were sent, [`take`] decides. Failed retries count against the application's
-//! retry budget (`AppLoad::take_retry`). If no backend is left, the request is queued until one can take it (see `queue`).
+//! As long as nothing was sent, every request can go to another backend: the connect may have failed, or an idle
+//! connection turned out to be closed. After bytes were sent, [`take_retry`] decides. Failed retries count against the
+//! application's retry budget (`AppLoad::take_retry`). If no backend is left, the request is queued until one can take
+//! it (see `queue`).
 
 use std::net::SocketAddr;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -33,19 +34,19 @@ use crate::worker::is_full;
 #[derive(Default)]
 struct Retries {
     attempts: Attempts,
-    /// The last attempt.
+    /// The last attempt that failed.
     failed: Option<FailedAttempt>,
-    /// The other program of a watch, if the next attempt asks it in place of the backend in `failed`.
+    /// During a watched deploy: the program that gets the next attempt, in place of the backend in `failed`.
     fallback: Option<Arc<Backend>>,
-    /// The last failure of a backend, for the list of saved requests.
+    /// The last failure of a backend. It is listed as a saved request if a later attempt succeeds.
     unlisted: Option<Box<FailedRequest>>,
     hold: Option<Hold>,
-    /// A backend's 404 was dropped. If no other backend answers, the client gets a 404 of the proxy.
+    /// Whether a backend's 404 was dropped. If no other backend responds, the client gets the proxy's own 404.
     lacks_file: bool,
 }
 
 /// Gets a response to `request` from a backend and sends it to `downstream`. The first attempt uses `first_route` if
-/// there is one. Each other attempt routes the request again, since backends may have changed.
+/// there is one. Every later attempt routes the request again, since the backends may have changed.
 ///
 /// # Errors
 /// Returns the error page for the client if no backend has responded. Nothing was sent to the client yet.
@@ -57,7 +58,9 @@ pub(super) async fn until_response<F: Downstream>(
     mut first_route: Option<Route>,
 ) -> Result<Outcome, Page> {
     let mut retries = Retries::default();
+
     loop {
+        // Route the request, apply the application's rules, and choose a backend.
         let mut chosen = None;
         if retries.attempts.allows_another() || retries.fallback.is_some() {
             let route = first_route.take().map_or_else(|| route::find_again(client, request), Ok);
@@ -67,20 +70,26 @@ pub(super) async fn until_response<F: Downstream>(
                 if let Break(response) = Box::pin(rules::on_route(client, others, request, pool)).await {
                     return Ok(Outcome::Answer(response));
                 }
-                // The pools may have changed while a password was verified, or a login server was asked.
+
+                // Route again if the pools have changed while the rules waited for a password check or a login server.
                 if *changes_seen != client.worker.changes.notifications() {
                     continue;
                 }
             }
+
             chosen = retries.choose_backend(client, request, route)?;
         }
+
+        // If no backend can take the request now, queue it.
         let Some((lease, route)) = chosen else {
-            // In a box, since this is rare.
+            // The future is boxed, so that requests that are not queued need no memory for it.
             match Box::pin(retries.wait_for_backend(client, request, downstream)).await? {
                 Continue(()) => continue,
                 Break(outcome) => return Ok(outcome),
             }
         };
+
+        // Adapt the request to the chosen backend.
         let mut has_filters = lease.backend().settings.compress || lease.backend().limits.has_bandwidth();
         if request.rules.is_some() {
             if let Break(response) = rules::on_backend(request, lease.backend()) {
@@ -88,19 +97,22 @@ pub(super) async fn until_response<F: Downstream>(
             }
             has_filters |= request.is_streamed && BodyLimit::of(request).is_some();
             if cached::fetch_of(request).is_some() {
-                // The cache needs the whole response as it is. It applies the conditions and the filters itself.
+                // The cache needs the full, unfiltered response. It evaluates conditional headers and applies the body
+                // filters itself, for each client.
                 request.remove_headers(&["if-none-match", "if-modified-since"]);
                 has_filters = false;
             }
         }
+
         let timeout = retries.attempts.connect_timeout(&client.worker, &client.config, &route.pool, lease.backend());
         let mut attempt = retries.begin_attempt(client, others, request, &lease, route, timeout);
         let result = match has_filters {
-            // In a box, so that other requests need no memory for it.
+            // The future is boxed, so that requests without filters need no memory for it.
             true => Box::pin(attempt.run_with_filters(downstream)).await,
             false => attempt.run(downstream).await,
         };
         retries.end_attempt(&mut attempt, &result);
+
         match result {
             Ok(AttemptResult::Complete) => return Ok(Outcome::Complete),
             Ok(AttemptResult::Interrupted(error)) => {
@@ -127,6 +139,7 @@ pub(super) async fn until_response<F: Downstream>(
                 let connect_error = attempt.connect_error.take();
                 let fallback = attempt.fallback.take();
                 drop(attempt);
+
                 let failed = FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error };
                 retries.fallback = fallback::begin(request, &lease, &failed, fallback);
                 retries.handle_failure(client, request, &lease, failed)?;
@@ -136,7 +149,8 @@ pub(super) async fn until_response<F: Downstream>(
 }
 
 impl Retries {
-    /// Chooses the backend for the next attempt. Returns `None` if none can take the request now.
+    /// Chooses the backend for the next attempt. Returns `None` if none can take the request now, and an error page if
+    /// the request must fail.
     #[inline]
     fn choose_backend(
         &self,
@@ -149,13 +163,15 @@ impl Retries {
             Some(_) => Err(Page::BadGateway),
             None => pick(client, request, route, self.attempts.addresses()),
         });
+
         chosen.map_err(|page| {
             let has_lost_route = !self.attempts.is_empty() && page != Page::Maintenance;
             self.give_up(client, request, if has_lost_route { Page::BadGateway } else { page })
         })
     }
 
-    /// Queues a request for which no backend is left, until one may be able to take it.
+    /// Queues a request for which no backend is left. Continues when a backend may be able to take it. Otherwise
+    /// returns the request's outcome, or an error page.
     async fn wait_for_backend<F: Downstream>(
         &mut self,
         client: &Client,
@@ -169,6 +185,7 @@ impl Retries {
         if !self.attempts.may_wait() || !is_transient() {
             return Err(self.give_up(client, request, Page::BadGateway));
         }
+
         if cached::fetch_of(request).is_none_or(Fetch::may_queue) {
             self.hold = self.hold.take().or_else(|| Hold::begin(client, request, self.attempts.deadline()));
         }
@@ -177,10 +194,12 @@ impl Retries {
             let page = if self.attempts.is_empty() { Page::NoBackend } else { Page::BadGateway };
             return Err(self.give_up(client, request, page));
         };
+
         let end = hold.wait(client, request, downstream).await;
         if !matches!(end, HoldEnd::TryAgain) {
             queue::record_if_full(client, request);
         }
+
         match end {
             HoldEnd::TryAgain => {
                 self.attempts.begin_again();
@@ -208,20 +227,24 @@ impl Retries {
         if !self.attempts.is_empty() {
             client.worker.shared.counters.retries.inc();
         }
+
         let mut attempt = Attempt::new(client, others, request, lease, self.attempts.addresses(), route, timeout);
         attempt.replaces = self.fallback.as_ref().and(self.failed.as_ref());
         attempt
     }
 
-    /// Counts the result of an attempt: in its split, in the retry budget, and in the list of saved requests.
+    /// Records the result of an attempt in the judge's split, the retry budget, and the list of saved requests.
     #[inline]
     fn end_attempt(&self, attempt: &mut Attempt<'_>, result: &Result<AttemptResult, AttemptError>) {
         if attempt.request.split.is_some() {
             attempt.finish_split(result);
         }
+
+        // The rest applies only if a retry has brought a response.
         let (Some(_), Ok(end)) = (&self.failed, result) else { return };
+
+        // Refund nothing after another 404: requests for a file that no backend has must use up the retry budget.
         let retries = self.attempts.received() + usize::from(self.lacks_file);
-        // Requests for a file that no backend has must use up the budget.
         if retries > 0 && !attempt.lacks_file {
             attempt.lease.backend().load.app().refund_retries(retries);
         }
@@ -233,10 +256,10 @@ impl Retries {
         }
     }
 
-    /// Prepares the next attempt after one that has failed.
+    /// Records a failed attempt, and prepares the next one.
     ///
     /// # Errors
-    /// The page for the client, if no other backend may be tried.
+    /// Returns the error page for the client if no other backend may be tried.
     fn handle_failure(
         &mut self,
         client: &Client,
@@ -247,8 +270,10 @@ impl Retries {
         let error = failed.error;
         self.unlisted = failed.entry(request).or_else(|| self.unlisted.take());
         self.failed = Some(failed);
+
         self.lacks_file |= matches!(error, AttemptError::FileNotFound | AttemptError::PageNotFound);
         request.has_moved |= error == AttemptError::BackendSuspected;
+
         if self.fallback.is_none() {
             retry_or_fail(client, error, lease, request).map_err(|page| self.give_up(client, request, page))?;
         }
@@ -266,7 +291,7 @@ impl Retries {
         Ok(())
     }
 
-    /// Logs that the client gets `page`, and returns that.
+    /// Logs that the request fails with `page`, and returns `page`.
     #[cold]
     fn give_up(&self, client: &Client, request: &Request, page: Page) -> Page {
         client.log_page(request, page, self.failed.as_ref());
@@ -287,7 +312,8 @@ fn upgraded(request: &Request, lease: Lease, backend: Upstream) -> Outcome {
     }))
 }
 
-/// Picks a backend that is not in `tried`. Returns `None` if no such backend can take the request.
+/// Picks a backend that is not in `tried`. Returns `None` if no such backend can take the request, and an error page if
+/// the application is at its connection limit or in maintenance.
 fn pick(
     client: &Client,
     request: &mut Request,
@@ -297,15 +323,18 @@ fn pick(
     if tried.is_empty() && is_full(&route.pool, client.config.limits.app_connections) {
         return Err(Page::Busy);
     }
+
     if !client.private_connections.is_empty()
         && tried.is_empty()
         && let Some(lease) = client.private_connections.pick(request.client, &route.pool)
     {
         return Ok(Some((lease, route)));
     }
+
     if tried.is_empty() && challenge::must_wait(client, request, &route.pool) {
         return Ok(None);
     }
+
     let lease = match route.pool.balancer.has_cookies() || route.pool.ejection.has_splits() {
         true => sticky::pick(&route.pool, request, tried),
         false => route.pool.pick(request.client, tried),
@@ -317,13 +346,15 @@ fn pick(
     }
 }
 
-/// Counts a request whose client has left before the response, if it has waited long. A stream may be silent for long.
-/// `lease` is the backend at which it has waited for [`LATE`], if there is one.
+/// Lists a request as abandoned if its client disconnected after waiting at least [`LATE`] for the response. Streams
+/// are exempt, because they may be silent for long. `lease` is the backend that kept the request waiting that long, if
+/// any.
 #[cold]
 fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>) {
     if request.waited() < LATE || request.is_streamed || request.awaits_stream() {
         return;
     }
+
     if let Some(lease) = lease {
         client.list_failure(request, &lease.backend().app, Some(lease.backend()), ABANDONED);
     } else if let Some(pool) = route::current_pool(client, request) {
@@ -331,7 +362,8 @@ fn record_client_gone(client: &Client, request: &Request, lease: Option<&Lease>)
     }
 }
 
-/// Returns whether a request that a backend has received is sent again after `error`, and counts that.
+/// Returns whether a request that a backend has already received may be sent again after `error`. If so, takes a retry
+/// from the application's retry budget.
 ///
 /// A request that changes nothing may run twice at the same time. PUT and DELETE are idempotent (RFC 9110, 9.2.2), but
 /// they are sent again only if the backend itself has closed the connection. A suspicion or a timeout is not enough:
@@ -342,20 +374,25 @@ pub(super) fn take_retry(error: AttemptError, lease: &Lease, request: &Request) 
         AttemptError::ConnectionFailed | AttemptError::BackendSuspected => request.is_safe_to_repeat(),
         _ => false,
     };
+
     is_allowed && lease.backend().load.app().take_retry(Instant::now().into())
 }
 
-/// Handles a failed attempt. Returns the page for the client if no other backend may be tried.
+/// Counts a failed attempt against its backend if that is to blame. Returns the error page for the client if no other
+/// backend may be tried.
 fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &Request) -> Result<(), Page> {
-    // An HTTP/2 backend need not speak HTTP/1.1. Otherwise any client could get it suspected with upgrades.
+    // Do not blame an HTTP/2 backend for a failed upgrade, which is sent in HTTP/1.1: the backend need not support
+    // that. Otherwise any client could get it suspected by sending upgrade requests.
     let is_excused = request.is_upgrade() && lease.backend().protocol.is_http2();
     let is_failure = !is_excused && (error.incident().is_some() || error == AttemptError::BackendSuspected);
+
     if is_failure {
         if let Some(kind) = error.incident() {
             incidents::report(lease.backend(), kind, request);
         }
         lease.record_failure(Instant::now().into());
     }
+
     let result = match error {
         AttemptError::NotSent | AttemptError::FileNotFound | AttemptError::PageNotFound => Ok(()),
         _ if take_retry(error, lease, request) => Ok(()),
@@ -377,13 +414,14 @@ fn retry_or_fail(client: &Client, error: AttemptError, lease: &Lease, request: &
             Err(Page::BadGateway)
         }
     };
+
     if is_failure && result.is_err() {
         lease.record_error(Instant::now().into());
     }
     result
 }
 
-/// Counts and logs an incomplete response, unless that is the client's own fault.
+/// Counts and logs an incomplete response, unless the client is to blame. A client timeout is counted, but not logged.
 fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, status: u16, error: AttemptError) {
     let counters = &client.worker.shared.counters;
     match error {
@@ -394,13 +432,16 @@ fn record_interrupted(client: &Client, request: &mut Request, lease: &Lease, sta
         | AttemptError::InvalidRequestBody(_) => return,
         _ => counters.broken.inc(),
     }
+
     if error == AttemptError::ClientTimeout {
         return;
     }
+
     request.log(Entry::set_broken);
     client.list_incomplete(request, lease.backend(), status);
     let failed = FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error: None };
     client.log_failure(request, &failed.backend.app, format_args!("the response is incomplete: {failed}"));
+
     if matches!(error, AttemptError::ConnectionLost | AttemptError::InvalidResponse(_)) {
         lease.record_failure(Instant::now().into());
         incidents::report(lease.backend(), IncidentKind::Failed, request);

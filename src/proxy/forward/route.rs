@@ -15,7 +15,7 @@ use crate::http::head::RequestHead;
 use crate::http::page::Page;
 use crate::http::request::Request;
 
-/// The parts of a request by which it is routed, and its client.
+/// The parts of a request that select its route, and the address of its client.
 pub(crate) struct Target<'b> {
     /// The host in lower case, without port and final dot.
     pub(crate) host: Cow<'b, str>,
@@ -28,14 +28,17 @@ pub(crate) struct Target<'b> {
 }
 
 impl<'b> Target<'b> {
-    /// Reads the target of a head. If the host is routed by path, merges the slashes at the beginning of the path, in
-    /// `head` too: a backend could take `//a/b` for the path `/b` of the host `a`.
+    /// Reads the target from a request's head.
+    ///
+    /// If the host is routed by path, merges the leading slashes of the path, in `head` too. Otherwise a backend could
+    /// read `//a/b` as the path `/b` on the host `a`.
     #[inline]
     pub(super) fn read(client: &Client, head: &mut RequestHead<'_, 'b>) -> Self {
         let host = head.host.name();
         if head.path.starts_with("//") && has_path_rules(client, &host) {
             head.path = merge_first_slashes(head.path);
         }
+
         let path: Cow<'_, str> =
             if head.path.starts_with('?') { format!("/{}", head.path).into() } else { head.path.into() };
         Self {
@@ -49,9 +52,9 @@ impl<'b> Target<'b> {
 
 /// The result of routing a request.
 pub(crate) struct Route {
-    /// The backends of the request's application, as they were at that moment.
+    /// The backends of the request's application, at the time of routing.
     pub(crate) pool: Arc<Pool>,
-    /// The number of changes of the pools before that moment. An attempt watches for later ones.
+    /// How often the pools had changed at the time of routing. A higher count later means that `pool` may be outdated.
     pub(crate) changes_seen: u64,
 }
 
@@ -59,10 +62,11 @@ pub(crate) struct Route {
 /// applications on port 443 are served there too.
 ///
 /// # Errors
-/// The page that the client gets instead: there is no route, or the path is ambiguous.
+/// Returns the error page for the client if there is no route, or the path is ambiguous.
 pub(super) fn find(client: &Client, host: &str, path: &RequestPath<'_>, is_from_https: bool) -> Result<Route, Page> {
     let https = &client.config.https;
     let changes_seen = client.worker.changes.notifications();
+
     client.worker.with_pools(|pools| {
         let pool = match find_on_port(pools, client.port, host, path) {
             Err(Page::NoRoute) if client.port == https.clear_port && is_from_https => {
@@ -73,6 +77,7 @@ pub(super) fn find(client: &Client, host: &str, path: &RequestPath<'_>, is_from_
             }
             found => found,
         };
+
         let pool = pool.map_err(|page| match page {
             Page::NoRoute if pools.may_lack_routes => Page::NoBackend,
             other => other,
@@ -81,8 +86,9 @@ pub(super) fn find(client: &Client, host: &str, path: &RequestPath<'_>, is_from_
     })
 }
 
-/// Like [`find`], for a request whose head is written already. A request whose head was freed has no route. The route
-/// may be that of another application, so apply `rules::on_route` before the request uses it.
+/// Like [`find`], for a request whose head is already written. A request whose head was freed has no route.
+///
+/// The new route may belong to another application, so apply `rules::on_route` before the request uses it.
 pub(super) fn find_again(client: &Client, request: &Request) -> Result<Route, Page> {
     let (Some(host), Some(path)) = (request.host(), request.read_path()) else { return Err(Page::NoRoute) };
     find(client, &host, &path, request.is_from_https)
@@ -97,12 +103,13 @@ fn find_on_port<'p>(pools: &'p Pools, port: Port, host: &str, path: &RequestPath
     let Some(PortRoutes::Http(routes)) = pools.stream(port) else {
         return Err(if pools.is_provisional { Page::NoBackend } else { Page::NoRoute });
     };
+
     let pool = routes.route(host, path).map_err(|_| Page::BadRequest(UnclearPath::REASON))?;
     pool.ok_or(Page::NoRoute)
 }
 
-/// Whether port 443 is about to get the routes that a host has on port 80. A certificate from another balancer reaches the
-/// proxy a moment before the pools that have these copies.
+/// Whether `host` has routes on port 80 that port 443 is about to get too. That happens when a certificate arrives from
+/// another balancer: it reaches the proxy a moment before the pools with the HTTPS routes.
 #[cold]
 fn awaits_https_routes(client: &Client, pools: &Pools, host: &str) -> bool {
     let https = &client.config.https;

@@ -1,4 +1,5 @@
-//! Sticky sessions with the policy `cookie`: reads the client's cookie, and sets the one of the backend that answers.
+//! Sticky sessions with the policy `cookie`: reads the client's cookie, and sets the cookie of the backend that
+//! responds.
 
 use std::net::SocketAddr;
 
@@ -8,9 +9,11 @@ use scrimp_model::pool::Pool;
 
 use crate::http::request::Request;
 
-/// Picks a backend that is not in `tried`, if possible the one that the request's cookie names. Records in `request`
-/// whether the response needs a cookie, because the head may be freed before it arrives. A first attempt can take part
-/// in a split.
+/// Picks a backend that is not in `tried`, if possible the one in the request's sticky-session cookie. Returns `None`
+/// if no backend can take the request.
+///
+/// Records in `request` whether the response must set a cookie, because the request's head may be freed before the
+/// response arrives. Also records whether a first attempt takes part in one of the judge's splits.
 #[inline(never)]
 pub(super) fn pick(pool: &Pool, request: &mut Request, tried: &[SocketAddr]) -> Option<Lease> {
     let cookie = request.header_values("cookie").find_map(|header| Cookie::find(header, &pool.app));

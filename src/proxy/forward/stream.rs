@@ -1,4 +1,4 @@
-//! Responses without an end of their own: recognizes them, and ends them when a drain demands it.
+//! Endless responses, such as server-sent events and gRPC streams: recognizes them, and closes them during a drain.
 
 use std::future::poll_fn;
 use std::task::{Context, ready};
@@ -25,6 +25,7 @@ pub(crate) fn recognize(head: &ResponseHead<'_, '_>) -> Option<Box<Boundaries>> 
     let value = |name| head.fields.iter().find(|field| field.name.eq_ignore_ascii_case(name)).map(|field| field.value);
     let content_type = value("content-type")?;
     let is_encoded = || value("content-encoding").is_some();
+
     let boundaries = if is_type(content_type, b"text/event-stream") {
         if is_encoded() { Boundaries::opaque() } else { Boundaries::events() }
     } else if is_type(content_type, b"multipart/x-mixed-replace") {
@@ -40,7 +41,7 @@ pub(crate) fn recognize(head: &ResponseHead<'_, '_>) -> Option<Box<Boundaries>> 
     Some(Box::new(boundaries))
 }
 
-/// Returns the protocol of calls for which this value of `Content-Type` stands.
+/// Returns the RPC protocol that a `Content-Type` value stands for, if any.
 fn rpc(content_type: &[u8]) -> Option<Rpc> {
     const TYPES: [(&[u8], Rpc); 4] = [
         (b"application/grpc", Rpc::Grpc),
@@ -56,7 +57,7 @@ pub(crate) fn is_grpc(content_type: &[u8]) -> bool {
     is_type(content_type, b"application/grpc")
 }
 
-/// Whether a value of `Content-Type` names the type `wanted`, with any suffix and parameters.
+/// Whether a `Content-Type` value has the media type `wanted`, with any suffix and parameters.
 pub(super) fn is_type(value: &[u8], wanted: &[u8]) -> bool {
     value.split_at_checked(wanted.len()).is_some_and(|(name, rest)| {
         matches!(rest, [] | [b';' | b'+' | b' ' | b'\t', ..]) && name.eq_ignore_ascii_case(wanted)
@@ -70,8 +71,9 @@ impl Attempt<'_> {
         self.drain.is_needed(&self.client.worker, &self.lease.backend().load)
     }
 
-    /// Returns how the response so far uses the backend. `quiet_since` is the time of the last progress, if the client has
-    /// not ended its request. A gRPC call is a stream as soon as it goes on after a message.
+    /// Classifies the exchange for a drain: an ordinary request, a stream, or not known yet. A gRPC call counts as a
+    /// stream once it continues after a message. `quiet_since` is the time of the last progress, if the client is still
+    /// sending its request.
     pub(crate) fn usage(&self, is_grpc: bool, quiet_since: Option<Instant>) -> Usage {
         match &self.stream {
             Some(stream) if !stream.may_be_unary() => Usage::Stream,
@@ -80,7 +82,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Returns the result of the attempt if a drain ends it now.
+    /// Returns the attempt's result if a drain closes its stream now, and `None` if the attempt continues.
     pub(crate) fn poll_drain(&mut self, cx: &mut Context<'_>, usage: Usage) -> Option<AttemptResult> {
         let demand = self.drain.poll(cx, &self.client.worker, self.lease.backend(), usage)?;
 
@@ -98,7 +100,8 @@ impl Attempt<'_> {
         Some(AttemptResult::Drained(Box::new(message)))
     }
 
-    /// Returns the part of `bytes` that the client may get. It is empty if a drain ends the response here.
+    /// Returns the part of `bytes` that may be sent to the client. It is empty once a drain has stopped the stream at a
+    /// message boundary.
     #[inline]
     pub(crate) fn sendable<'b>(&self, bytes: &'b [u8]) -> &'b [u8] {
         self.stream.as_ref().map_or(bytes, |stream| stream.passable(bytes))
@@ -125,6 +128,7 @@ pub(super) async fn finish<F: Downstream>(client: &Client, downstream: &mut F, m
         }
         downstream.poll_finish(cx, message.trailers)
     });
+
     match timeout(client.config.timeouts.body_progress, finished).await {
         Ok(Ok(())) => Outcome::Complete,
         Ok(Err(_)) => Outcome::Interrupted(AttemptError::ClientGone),

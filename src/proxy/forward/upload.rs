@@ -1,13 +1,13 @@
 //! Buffers the body of a request before a backend gets the request.
 //!
-//! Many applications serve one request at a time in each process. Such a process would be busy for as long as a slow client
-//! sends. Some applications also ignore a chunked body. So the proxy first receives the body, as nginx does, and sends it
-//! with its length and without trailers. It answers `Expect: 100-continue` itself. The body of an upgrade is buffered too:
-//! the stream begins after it.
+//! Many applications serve one request at a time in each process. A slow client would occupy such a process for the
+//! whole upload. Some applications also ignore a chunked body. So the proxy first receives the body, as nginx does, and
+//! sends it with its length and without trailers. It responds to `Expect: 100-continue` itself. The body of an upgrade
+//! request is buffered too, and the new protocol begins after it.
 //!
-//! Two kinds of bodies are streams, which the proxy passes on as they arrive: gRPC calls to `h2c` and `h2` backends, and all bodies
-//! of an application with `buffer-requests = false`. Size, speed and load never decide. If a body cannot be buffered, the
-//! client gets an error.
+//! Two kinds of bodies are streams, which the proxy passes on as they arrive: gRPC calls to `h2c` and `h2` backends,
+//! and all bodies of an application with `buffer-requests = false`. Size, speed and load never decide. If a body cannot
+//! be buffered, the client gets an error.
 
 use std::future::poll_fn;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -35,10 +35,12 @@ use crate::rules::max_body::BodyLimit;
 
 /// Maximum length of a body that stays in memory. A longer one goes to a temporary file, in pieces of this length.
 const MEMORY_BYTES_MAX: usize = 64 << 10;
+
 /// Replaces [`MEMORY_BYTES_MAX`] while memory is short. A form or a small JSON document still needs no file.
 const MEMORY_BYTES_MIN: usize = 4 << 10;
 
-/// Whether the body of `request` is a stream for all backends of `pool`.
+/// Whether the body of `request` is streamed rather than buffered. That requires all backends of `pool` to accept a
+/// stream.
 pub(super) fn is_stream(pool: &Pool, request: &Request) -> bool {
     pool.settings.streams_requests()
         || (pool.all_backends().all(|backend| backend.protocol.is_http2()) && is_grpc(request))
@@ -75,10 +77,11 @@ impl From<FileError> for Failure {
     }
 }
 
-/// Receives the rest of the body into `request`.
+/// Applies the application's rules, and buffers the rest of the body in `request`. Without `route`, it routes the
+/// request first.
 ///
-/// # Errors
-/// How the request ends instead: the body is malformed or cannot be buffered, or the client has stopped sending.
+/// Breaks with the result of the request if no backend may get it: it has no route, a rule has responded, the body is
+/// malformed or cannot be buffered, or the client has stopped sending.
 pub(super) async fn receive<F: Downstream>(
     client: &Client,
     others: Option<OtherRequests<'_>>,
@@ -115,6 +118,7 @@ pub(super) async fn receive<F: Downstream>(
         throttled = Filtered::new(downstream, Bandwidth::new(client.throttles(request.client, backend)));
         downstream = &mut throttled;
     }
+
     let received = Upload::new(client, request, downstream).receive().await;
     match received {
         Ok(()) => Continue(()),
@@ -131,14 +135,14 @@ fn refuse(client: &Client, pool: &Pool, request: &Request, error: &FileError) ->
     page
 }
 
-/// A body that is being buffered. Its newest bytes are in the memory of `request`, and the others in `file`.
+/// A body that is being buffered. Its newest bytes are in the memory of `request`, and the earlier ones in `file`.
 struct Upload<'a> {
     client: &'a Client,
     request: &'a mut Request,
     downstream: &'a mut dyn Downstream,
     file: Option<TemporaryFile>,
     timeout: BodyTimeout,
-    /// When the present wait for the client began. `None` if bytes have arrived since the last wait.
+    /// When the current wait for the client began. `None` if bytes have arrived since the last wait.
     since: Option<Instant>,
 }
 
@@ -154,14 +158,18 @@ impl<'a> Upload<'a> {
         {
             self.check_length(length)?;
         }
+
         if self.downstream.awaits_continue() {
             self.downstream.send_continue();
         }
+
+        // Fill the memory, and move it to the file each time it is full.
         poll_fn(|cx| self.poll_fill(cx)).await?;
         while !self.downstream.is_body_done() {
             self.store().await?;
             poll_fn(|cx| self.poll_fill(cx)).await?;
         }
+
         if self.file.is_some() {
             self.store().await?.pin()?;
             self.request.file = self.file.map(Box::new);
@@ -169,17 +177,19 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Checks whether the temporary files can ever take a body of this length.
+    /// Returns `TooLarge` if a body of `length` bytes exceeds the configured size of the temporary files.
     fn check_length(&self, length: u64) -> Result<(), FileError> {
         if length > self.client.config.temporary_files.size_max { Err(FileError::TooLarge) } else { Ok(()) }
     }
 
-    /// Receives into memory. Ready when the body is done, or when more bytes wait and the memory is full.
+    /// Reads the body into memory. Ready when the body is complete, or when more bytes are available but the memory is
+    /// full.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
-        // The client may wait for `100 Continue`.
+        // Flush first: the client may be waiting for a buffered `100 Continue`.
         if let Poll::Ready(Err(_)) = self.downstream.poll_flush(cx) {
             return Poll::Ready(Err(AttemptError::ClientGone.into()));
         }
+
         while !self.downstream.is_body_done() {
             let Poll::Ready(bytes) = self.downstream.poll_body(cx)? else {
                 return self.poll_failure(cx).map(Err);
@@ -190,8 +200,10 @@ impl<'a> Upload<'a> {
             if count == 0 && !bytes.is_empty() {
                 break;
             }
+
             self.request.push_upload(bytes.get(..count).unwrap_or_default());
             self.downstream.consume_body(count);
+
             if let Some(since) = self.since.take() {
                 self.timeout.begin_wait(since.elapsed(), false);
             }
@@ -200,11 +212,12 @@ impl<'a> Upload<'a> {
         Poll::Ready(Ok(()))
     }
 
-    /// Ready when the client has paused for too long, or when its file was evicted.
+    /// Ready when the client has sent nothing for too long, or when the upload's temporary file was evicted.
     fn poll_failure(&mut self, cx: &mut Context<'_>) -> Poll<Failure> {
         if self.file.as_ref().is_some_and(|file| file.poll_evicted(cx).is_ready()) {
             return Poll::Ready(FileError::Evicted.into());
         }
+
         let since = *self.since.get_or_insert_with(|| {
             self.timeout.begin_wait(Duration::ZERO, true);
             Instant::now()
@@ -219,7 +232,8 @@ impl<'a> Upload<'a> {
             Some(file) => file,
             None => self.client.temporary_file(self.request, Purpose::Request)?,
         };
-        // The thread that writes the file gets a copy.
+
+        // Charge the bytes a second time, because the thread that writes the file gets a copy of them.
         let _copy = self.client.account.charge(self.request.body().len());
         let file = self.file.insert(file);
         let mut rest = self.request.body();
@@ -227,6 +241,7 @@ impl<'a> Upload<'a> {
             let count = poll_fn(|cx| file.poll_append(cx, rest)).await?;
             rest = rest.get(count..).unwrap_or_default();
         }
+
         self.request.clear_body();
         Ok(file)
     }
@@ -241,6 +256,7 @@ mod tests {
         for value in ["application/grpc", "application/grpc+proto", "Application/GRPC ; charset=utf-8"] {
             assert!(stream::is_grpc(value.as_bytes()), "{value}");
         }
+
         for value in ["", "application/grpc-web", "application/grpc-web+proto", "text/plain; application/grpc"] {
             assert!(!stream::is_grpc(value.as_bytes()), "{value}");
         }

@@ -1,4 +1,4 @@
-//! Sends a copy, or a response that is being fetched, to one client.
+//! Sends a cached response, or a response that is being fetched, to one client.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -36,7 +36,7 @@ const PIECE_BYTES_MAX: usize = 64 * 1024;
 
 /// The body of a response on its way to a client.
 pub(super) struct Outbox {
-    /// The bytes from a backend, unless `copy` has them.
+    /// The bytes that have arrived from a backend. Unused once `cached` is set.
     pub(super) buffer: Vec<u8>,
     pub(super) cached: Option<Arc<Cached>>,
     /// How many bytes of `buffer` or `cached` the client has accepted.
@@ -56,7 +56,8 @@ impl Outbox {
         self.cached.as_ref().map_or(&self.buffer[..], |cached| &cached.body).get(self.sent..).unwrap_or_default()
     }
 
-    /// Updates the charge. The clients of a copy share its size, because they keep it in memory after its eviction.
+    /// Updates the charge on the memory budget. The clients that read a cached response each pay a share of its size,
+    /// because they keep it in memory even after its eviction.
     pub(super) fn count_memory(&self) {
         let share = self.cached.as_ref().map_or(0, |cached| cached.body.len() / Arc::strong_count(cached));
         self.charge.set(self.buffer.capacity() + share);
@@ -76,6 +77,7 @@ impl Outbox {
             let room = ready!(client.poll_room(cx)).map_err(gone)?.clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX);
             self.sent += ready!(client.poll_send(cx, bytes.get(..room).unwrap_or(bytes))).map_err(gone)?;
         }
+
         match &self.end {
             Some(Ok(trailers)) => client.poll_finish(cx, trailers).map_ok(|()| true).map_err(gone),
             Some(Err(error)) => client.poll_flush(cx).map(|_| Err(*error)),
@@ -84,7 +86,7 @@ impl Outbox {
     }
 }
 
-/// A response as its client has got it.
+/// The result of sending a response to a client, for the counters and the request log.
 pub(super) struct Sent {
     pub(super) result: CacheResult,
     pub(super) end: Result<(), AttemptError>,
@@ -101,10 +103,11 @@ impl Sent {
     }
 }
 
-/// The facts of a request that its response needs. A fetch has the request itself meanwhile.
+/// The data of a request that is needed to send its response. It is copied, because a fetch borrows the request
+/// meanwhile.
 pub(super) struct Recipient<'a> {
     pub(super) client: &'a Client,
-    /// The value of the key `cache`.
+    /// The maximum time for which a response is fresh: the value of the key `cache`.
     pub(super) limit: Duration,
     rules: AppRules,
     address: IpAddr,
@@ -118,6 +121,7 @@ impl<'a> Recipient<'a> {
         let rules = request.rules.as_deref()?;
         let limit = rules.values().cache?;
         let rules = rules.clone().with_authority(request);
+
         Some(Self {
             client,
             limit,
@@ -182,6 +186,7 @@ impl<'a> Recipient<'a> {
     ) -> Sent {
         let (mut limited, mut compressed);
         let mut client: &mut dyn Downstream = server;
+
         if let Some(backend) = backend.filter(|backend| backend.limits.has_bandwidth()) {
             limited = Box::new(Filtered::new(client, Bandwidth::new(self.client.throttles(self.address, backend))));
             client = &mut *limited;
@@ -198,15 +203,18 @@ impl<'a> Recipient<'a> {
             head.reason = b"Not Modified";
             head.length = Length::None;
         }
+
         let has_body = !self.is_head && !matches!(head.status, 204 | 304);
         client.begin_response(&head, if has_body { head.length } else { Length::None });
+
         let empty = Outbox::new(self.client, None);
         empty.borrow_mut().end = Some(Ok(Vec::new()));
         let (end, bytes) = self.send_body(client, if has_body { outbox } else { &empty }).await;
         Sent { result: CacheResult::Miss, end, status: head.status, bytes }
     }
 
-    /// Also returns the number of bytes that the client has taken.
+    /// Sends the body in `outbox` as it arrives. Returns whether that succeeded, and how many bytes the client has
+    /// accepted.
     async fn send_body(
         &self,
         client: &mut dyn Downstream,
@@ -223,20 +231,25 @@ impl<'a> Recipient<'a> {
             if polled? == Poll::Ready(true) {
                 return Poll::Ready(Ok(()));
             }
+
             outbox.count_memory();
             if outbox.sent > before && outbox.end.is_none() {
-                // The fetch may wait for room.
+                // Poll the task again: the fetch may be waiting for the room that was just freed.
                 cx.waker().wake_by_ref();
             }
+
             if client.has_written() || outbox.sent > before || polled.is_ready() {
                 blocked_since = None;
             }
+
             if polled.is_ready() {
                 return client.poll_client_gone(cx).map(|()| Err(AttemptError::ClientGone));
             }
+
             let deadline = *blocked_since.get_or_insert_with(Instant::now) + self.client.config.timeouts.body_progress;
             client.poll_deadline(cx, deadline).map(|()| Err(AttemptError::ClientTimeout))
         });
+
         (end.await, bytes)
     }
 }

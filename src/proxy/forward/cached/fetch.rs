@@ -1,7 +1,7 @@
 //! Fetches a response for the cache and for one client, each at its own speed.
 //!
-//! The attempts write into a [`Fetch`] in place of the client. The same task then passes on what has arrived, so a change
-//! by the attempts needs no wake-up.
+//! The attempts write into a [`Fetch`] in place of the client. The delivery to the client runs in the same task and is
+//! polled after them, so the attempts need not wake it.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -34,12 +34,13 @@ use crate::io::buffer::BUFFER_BYTES;
 use crate::limit::memory::Charge;
 use crate::rules::AppRules;
 
-/// The memory of a fetch besides its texts.
+/// Bytes of memory that a fetch uses, in addition to its headers and body.
 const STATE_BYTES: usize = 4 * 1024;
-/// How often a fetch without a client checks that others still wait for it.
+
+/// How often a fetch whose client has disconnected checks whether other requests still wait for it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How far the client is.
+/// The state of the client whose request has started a fetch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ClientState {
     Reading,
@@ -70,14 +71,16 @@ pub(crate) struct Fetch {
     /// The headers of the request before any rule has changed them.
     headers: Vec<(Vec<u8>, Vec<u8>)>,
     stale: Option<Arc<Cached>>,
-    /// Whether it renews the copy of a site whose backends are all full.
+    /// Whether the fetch refreshes the cache while all backends are full. It may then queue even if a stale response
+    /// exists.
     renews_in_overload: bool,
-    /// `None` when nothing is left to store.
+    /// The claim to store the response in the cache. `None` once the response is stored, or will not be.
     fill: RefCell<Option<Fill>>,
     storable: RefCell<Option<Storable>>,
-    /// Why the response is not stored.
+    /// Why the response is not stored, as a `detail` of `Cache-Status`.
     refusal: Cell<Option<&'static str>>,
-    /// Stays `None` if a later route has no rules. The attempt then applies the body filters itself.
+    /// The backend that has responded, whose body filters the delivery applies. Stays `None` if a retry was routed to
+    /// an application without rules: the attempt then applies the filters itself.
     backend: Cell<Option<Arc<Backend>>>,
     /// The response's head, from its arrival until the delivery takes it.
     head: Cell<Option<FetchedHead>>,
@@ -87,7 +90,7 @@ pub(crate) struct Fetch {
 }
 
 impl Fetch {
-    /// Without `fill`, the response is not stored.
+    /// Creates a fetch for a request with these `headers`. Without `fill`, the response is not stored.
     pub(super) fn new(
         recipient: &Recipient<'_>,
         pool: &Pool,
@@ -114,12 +117,12 @@ impl Fetch {
         })
     }
 
-    /// Whether the request may wait for a backend. Otherwise a stale copy answers in place of the queue.
+    /// Whether the request may wait in the queue for a backend. If not, its client gets the stale response instead.
     pub(crate) fn may_queue(&self) -> bool {
         self.renews_in_overload || self.stale().is_none()
     }
 
-    /// Returns the copy that answers if no backend can.
+    /// Returns the stale response that may be served if no backend can respond.
     fn stale(&self) -> Option<Arc<Cached>> {
         self.stale.clone().filter(|cached| cached.allows_stale(self.limit))
     }
@@ -144,9 +147,10 @@ impl Fetch {
     ) {
         self.backend.set(Some(Arc::clone(backend)));
         let Some(fill) = self.fill.take() else { return };
-        // The request may have got another route since it arrived.
+
+        // Check the settings again: a retry may have routed the request to another application or rule.
         let has_cache = backend.app == self.app && rules.values().cache.is_some() && !rules.needs_login();
-        // The end of an HTTP/1 connection may also be a crash.
+        // Do not store an HTTP/1 body that ends with the connection: a crash of the backend would look like its end.
         let has_end = head.length != Length::UntilClose || head.status == 204 || backend.protocol.is_http2();
         let terms = match Terms::of(head, backend.settings.serves_files, SystemTime::now()) {
             Ok(_) if !has_end => Err("no-length"),
@@ -176,7 +180,8 @@ impl Fetch {
         }
     }
 
-    /// Runs the attempts, and answers the client. From `stale_at` on, that gets a stale copy if no response has begun.
+    /// Runs the attempts, and sends the response to the client. If no response has begun by `stale_at`, the client gets
+    /// a stale one if possible.
     pub(super) async fn run<S: Server>(
         &self,
         recipient: &Recipient<'_>,
@@ -197,21 +202,25 @@ impl Fetch {
             {
                 fill.fail();
             }
+
+            // Unless the body is complete, mark it as failed, so that the delivery stops waiting for it.
             let error =
                 if let Ok(Outcome::Interrupted(error)) = outcome { error } else { AttemptError::ConnectionLost };
             self.outbox.borrow_mut().end.get_or_insert(Err(error));
             outcome
         };
+
         let delivery = async {
             let sent = self.deliver(recipient, server, stale_at).await;
             let is_served = sent.as_ref().is_some_and(|sent| sent.end.is_ok());
             self.client.set(if is_served { ClientState::Served } else { ClientState::Gone });
             if self.outbox.borrow().end.is_none() {
-                // The attempts must notice that.
+                // Yield, so that the attempts are polled again and see the client's new state.
                 tokio::task::yield_now().await;
             }
             sent
         };
+
         let (outcome, mut sent) = tokio::join!(biased; attempts, delivery);
 
         // If no backend could respond, fall back to a stale response.
@@ -225,12 +234,14 @@ impl Fetch {
         if let Some(sent) = sent {
             return Ok(sent.record(client, request, pool));
         }
+
         super::count(client, request, pool, CacheResult::Miss);
-        // A response may have arrived just after the client had left.
+        // If a head has arrived but was not delivered, the client had disconnected just before.
         if self.head.take().is_some() { Ok(Outcome::ClientGone) } else { outcome }
     }
 
-    /// Returns `None` if nothing was sent: the attempts have brought no response, or the client is gone.
+    /// Sends the fetched response or a stale one to the client. Returns `None` if nothing was sent: the attempts have
+    /// brought no response, or the client has disconnected.
     async fn deliver<S: Server>(&self, recipient: &Recipient<'_>, server: &mut S, stale_at: Instant) -> Option<Sent> {
         let delivery = poll_fn(|cx| self.poll_delivery(cx, server, stale_at)).await?;
         let headers = self.headers();
@@ -292,6 +303,8 @@ impl Fetch {
     fn accept(&self, bytes: &[u8]) -> Poll<usize> {
         let mut outbox = self.outbox.borrow_mut();
         let length = outbox.buffer.len() + bytes.len();
+
+        // Give up on storing a body that is too long for the cache, or for the client's share of the memory.
         if let Some(fill) = self.fill.take() {
             if length > BODY_BYTES_MAX {
                 fill.delete(&self.headers());
@@ -301,6 +314,7 @@ impl Fetch {
                 self.fill.replace(Some(fill));
             }
         }
+
         if self.fill.borrow().is_none() {
             if !outbox.unsent().is_empty() {
                 return Poll::Pending;
@@ -308,18 +322,21 @@ impl Fetch {
             outbox.buffer = Vec::new();
             outbox.sent = 0;
         }
+
         outbox.buffer.extend_from_slice(bytes);
         outbox.count_memory();
         Poll::Ready(bytes.len())
     }
 
-    /// Ends the body, and stores the copy.
+    /// Marks the body as complete, and stores the response if it is cacheable and has no trailers.
     fn finish(&self, trailers: &[u8]) {
         let mut outbox = self.outbox.borrow_mut();
         outbox.end = Some(Ok(trailers.to_vec()));
+
         match self.fill.take().zip(self.storable.take()) {
             Some((fill, response)) if trailers.is_empty() => {
-                // The allocator would not shrink the buffer.
+                // Copy the body into an allocation of its exact size. Shrinking the buffer would not free its unused
+                // capacity.
                 let body = std::mem::take(&mut outbox.buffer)[..].into();
                 outbox.cached = Some(fill.store(&self.headers(), response, body));
             }
@@ -389,7 +406,8 @@ impl Downstream for Sink<'_> {
         if self.fetch.storable.borrow().is_none() {
             self.fetch.fill.take();
         }
-        // The copy has a head of its own.
+
+        // Charge the head twice, because the cached response has a second copy of it.
         charge.set(charge.bytes() + 2 * owned.memory());
         let length = if head.length == Length::Chunked { Length::UntilClose } else { head.length };
         self.fetch.head.set(Some(FetchedHead { head: owned, length, may_trail: head.may_trail }));
@@ -402,7 +420,8 @@ impl Downstream for Sink<'_> {
         self.fetch.accept(bytes).map(Ok)
     }
 
-    /// The delivery has the timeout for a slow client.
+    /// Reports progress while the fetch waits for its client, so that the attempt does not time out. The delivery has
+    /// its own timeout for a slow client.
     fn has_written(&mut self) -> bool {
         self.fetch.fill.borrow().is_none() && !self.fetch.outbox.borrow().unsent().is_empty()
     }
