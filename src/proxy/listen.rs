@@ -37,7 +37,7 @@ impl ListenSocket {
     pub(super) fn copy(&self) -> io::Result<Vec<PassedSocket>> {
         match &self.socket {
             Listening::Tcp(socket) => Ok(vec![PassedSocket::copy(socket, self.is_kept)?]),
-            Listening::Udp(all) => all.iter().map(|socket| PassedSocket::copy(socket, self.is_kept)).collect(),
+            Listening::Udp(sockets) => sockets.iter().map(|socket| PassedSocket::copy(socket, self.is_kept)).collect(),
         }
     }
 }
@@ -89,17 +89,20 @@ pub(super) fn open(
     workers: usize,
 ) -> Result<ListenSocket, ListenError> {
     let (kind, count) = if protocol == IpProtocol::Udp { (Type::DGRAM, workers) } else { (Type::STREAM, 1) };
-    let given: Vec<PassedSocket> = std::iter::from_fn(|| inherited::take(kind, &address.into())).take(count).collect();
-    let is_kept = given.iter().any(|given| given.is_kept);
-    let mut given: Vec<Socket> = given.into_iter().map(|given| given.socket).collect();
-    let socket = match protocol {
+    let passed: Vec<PassedSocket> = std::iter::from_fn(|| inherited::take(kind, &address.into())).take(count).collect();
+    let is_kept = passed.iter().any(|passed| passed.is_kept);
+    let mut sockets: Vec<Socket> = passed.into_iter().map(|passed| passed.socket).collect();
+
+    let opened = match protocol {
         IpProtocol::Tcp => {
-            let socket = given.pop().map_or_else(|| bind(address), Ok);
+            let socket = sockets.pop().map_or_else(|| bind(address), Ok);
             socket.and_then(listen).map(|listener| Listening::Tcp(Arc::new(listener)))
         }
-        IpProtocol::Udp => open_shared(address, workers, given).map(|sockets| Listening::Udp(Arc::new(sockets))),
+        IpProtocol::Udp => open_shared(address, workers, sockets).map(|sockets| Listening::Udp(Arc::new(sockets))),
     };
-    Ok(ListenSocket { port, socket: socket.map_err(|error| explain(address, &error))?, is_kept })
+
+    let socket = opened.map_err(|error| explain(address, &error))?;
+    Ok(ListenSocket { port, socket, is_kept })
 }
 
 /// Binds a TCP socket. An IPv6 socket accepts only IPv6, since IPv4 has its own address in `lb.bind`.
@@ -147,9 +150,10 @@ fn drop_syn_packets(listener: &TcpListener) -> io::Result<()> {
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_SET: u16 = 0x45;
     const RETURN: u16 = 0x06;
+    const TCP_FLAGS_OFFSET: u32 = 13;
     const SYN: u32 = 2;
     SockRef::from(listener).attach_filter(&[
-        SockFilter::new(LOAD_BYTE, 0, 0, 13),
+        SockFilter::new(LOAD_BYTE, 0, 0, TCP_FLAGS_OFFSET),
         SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
         SockFilter::new(RETURN, 0, 0, 0),
         SockFilter::new(RETURN, 0, 0, u32::MAX),
@@ -168,22 +172,26 @@ pub(super) fn open_shared(
     workers: usize,
     mut sockets: Vec<Socket>,
 ) -> io::Result<Vec<Arc<UdpSocket>>> {
-    let is_given = !sockets.is_empty();
-    if !is_given {
-        // The first socket does not share the port: otherwise another program's sockets could take a part of the
-        // datagrams.
+    let is_inherited = !sockets.is_empty();
+    if !is_inherited {
+        // Bind the first socket without SO_REUSEPORT, so that it fails if another program has the port. Otherwise that
+        // program's sockets could receive some of the datagrams.
         sockets.push(bind_shared(address, false)?);
     }
-    sockets
-        .iter()
-        .try_for_each(|socket| socket.set_reuse_port(true).and_then(|()| set_udp_options(socket, address)))?;
-    // Tests let the kernel choose the port.
+
+    for socket in &sockets {
+        socket.set_reuse_port(true)?;
+        set_udp_options(socket, address)?;
+    }
+
+    // Use the address that was really bound, because tests pass port 0.
     let address = sockets[0].local_addr()?.as_socket().unwrap_or(address);
     while sockets.len() < workers {
         match bind_shared(address, true) {
             Ok(socket) => sockets.push(socket),
-            // Another user, such as systemd's, has opened the port. Then one worker receives everything.
-            Err(_) if is_given => break,
+            // A port that another user has opened, as systemd does, cannot be shared. Keep the inherited socket alone,
+            // so that one worker receives everything.
+            Err(_) if is_inherited => break,
             Err(error) => return Err(error),
         }
     }
@@ -216,7 +224,8 @@ fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
 
 /// Names the program that has a port, and a remedy. This searches the file descriptors of all processes.
 pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failure {
-    let (port, ip) = (address.port(), address.ip());
+    let port = address.port();
+    let ip = address.ip();
     let (sockets, flag) = match protocol {
         IpProtocol::Tcp => (procfs::tcp_listeners(port), 't'),
         IpProtocol::Udp => (procfs::udp_listeners(port), 'u'),
@@ -224,7 +233,9 @@ pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failur
     let mut sockets = sockets.unwrap_or_default();
     sockets.retain(|socket| {
         let other = socket.address.ip().to_canonical();
-        other == ip || other.is_ipv4() == ip.is_ipv4() && (other.is_unspecified() || ip.is_unspecified())
+        let is_same_family = other.is_ipv4() == ip.is_ipv4();
+        let has_wildcard = other.is_unspecified() || ip.is_unspecified();
+        other == ip || (is_same_family && has_wildcard)
     });
     let taken = format!("port {port} is taken at {ip}");
     match SocketOwner::of(&sockets) {
@@ -245,10 +256,11 @@ fn explain(address: SocketAddr, error: &io::Error) -> ListenError {
     if is(Errno::AFNOSUPPORT) || (unspecified_v6 && is(Errno::ADDRNOTAVAIL)) {
         return ListenError::NoSuchFamily;
     }
-    let port = address.port();
     if error.kind() == io::ErrorKind::AddrInUse {
         return ListenError::Taken;
     }
+
+    let port = address.port();
     ListenError::Failed(match error.kind() {
         io::ErrorKind::PermissionDenied => Failure::new(
             format!(

@@ -47,10 +47,13 @@ use crate::worker::{ConnectionGuard, CurrentPools, Settings, Worker};
 use crate::{tcp, udp};
 
 /// How often unused backend connections and buffers are freed.
-const SWEEP: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Memory of a client connection without buffers: its task, its timer and its sockets. An idle one takes about 2.5 KiB.
 const CONNECTION_BYTES: usize = 3 * 1024;
+
+/// Backoff after a failed accept.
+const ACCEPT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
 
 /// Starts worker `index`, which runs until the proxy stops.
 pub(super) fn spawn(
@@ -72,7 +75,9 @@ pub(super) fn spawn(
                 // Do not wait for a disk that hangs.
                 runtime.shutdown_background();
             }
-            Err(error) => drop(started.send(Err(error))),
+            Err(error) => {
+                let _ = started.send(Err(error));
+            }
         }
     });
     let thread = thread.context("no thread can be started")?;
@@ -95,76 +100,52 @@ async fn run(
     let mut loads_updated = shared.loads_updated.subscribe();
     let mut leaving = shared.leaving.subscribe();
     leaving.mark_changed();
-    let first = pools.get();
-    splice::set_pipe_limit(shared.admission.pipes);
-    let request_lines = Lines::new(request_log, Arc::clone(&shared.counters));
-    tokio::task::spawn_local(Rc::clone(&request_lines).run());
-    let ledger = Ledger::new(&shared.memory);
-    let account = Account::new(&ledger, Arc::default(), None);
-    let worker = Rc::new(Worker {
-        shared: Arc::clone(&shared),
-        upstreams: UpstreamPool::default(),
-        http2_connections: Connections::new(&account),
-        ledger,
-        account,
-        changes: Rc::default(),
-        list_changes: ListChanges::default(),
-        drain_started: Rc::default(),
-        idle_clients: Rc::default(),
-        next: Mutex::default(),
-        draining_since: Cell::default(),
-        is_ending: Cell::default(),
-        is_stopping: Cell::default(),
-        udp: Udp::default(),
-        request_lines,
-        index,
-        pools: RefCell::new(CurrentPools { source: pools, pools: first }),
-        config: RefCell::new(Rc::new(Settings(shared.config.load_full()))),
-    });
+
+    let worker = Worker::start(index, &shared, pools, request_log);
     trace!("started: proxy worker {index}");
     tokio::task::spawn_local(heartbeat::beat());
-    // tokio makes a system call for each new timer that is the earliest. This one is always before that of a request.
-    tokio::task::spawn_local(async {
-        loop {
-            tokio::time::sleep(scrimp_model::backend::LATE * 9 / 10).await;
-        }
-    });
-    let mut sweeping = tokio::task::spawn_local(udp::sweep(Rc::clone(&worker)));
+    tokio::task::spawn_local(keep_early_timer());
+    let mut udp_sweep = tokio::task::spawn_local(udp::sweep(Rc::clone(&worker)));
+
     let mut accepting = HashMap::new();
-    let mut sweep = tokio::time::interval(SWEEP);
+    let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
     loop {
         tokio::select! {
-            () = shared.stop.cancelled() => break,
-            // The sweep has panicked. Without it, UDP flows would never end.
-            _ = &mut sweeping => break,
-            () = shared.draining.cancelled(), if !worker.is_ending.get() => {
-                worker.is_ending.set(true);
-                worker.is_stopping.set(shared.admission.is_draining());
-                worker.set_draining(true);
-            }
-            Ok(()) = leaving.changed(), if !worker.is_ending.get() => worker.set_draining(leaving.get_and_update()),
-            () = shared.admission.room_requested.notified() => {
-                worker.close_idle();
-            }
-            Ok(()) = loads_updated.changed() => {
-                worker.changes.notify_waiters();
-                worker.note_list_changes();
-                worker.upstreams.sweep();
-            }
-            // An error means that the manager has ended, and that all ports are closed. It disables this branch.
-            Ok(()) = sockets.changed() => {}
-            _ = sweep.tick() => {
-                worker.upstreams.sweep();
-                worker.http2_connections.sweep();
-                buffer::sweep();
-                // The allocator keeps freed pages for each thread, and only that thread can return them to the kernel.
-                mimalloc::collect(true);
-                worker.ledger.report();
-            }
-        }
+                    () = shared.stop.cancelled() => break,
+        // The UDP sweep returns only if it panics. Stop the worker then, because its flows would never expire.
+        _ = &mut udp_sweep => break,
+                    () = shared.draining.cancelled(), if !worker.is_ending.get() => {
+                        worker.is_ending.set(true);
+                        worker.is_stopping.set(shared.admission.is_draining());
+                        worker.set_draining(true);
+                    }
+                    Ok(()) = leaving.changed(), if !worker.is_ending.get() => worker.set_draining(leaving.get_and_update()),
+                    () = shared.admission.room_requested.notified() => {
+                        worker.close_idle();
+                    }
+                    Ok(()) = loads_updated.changed() => {
+                        worker.changes.notify_waiters();
+                        worker.note_list_changes();
+                        worker.upstreams.sweep();
+                    }
+                    // An error means that the manager has exited and all ports are closed. The pattern then disables
+                    // this branch.
+                    Ok(()) = sockets.changed() => {}
+        _ = sweep.tick() => worker.free_unused(),
+                }
+
         worker.update_sockets(&sockets.get_and_update(), &mut accepting);
     }
-    // The runtime is dropped next, and every connection with it.
+
+    // The caller shuts the runtime down next, which drops all remaining connections.
+}
+
+/// Keeps a timer pending that is due before the timer of any request. tokio makes a system call whenever a new timer is
+/// the earliest one, and this saves that call for each request.
+async fn keep_early_timer() {
+    loop {
+        tokio::time::sleep(scrimp_model::backend::LATE * 9 / 10).await;
+    }
 }
 
 /// The protocol of a listen port.
@@ -191,26 +172,73 @@ impl PortProtocol {
 }
 
 impl Worker {
-    /// Accepts clients on all `sockets`, and on no others.
+    /// Creates the state of worker `index`, and starts the task that flushes its request log.
+    fn start(
+        index: usize,
+        shared: &Arc<Shared>,
+        pools: watch::Receiver<Arc<Pools>>,
+        request_log: mpsc::Sender<Batch>,
+    ) -> Rc<Self> {
+        let first_pools = pools.get();
+        splice::set_pipe_limit(shared.admission.pipes);
+
+        let request_lines = Lines::new(request_log, Arc::clone(&shared.counters));
+        tokio::task::spawn_local(Rc::clone(&request_lines).run());
+
+        let ledger = Ledger::new(&shared.memory);
+        let account = Account::new(&ledger, Arc::default(), None);
+        Rc::new(Self {
+            shared: Arc::clone(shared),
+            upstreams: UpstreamPool::default(),
+            http2_connections: Connections::new(&account),
+            ledger,
+            account,
+            changes: Rc::default(),
+            list_changes: ListChanges::default(),
+            drain_started: Rc::default(),
+            idle_clients: Rc::default(),
+            slot_queue: Mutex::default(),
+            draining_since: Cell::default(),
+            is_ending: Cell::default(),
+            is_stopping: Cell::default(),
+            udp: Udp::default(),
+            request_lines,
+            index,
+            pools: RefCell::new(CurrentPools { source: pools, pools: first_pools }),
+            config: RefCell::new(Rc::new(Settings(shared.config.load_full()))),
+        })
+    }
+
+    /// Frees unused backend connections and buffers, and reports the worker's exact memory usage to the budget.
+    fn free_unused(&self) {
+        self.upstreams.sweep();
+        self.http2_connections.sweep();
+        buffer::sweep();
+
+        // The allocator keeps freed pages for each thread, and only that thread can return them to the kernel.
+        mimalloc::collect(true);
+        self.ledger.report();
+    }
+
+    /// Makes sure that each of `sockets` has an accept task in `accepting`, and aborts the tasks of all other sockets.
     fn update_sockets(self: &Rc<Self>, sockets: &Sockets, accepting: &mut HashMap<usize, AbortHandle>) {
         let wanted: HashSet<usize> = sockets.iter().map(|socket| socket.socket.key()).collect();
-        accepting.retain(|at, task| {
-            let stays = wanted.contains(at) && !task.is_finished();
+        accepting.retain(|key, task| {
+            let stays = wanted.contains(key) && !task.is_finished();
             if !stays {
                 task.abort();
             }
             stays
         });
         for socket in sockets.iter() {
-            accepting.entry(socket.socket.key()).or_insert_with(|| {
-                let (worker, socket) = (Rc::clone(self), socket.clone());
-                tokio::task::spawn_local(worker.accept(socket)).abort_handle()
-            });
+            accepting
+                .entry(socket.socket.key())
+                .or_insert_with(|| tokio::task::spawn_local(Rc::clone(self).accept(socket.clone())).abort_handle());
         }
     }
 
     async fn accept(self: Rc<Self>, ListenSocket { port, socket: listening, .. }: ListenSocket) {
-        let ended = match &listening {
+        let result = match &listening {
             // All workers accept from one socket, so that no client waits for a busy worker while another one is free.
             Listening::Tcp(socket) => match socket.try_clone().and_then(TcpListener::from_std) {
                 Ok(listener) => {
@@ -224,8 +252,9 @@ impl Worker {
                 None => Ok(()),
             },
         };
-        // There was no descriptor left. `update_sockets` tries again soon.
-        if ended.is_err() {
+
+        // An error means that no file descriptor was left. `update_sockets` soon starts this task again.
+        if result.is_err() {
             self.shared.counters.accept_failures.inc();
         }
         drop(listening);
@@ -233,11 +262,11 @@ impl Worker {
 
     /// Accepts clients until the port is closed. Counts errors, and pauses after each.
     async fn accept_all(self: &Rc<Self>, port: Port, listener: &TcpListener) {
-        let mut pause = ACCEPT_BACKOFF.initial;
+        let mut delay = ACCEPT_BACKOFF.initial;
         loop {
             match listener.accept().await {
                 Ok((client, peer)) => {
-                    pause = ACCEPT_BACKOFF.initial;
+                    delay = ACCEPT_BACKOFF.initial;
                     self.admit(port, client, peer);
                 }
                 Err(error) => {
@@ -245,8 +274,9 @@ impl Worker {
                     if is_out_of_descriptors(&error) {
                         self.upstreams.clear();
                     }
-                    tokio::time::sleep(pause).await;
-                    pause = ACCEPT_BACKOFF.after(pause);
+
+                    tokio::time::sleep(delay).await;
+                    delay = ACCEPT_BACKOFF.after(delay);
                 }
             }
         }
@@ -255,7 +285,8 @@ impl Worker {
     /// Serves a new client as soon as there is a free slot.
     fn admit(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr) {
         // A trusted proxy forwards connections of many clients, so it does not count as one address.
-        let address = (!self.config().trusts(peer.ip())).then(|| peer.ip());
+        let address = if self.config().trusts(peer.ip()) { None } else { Some(peer.ip()) };
+
         self.thin_out_idle();
         if let Some(slot) = self.find_slot(address, false) {
             return self.serve(port, client, peer, address, slot);
@@ -278,9 +309,9 @@ impl Worker {
         });
     }
 
-    /// Reads the PROXY protocol header of a trusted proxy, and returns the client's address. `None` means that no valid
-    /// header has come in time.
-    async fn source(&self, client: &TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
+    /// Reads the PROXY protocol header of a trusted proxy, and returns the client's address, or `peer` if the header
+    /// has none. Returns `None` if no valid header has arrived in time.
+    async fn proxied_address(&self, client: &TcpStream, peer: SocketAddr) -> Option<SocketAddr> {
         match timeout(self.config().timeouts.first_byte, read_proxy_header(client)).await {
             Ok(Ok(source)) => Some(source.unwrap_or(peer)),
             Ok(Err(_)) | Err(_) => {
@@ -297,13 +328,14 @@ impl Worker {
         let guard = ConnectionGuard { shared: Arc::clone(&self.shared), slot, memory };
         let since = Instant::now();
         let config = self.config();
-        if !config.proxy_protocol.contains(&port) || !config.trusts(peer.ip()) {
+        let expects_proxy_header = config.proxy_protocol.contains(&port) && config.trusts(peer.ip());
+        if !expects_proxy_header {
             return self.start_task(port, client, peer, since, guard);
         }
         let worker = Rc::clone(self);
         self.spawn(guard.slot.at(), async move {
             let _buffers = guard.account().charge(3 * proxy_protocol::V2_BYTES_MAX);
-            match worker.source(&client, peer).await {
+            match worker.proxied_address(&client, peer).await {
                 Some(source) => {
                     if source != peer {
                         guard.slot.set_address(source.ip());
@@ -318,8 +350,9 @@ impl Worker {
 
     /// Runs a task for the connection at position `at`. It is aborted if the connection must make room for another.
     fn spawn(self: &Rc<Self>, at: u32, task: impl Future<Output = ()> + 'static) {
-        // In a box, since an `async` block around the task would have room for it twice.
-        let (worker, mut task) = (Rc::clone(self), Box::pin(task));
+        let worker = Rc::clone(self);
+        // Box the task and use `poll_fn`: an `async` block around the task would reserve room for it twice.
+        let mut task = Box::pin(task);
         let task = poll_fn(move |cx| {
             ready!(worker.poll_memory(cx, Some(at)));
             task.as_mut().poll(cx)
@@ -337,8 +370,10 @@ impl Worker {
         since: Instant,
         guard: ConnectionGuard,
     ) {
-        let (worker, at) = (Rc::clone(self), guard.slot.at());
-        // Holds no reference to the pools: a connection may outlive them by hours.
+        let worker = Rc::clone(self);
+        let at = guard.slot.at();
+
+        // Copy only the protocol out of the pools. A connection can last for hours, and must not keep old pools alive.
         match self.with_pools(|pools| PortProtocol::of(pools.stream(port))) {
             PortProtocol::Tcp { is_by_name } => {
                 self.spawn(at, tcp::serve(worker, client, peer, port, is_by_name, since, guard));
@@ -359,13 +394,12 @@ impl Worker {
     }
 }
 
-/// Backoff after a failed accept.
-const ACCEPT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(50));
-
-/// Reads a PROXY protocol header, and no byte behind it. Returns the client's address, or `None` if the connection is
-/// the proxy's own or the proxy does not know the client.
+/// Reads a PROXY protocol header, and no byte beyond it. Returns the client's address, or `None` if the proxy has
+/// opened the connection on its own behalf or does not know the client.
 pub(super) async fn read_proxy_header(stream: &TcpStream) -> io::Result<Option<SocketAddr>> {
-    let (mut header, mut peeked) = (Vec::new(), vec![0; proxy_protocol::V2_BYTES_MAX]);
+    let mut header = Vec::new();
+    let mut peeked = vec![0; proxy_protocol::V2_BYTES_MAX];
+
     loop {
         let count = stream.peek(&mut peeked).await?;
         if count == 0 {
@@ -415,22 +449,22 @@ mod tests {
         Pools::default().next(&roster, &PoolInputs::default(), std::time::Instant::now())
     }
 
-    async fn until(what: &str, is_so: impl Fn() -> bool) {
+    async fn until(what: &str, condition: impl Fn() -> bool) {
         let start = Instant::now();
-        while !is_so() {
+        while !condition() {
             assert!(start.elapsed() < Duration::from_secs(10), "{what}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }
 
-    async fn ask(client: &mut TcpStream, path: &str) -> String {
+    async fn get(client: &mut TcpStream, path: &str) -> String {
         client.write_all(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()).await.unwrap();
-        let mut answer = [0; 1024];
-        let count = client.read(&mut answer).await.unwrap_or(0);
-        String::from_utf8_lossy(&answer[..count]).into_owned()
+        let mut response = [0; 1024];
+        let count = client.read(&mut response).await.unwrap_or(0);
+        String::from_utf8_lossy(&response[..count]).into_owned()
     }
 
-    async fn ask_http2(sender: &h2::client::SendRequest<bytes::Bytes>, path: &str) -> Result<u16, h2::Error> {
+    async fn get_http2(sender: &h2::client::SendRequest<bytes::Bytes>, path: &str) -> Result<u16, h2::Error> {
         let mut sender = sender.clone().ready().await?;
         let request = http::Request::builder().uri(format!("http://a{path}")).body(()).unwrap();
         Ok(sender.send_request(request, true)?.0.await?.status().as_u16())
@@ -476,10 +510,12 @@ mod tests {
 
         let address = SocketAddr::new(ip, listen.get());
         let mut other = TcpStream::connect(address).await.unwrap();
-        assert!(ask(&mut other, "/").await.starts_with("HTTP/1.1 502 "));
+        assert!(get(&mut other, "/").await.starts_with("HTTP/1.1 502 "));
+
+        // A panic in an HTTP/1 request closes its connection.
         for panics in 1..=3 {
             let mut client = TcpStream::connect(address).await.unwrap();
-            assert_eq!(ask(&mut client, PANIC_PATH).await, "", "the connection ends");
+            assert_eq!(get(&mut client, PANIC_PATH).await, "", "the connection ends");
             until("the panic is counted", || {
                 (counters.panics.get(), counters.connections_closed.get()) == (panics, panics)
             })
@@ -488,11 +524,12 @@ mod tests {
         let (sender, connection) = h2::client::handshake(TcpStream::connect(address).await.unwrap()).await.unwrap();
         let connection = tokio::spawn(connection);
         for panics in 4..=6 {
-            let (broken, fine) = tokio::join!(ask_http2(&sender, PANIC_PATH), ask_http2(&sender, "/"));
+            let (broken, fine) = tokio::join!(get_http2(&sender, PANIC_PATH), get_http2(&sender, "/"));
             assert!(broken.unwrap_err().is_reset());
             assert_eq!((fine.unwrap(), counters.panics.get()), (502, panics));
         }
-        assert!(ask(&mut other, "/").await.starts_with("HTTP/1.1 502 "), "other connections are not affected");
+
+        assert!(get(&mut other, "/").await.starts_with("HTTP/1.1 502 "), "other connections are not affected");
         assert_eq!((counters.connections.get(), counters.connections_closed.get()), (5, 3));
         let line = format!("GET a{PANIC_PATH} for 127.0.0.1: the proxy panicked");
         until("the request is logged", || LOG.lock().unwrap().contains(&line)).await;

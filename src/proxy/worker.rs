@@ -55,9 +55,10 @@ pub(super) struct Worker {
     pub(super) drain_started: Rc<LocalNotify>,
     /// Clients without a request.
     pub(super) idle_clients: Rc<IdleClients>,
-    /// Held by the client that gets the next slot. Other waiting clients queue for this lock.
-    pub(super) next: Mutex<()>,
-    /// When the proxy began to drain, because it ends or because the balancer is leaving.
+    /// Orders the clients that wait for a connection slot. The client that holds this lock gets the next slot.
+    pub(super) slot_queue: Mutex<()>,
+    /// When the proxy began to drain, because it is shutting down or because the balancer is leaving. `None` if it does
+    /// not drain.
     pub(super) draining_since: Cell<Option<Instant>>,
     /// Whether the proxy drains because it ends.
     pub(super) is_ending: Cell<bool>,
@@ -180,7 +181,8 @@ impl Worker {
             return Some(slot);
         }
         if !self.close_idle() {
-            if !(has_waited || self.idle_clients.is_empty()) || !admission.clients.evict_from_busiest(address) {
+            let may_evict_busy = has_waited || self.idle_clients.is_empty();
+            if !may_evict_busy || !admission.clients.evict_from_busiest(address) {
                 return None;
             }
             self.shared.counters.connections_ended.inc();
@@ -190,16 +192,18 @@ impl Worker {
 
     /// Waits for a slot, behind the clients of this worker that came before. Returns `None` if the ports close.
     pub(super) async fn wait_for_slot(&self, address: Option<IpAddr>) -> Option<Slot> {
-        let (admission, began) = (&self.shared.admission, Instant::now());
-        let mut next = pin!(self.next.lock());
-        let _is_next = match timeout(idle::IDLE_MIN, &mut next).await {
-            Ok(is_next) => is_next,
+        let admission = &self.shared.admission;
+        let began = Instant::now();
+
+        let mut queued = pin!(self.slot_queue.lock());
+        let _turn = match timeout(idle::IDLE_MIN, &mut queued).await {
+            Ok(turn) => turn,
             Err(_) => {
                 // The clients ahead in the queue may all come from one address, and cannot evict others.
                 if let Some(slot) = self.find_slot(address, true) {
                     return Some(slot);
                 }
-                next.await
+                queued.await
             }
         };
         loop {

@@ -33,7 +33,8 @@ const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One in 8 file descriptors is reserved, but at least 64 and at most 512.
 const RESERVE_PART: u64 = 8;
-const RESERVE: (u64, u64) = (64, 512);
+const RESERVE_MIN: u64 = 64;
+const RESERVE_MAX: u64 = 512;
 
 /// Number of file descriptors of one worker's event loop.
 const DESCRIPTORS_PER_WORKER: u64 = 4;
@@ -66,6 +67,9 @@ const FLOW_BYTES: usize = 2048;
 
 /// Flows may take a quarter of the memory budget. They have their own eviction, since their addresses can be forged.
 const MEMORY_PART_OF_FLOWS: usize = 4;
+
+/// Optional backend connections have the priority of a client with this many other open requests.
+const LOWEST_PRIORITY_REQUESTS: usize = 100;
 
 /// Counts open connections and flows, and limits their number.
 #[derive(Debug, Default)]
@@ -108,7 +112,7 @@ impl Admission {
         let descriptors_max = descriptors::raise_limit();
         let workers = workers.max(1) as u64;
         let pipes = (descriptors_max / DESCRIPTORS_PER_PIPE).min(PIPES_MAX) / workers;
-        let reserve = (descriptors_max / RESERVE_PART).clamp(RESERVE.0, RESERVE.1);
+        let reserve = (descriptors_max / RESERVE_PART).clamp(RESERVE_MIN, RESERVE_MAX);
         let reserve = reserve + (DESCRIPTORS_PER_WORKER + 2 * pipes) * workers;
         // Twice, for waiting clients and for those that replace a connection that is still closing.
         let waiting = (descriptors_max / WAITING_PART).clamp(1, WAITING_MAX);
@@ -127,8 +131,10 @@ impl Admission {
     pub(crate) fn set_limits(&self, limits: &Limits, memory: usize) {
         let flows = (limits.udp_flows as usize).min(memory / MEMORY_PART_OF_FLOWS / FLOW_BYTES);
         self.flows_limit.store(flows, Ordering::Relaxed);
-        let connections = limits.connections.map_or(0, |some| some as usize);
-        let (before, allowed) = (self.limit.swap(connections, Ordering::Relaxed), self.allowed_connections());
+
+        let connections = limits.connections.map_or(0, |limit| limit as usize);
+        let before = self.limit.swap(connections, Ordering::Relaxed);
+        let allowed = self.allowed_connections();
         if connections > allowed && connections != before {
             warn!(
                 target: "scrimp_proxy::accept",
@@ -175,15 +181,16 @@ impl Admission {
 
     /// Returns how many client connections the file descriptors allow.
     fn allowed_connections(&self) -> usize {
-        let all = self.connections();
-        all.saturating_sub(self.extra.load(Ordering::Relaxed).max(all / SHARE_OF_EXTRA)) / 2
+        let slots = self.connections();
+        let kept_for_extra = self.extra.load(Ordering::Relaxed).max(slots / SHARE_OF_EXTRA);
+        slots.saturating_sub(kept_for_extra) / 2
     }
 
     /// Returns the limit of client connections.
     pub(crate) fn limit(&self) -> usize {
         match self.limit.load(Ordering::Relaxed) {
             0 => self.allowed_connections(),
-            some => some.min(self.allowed_connections()),
+            configured => configured.min(self.allowed_connections()),
         }
     }
 
@@ -236,22 +243,25 @@ impl Admission {
 
     pub(crate) fn enter_flow(&self) -> bool {
         let slots = self.slots().saturating_sub(self.extra.load(Ordering::Relaxed));
-        let left = slots.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
-        // Some slots stay free for connections.
-        let connections = match self.limit.load(Ordering::Relaxed) {
+        let unused_by_clients = slots.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
+
+        // Keep a quarter of the slots for connections, or fewer if their configured limit needs fewer.
+        let needed_by_connections = match self.limit.load(Ordering::Relaxed) {
             0 => usize::MAX,
-            some => some.saturating_mul(2),
+            configured => configured.saturating_mul(2),
         };
-        let most = slots - connections.min(slots / SHARE_OF_CONNECTIONS);
-        enter(&self.flows, self.flows_limit.load(Ordering::Relaxed).min(most).min(left))
+        let flows_max = slots - needed_by_connections.min(slots / SHARE_OF_CONNECTIONS);
+
+        enter(&self.flows, self.flows_limit.load(Ordering::Relaxed).min(flows_max).min(unused_by_clients))
     }
 
     /// Returns the limit of extra backend connections for a client with `others` other open requests. With 1 other
     /// request, the client may fill 3/4 of the slots, with 2 others 2/3, and with 99 others half. So clients with few
     /// requests still find slots.
     fn extra_limit(&self, others: usize) -> usize {
-        let all = self.connections();
-        let half = all.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2)).min(all / 2) / 2;
+        let slots = self.connections();
+        let unused_by_clients = slots.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
+        let half = unused_by_clients.min(slots / 2) / 2;
         half + half / (others + 1)
     }
 
@@ -289,19 +299,18 @@ impl Slot {
     }
 
     fn take_below(admission: &Arc<Admission>, address: Option<IpAddr>, limit: usize) -> Option<Self> {
-        enter(&admission.open, limit).then(|| {
-            let is_late = admission.is_draining.load(Ordering::Acquire);
-            if is_late {
-                admission.late.fetch_add(1, Ordering::AcqRel);
-            }
-            let usage = Arc::default();
-            Self {
-                admission: Arc::clone(admission),
-                at: admission.clients.add(address, Arc::clone(&usage)),
-                is_late,
-                usage,
-            }
-        })
+        if !enter(&admission.open, limit) {
+            return None;
+        }
+
+        let is_late = admission.is_draining.load(Ordering::Acquire);
+        if is_late {
+            admission.late.fetch_add(1, Ordering::AcqRel);
+        }
+
+        let usage = Arc::default();
+        let at = admission.clients.add(address, Arc::clone(&usage));
+        Some(Self { admission: Arc::clone(admission), at, is_late, usage })
     }
 
     /// Opens the connection's account for memory. The account must outlive the slot.
@@ -355,7 +364,7 @@ impl BackendSlot {
     /// Takes a slot at the lowest priority, that of a client with 100 open requests. It leaves about half of the slots to
     /// requests that cannot do without one.
     pub(crate) fn take_spare(admission: &Arc<Admission>) -> Option<Self> {
-        Self::take(admission, 100)
+        Self::take(admission, LOWEST_PRIORITY_REQUESTS)
     }
 
     /// Takes a slot for a request of a client with `others` other open requests.
@@ -384,13 +393,15 @@ impl FlowSlot {
         counters: &Arc<ProxyCounters>,
         account: &Rc<Account>,
     ) -> Option<Self> {
-        admission.enter_flow().then(|| {
-            counters.udp_flows.inc();
-            Self {
-                admission: Arc::clone(admission),
-                counters: Arc::clone(counters),
-                _memory: account.charge(FLOW_BYTES),
-            }
+        if !admission.enter_flow() {
+            return None;
+        }
+
+        counters.udp_flows.inc();
+        Some(Self {
+            admission: Arc::clone(admission),
+            counters: Arc::clone(counters),
+            _memory: account.charge(FLOW_BYTES),
         })
     }
 }

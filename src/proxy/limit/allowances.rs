@@ -29,24 +29,26 @@ type Set<A> = [(u64, A); WAYS];
 #[derive(Debug)]
 pub(crate) struct Allowances<A> {
     hasher: RandomState,
-    began: Instant,
-    /// Allocated at the first use.
+    created: Instant,
+    /// Allocated on first use, so that an unused table takes no memory.
     sets: OnceLock<Box<[Mutex<Set<A>>]>>,
 }
 
 impl<A: Allowance> Allowances<A> {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { hasher: RandomState::new(), began: now, sets: OnceLock::new() }
+        Self { hasher: RandomState::new(), created: now, sets: OnceLock::new() }
     }
 
     /// Calls `change` with the allowance of `key`, which is added if it is missing, and with the table's time.
     pub(crate) fn update<T>(&self, key: impl Hash, now: Instant, change: impl FnOnce(&mut A, Duration) -> T) -> T {
-        let (hash, now) = (self.hasher.hash_one(key), now.saturating_duration_since(self.began));
+        let hash = self.hasher.hash_one(key);
+        let now = now.saturating_duration_since(self.created);
+
         let mut set = self.lock(hash);
         let at = set.iter().position(|(other, _)| *other == hash).unwrap_or_else(|| {
-            let fullest = (0..WAYS).min_by(|a, b| set[*a].1.used(now).total_cmp(&set[*b].1.used(now))).unwrap_or(0);
-            set[fullest] = (hash, A::default());
-            fullest
+            let least_used = (0..WAYS).min_by(|a, b| set[*a].1.used(now).total_cmp(&set[*b].1.used(now))).unwrap_or(0);
+            set[least_used] = (hash, A::default());
+            least_used
         });
         change(&mut set[at].1, now)
     }
@@ -58,8 +60,12 @@ impl<A: Allowance> Allowances<A> {
         now: Instant,
         change: impl FnOnce(&mut A, Duration) -> T,
     ) -> Option<T> {
-        let (hash, now) = (self.hasher.hash_one(key), now.saturating_duration_since(self.began));
-        self.lock(hash).iter_mut().find(|(other, _)| *other == hash).map(|(_, allowance)| change(allowance, now))
+        let hash = self.hasher.hash_one(key);
+        let now = now.saturating_duration_since(self.created);
+
+        let mut set = self.lock(hash);
+        let (_, allowance) = set.iter_mut().find(|(other, _)| *other == hash)?;
+        Some(change(allowance, now))
     }
 
     fn lock(&self, hash: u64) -> MutexGuard<'_, Set<A>> {

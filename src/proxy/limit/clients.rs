@@ -36,7 +36,7 @@ struct Client {
     address: Option<IpAddr>,
     /// The task that serves the connection.
     task: Option<AbortHandle>,
-    is_ended: bool,
+    is_evicted: bool,
     /// Later connections have higher numbers.
     number: u64,
     usage: Arc<Usage>,
@@ -48,7 +48,8 @@ impl Clients {
         let mut table = self.0.lock();
         table.count(address);
         table.last_number += 1;
-        let client = Some(Client { address, task: None, is_ended: false, number: table.last_number, usage });
+
+        let client = Some(Client { address, task: None, is_evicted: false, number: table.last_number, usage });
         if let Some(at) = table.free.pop() {
             table.slots[at as usize] = client;
             return at;
@@ -60,20 +61,25 @@ impl Clients {
     /// Counts a connection for `address` from now on: a trusted proxy has sent the client's address.
     pub(crate) fn set_address(&self, at: u32, address: IpAddr) {
         let mut table = self.0.lock();
-        let Some(client) = table.client(at).filter(|client| !client.is_ended) else { return };
-        let before = client.address.replace(address);
-        table.uncount(before);
+        let Some(client) = table.client(at).filter(|client| !client.is_evicted) else { return };
+
+        let previous = client.address.replace(address);
+        table.uncount(previous);
         table.count(Some(address));
     }
 
     /// Remembers the task that serves a connection from now on, so that it can be evicted.
     pub(crate) fn set_task(&self, at: u32, task: AbortHandle) {
-        let before = match self.0.lock().client(at) {
-            Some(client) if !client.is_ended => client.task.replace(task),
-            _ => Some(task).inspect(AbortHandle::abort),
+        let unused = match self.0.lock().client(at) {
+            Some(client) if !client.is_evicted => client.task.replace(task),
+            _ => {
+                task.abort();
+                Some(task)
+            }
         };
-        // Outside of the lock: it may be the last handle of a task.
-        drop(before);
+
+        // Drop the handle after the lock is released, because dropping the last handle of a task frees that task.
+        drop(unused);
     }
 
     /// Removes a connection that is closed.
@@ -81,12 +87,15 @@ impl Clients {
         let mut table = self.0.lock();
         let client = table.slots.get_mut(at as usize).and_then(Option::take);
         table.free.push(at);
-        if let Some(client) = client.as_ref().filter(|client| !client.is_ended) {
+        if let Some(client) = &client
+            && !client.is_evicted
+        {
             table.uncount(client.address);
         }
         if table.free.len() == table.slots.len() {
-            // Frees the memory that many connections have needed.
-            (table.slots, table.free) = (Vec::new(), Vec::new());
+            // The table is empty: release the capacity that a peak of connections has left behind.
+            table.slots = Vec::new();
+            table.free = Vec::new();
         }
         drop(table);
         drop(client);
@@ -110,8 +119,9 @@ impl Clients {
 
     /// Evicts a connection of the address with the most, if the newcomer has fewer. Returns whether it evicted one.
     pub(crate) fn evict_from_busiest(&self, newcomer: Option<IpAddr>) -> bool {
-        let ended = self.0.lock().take_one_of_busiest(newcomer);
-        ended.inspect(AbortHandle::abort).is_some()
+        let Some(task) = self.0.lock().take_one_of_busiest(newcomer) else { return false };
+        task.abort();
+        true
     }
 
     /// Evicts the connections that `choose` selects from all, and returns them. Calls `mark` for each while it is still in
@@ -123,14 +133,16 @@ impl Clients {
     ) -> Vec<Candidate> {
         let mut table = self.0.lock();
         let candidates = table.slots.iter().enumerate().filter_map(|(at, client)| {
-            let Client { address, number, usage, .. } = client.as_ref().filter(|client| !client.is_ended)?;
+            let Client { address, number, usage, .. } = client.as_ref().filter(|client| !client.is_evicted)?;
             Some(Candidate { at, number: *number, network: address.map(network), bytes: usage.bytes() })
         });
         let victims = choose(candidates.collect());
         let mut tasks = Vec::new();
         for victim in &victims {
-            table.slots[victim.at].iter().for_each(|client| mark(&client.usage));
-            tasks.extend(table.end(victim.at));
+            if let Some(client) = &table.slots[victim.at] {
+                mark(&client.usage);
+            }
+            tasks.extend(table.evict(victim.at));
         }
         drop(table);
         tasks.iter().for_each(AbortHandle::abort);
@@ -169,15 +181,18 @@ impl Table {
         if !Hosts::is_evictable(most, length - self.free.len(), newcomer) {
             return None;
         }
-        self.end(at)
+
+        self.evict(at)
     }
 
     /// Marks a connection as evicted, and returns its task if it has one yet.
-    fn end(&mut self, at: usize) -> Option<AbortHandle> {
+    fn evict(&mut self, at: usize) -> Option<AbortHandle> {
         let client = self.slots[at].as_mut()?;
-        client.is_ended = true;
-        let (address, task) = (client.address.take(), client.task.take());
-        // It closes soon, and does not count any more.
+        client.is_evicted = true;
+        let address = client.address.take();
+        let task = client.task.take();
+
+        // The connection is about to close, so stop counting it for its address now.
         self.uncount(address);
         task
     }
@@ -191,8 +206,8 @@ mod tests {
     async fn address_with_most_connections_loses_one() {
         let clients = Clients::default();
         let open = |address: &str| {
-            let (at, task) =
-                (clients.add(address.parse().ok(), Arc::default()), tokio::spawn(std::future::pending::<()>()));
+            let at = clients.add(address.parse().ok(), Arc::default());
+            let task = tokio::spawn(std::future::pending::<()>());
             clients.set_task(at, task.abort_handle());
             task
         };
@@ -201,10 +216,10 @@ mod tests {
         // Addresses of one network count together.
         let many: Vec<_> = (1..=4).map(|last| open(&format!("2001:db8::{last}"))).collect();
         assert!(!newcomer("2001:db8::5"), "an address does not push out its own connections");
-        for left in [3, 2, 1] {
+        for remaining in [3, 2, 1] {
             assert!(newcomer("192.0.2.9"));
             tokio::task::yield_now().await;
-            assert_eq!(many.iter().filter(|task| !task.is_finished()).count(), left);
+            assert_eq!(many.iter().filter(|task| !task.is_finished()).count(), remaining);
         }
         assert!(newcomer("192.0.2.9"), "the next address has two");
         assert!(!newcomer("192.0.2.9"), "each address has one");

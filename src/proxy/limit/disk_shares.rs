@@ -66,7 +66,9 @@ impl<T> DiskShares<T> {
     /// Changes the size of a file, unless it was evicted.
     pub(super) fn resize(&mut self, id: FileId, change: impl FnOnce(u64) -> u64) {
         let Some(share) = self.files.get_mut(&id) else { return };
-        let (before, after) = (share.bytes, change(share.bytes));
+        let before = share.bytes;
+        let after = change(before);
+
         share.bytes = after;
         self.bytes = self.bytes - before + after;
         self.addresses.entry(share.address).and_modify(|held| held.bytes = held.bytes - before + after);
@@ -74,7 +76,9 @@ impl<T> DiskShares<T> {
 
     /// Protects a file from eviction. Returns `false` if it was evicted before.
     pub(super) fn pin(&mut self, id: FileId) -> bool {
-        self.files.get_mut(&id).map(|share| share.is_pinned = true).is_some()
+        let Some(share) = self.files.get_mut(&id) else { return false };
+        share.is_pinned = true;
+        true
     }
 
     /// Returns the owner of a file, or `None` if it was evicted.

@@ -27,7 +27,7 @@ struct Table {
 
 /// A handshake in progress. It counts until it is dropped or evicted.
 pub(crate) struct Handshake<'a> {
-    all: &'a Handshakes,
+    handshakes: &'a Handshakes,
     key: Key<Owner>,
     evicted: oneshot::Receiver<()>,
 }
@@ -42,7 +42,7 @@ impl Handshakes {
         let owner = network.map_or(Owner::Alone(table.begun), Owner::Network);
         let (sender, evicted) = oneshot::channel();
         let key = table.handshakes.insert_with(owner, |_| sender);
-        Handshake { all: self, key, evicted }
+        Handshake { handshakes: self, key, evicted }
     }
 }
 
@@ -55,7 +55,7 @@ impl Handshake<'_> {
 
 impl Drop for Handshake<'_> {
     fn drop(&mut self) {
-        self.all.0.lock().handshakes.remove(self.key);
+        self.handshakes.0.lock().handshakes.remove(self.key);
     }
 }
 

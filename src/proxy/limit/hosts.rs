@@ -38,10 +38,10 @@ impl Hosts {
         self.0.get(&network(client)).map_or(0, |count| *count as usize)
     }
 
-    /// Whether an address with `count` of `all` slots must give one to an address with `newcomer` slots: it is busy,
-    /// and has no fewer slots than the newcomer afterwards.
-    pub(crate) fn is_evictable(count: usize, all: usize, newcomer: usize) -> bool {
-        count.saturating_mul(BUSY_PART) >= all && count >= newcomer + 2
+    /// Whether an address that has `count` of `total` slots must give one up for an address that has `newcomer` slots.
+    /// It must if it is busy (see [`BUSY_PART`]), and would still have at least as many as the newcomer afterwards.
+    pub(crate) fn is_evictable(count: usize, total: usize, newcomer: usize) -> bool {
+        count.saturating_mul(BUSY_PART) >= total && count >= newcomer + 2
     }
 
     /// Returns the number of addresses.

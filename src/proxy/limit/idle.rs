@@ -67,7 +67,10 @@ impl IdleClients {
             .take_while(|(_, client)| now.saturating_duration_since(client.idle_since) >= IDLE_MIN)
             .min_by_key(|(_, client)| Reverse(connections(client.address)));
         let Some((at, client)) = found else { return false };
-        client.waker.iter().for_each(Waker::wake_by_ref);
+
+        if let Some(waker) = &client.waker {
+            waker.wake_by_ref();
+        }
         inner.end_idle(at, State::Closing);
         true
     }
@@ -109,7 +112,8 @@ impl IdleClient {
             client.waker = Some(cx.waker().clone());
         }
         if client.state == State::Busy {
-            (client.state, client.idle_since) = (State::Idle, idle_since);
+            client.state = State::Idle;
+            client.idle_since = idle_since;
             clients.link(idle, at);
         }
     }
@@ -149,12 +153,15 @@ mod tests {
         let idle_clients = Rc::new(IdleClients::default());
         let cx = Context::from_waker(Waker::noop());
         let now = Instant::now();
-        let mut all = [0, 1, 2, 3].map(|_| IdleClient::new(&idle_clients, [192, 0, 2, 1].into()));
-        all.iter_mut().for_each(|idle_client| idle_client.set_idle(&cx, now));
+        let mut clients = [0, 1, 2, 3].map(|_| IdleClient::new(&idle_clients, [192, 0, 2, 1].into()));
+        for client in &mut clients {
+            client.set_idle(&cx, now);
+        }
+
         // The first client has sent another request, and the last one has left.
-        all[0].set_busy();
-        all[0].set_idle(&cx, now + IDLE_MIN);
-        let [first, second, third, last] = all;
+        clients[0].set_busy();
+        clients[0].set_idle(&cx, now + IDLE_MIN);
+        let [first, second, third, last] = clients;
         drop(last);
         assert!(!idle_clients.close_one(now, |_| 1), "none has been idle for long enough");
         let later = now + IDLE_MIN;
@@ -176,15 +183,15 @@ mod tests {
     fn address_with_most_connections_is_closed_first() {
         let idle_clients = Rc::new(IdleClients::default());
         let now = Instant::now();
-        let mut all = [1, 3, 2, 3].map(|last| IdleClient::new(&idle_clients, [192, 0, 2, last].into()));
-        all.iter_mut().for_each(|idle_client| idle_client.set_idle(&Context::from_waker(Waker::noop()), now));
+        let mut clients = [1, 3, 2, 3].map(|last| IdleClient::new(&idle_clients, [192, 0, 2, last].into()));
+        for client in &mut clients {
+            client.set_idle(&Context::from_waker(Waker::noop()), now);
+        }
+
+        let connections = |address| if address == IpAddr::from([192, 0, 2, 3]) { 2 } else { 1 };
         let closing = || {
-            assert!(idle_clients.close_one(now + IDLE_MIN, |address| if address == IpAddr::from([192, 0, 2, 3]) {
-                2
-            } else {
-                1
-            }));
-            all.each_ref().map(IdleClient::must_close)
+            assert!(idle_clients.close_one(now + IDLE_MIN, connections));
+            clients.each_ref().map(IdleClient::must_close)
         };
         assert_eq!(closing(), [false, true, false, false]);
         assert_eq!(closing(), [false, true, false, true]);

@@ -101,8 +101,13 @@ impl Allowance for RightPassword {
     }
 }
 
-/// For each client with requests in [`Logins::check`]: their number, and the lock that they take in turn.
-type WaitingClients = HashMap<IpAddr, (usize, Arc<Turns<()>>)>;
+/// The requests of one client that are in [`Logins::check`].
+#[derive(Debug, Default)]
+struct ClientQueue {
+    requests: usize,
+    /// The lock that makes the client's requests take turns.
+    turns: Arc<Turns<()>>,
+}
 
 /// The logins of all workers.
 #[derive(Debug)]
@@ -110,7 +115,7 @@ pub(crate) struct Logins {
     key: hmac::Key,
     right: Allowances<RightPassword>,
     wrong: Allowances<WrongPasswords>,
-    clients: Mutex<WaitingClients>,
+    clients: Mutex<HashMap<IpAddr, ClientQueue>>,
     /// Locked while hashes are verified.
     verifier: Arc<Turns<()>>,
 }
@@ -142,12 +147,17 @@ impl Logins {
     ) -> Result<User, LoginError> {
         let (slot, turns) = QueueSlot::take(self, network(client));
         let deadline = tokio::time::Instant::now() + WAIT_MAX;
-        let turn = timeout_at(deadline, turns.lock_owned()).await;
-        // A late turn would only count as one more wrong password.
-        let turn = turn.ok().filter(|_| tokio::time::Instant::now() < deadline).ok_or(LoginError::Busy)?;
+        let turn = timeout_at(deadline, turns.lock_owned()).await.map_err(|_| LoginError::Busy)?;
+        // Past the deadline no time is left for bcrypt, so going on would only count the password as wrong.
+        if tokio::time::Instant::now() >= deadline {
+            return Err(LoginError::Busy);
+        }
 
-        let (key, now) = ((app.clone(), site.cloned(), slot.client), Instant::now());
-        if let Some(wait) = self.wrong.update_known(&key, now, WrongPasswords::wait).filter(|wait| !wait.is_zero()) {
+        let key = (app.clone(), site.cloned(), slot.client);
+        let now = Instant::now();
+        if let Some(wait) = self.wrong.update_known(&key, now, WrongPasswords::wait)
+            && !wait.is_zero()
+        {
             return Err(LoginError::Blocked(wait));
         }
         let Credentials { name, password } = credentials.ok_or(LoginError::Missing)?;
@@ -159,17 +169,23 @@ impl Logins {
 
         // An unknown name takes as long as a known one: its password is verified against another user's hash.
         let is_known = named().next().is_some();
-        let dummy = users.as_slice().iter().max_by_key(|user| user.hash.cost()).filter(|_| !is_known);
+        let dummy = if is_known { None } else { users.as_slice().iter().max_by_key(|user| user.hash.cost()) };
         let candidates: Vec<User> = named().chain(dummy).cloned().collect();
         let verifier = timeout_at(deadline, Arc::clone(&self.verifier).lock_owned()).await;
         let verifier = verifier.map_err(|_| LoginError::Busy)?;
         // The thread holds the locks, since it runs to its end even if the request is dropped.
         let verify = move || {
-            let (slot, _locks) = (slot, (turn, verifier));
+            let slot = slot;
+            let _locks = (turn, verifier);
             let logins = &slot.logins;
             let is_right = |user: &User| bcrypt::verify(&password, user.hash.expose()).unwrap_or(false);
-            let user = candidates.into_iter().find(is_right).filter(|_| is_known).ok_or(LoginError::Wrong)?;
-            let (digest, now) = (logins.digest(&user, &password), Instant::now());
+            let user = match candidates.into_iter().find(is_right) {
+                Some(user) if is_known => user,
+                _ => return Err(LoginError::Wrong),
+            };
+
+            let digest = logins.digest(&user, &password);
+            let now = Instant::now();
             logins.right.update(digest, now, |right, now| *right = RightPassword { digest, until: now + REMEMBERED });
             logins.wrong.update_known(&key, now, WrongPasswords::remove_last);
             Ok(user)
@@ -210,17 +226,17 @@ impl QueueSlot {
     /// Also returns the lock of the client.
     fn take(logins: &Arc<Logins>, client: IpAddr) -> (Self, Arc<Turns<()>>) {
         let mut clients = logins.clients.lock();
-        let (count, turns) = clients.entry(client).or_default();
-        *count += 1;
-        (Self { logins: Arc::clone(logins), client }, Arc::clone(turns))
+        let queue = clients.entry(client).or_default();
+        queue.requests += 1;
+        (Self { logins: Arc::clone(logins), client }, Arc::clone(&queue.turns))
     }
 }
 
 impl Drop for QueueSlot {
     fn drop(&mut self) {
         if let Entry::Occupied(mut entry) = self.logins.clients.lock().entry(self.client) {
-            entry.get_mut().0 -= 1;
-            if entry.get().0 == 0 {
+            entry.get_mut().requests -= 1;
+            if entry.get().requests == 0 {
                 entry.remove();
             }
         }
@@ -244,7 +260,9 @@ mod tests {
 
     #[test]
     fn ten_wrong_passwords_within_any_minute_block() {
-        let (mut wrong, at) = (WrongPasswords::default(), Duration::from_secs);
+        let mut wrong = WrongPasswords::default();
+        let at = Duration::from_secs;
+
         for second in (0..10).map(|number| number * 6) {
             assert_eq!(wrong.wait(at(second)), Duration::ZERO);
             wrong.add(at(second));

@@ -147,25 +147,32 @@ impl Budget {
     #[cold]
     fn make_room_under_pressure(&self, clients: &Clients, at: Option<u32>) -> bool {
         let mut last = self.last_eviction.lock();
-        let within = |time| last.filter(|last| last.at.elapsed() < time);
-        let (used, limit) = (self.used(), self.limit());
+        let eviction_within = |time| last.filter(|last| last.at.elapsed() < time);
+        let used = self.used();
+        let limit = self.limit();
+
         if used > limit {
-            if self.leaving.load(Relaxed) > 0 && within(PAUSE_MAX).is_some() {
+            // Let the previous victims close and free their memory before evicting more.
+            if self.leaving.load(Relaxed) > 0 && eviction_within(PAUSE_MAX).is_some() {
                 return false;
             }
             let wanted = used - limit + limit / FREED_PART;
-            let evicted = clients.evict(|all| victims::choose(all, wanted, limit), |usage| usage.evict(self));
+            let evicted =
+                clients.evict(|candidates| victims::choose(candidates, wanted, limit), |usage| usage.evict(self));
             if let Some(first) = evicted.first() {
                 self.counters.memory_evictions.add(evicted.len() as u64);
                 *last = Some(Eviction { at: Instant::now(), network: first.network });
                 return false;
             }
         }
-        let Some(slowed) = within(SLOWED_FOR).and_then(|last| last.network) else {
+
+        let Some(slowed) = eviction_within(SLOWED_FOR).and_then(|last| last.network) else {
             self.is_pressed.store(false, Relaxed);
             return true;
         };
-        at.and_then(|at| clients.network(at)) != Some(slowed) || fastrand::u8(..SLOWED_TURNS) == 0
+
+        let is_slowed = at.and_then(|at| clients.network(at)) == Some(slowed);
+        !is_slowed || fastrand::u8(..SLOWED_TURNS) == 0
     }
 
     /// Replaces a worker's report of `before` bytes by one of `after` bytes.
@@ -285,14 +292,17 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connections_pause_until_evicted_ones_have_closed() {
-        let (budget, clients) = (Budget::new(64 * MIB, &Arc::default()), Clients::default());
+        let budget = Budget::new(64 * MIB, &Arc::default());
+        let clients = Clients::default();
         let ledger = Ledger::new(&budget);
         let open = |address: &str, bytes| {
             let usage = Arc::<Usage>::default();
             clients.add(address.parse().ok(), Arc::clone(&usage));
             Account::new(&ledger, usage, address.parse().ok()).charge(bytes)
         };
-        let (small, large) = (open("192.0.2.1", 20 * MIB), open("192.0.2.2", 44 * MIB));
+
+        let small = open("192.0.2.1", 20 * MIB);
+        let large = open("192.0.2.2", 44 * MIB);
         assert!(budget.make_room(&clients, None));
         large.set(45 * MIB);
         assert!(!budget.make_room(&clients, None) && !budget.make_room(&clients, None));

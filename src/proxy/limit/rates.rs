@@ -70,7 +70,9 @@ mod tests {
 
     #[test]
     fn client_gets_its_burst_and_then_its_rate() {
-        let (start, app, limit) = (Instant::now(), "web".parse().unwrap(), limit("100/s", 30, "/"));
+        let start = Instant::now();
+        let app = "web".parse().unwrap();
+        let limit = limit("100/s", 30, "/");
         let rates = Rates::new(start);
         let take = |ms: u64| rates.take((&app, None), &limit, [10, 0, 0, 1].into(), start + Duration::from_millis(ms));
         assert_eq!((0..100).filter(|_| take(0).is_ok()).count(), 30);
@@ -100,8 +102,11 @@ mod tests {
 
     #[test]
     fn million_addresses_take_bounded_memory_and_free_no_limited_client() {
-        let (now, app) = (Instant::now(), "web".parse().unwrap());
-        let (rates, fast, slow) = (Rates::new(now), limit("100/s", 100, "/"), limit("5/h", 5, "/login"));
+        let now = Instant::now();
+        let app = "web".parse().unwrap();
+        let rates = Rates::new(now);
+        let fast = limit("100/s", 100, "/");
+        let slow = limit("5/h", 5, "/login");
         assert_eq!(rates.memory(), 0);
         let heavy = || rates.take((&app, None), &fast, [1, 1, 1, 1].into(), now).is_ok();
         assert_eq!((0..200).filter(|_| heavy()).count(), 100);

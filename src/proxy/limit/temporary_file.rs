@@ -42,6 +42,9 @@ const FREE_BYTES_MAX: u64 = 256 << 20;
 /// A tmpfs is memory, so the files take at most a quarter of it. By default, its size is half of the machine's memory.
 const TMPFS_PART: u64 = 4;
 
+/// `TMPFS_MAGIC` in statfs(2), the type of a tmpfs.
+const TMPFS_MAGIC: rustix::fs::FsWord = 0x0102_1994;
+
 /// The body that a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -70,7 +73,9 @@ struct Owner {
 impl Owner {
     /// Tells the task that its file was evicted, so that it closes the file. Returns the file's slot.
     fn notify(self) -> BackendSlot {
-        self.waker.into_iter().for_each(Waker::wake);
+        if let Some(waker) = self.waker {
+            waker.wake();
+        }
         self.slot
     }
 }
@@ -157,8 +162,14 @@ impl Storage {
             shares.resize(self.id, |bytes| bytes + more);
             return Ok(None);
         }
-        let evicted = if self.purpose == Purpose::Request { shares.evict_for_bytes(self.address, more) } else { None };
-        evicted.map(Some).ok_or(if limit < self.settings.size_max { FileError::DiskFull } else { FileError::Full })
+
+        if self.purpose == Purpose::Request
+            && let Some(evicted) = shares.evict_for_bytes(self.address, more)
+        {
+            return Ok(Some(evicted));
+        }
+
+        Err(if limit < self.settings.size_max { FileError::DiskFull } else { FileError::Full })
     }
 
     fn read(&self, mut piece: Vec<u8>, at: u64) -> io::Result<Vec<u8>> {
@@ -170,7 +181,8 @@ impl Storage {
 
     /// Frees the part before `end`, as far as that is worth a call.
     fn free(&self, end: u64) {
-        let (from, to) = (self.freed.load(Relaxed), end - end % FREED_BYTES);
+        let from = self.freed.load(Relaxed);
+        let to = end - end % FREED_BYTES;
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         if to > from
             && let Some(file) = self.file.get()
@@ -183,7 +195,9 @@ impl Storage {
 
     /// Frees the whole file on the disk. If that fails, closing the file frees it.
     fn clear(&self) {
-        let _ = self.file.get().map(|file| file.set_len(0));
+        if let Some(file) = self.file.get() {
+            let _ = file.set_len(0);
+        }
     }
 }
 
@@ -198,14 +212,15 @@ impl Disk {
     fn of(file: &File) -> io::Result<Self> {
         let disk = fstatvfs(file)?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        // `TMPFS_MAGIC` in statfs(2).
-        let is_tmpfs = fstatfs(file)?.f_type == 0x0102_1994;
+        let is_tmpfs = fstatfs(file)?.f_type == TMPFS_MAGIC;
         Ok(Self { size: bytes(disk.f_blocks), free: bytes(disk.f_bavail), is_tmpfs })
     }
 
     /// Returns how large all files may be together, if they now have `used` bytes.
     fn limit(&self, used: u64) -> u64 {
-        let limit = used.saturating_add(self.free).saturating_sub(FREE_BYTES_MAX.min(self.size / FREE_PART));
+        let kept_free = FREE_BYTES_MAX.min(self.size / FREE_PART);
+        let limit = used.saturating_add(self.free).saturating_sub(kept_free);
+
         match self.size {
             // The file system does not tell its size.
             0 => u64::MAX,
@@ -255,10 +270,14 @@ impl TemporaryFile {
     pub(crate) fn poll_append(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize, FileError>> {
         let (writing, count) = self.writing.get_or_insert_with(|| {
             let piece = bytes.get(..PIECE_BYTES).unwrap_or(bytes).to_vec();
-            let (storage, at, count) = (Arc::clone(&self.storage), self.length, piece.len());
+            let storage = Arc::clone(&self.storage);
+            let at = self.length;
+            let count = piece.len();
             (Operation::start(move || storage.write(&piece, at)), count)
         });
-        let (written, count) = (ready!(writing.poll(cx)), *count);
+
+        let written = ready!(writing.poll(cx));
+        let count = *count;
         self.writing = None;
         if let Err(error @ (FileError::Io(_) | FileError::DiskFull)) = &written {
             self.storage.usage.record_failure(&self.storage.settings, error);
@@ -281,7 +300,8 @@ impl TemporaryFile {
     /// # Errors
     /// The file was evicted before.
     pub(crate) fn pin(&self) -> Result<(), FileError> {
-        self.storage.usage.shares.lock().pin(self.storage.id).then_some(()).ok_or(FileError::Evicted)
+        let is_pinned = self.storage.usage.shares.lock().pin(self.storage.id);
+        if is_pinned { Ok(()) } else { Err(FileError::Evicted) }
     }
 }
 
@@ -341,7 +361,8 @@ impl Reader {
         limit: usize,
     ) -> Poll<io::Result<&[u8]>> {
         if self.piece.is_empty() && !self.is_at_end(file) {
-            let (at, frees) = (self.next, self.frees_read_part);
+            let at = self.next;
+            let frees = self.frees_read_part;
             let reading = self.reading.get_or_insert_with(|| {
                 let storage = Arc::clone(&file.storage);
                 let count = usize::try_from(file.length - at).unwrap_or(usize::MAX).min(PIECE_BYTES).min(limit);
@@ -366,7 +387,8 @@ impl Reader {
     pub(crate) fn consume(&mut self, count: usize) {
         self.used += count;
         if self.used >= self.piece.len() {
-            (self.piece, self.used) = (Vec::new(), 0);
+            self.piece = Vec::new();
+            self.used = 0;
         }
     }
 
@@ -390,7 +412,8 @@ impl<T: Send + 'static, E: From<io::Error> + Send + 'static> Operation<T, E> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<T, E>> {
-        Pin::new(&mut self.0).poll(cx).map(|ended| ended.unwrap_or_else(|error| Err(io::Error::from(error).into())))
+        let joined = ready!(Pin::new(&mut self.0).poll(cx));
+        Poll::Ready(joined.unwrap_or_else(|error| Err(io::Error::from(error).into())))
     }
 }
 

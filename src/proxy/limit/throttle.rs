@@ -54,20 +54,24 @@ impl Throttle {
     /// Records that `count` bytes were sent.
     pub(crate) fn record(&mut self, count: usize) {
         self.permitted = self.permitted.saturating_sub(count);
-        if let (0, Some((_, transfer))) = (self.permitted, &mut self.app) {
+        if self.permitted == 0
+            && let Some((_, transfer)) = &mut self.app
+        {
             transfer.finish_piece();
         }
     }
 
     fn reserve(&mut self, wanted: usize) -> (Instant, usize) {
         let now = Instant::now();
-        let (mut due, mut bytes) = (now, wanted);
+        let mut due = now;
+        let mut bytes = wanted;
         if let Some((rate, _)) = &self.connection {
             bytes = bytes.min(piece_bytes(*rate));
         }
         if let Some((rate, transfer)) = &mut self.app {
             let (begins, piece) = transfer.reserve(bytes, *rate, now.into());
-            (due, bytes) = (due.max(begins.into()), piece);
+            due = due.max(begins.into());
+            bytes = piece;
         }
         if let Some((rate, pace)) = &self.connection {
             due = due.max(pace.reserve(bytes, *rate, now.into()).into());

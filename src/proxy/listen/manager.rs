@@ -30,10 +30,14 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_
 /// error, as if the port were served.
 const UNUSED_AFTER: Duration = Duration::from_secs(5);
 
-/// How long the last clients of a port that closes have to complete their TCP handshake.
-const ACCEPT_REST: Duration = Duration::from_millis(100);
-/// How long busy workers have to accept these clients.
-const ACCEPT_REST_MAX: Duration = Duration::from_secs(3);
+/// How long the last clients of a closing port have to complete their TCP handshake.
+const LAST_ACCEPT_DELAY: Duration = Duration::from_millis(100);
+
+/// Maximum time that a closing port stays open for busy workers to accept the clients in its backlog.
+const LAST_ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Identifies a listen port at one address.
+type PortKey = (Port, IpProtocol, SocketAddr);
 
 /// The data that the manager publishes.
 pub(crate) struct ManagerOutput {
@@ -52,8 +56,8 @@ pub(crate) struct Manager {
     worker_count: usize,
     /// When to open the ports from systemd that no application uses. `None` if they are open.
     open_unused_at: Option<Instant>,
-    /// The state of each listen port, by port number, whether it is UDP, and address.
-    ports: BTreeMap<(Port, IpProtocol, SocketAddr), PortState>,
+    /// The state of each listen port at each address.
+    ports: BTreeMap<PortKey, PortState>,
 }
 
 /// The state of one listen port at one address.
@@ -66,18 +70,19 @@ enum PortState {
         /// Whether another socket has the port.
         is_taken: bool,
         retry_at: Instant,
-        wait: Duration,
+        /// The backoff to use if the next attempt fails too.
+        delay: Duration,
     },
 }
 
 impl PortState {
     /// A port that is opened at the next opportunity.
     fn new() -> Self {
-        Self::Failed { reason: String::new().into(), is_taken: false, retry_at: Instant::now(), wait: BACKOFF.initial }
+        Self::Failed { reason: String::new().into(), is_taken: false, retry_at: Instant::now(), delay: BACKOFF.initial }
     }
 
-    fn failed(reason: Failure, is_taken: bool, now: Instant, wait: Duration) -> Self {
-        Self::Failed { reason, is_taken, retry_at: now + wait, wait: BACKOFF.after(wait) }
+    fn failed(reason: Failure, is_taken: bool, now: Instant, delay: Duration) -> Self {
+        Self::Failed { reason, is_taken, retry_at: now + delay, delay: BACKOFF.after(delay) }
     }
 
     /// Returns when to try this port next.
@@ -110,7 +115,8 @@ impl Manager {
 
     /// Runs until the ports close or the proxy stops.
     pub(crate) async fn run(mut self) {
-        let (closing, stop) = (self.shared.closing.clone(), self.shared.stop.clone());
+        let closing = self.shared.closing.clone();
+        let stop = self.shared.stop.clone();
         tracing::trace!("started: proxy manager");
         loop {
             let due = self.next_due();
@@ -155,9 +161,10 @@ impl Manager {
                 closing.push(socket);
             }
         }
-        let deadline = Instant::now() + ACCEPT_REST_MAX;
+
+        let deadline = Instant::now() + LAST_ACCEPT_TIMEOUT;
         while !closing.is_empty() && Instant::now() < deadline {
-            tokio::time::sleep(ACCEPT_REST).await;
+            tokio::time::sleep(LAST_ACCEPT_DELAY).await;
             closing.retain(|socket| listen::has_queued_clients(socket));
         }
     }
@@ -201,9 +208,14 @@ impl Manager {
                 self.ports.entry(key).or_insert_with(PortState::new);
             }
         }
-        let unused = if self.open_unused_at.is_none() { inherited::unused_ports() } else { Vec::new() };
-        for (address, port) in unused.into_iter().filter_map(|address| Some((address, Port::new(address.port())?))) {
-            self.ports.entry((port, IpProtocol::Tcp, address)).or_insert_with(PortState::new);
+
+        // Serve the ports from systemd even if no application uses them, so that their clients do not hang.
+        if self.open_unused_at.is_none() {
+            for address in inherited::unused_ports() {
+                if let Some(port) = Port::new(address.port()) {
+                    self.ports.entry((port, IpProtocol::Tcp, address)).or_insert_with(PortState::new);
+                }
+            }
         }
     }
 
@@ -219,16 +231,17 @@ impl Manager {
             if state.due().is_none_or(|due| due > now) {
                 continue;
             }
-            let wait = if let PortState::Failed { wait, .. } = state { *wait } else { BACKOFF.initial };
-            let more = listen::descriptors(*protocol, self.worker_count);
-            let opened = if let Err(reason) = self.shared.admission.check_listening(descriptors + more) {
+
+            let delay = if let PortState::Failed { delay, .. } = state { *delay } else { BACKOFF.initial };
+            let needed = listen::descriptors(*protocol, self.worker_count);
+            let opened = if let Err(reason) = self.shared.admission.check_listening(descriptors + needed) {
                 Err(ListenError::Failed(reason.context(format!("port {port} is not opened at {}", address.ip()))))
             } else {
                 listen::open(*port, *address, *protocol, self.worker_count)
             };
             *state = match opened {
                 Ok(socket) => {
-                    descriptors += more;
+                    descriptors += needed;
                     PortState::Open(socket)
                 }
                 Err(ListenError::NoSuchFamily) => PortState::Skipped,
@@ -238,9 +251,9 @@ impl Manager {
                         PortState::Failed { reason, is_taken: true, .. } => std::mem::take(reason),
                         _ => listen::explain_taken(*address, *protocol),
                     };
-                    PortState::failed(reason, true, now, wait)
+                    PortState::failed(reason, true, now, delay)
                 }
-                Err(ListenError::Failed(reason)) => PortState::failed(reason, false, now, wait),
+                Err(ListenError::Failed(reason)) => PortState::failed(reason, false, now, delay),
             };
         }
     }
@@ -249,35 +262,42 @@ impl Manager {
     fn alternative(&self, port: Port, transport: Transport) -> &'static str {
         let pools = self.pools.get();
         let mut routes = pools.routes.iter().filter(|route| route.listen == port && route.transport == transport);
-        match (routes.all(|route| route.https == AutoHttps::Copy), self.shared.tls.has_files()) {
+        let is_only_for_auto_https = routes.all(|route| route.https == AutoHttps::Copy);
+
+        match (is_only_for_auto_https, self.shared.tls.has_files()) {
             (true, false) => "set lb.https.mode = \"off\" and restart scrimp",
             (true, true) => "remove lb.certificate to serve only HTTP",
             (false, _) => "give the application another listen port",
         }
     }
 
+    /// Returns the listen ports that are open, with their sockets.
+    fn open_sockets(&self) -> impl Iterator<Item = (&PortKey, &ListenSocket)> {
+        self.ports.iter().filter_map(|(key, state)| match state {
+            PortState::Open(socket) => Some((key, socket)),
+            PortState::Skipped | PortState::Failed { .. } => None,
+        })
+    }
+
+    /// Returns the addresses at which ports of `protocol` are open.
+    fn open_addresses(&self, protocol: IpProtocol) -> Vec<SocketAddr> {
+        self.open_sockets()
+            .filter(|((_, other, _), _)| *other == protocol)
+            .map(|((_, _, address), _)| *address)
+            .collect()
+    }
+
     /// Returns how many file descriptors the open listen ports take.
     fn descriptors(&self) -> usize {
-        let open = self.ports.iter().filter(|(_, state)| matches!(state, PortState::Open(_)));
-        open.map(|((_, protocol, _), _)| listen::descriptors(*protocol, self.worker_count)).sum()
+        self.open_sockets().map(|((_, protocol, _), _)| listen::descriptors(*protocol, self.worker_count)).sum()
     }
 
     fn publish_ports(&self) {
         self.shared.admission.set_listening(self.descriptors());
-        let sockets: Vec<ListenSocket> = self
-            .ports
-            .values()
-            .filter_map(|state| match state {
-                PortState::Open(socket) => Some(socket.clone()),
-                PortState::Skipped | PortState::Failed { .. } => None,
-            })
-            .collect();
-        let open = self.ports.iter().filter(|(_, state)| matches!(state, PortState::Open(_)));
-        let (udp, tcp): (Vec<_>, Vec<_>) =
-            open.map(|(key, _)| key).partition(|(_, protocol, _)| *protocol == IpProtocol::Udp);
-        for (listening, keys) in [(&self.shared.listening, tcp), (&self.shared.listening_udp, udp)] {
-            listening.store(Arc::new(keys.into_iter().map(|key: &(Port, IpProtocol, SocketAddr)| key.2).collect()));
-        }
+        self.shared.listening.store(Arc::new(self.open_addresses(IpProtocol::Tcp)));
+        self.shared.listening_udp.store(Arc::new(self.open_addresses(IpProtocol::Udp)));
+
+        let sockets: Vec<ListenSocket> = self.open_sockets().map(|(_, socket)| socket.clone()).collect();
         self.sockets.send_if_modified(|old| {
             let is_same = old.len() == sockets.len()
                 && old.iter().zip(&sockets).all(|(old, new)| old.socket.key() == new.socket.key());
@@ -297,25 +317,27 @@ impl Manager {
         let pools = self.pools.get();
         let claimed = pools.ports.iter().map(|((port, _), routes)| (*port, transport(routes)));
         let extra_port = self.shared.tls.extra_port(&self.shared.config.load(), &pools);
-        let all = claimed.chain(extra_port.map(|port| (port, Transport::Http)));
-        let mut reports: Vec<ListenReport> = all.map(|(port, transport)| self.report(port, transport)).collect();
+        let ports = claimed.chain(extra_port.map(|port| (port, Transport::Http)));
+
+        let mut reports: Vec<ListenReport> = ports.map(|(port, transport)| self.report(port, transport)).collect();
         reports.sort_by_key(|report| report.port);
         reports
     }
 
     fn report(&self, port: Port, transport: Transport) -> ListenReport {
         let protocol = transport.ip_protocol();
+        let first = (port, protocol, SocketAddr::from(([0, 0, 0, 0], 0)));
+        let is_this_port = |key: &PortKey| (key.0, key.1) == (port, protocol);
+
         let mut addresses = Vec::new();
         let mut reasons = Vec::new();
-        let first = (port, protocol, SocketAddr::from(([0, 0, 0, 0], 0)));
-        let is_same = |at: &(Port, IpProtocol, SocketAddr)| (at.0, at.1) == (port, protocol);
-        for ((_, _, address), state) in self.ports.range(first..).take_while(|(at, _)| is_same(at)) {
+        for ((_, _, address), state) in self.ports.range(first..).take_while(|(key, _)| is_this_port(key)) {
             match state {
                 PortState::Open(_) => addresses.push(*address),
                 PortState::Failed { reason, is_taken: true, .. } => {
-                    let remedy =
+                    let hint =
                         format!("{}, or {}", reason.remedy().unwrap_or_default(), self.alternative(port, transport));
-                    reasons.push(reason.clone().with_remedy(remedy));
+                    reasons.push(reason.clone().with_remedy(hint));
                 }
                 PortState::Failed { reason, .. } => reasons.push(reason.clone()),
                 PortState::Skipped => {}

@@ -18,8 +18,9 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const DESCRIBED_MAX: usize = 8;
 /// Maximum number of applications whose failures are counted separately.
 const APPS_MAX: usize = 64;
-/// Maximum number of applications that the last line of a batch names.
-const APPS_NAMED: usize = 5;
+
+/// Maximum number of applications that the summary line of a batch lists.
+const APPS_LISTED: usize = 5;
 
 /// The log of failures. All workers share it.
 #[derive(Debug, Default)]
@@ -127,19 +128,24 @@ impl Batch {
     /// Returns the lines for the log. The last one counts the failures that are not described.
     fn into_lines(self) -> Vec<String> {
         let mut lines: Vec<String> = self.lines.into_iter().map(|(_, line)| line).collect();
-        let left_out = self.apps.into_iter().map(|(app, failures)| (failures.count - failures.described, app));
-        let mut left_out: Vec<(usize, AppName)> = left_out.filter(|(count, _)| *count > 0).collect();
-        left_out.sort_unstable_by(|one, other| other.0.cmp(&one.0).then_with(|| one.1.cmp(&other.1)));
-        let total = left_out.iter().map(|(count, _)| count).sum::<usize>() + self.others;
-        if total > 0 {
-            let mut named: Vec<String> =
-                left_out.iter().take(APPS_NAMED).map(|(count, app)| format!("{count} of {app}")).collect();
-            let others = total - left_out.iter().take(APPS_NAMED).map(|(count, _)| count).sum::<usize>();
-            if others > 0 {
-                named.push(format!("{others} of other applications"));
-            }
-            lines.push(format!("and {total} more failures in the last second: {}", named.join(", ")));
+
+        // Count the failures without a line for each application, and sort the largest count first.
+        let omitted = self.apps.into_iter().map(|(app, failures)| (failures.count - failures.described, app));
+        let mut omitted: Vec<(usize, AppName)> = omitted.filter(|(count, _)| *count > 0).collect();
+        omitted.sort_unstable_by(|one, other| other.0.cmp(&one.0).then_with(|| one.1.cmp(&other.1)));
+        let total = omitted.iter().map(|(count, _)| count).sum::<usize>() + self.others;
+        if total == 0 {
+            return lines;
         }
+
+        omitted.truncate(APPS_LISTED);
+        let mut listed: Vec<String> = omitted.iter().map(|(count, app)| format!("{count} of {app}")).collect();
+        let unlisted = total - omitted.iter().map(|(count, _)| count).sum::<usize>();
+        if unlisted > 0 {
+            listed.push(format!("{unlisted} of other applications"));
+        }
+
+        lines.push(format!("and {total} more failures in the last second: {}", listed.join(", ")));
         lines
     }
 }

@@ -179,7 +179,8 @@ impl Entry {
 
     /// Records that a response has begun at `now`.
     pub(crate) fn begin_response(&mut self, status: u16, now: Instant) {
-        (self.status, self.first_byte) = (status, Some(now - self.began));
+        self.status = status;
+        self.first_byte = Some(now - self.began);
     }
 
     /// Records bytes of the response's body.
@@ -195,7 +196,8 @@ impl Entry {
 
     /// Records what the client has got, whatever a backend has sent.
     pub(crate) fn set_response(&mut self, status: u16, bytes: usize) {
-        (self.status, self.bytes) = (status, bytes as u64);
+        self.status = status;
+        self.bytes = bytes as u64;
     }
 
     /// Records the part of the cache in the response.

@@ -92,6 +92,14 @@ enum Next<P> {
     Closed,
 }
 
+/// How much of the HTTP/2 preface has arrived at the start of a connection.
+enum Preface {
+    /// The client speaks HTTP/1, or has sent nothing yet.
+    Absent,
+    Partial,
+    Whole,
+}
+
 /// Action for a connection after a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConnectionAction {
@@ -203,18 +211,15 @@ impl Connection {
     /// Ready when a whole request head has arrived, or when no request will follow.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Next<impl LaterPhases<Self> + use<>>> {
         loop {
-            if let Some(is_whole) = self.read_preface() {
-                if is_whole {
-                    return Poll::Ready(Next::Http2);
-                }
-            } else if self.must_be_http2 && !self.input.is_empty() {
-                return Poll::Ready(Next::Closed);
-            } else {
-                match self.read_head() {
+            match self.read_preface() {
+                Preface::Whole => return Poll::Ready(Next::Http2),
+                Preface::Partial => {}
+                Preface::Absent if self.must_be_http2 && !self.input.is_empty() => return Poll::Ready(Next::Closed),
+                Preface::Absent => match self.read_head() {
                     Ok(Some(phases)) => return Poll::Ready(Next::Request(phases)),
                     Err(page) => return Poll::Ready(Next::Refused(page)),
                     Ok(None) => {}
-                }
+                },
             }
             match self.input.poll_fill(cx, &mut self.stream) {
                 Poll::Ready(Ok(1..)) => self.idle_client.set_busy(),
@@ -244,15 +249,17 @@ impl Connection {
     /// Returns when the connection is closed if no complete head has arrived.
     fn deadline(&self) -> Instant {
         let timeouts = &self.client.config.timeouts;
-        let deadline = self.since
-            + match (self.is_first, self.has_begun) {
-                (true, false) => timeouts.first_byte,
-                (true, true) => timeouts.first_byte.max(timeouts.header),
-                (false, false) => timeouts.idle,
-                (false, true) => timeouts.header,
-            };
-        let is_expected = self.has_begun || self.is_first && self.client.worker.is_late_client(self.since);
-        let drain_deadline = if is_expected { None } else { self.client.worker.drain_deadline(self.since) };
+        let timeout = match (self.is_first, self.has_begun) {
+            (true, false) => timeouts.first_byte,
+            (true, true) => timeouts.first_byte.max(timeouts.header),
+            (false, false) => timeouts.idle,
+            (false, true) => timeouts.header,
+        };
+        let deadline = self.since + timeout;
+
+        // A drain shortens the wait, unless a request has begun or the client has connected during the drain.
+        let expects_request = self.has_begun || (self.is_first && self.client.worker.is_late_client(self.since));
+        let drain_deadline = if expects_request { None } else { self.client.worker.drain_deadline(self.since) };
         drain_deadline.map_or(deadline, |end| end.min(deadline))
     }
 
@@ -263,16 +270,22 @@ impl Connection {
         ConnectionAction::Keep
     }
 
-    /// Checks whether the connection begins with the preface of HTTP/2. Returns true if all of it has arrived, false if
-    /// only a part has, and `None` if the client speaks HTTP/1.
-    fn read_preface(&mut self) -> Option<bool> {
+    /// Checks whether the connection begins with the HTTP/2 preface.
+    fn read_preface(&mut self) -> Preface {
         if !self.may_be_http2 {
-            return None;
+            return Preface::Absent;
         }
         let bytes = self.input.filled();
         let count = bytes.len().min(PREFACE.len());
         self.may_be_http2 = bytes[..count] == PREFACE[..count];
-        (self.may_be_http2 && count > 0).then_some(count == PREFACE.len())
+
+        if !self.may_be_http2 || count == 0 {
+            Preface::Absent
+        } else if count == PREFACE.len() {
+            Preface::Whole
+        } else {
+            Preface::Partial
+        }
     }
 
     /// Parses the next request and begins its phases. Returns `None` if its head is incomplete.
@@ -357,8 +370,9 @@ impl Connection {
         let ahead = Bytes::copy_from_slice(self.input.filled());
         self.input = Input::default();
         self.count_buffers();
-        let texts = path.as_deref().map_or(0, str::len) + log_entry.as_ref().map_or(0, |entry| entry.memory());
-        let _tunnel = self.client.account.charge(TUNNEL_BYTES + texts);
+
+        let extra_bytes = path.as_deref().map_or(0, str::len) + log_entry.as_ref().map_or(0, |entry| entry.memory());
+        let _tunnel = self.client.account.charge(TUNNEL_BYTES + extra_bytes);
         Tunnel { backend, lease, is_websocket, path }
             .run(&self.client.worker, &self.client.account, client, &mut self.stream, ahead)
             .await;

@@ -58,9 +58,11 @@ pub(crate) async fn serve(client: Rc<Client>, stream: Stream, ahead: Bytes) {
     let wire = Wire::to_client(stream, ahead);
     let session = Rc::new(Session::new(client, wire.clone()));
     let timeouts = &session.client.config.timeouts;
-    let (limit, progress_timeout) = (timeouts.header, timeouts.body_progress);
+    let header_timeout = timeouts.header;
+    let progress_timeout = timeouts.body_progress;
+
     let handshake = builder(&session.client.config).handshake::<_, Piece>(wire.clone());
-    let end = match tokio::time::timeout(limit, handshake).await {
+    let end = match tokio::time::timeout(header_timeout, handshake).await {
         Ok(Ok(connection)) => Box::pin(drive(connection, &session)).await,
         Ok(Err(_)) => ConnectionEnd::Aborted,
         Err(_) => return,
@@ -159,7 +161,9 @@ impl Driver {
                 self.connection.graceful_shutdown();
                 continue;
             }
-            if let (Some(reason), None) = (self.session.wire.violation(), self.shut_down_at) {
+            if let Some(reason) = self.session.wire.violation()
+                && self.shut_down_at.is_none()
+            {
                 self.abort(reason);
                 continue;
             }
@@ -171,7 +175,10 @@ impl Driver {
                 self.shut_down(Reason::NO_ERROR);
                 continue;
             }
-            let (deadline, check_at) = (self.deadline(), Instant::now() + WINDOW_CHECK);
+
+            // Sleep until the deadline, or until the next check of an idle window if that comes first.
+            let deadline = self.deadline();
+            let check_at = Instant::now() + WINDOW_CHECK;
             let has_check = self.holds_idle_memory() && check_at < deadline;
             ready!(self.alarm.poll(cx, if has_check { check_at } else { deadline }));
             if has_check {

@@ -23,7 +23,9 @@ const PROBLEM_STAYS: Duration = Duration::from_secs(10);
 
 /// Checks the limits until the proxy stops.
 pub(crate) async fn run(shared: Arc<Shared>) {
-    let (memory, mut crowding) = (&shared.memory, Crowding::default());
+    let memory = &shared.memory;
+    let mut crowding = Crowding::default();
+
     while shared.stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
         // The last connection that took memory may not run again for a long time.
         memory.make_room(&shared.admission.clients, None);
@@ -40,8 +42,10 @@ pub(crate) async fn run(shared: Arc<Shared>) {
 
 /// Returns a problem if connections were evicted lately, or if they were and the budget is still nearly full.
 fn memory_problem(memory: &Budget) -> Option<Problem> {
-    let (eviction, limit) = (memory.last_eviction()?, memory.limit());
-    if eviction.at.elapsed() >= PROBLEM_STAYS && memory.used() < limit / 4 * 3 {
+    let eviction = memory.last_eviction()?;
+    let limit = memory.limit();
+    let is_over = eviction.at.elapsed() >= PROBLEM_STAYS && memory.used() < limit / 4 * 3;
+    if is_over {
         return None;
     }
     let holder = match eviction.network {
@@ -49,23 +53,23 @@ fn memory_problem(memory: &Budget) -> Option<Problem> {
         Some(IpAddr::V6(network)) => format!("{network}/64"),
         None => "a trusted proxy".to_owned(),
     };
-    let text = format!(
+    let message = format!(
         "memory is short: clients want more than {} MiB, so connections are evicted, last of {holder}",
         limit >> 20
     );
-    let remedy = "block the address if it attacks, or raise lb.limits.memory, or add memory or a balancer";
-    Some(Problem::new("lb.limits.memory", text).with_remedy(remedy))
+    let hint = "block the address if it attacks, or raise lb.limits.memory, or add memory or a balancer";
+    Some(Problem::new("lb.limits.memory", message).with_remedy(hint))
 }
 
 fn connections_problem(shared: &Shared) -> Problem {
     let limit = shared.admission.limit();
-    let text = format!(
+    let message = format!(
         "too many connections: clients want more than {limit}, or over {} TLS handshakes, so some are evicted",
         shared.admission.handshake_limit()
     );
-    let remedy = "block the address if it attacks, or raise lb.limits.connections or the descriptor limit \
+    let hint = "block the address if it attacks, or raise lb.limits.connections or the descriptor limit \
         (LimitNOFILE= in a systemd unit)";
-    Problem::new("lb.limits.connections", text).with_remedy(remedy)
+    Problem::new("lb.limits.connections", message).with_remedy(hint)
 }
 
 /// Detects that connections were evicted or refused for want of a slot.

@@ -148,9 +148,9 @@ impl Account {
             self.report_to_share(old, new);
         }
         let ledger = &*self.ledger;
-        let all = ledger.bytes.get() - before + after;
-        ledger.bytes.set(all);
-        if all.abs_diff(ledger.reported.get()) >= STEP_BYTES {
+        let worker_bytes = ledger.bytes.get() - before + after;
+        ledger.bytes.set(worker_bytes);
+        if worker_bytes.abs_diff(ledger.reported.get()) >= STEP_BYTES {
             ledger.report();
         }
     }

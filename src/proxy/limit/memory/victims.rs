@@ -43,19 +43,24 @@ impl Holder {
     }
 }
 
-/// Returns the connections to evict in order to free `wanted` bytes of a budget of `limit` bytes. The first one is of
-/// the address that holds most.
-pub(crate) fn choose(all: Vec<Candidate>, wanted: usize, limit: usize) -> Vec<Candidate> {
-    let mut holders = holders(all, limit);
+/// Returns the connections to evict in order to free `wanted` bytes of a budget of `limit` bytes. The first victim
+/// belongs to the address that holds the most.
+pub(crate) fn choose(candidates: Vec<Candidate>, wanted: usize, limit: usize) -> Vec<Candidate> {
+    let mut holders = holders(candidates, limit);
     let mut ranking: BinaryHeap<_> =
         holders.iter().enumerate().filter_map(|(index, holder)| Some((holder.rank()?, index))).collect();
-    let (mut victims, mut freed) = (Vec::new(), 0);
+
+    let mut victims = Vec::new();
+    let mut freed = 0;
     while freed < wanted
         && let Some((_, index)) = ranking.pop()
         && let Some(victim) = holders[index].connections.pop()
     {
         holders[index].bytes -= victim.bytes;
-        ranking.extend(holders[index].rank().map(|rank| (rank, index)));
+        if let Some(rank) = holders[index].rank() {
+            ranking.push((rank, index));
+        }
+
         freed += victim.bytes;
         victims.push(victim);
     }
@@ -63,21 +68,27 @@ pub(crate) fn choose(all: Vec<Candidate>, wanted: usize, limit: usize) -> Vec<Ca
 }
 
 /// Groups connections by address, without the spared ones.
-fn holders(mut all: Vec<Candidate>, limit: usize) -> Vec<Holder> {
+fn holders(mut candidates: Vec<Candidate>, limit: usize) -> Vec<Holder> {
+    // A connection of a trusted proxy has no network, and forms a group of its own.
     let key = |connection: &Candidate| connection.network.ok_or(connection.number);
     let mut holders: HashMap<_, Holder> = HashMap::new();
-    for connection in &all {
+    for connection in &candidates {
         holders.entry(key(connection)).or_default().bytes += connection.bytes;
     }
-    all.sort_unstable_by_key(|connection| Reverse(connection.number));
+
+    // Go from the newest connection to the oldest, and spare those within their share until they fill their part of the
+    // budget.
+    candidates.sort_unstable_by_key(|connection| Reverse(connection.number));
     let mut newer_bytes = 0;
-    for connection in all {
+    for connection in candidates {
         let holder = holders.entry(key(&connection)).or_default();
         let is_within_share = holder.bytes <= limit / SHARE_PART;
         if is_within_share {
             newer_bytes += connection.bytes;
         }
-        if !is_within_share || newer_bytes > limit / SPARED_PART {
+
+        let is_spared = is_within_share && newer_bytes <= limit / SPARED_PART;
+        if !is_spared {
             holder.connections.push(connection);
         }
     }

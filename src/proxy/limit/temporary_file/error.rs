@@ -40,7 +40,7 @@ pub(crate) enum FileError {
 impl FileError {
     /// Describes the failure for the operator. `directory` is that of the files.
     pub(super) fn problem(&self, directory: &Path) -> Problem {
-        let remedy = match self {
+        let hint = match self {
             Self::TooLarge | Self::Full | Self::Evicted => {
                 "if such uploads are wanted, raise lb.temporary-files.max-size, or give the application buffer-requests = false"
             }
@@ -49,7 +49,7 @@ impl FileError {
             Self::Io(_) => "set lb.temporary-files.directory to a directory on a disk that scrimp may write to",
         };
         let directory = directory.display();
-        Problem::new(&directory, format!("a body could not be buffered in {directory}: {self}")).with_remedy(remedy)
+        Problem::new(&directory, format!("a body could not be buffered in {directory}: {self}")).with_remedy(hint)
     }
 }
 
@@ -59,7 +59,9 @@ pub(super) async fn report(mut failures: watch::Receiver<Option<Problem>>) {
         loop {
             TEMPORARY_FILES.set(failures.get_and_update());
             sleep(UPDATE_INTERVAL).await;
-            if !matches!(timeout(PROBLEM_TIME, failures.changed()).await, Ok(Ok(()))) {
+
+            let has_failed_again = matches!(timeout(PROBLEM_TIME, failures.changed()).await, Ok(Ok(())));
+            if !has_failed_again {
                 break;
             }
         }

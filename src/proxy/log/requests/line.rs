@@ -111,7 +111,9 @@ pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> 
 
 /// Returns a referer without user and password. Its query is logged like that of the request.
 fn referer(url: &[u8], with_query: bool) -> Vec<u8> {
-    let (location, query) = url.split_at(url.iter().position(|byte| b"?#".contains(byte)).unwrap_or(url.len()));
+    let query_at = url.iter().position(|byte| b"?#".contains(byte)).unwrap_or(url.len());
+    let (location, query) = url.split_at(query_at);
+
     let mut shown =
         str::from_utf8(location).map_or_else(|_| b"-".to_vec(), |location| redact::url(location).into_bytes());
     if with_query {

@@ -35,8 +35,8 @@ pub(crate) async fn run(mut batches: mpsc::Receiver<Batch>, counters: Arc<ProxyC
 
 #[derive(Default)]
 struct Writer {
-    file: Option<Open>,
-    /// Whether the log of this process says that the last lines could not be written.
+    file: Option<LogFile>,
+    /// Whether the previous write failed or hung. Only changes of this state are logged.
     has_failed: bool,
 }
 
@@ -87,26 +87,31 @@ fn write_to_stdout(text: &[u8]) -> io::Result<()> {
 }
 
 /// An open log file.
-struct Open {
+struct LogFile {
     file: File,
     /// The device and the inode.
     id: (u64, u64),
 }
 
-/// Appends to a file. If it would grow beyond `size_max`, it is rotated first, which replaces the older file.
-fn write_to_file(open: &mut Option<Open>, path: &Path, size_max: u64, text: &[u8]) -> io::Result<()> {
-    // Another program may have moved or deleted the file.
-    let is_current = |open: &Open| path.metadata().is_ok_and(|now| (now.dev(), now.ino()) == open.id);
-    let mut current = open.take().filter(is_current).map_or_else(|| Open::new(path), Ok)?;
+/// Appends `text` to the file at `path`. If the file would grow beyond `size_max` bytes, it is first renamed to
+/// `PATH.1`, which replaces the previous file of that name.
+fn write_to_file(open: &mut Option<LogFile>, path: &Path, size_max: u64, text: &[u8]) -> io::Result<()> {
+    // Reopen the path if another program has moved or deleted the file.
+    let is_current = |open: &LogFile| path.metadata().is_ok_and(|found| (found.dev(), found.ino()) == open.id);
+    let mut current = match open.take().filter(is_current) {
+        Some(current) => current,
+        None => LogFile::new(path)?,
+    };
+
     if current.file.metadata()?.len() + text.len() as u64 > size_max {
         fs::rename(path, path.with_added_extension("1"))?;
-        current = Open::new(path)?;
+        current = LogFile::new(path)?;
     }
     let file = &mut open.insert(current).file;
     file.write_all(text)
 }
 
-impl Open {
+impl LogFile {
     fn new(path: &Path) -> io::Result<Self> {
         // The log has addresses of clients.
         let file = paths::append(path, 0o640).inspect_err(|error| {
@@ -115,7 +120,8 @@ impl Open {
                     .note("file", || Problem::new("file", Failure::of(error).context("cannot write the request log")));
             }
         })?;
-        let now = file.metadata()?;
-        Ok(Self { id: (now.dev(), now.ino()), file })
+
+        let metadata = file.metadata()?;
+        Ok(Self { id: (metadata.dev(), metadata.ino()), file })
     }
 }

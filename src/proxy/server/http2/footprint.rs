@@ -35,6 +35,14 @@ pub(crate) struct Turn {
     pub(crate) is_blocked: bool,
 }
 
+/// The response heads that were queued in `h2` since everything was last written.
+#[derive(Clone, Copy, Default)]
+struct UnsentHeads {
+    count: usize,
+    /// Memory of the largest head.
+    largest_bytes: usize,
+}
+
 /// The memory of one connection in `h2`.
 pub(crate) struct Footprint {
     charge: Charge,
@@ -46,8 +54,7 @@ pub(crate) struct Footprint {
     blocks: Cell<usize>,
     /// Number of requests that were accepted in this turn.
     accepted: Cell<usize>,
-    /// Number of response heads since everything was last written, and the memory of the largest.
-    unsent: Cell<(usize, usize)>,
+    unsent: Cell<UnsentHeads>,
 }
 
 impl Footprint {
@@ -59,7 +66,7 @@ impl Footprint {
             entries: Cell::new(0),
             blocks: Cell::new(0),
             accepted: Cell::new(0),
-            unsent: Cell::new((0, 0)),
+            unsent: Cell::default(),
         }
     }
 
@@ -70,8 +77,8 @@ impl Footprint {
 
     /// Records that `h2` has got a response head with `bytes` of memory.
     pub(crate) fn head_queued(&self, bytes: usize) {
-        let (count, largest) = self.unsent.get();
-        self.unsent.set((count + 1, largest.max(bytes)));
+        let unsent = self.unsent.get();
+        self.unsent.set(UnsentHeads { count: unsent.count + 1, largest_bytes: unsent.largest_bytes.max(bytes) });
     }
 
     /// Updates the charge.
@@ -82,7 +89,8 @@ impl Footprint {
         if !turn.is_blocked {
             self.unsent.take();
         }
-        let (heads, head_bytes) = self.unsent.get();
+        let unsent = self.unsent.get();
+
         self.entries.set(self.entries.get().max(turn.frames + turn.open));
         self.charge.set(
             CONNECTION_BYTES
@@ -90,7 +98,7 @@ impl Footprint {
                 + turn.open * TASK_BYTES
                 + turn.pinned_bytes
                 + self.blocks.get() * self.block_bytes
-                + heads.min(streams_max) * head_bytes,
+                + unsent.count.min(streams_max) * unsent.largest_bytes,
         );
     }
 }

@@ -28,8 +28,8 @@ const CLOSING_BYTES_MAX: usize = 256;
 /// Shuts down the write side, and reads for a moment, so that the client can get the `GOAWAY`.
 pub(super) async fn briefly(wire: &Wire) {
     shut_down(wire).await;
-    let mut left = ABORTED_BYTES_MAX;
-    read_for_interval(wire, &mut left).await;
+    let mut allowed = ABORTED_BYTES_MAX;
+    read_for_interval(wire, &mut allowed).await;
 }
 
 /// Reads until the client has all responses: it closes the connection, or has acknowledged them and is silent. Gives up when
@@ -37,15 +37,18 @@ pub(super) async fn briefly(wire: &Wire) {
 ///
 /// The write side stays open until then. Node.js drops the part of a response that its program has not read when TLS ends.
 pub(super) async fn until_delivered(wire: &Wire, progress_timeout: Duration) {
-    let mut left = FINISHED_BYTES_MAX;
-    let (mut unacknowledged, mut last_progress) = (usize::MAX, Instant::now());
-    while let Some(has_sent) = read_for_interval(wire, &mut left).await {
+    let mut allowed = FINISHED_BYTES_MAX;
+    let mut unacknowledged = usize::MAX;
+    let mut last_progress = Instant::now();
+
+    while let Some(has_sent) = read_for_interval(wire, &mut allowed).await {
         let queued =
             wire.with_stream(|stream| sock_diag::send_queue(stream.tcp().local_addr()?, stream.tcp().peer_addr()?));
         // If the kernel does not tell, only the client's frames show that it still reads.
         let queued = queued.unwrap_or(0);
         if queued < unacknowledged {
-            (unacknowledged, last_progress) = (queued, Instant::now());
+            unacknowledged = queued;
+            last_progress = Instant::now();
         }
         let is_reading = has_sent || queued > CLOSING_BYTES_MAX;
         if !is_reading || last_progress.elapsed() >= progress_timeout {
@@ -60,10 +63,10 @@ async fn shut_down(wire: &Wire) {
     let _ = timeout(INTERVAL, poll_fn(|cx| wire.with_stream(|stream| Pin::new(stream).poll_shutdown(cx)))).await;
 }
 
-/// Discards input for [`INTERVAL`], and returns whether there was any. Returns `None` as soon as the connection ends, or the
-/// client has sent all bytes that are `left`.
-async fn read_for_interval(wire: &Wire, left: &mut usize) -> Option<bool> {
-    let before = *left;
+/// Discards input for [`INTERVAL`], subtracts it from the `allowed` bytes, and returns whether there was any. Returns
+/// `None` as soon as the connection closes or the allowance is used up.
+async fn read_for_interval(wire: &Wire, allowed: &mut usize) -> Option<bool> {
+    let before = *allowed;
     let reading = poll_fn(|cx| {
         let mut room = [0; 4096];
         loop {
@@ -71,11 +74,11 @@ async fn read_for_interval(wire: &Wire, left: &mut usize) -> Option<bool> {
             let read = wire.with_stream(|stream| Pin::new(stream).poll_read(cx, &mut room));
             let count = room.filled().len();
             match ready!(read) {
-                Ok(()) if count > 0 && count < *left => *left -= count,
+                Ok(()) if count > 0 && count < *allowed => *allowed -= count,
                 _ => return Poll::Ready(()),
             }
         }
     });
     let is_open = timeout(INTERVAL, reading).await.is_err();
-    is_open.then_some(*left < before)
+    is_open.then_some(*allowed < before)
 }

@@ -91,10 +91,11 @@ impl SendBudget {
     }
 
     fn give_back(&self, bytes: usize) {
-        let left = self.bytes.get().saturating_sub(bytes);
-        self.bytes.set(left);
+        let remaining = self.bytes.get().saturating_sub(bytes);
+        self.bytes.set(remaining);
         self.charge.set(self.charge.bytes() - bytes - PIECE_STATE_BYTES);
-        if !self.waiting.borrow().is_empty() && left < self.limit() / 2 {
+
+        if !self.waiting.borrow().is_empty() && remaining < self.limit() / 2 {
             self.waiting.take().into_iter().for_each(Waker::wake);
         }
     }

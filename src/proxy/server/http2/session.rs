@@ -114,7 +114,8 @@ impl OpenRequest {
             self.head_freed();
             let session = &self.session;
             let kept = session.kept_bytes.get() + self.header_bytes;
-            if kept <= KEPT_BYTES_MIN || self.header_bytes <= session.client.account.spare() / 2 {
+            let may_keep = kept <= KEPT_BYTES_MIN || self.header_bytes <= session.client.account.spare() / 2;
+            if may_keep {
                 session.kept_bytes.set(kept);
                 self.head = Head::Kept;
             }

@@ -52,21 +52,25 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
         return;
     }
     let others = Some(OtherRequests { count: exchange.open.others, turn: &session.turn });
-    let body = (!exchange.is_body_read).then(|| Rc::clone(&exchange.body));
-    let answered = {
-        // Always receive the body, even while connecting to a backend: see `incoming_body`.
-        let mut answering = pin!(phases(&mut exchange, others));
+    let body = if exchange.is_body_read { None } else { Some(Rc::clone(&exchange.body)) };
+    let outcome = {
+        let mut forwarding = pin!(phases(&mut exchange, others));
         poll_fn(|cx| {
             if session.client.account.is_evicted() {
                 return Poll::Ready(Outcome::ClientGone);
             }
             ready!(session.client.worker.poll_memory(cx, None));
-            body.iter().for_each(|body| body.borrow_mut().fill(cx));
-            answering.as_mut().poll(cx)
+
+            // Keep receiving the body in every phase, even while connecting to a backend: see `incoming_body`.
+            if let Some(body) = &body {
+                body.borrow_mut().fill(cx);
+            }
+            forwarding.as_mut().poll(cx)
         })
         .await
     };
-    match answered {
+
+    match outcome {
         Outcome::Complete => {}
         Outcome::Answer(answer) => send_answer(&session, &mut exchange.respond, *answer),
         Outcome::Interrupted(AttemptError::InvalidRequestBody(_)) => return exchange.reset(Reason::PROTOCOL_ERROR),
@@ -104,7 +108,7 @@ pub(crate) struct Exchange {
     send: Option<SendStream<Piece>>,
     held: BlockedBytes,
     /// How much of a response body with known length was not sent yet.
-    left: Option<u64>,
+    unsent: Option<u64>,
     /// Whether trailers may follow the body although its length is known.
     may_trail: bool,
     /// Whether the last frame of the response was sent.
@@ -119,7 +123,7 @@ impl Exchange {
         open: OpenRequest,
         parts: &request::Parts,
         body: RecvStream,
-        mut respond: SendResponse<Piece>,
+        respond: SendResponse<Piece>,
     ) -> Result<(Self, Box<impl LaterPhases<Self> + use<>>), Refusal> {
         let session = &open.session;
         let is_whole = body.is_end_stream();
@@ -128,20 +132,7 @@ impl Exchange {
         let head = match validate::request(parts, &fields, is_whole, &session.client.config.limits) {
             Ok(head) => head,
             Err(refusal) => {
-                session.client.count_request();
-                match refusal {
-                    Refusal::Malformed => respond.send_reset(Refusal::REASON),
-                    Refusal::Page(page) => {
-                        let answer = forward::refuse(&session.client, page, parts.method == http::Method::HEAD);
-                        send_answer(session, &mut respond, *answer);
-                        let body = RefCell::new(IncomingBody::new(body, &session.window, &session.client.account));
-                        let task = session.client.account.charge(2 * TASK_BYTES);
-                        spawn(async move {
-                            discard_body(&body).await;
-                            drop(task);
-                        });
-                    }
-                }
+                refuse(session, refusal, parts, body, respond);
                 return Err(refusal);
             }
         };
@@ -160,7 +151,7 @@ impl Exchange {
             respond,
             send: None,
             held: BlockedBytes::new(&open.session.budget),
-            left: None,
+            unsent: None,
             may_trail: false,
             is_ended: false,
             alarm: None,
@@ -179,7 +170,11 @@ impl Exchange {
                     self.unreleased = bytes.len();
                     self.unread = self.unread.map(|unread| unread.saturating_sub(bytes.len() as u64));
                     let is_last = self.unread == Some(0) && !body.is_end();
-                    *(if is_last { &mut self.held_back } else { &mut self.piece }) = bytes;
+                    if is_last {
+                        self.held_back = bytes;
+                    } else {
+                        self.piece = bytes;
+                    }
                 }
                 None => {
                     let trailers = body.take_trailers();
@@ -302,16 +297,19 @@ impl Downstream for Exchange {
         if !put_fields(head, response.headers_mut()) {
             put_our_date(response.headers_mut());
         }
-        if let (Length::Known(declared), true) = (head.length, head.status != 204) {
+        if let Length::Known(declared) = head.length
+            && head.status != 204
+        {
             response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(declared));
         }
         self.open.session.client.count_response(head.status);
         self.open.session.wire.with_meter(|meter| meter.count_sent(0));
         self.open.session.footprint.head_queued(head_memory(head));
         self.may_trail = head.may_trail;
-        self.is_ended = length == Length::None || length == Length::Known(0) && !self.may_trail;
-        self.left = if let Length::Known(left) = length { Some(left) } else { None };
-        // An error occurs again when the body is sent.
+        self.is_ended = length == Length::None || (length == Length::Known(0) && !self.may_trail);
+        self.unsent = if let Length::Known(length) = length { Some(length) } else { None };
+
+        // Ignore an error here: with `send` left empty, sending the body fails and reports it.
         self.send = self.respond.send_response(response, self.is_ended).ok();
         Output::Plain
     }
@@ -340,9 +338,9 @@ impl Downstream for Exchange {
         let count = ready!(poll_capacity(send, wanted, cx))?.min(wanted);
         self.held.set(bytes.len() - count);
         let piece = Piece::new(bytes.get(..count).unwrap_or_default().to_vec(), &self.open.session.budget);
-        if let Some(left) = &mut self.left {
-            *left = left.saturating_sub(count as u64);
-            self.is_ended = *left == 0 && !self.may_trail;
+        if let Some(unsent) = &mut self.unsent {
+            *unsent = unsent.saturating_sub(count as u64);
+            self.is_ended = *unsent == 0 && !self.may_trail;
         }
         send.send_data(piece, self.is_ended).map_err(|_| io::ErrorKind::BrokenPipe)?;
         self.open.session.wire.with_meter(|meter| {
@@ -363,17 +361,20 @@ impl Downstream for Exchange {
     }
 
     fn poll_finish(&mut self, _cx: &mut Context<'_>, trailers: &[u8]) -> Poll<io::Result<()>> {
-        if !std::mem::replace(&mut self.is_ended, true) {
-            let send = self.send.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
-            let trailers = read_lines(trailers);
-            let sent = if trailers.is_empty() {
-                send.send_data(Piece::new(Vec::new(), &self.open.session.budget), true)
-            } else {
-                send.send_trailers(trailers)
-            };
-            sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
-            self.open.session.wire.with_meter(|meter| meter.count_sent(0));
+        if std::mem::replace(&mut self.is_ended, true) {
+            return Poll::Ready(Ok(()));
         }
+
+        let send = self.send.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
+        let trailers = read_lines(trailers);
+        let sent = if trailers.is_empty() {
+            send.send_data(Piece::new(Vec::new(), &self.open.session.budget), true)
+        } else {
+            send.send_trailers(trailers)
+        };
+        sent.map_err(|_| io::ErrorKind::BrokenPipe)?;
+
+        self.open.session.wire.with_meter(|meter| meter.count_sent(0));
         Poll::Ready(Ok(()))
     }
 
@@ -382,7 +383,34 @@ impl Downstream for Exchange {
     }
 }
 
-/// Receives and drops a body until it ends. After the limits of [`discard`], the drop of the body resets the stream.
+/// Rejects an invalid request: resets its stream, or sends an error page and discards the request's body.
+fn refuse(
+    session: &Session,
+    refusal: Refusal,
+    parts: &request::Parts,
+    body: RecvStream,
+    mut respond: SendResponse<Piece>,
+) {
+    session.client.count_request();
+
+    match refusal {
+        Refusal::Malformed => respond.send_reset(Refusal::REASON),
+        Refusal::Page(page) => {
+            let answer = forward::refuse(&session.client, page, parts.method == http::Method::HEAD);
+            send_answer(session, &mut respond, *answer);
+
+            let body = RefCell::new(IncomingBody::new(body, &session.window, &session.client.account));
+            let task = session.client.account.charge(2 * TASK_BYTES);
+            spawn(async move {
+                discard_body(&body).await;
+                drop(task);
+            });
+        }
+    }
+}
+
+/// Receives and discards a request body until it ends. If it exceeds the limits of [`discard`], this returns early, and
+/// dropping the body then resets the stream.
 async fn discard_body(body: &RefCell<IncomingBody>) {
     discard(UPLOAD_PAUSE_MAX, |cx| {
         let mut body = body.borrow_mut();
@@ -413,7 +441,9 @@ fn send_answer(session: &Session, respond: &mut SendResponse<Piece>, answer: Ans
     for header in answer.headers.as_slice() {
         append_field(fields, &header.as_field());
     }
-    fields.extend(answer.length().map(|length| (CONTENT_LENGTH, HeaderValue::from(length))));
+    if let Some(length) = answer.length() {
+        fields.append(CONTENT_LENGTH, HeaderValue::from(length));
+    }
     put_our_date(fields);
     session.footprint.head_queued(answer.memory() - answer.body.capacity() + fields.len() * FIELD_BYTES);
     // An error means that the client is gone.
@@ -445,9 +475,10 @@ fn put_fields(head: &ResponseHead<'_, '_>, fields: &mut HeaderMap) -> bool {
 }
 
 fn append_field(fields: &mut HeaderMap, field: &Field<'_>) {
-    let (name, value) = (HeaderName::from_bytes(field.name.as_bytes()), HeaderValue::from_bytes(field.value));
-    if let (Ok(name), Ok(value)) = (name, value) {
-        // The map has room for more names than a head of 64 KiB can have.
+    if let Ok(name) = HeaderName::from_bytes(field.name.as_bytes())
+        && let Ok(value) = HeaderValue::from_bytes(field.value)
+    {
+        // Ignore the error for a full map: it has room for more names than a head of 64 KiB can contain.
         let _ = fields.try_append(name, value);
     }
 }

@@ -170,15 +170,9 @@ mod tests {
         super::request(&parts, &fields, is_whole, &LIMITS).map(|head| {
             let cookie = head.fields.iter().filter(|field| field.name == "cookie").map(|field| field.value);
             let cookie = cookie.collect::<Vec<_>>().join(&b'|');
-            (
-                format!(
-                    "{}{} {}",
-                    head.path,
-                    String::from_utf8_lossy(&cookie),
-                    String::from_utf8_lossy(head.host.field())
-                ),
-                head.length,
-            )
+            let cookie = String::from_utf8_lossy(&cookie);
+            let host = String::from_utf8_lossy(head.host.field());
+            (format!("{}{cookie} {host}", head.path), head.length)
         })
     }
 
