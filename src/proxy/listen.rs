@@ -28,7 +28,8 @@ const BACKLOG: i32 = 4096;
 pub(super) struct ListenSocket {
     pub(super) port: Port,
     pub(super) socket: Listening,
-    /// Whether systemd keeps the sockets open too, so that the port cannot be closed. See [`scrimp_sys::inherited`].
+    /// Whether systemd keeps the sockets open too, in which case this process cannot close the port. See
+    /// [`scrimp_sys::inherited`].
     is_kept: bool,
 }
 
@@ -51,8 +52,8 @@ pub(super) enum Listening {
     Udp(Arc<Vec<Arc<UdpSocket>>>),
 }
 
-/// Returns how many descriptors a listen port takes at each address. With TCP, that is one and another one for each
-/// worker; with UDP, one for each worker.
+/// Returns how many file descriptors a listen port takes at each address: one for each worker, and with TCP one more
+/// for the original socket.
 pub(super) fn descriptors(protocol: IpProtocol, workers: usize) -> usize {
     workers + usize::from(protocol == IpProtocol::Tcp)
 }
@@ -73,15 +74,15 @@ pub(super) type Sockets = Arc<Vec<ListenSocket>>;
 /// Why a port is not open.
 #[derive(Debug)]
 pub(super) enum ListenError {
-    /// This machine does not support IPv4 or IPv6, which is fine.
+    /// This machine does not support the address family (IPv4 or IPv6). The address is skipped without an error.
     NoSuchFamily,
-    /// The port is in use. [`explain_taken`] names the program.
+    /// The port is in use. [`explain_taken`] finds out by which program.
     Taken,
-    /// Any other error. Holds the reason and a remedy.
+    /// Any other error, with its reason and a hint for the user.
     Failed(Failure),
 }
 
-/// Opens a port at one address, or takes its sockets from systemd or from the process before this one.
+/// Opens a port at one address, or inherits its sockets from systemd or from the previous process in an upgrade.
 pub(super) fn open(
     port: Port,
     address: SocketAddr,
@@ -111,7 +112,8 @@ fn bind(address: SocketAddr) -> io::Result<Socket> {
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
-    // Connections of an earlier process that are still closing must not block the port.
+
+    // Set SO_REUSEADDR, so that connections of an earlier process that are still closing do not block the port.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     Ok(socket)
@@ -128,7 +130,7 @@ fn listen(socket: Socket) -> io::Result<TcpListener> {
 /// Makes the kernel ignore or refuse further clients of a port. Clients that have already begun to connect can still be
 /// accepted.
 pub(super) fn refuse_new_clients(listener: &TcpListener) -> io::Result<()> {
-    // New kernels allow a filter on a TCP socket only with CAP_NET_ADMIN.
+    // Recent kernels allow a filter on a TCP socket only with CAP_NET_ADMIN, so a fallback is needed.
     drop_syn_packets(listener).or_else(|_| bind_to_missing_interface(listener))
 }
 
@@ -139,19 +141,19 @@ pub(super) fn has_queued_clients(listener: &TcpListener) -> bool {
 
 /// Makes the kernel refuse new clients, as if the port were closed. This needs no capability since Linux 5.7.
 fn bind_to_missing_interface(listener: &TcpListener) -> io::Result<()> {
-    // The option is SO_BINDTOIFINDEX, which applies to IPv6 too.
+    // Despite the `_v4` in its name, this method sets SO_BINDTOIFINDEX, which applies to IPv6 too.
     SockRef::from(listener).bind_device_by_index_v4(NonZeroU32::new(i32::MAX.unsigned_abs()))
 }
 
-/// Makes the kernel ignore new clients. They try again after 1 s, and may then reach the next process.
+/// Makes the kernel ignore new clients. They retransmit their SYN after 1 s, and may then reach the next process.
 fn drop_syn_packets(listener: &TcpListener) -> io::Result<()> {
-    // A packet filter: drops each packet with the flag SYN, and accepts all others. It reads the flags at byte 13 of the
-    // TCP header.
+    // A classic BPF program that drops each packet with the SYN flag, and accepts all other packets.
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF_SET: u16 = 0x45;
     const RETURN: u16 = 0x06;
     const TCP_FLAGS_OFFSET: u32 = 13;
     const SYN: u32 = 2;
+
     SockRef::from(listener).attach_filter(&[
         SockFilter::new(LOAD_BYTE, 0, 0, TCP_FLAGS_OFFSET),
         SockFilter::new(JUMP_IF_SET, 0, 1, SYN),
@@ -165,8 +167,8 @@ fn drop_syn_packets(listener: &TcpListener) -> io::Result<()> {
 const RECEIVE_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// Opens a UDP port with one socket for each worker (`SO_REUSEPORT`). The kernel gives all datagrams of one client to
-/// the same socket, as long as the number of sockets does not change. `given` are sockets that are bound to the port
-/// already.
+/// the same socket, as long as the number of sockets does not change. `sockets` are inherited sockets that are already
+/// bound to the port.
 pub(super) fn open_shared(
     address: SocketAddr,
     workers: usize,
@@ -195,6 +197,7 @@ pub(super) fn open_shared(
             Err(error) => return Err(error),
         }
     }
+
     Ok(sockets.into_iter().map(|socket| Arc::new(socket.into())).collect())
 }
 
@@ -203,6 +206,7 @@ fn bind_shared(address: SocketAddr, is_shared: bool) -> io::Result<Socket> {
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
     }
+
     socket.set_reuse_port(is_shared)?;
     set_udp_options(&socket, address)?;
     socket.bind(&address.into())?;
@@ -212,17 +216,19 @@ fn bind_shared(address: SocketAddr, is_shared: bool) -> io::Result<Socket> {
 fn set_udp_options(socket: &Socket, address: SocketAddr) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     if address.ip().is_unspecified() {
-        // Reports the address to which a datagram was sent, so that the answer can come from there.
+        // Request the destination address of each datagram, so that the reply can be sent from that address.
         match address {
             SocketAddr::V4(_) => setsockopt(socket, sockopt::Ipv4PacketInfo, &true)?,
             SocketAddr::V6(_) => setsockopt(socket, sockopt::Ipv6RecvPacketInfo, &true)?,
         }
     }
+
     let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
     Ok(())
 }
 
-/// Names the program that has a port, and a remedy. This searches the file descriptors of all processes.
+/// Reports which program is using a port, with a hint for the user. This is slow: it searches the file descriptors of
+/// all processes.
 pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failure {
     let port = address.port();
     let ip = address.ip();
@@ -230,6 +236,8 @@ pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failur
         IpProtocol::Tcp => (procfs::tcp_listeners(port), 't'),
         IpProtocol::Udp => (procfs::udp_listeners(port), 'u'),
     };
+
+    // Keep the sockets that conflict with `ip`: at the same address, or in the same family if either is a wildcard.
     let mut sockets = sockets.unwrap_or_default();
     sockets.retain(|socket| {
         let other = socket.address.ip().to_canonical();
@@ -237,6 +245,7 @@ pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failur
         let has_wildcard = other.is_unspecified() || ip.is_unspecified();
         other == ip || (is_same_family && has_wildcard)
     });
+
     let taken = format!("port {port} is taken at {ip}");
     match SocketOwner::of(&sockets) {
         Some(owner) if owner.id == std::process::id() || owner.name == "scrimp" => Failure::new(
@@ -248,9 +257,10 @@ pub(super) fn explain_taken(address: SocketAddr, protocol: IpProtocol) -> Failur
     }
 }
 
-/// Explains an error.
+/// Classifies the error of opening a port at `address`, and adds a hint for the user where one is known.
 fn explain(address: SocketAddr, error: &io::Error) -> ListenError {
     use rustix::io::Errno;
+
     let is = |errno: Errno| Errno::from_io_error(error) == Some(errno);
     let unspecified_v6 = address.is_ipv6() && address.ip().is_unspecified();
     if is(Errno::AFNOSUPPORT) || (unspecified_v6 && is(Errno::ADDRNOTAVAIL)) {
@@ -296,11 +306,14 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let mut client = TcpStream::connect(address).unwrap();
+
         refuse_new_clients(&listener).unwrap();
         assert!(TcpStream::connect_timeout(&address, std::time::Duration::from_millis(100)).is_err());
         assert!(has_queued_clients(&listener));
+
         let (mut accepted, _) = listener.accept().unwrap();
         assert!(!has_queued_clients(&listener));
+
         client.write_all(b"?").unwrap();
         accepted.read_exact(&mut [0]).unwrap();
         accepted.write_all(b"!").unwrap();
@@ -315,9 +328,11 @@ mod tests {
             ListenError::Taken => explain_taken(address, IpProtocol::Tcp),
             ListenError::NoSuchFamily => panic!("{errno:?}"),
         };
+
         assert!(reason(rustix::io::Errno::ADDRINUSE).to_string().contains("ss -ltnp 'sport = :1'"));
         assert!(reason(rustix::io::Errno::ACCESS).to_string().contains("CAP_NET_BIND_SERVICE"));
         assert!(reason(rustix::io::Errno::ADDRNOTAVAIL).to_string().contains("does not have that address"));
+
         let nothing = explain("[::]:80".parse().unwrap(), &rustix::io::Errno::AFNOSUPPORT.into());
         assert!(matches!(nothing, ListenError::NoSuchFamily));
     }
@@ -335,6 +350,7 @@ mod tests {
         let _client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         listener.set_nonblocking(false).unwrap();
         let accepted = Socket::from(listener.accept().unwrap().0);
+
         assert!(accepted.tcp_nodelay().unwrap() && accepted.keepalive().unwrap());
         assert!(accepted.out_of_band_inline().unwrap());
         assert_eq!(accepted.tcp_keepalive_time().unwrap(), std::time::Duration::from_secs(60));
@@ -345,6 +361,7 @@ mod tests {
     fn ipv4_and_ipv6_open_the_same_port() {
         let v4 = open_tcp("0.0.0.0:0".parse().unwrap()).unwrap();
         let port = v4.local_addr().unwrap().port();
+
         match open_tcp(SocketAddr::from(([0_u16; 8], port))) {
             Ok(_) | Err(ListenError::NoSuchFamily) => {}
             Err(error) => panic!("{error:?}"),

@@ -1,6 +1,6 @@
-//! The side towards clients. Each worker thread accepts connections and hands them to their protocol: `http1`, `http2`,
-//! or the crate's modules `tcp` and `udp`. The HTTP servers parse requests and pass them to `forward`. `pressure`
-//! reports limits that are reached, and returns freed memory to the kernel.
+//! The client-facing side of the proxy. Each worker thread accepts connections and hands them to their protocol:
+//! `http1`, `http2`, or the crate's modules `tcp` and `udp`. The HTTP servers parse requests and pass them to
+//! `forward`. `pressure` reports limits that are reached, and returns freed memory to the kernel.
 
 pub(crate) mod http1;
 pub(crate) mod http2;
@@ -65,14 +65,16 @@ pub(super) fn spawn(
 ) -> anyhow::Result<JoinHandle<()>> {
     let shared = Arc::clone(shared);
     let (started, has_started) = std::sync::mpsc::channel();
+
     let thread = std::thread::Builder::new().name(format!("proxy-{index}")).spawn(move || {
         let _guard = shared.stopped.clone().drop_guard();
-        // This kind of runtime cannot move to another thread, so it is created here.
+
+        // A `LocalRuntime` cannot move between threads, so the worker's thread creates it and reports the result.
         match runtime() {
             Ok(runtime) => {
                 let _ = started.send(Ok(()));
                 runtime.block_on(run(index, shared, pools, sockets, request_log));
-                // Do not wait for a disk that hangs.
+                // Do not wait for the blocking threads: they may be stuck on a disk that hangs.
                 runtime.shutdown_background();
             }
             Err(error) => {
@@ -80,16 +82,18 @@ pub(super) fn spawn(
             }
         }
     });
+
     let thread = thread.context("no thread can be started")?;
     has_started.recv().context("a worker ended at its start")?.context("no event queue can be made")?;
     Ok(thread)
 }
 
 fn runtime() -> io::Result<LocalRuntime> {
-    // Only temporary files need further threads.
+    // A few blocking threads are enough: they are mainly used for temporary files.
     Builder::new_current_thread().enable_all().max_blocking_threads(4).build_local(LocalOptions::default())
 }
 
+/// Runs a worker's main loop until the proxy stops: follows drains, pools and listen ports, and frees unused resources.
 async fn run(
     index: usize,
     shared: Arc<Shared>,
@@ -154,9 +158,9 @@ enum PortProtocol {
         /// Whether the server name in a client's first TLS message selects the application.
         is_by_name: bool,
     },
-    /// Every request selects its own route.
+    /// HTTP, where each request is routed separately.
     Http,
-    /// UDP has no connections.
+    /// A UDP port, on which no TCP connection is served.
     None,
 }
 
@@ -164,7 +168,8 @@ impl PortProtocol {
     fn of(routes: Option<&PortRoutes>) -> Self {
         match routes {
             Some(PortRoutes::Tcp(routes)) => Self::Tcp { is_by_name: routes.is_by_name() },
-            // A port without routes redirects clients to HTTPS, or has just lost its last route.
+            // Treat a port without routes as HTTP: it either redirects clients to HTTPS, or has just lost its last
+            // route.
             Some(PortRoutes::Http(_)) | None => Self::Http,
             Some(PortRoutes::Udp(_)) => Self::None,
         }
@@ -230,6 +235,7 @@ impl Worker {
             }
             stays
         });
+
         for socket in sockets.iter() {
             accepting
                 .entry(socket.socket.key())
@@ -237,6 +243,7 @@ impl Worker {
         }
     }
 
+    /// Accepts connections or receives datagrams on one listen port, until the task is aborted.
     async fn accept(self: Rc<Self>, ListenSocket { port, socket: listening, .. }: ListenSocket) {
         let result = match &listening {
             // All workers accept from one socket, so that no client waits for a busy worker while another one is free.
@@ -260,7 +267,7 @@ impl Worker {
         drop(listening);
     }
 
-    /// Accepts clients until the port is closed. Counts errors, and pauses after each.
+    /// Accepts clients until the port is closed. Counts errors, and backs off after each.
     async fn accept_all(self: &Rc<Self>, port: Port, listener: &TcpListener) {
         let mut delay = ACCEPT_BACKOFF.initial;
         loop {
@@ -291,14 +298,17 @@ impl Worker {
         if let Some(slot) = self.find_slot(address, false) {
             return self.serve(port, client, peer, address, slot);
         }
+
         let Some(waiting) = Waiting::take(&self.shared.admission) else {
-            // The clients that wait may all come from one address.
+            // The queue is full, possibly with clients of a single address. Try to evict a busy client before rejecting
+            // this one.
             if let Some(slot) = self.find_slot(address, true) {
                 return self.serve(port, client, peer, address, slot);
             }
             self.shared.counters.connections_refused.inc();
             return reset_on_close(&client);
         };
+
         let worker = Rc::clone(self);
         tokio::task::spawn_local(async move {
             let slot = worker.wait_for_slot(address).await;
@@ -321,17 +331,20 @@ impl Worker {
         }
     }
 
-    /// Starts a task for a client. If it panics, only this connection ends. `address` is `None` for a trusted proxy.
+    /// Starts a task for an admitted client. A panic in it closes only this connection. `address` is `None` for a
+    /// trusted proxy.
     fn serve(self: &Rc<Self>, port: Port, client: TcpStream, peer: SocketAddr, address: Option<IpAddr>, slot: Slot) {
         self.shared.counters.connections.inc();
         let memory = slot.open_account(&self.ledger, address).charge(CONNECTION_BYTES);
         let guard = ConnectionGuard { shared: Arc::clone(&self.shared), slot, memory };
         let since = Instant::now();
+
         let config = self.config();
         let expects_proxy_header = config.proxy_protocol.contains(&port) && config.trusts(peer.ip());
         if !expects_proxy_header {
             return self.start_task(port, client, peer, since, guard);
         }
+
         let worker = Rc::clone(self);
         self.spawn(guard.slot.at(), async move {
             let _buffers = guard.account().charge(3 * proxy_protocol::V2_BYTES_MAX);
@@ -348,7 +361,8 @@ impl Worker {
         });
     }
 
-    /// Runs a task for the connection at position `at`. It is aborted if the connection must make room for another.
+    /// Spawns `task` for the connection at position `at` in the table of clients. An eviction of the connection aborts
+    /// it.
     fn spawn(self: &Rc<Self>, at: u32, task: impl Future<Output = ()> + 'static) {
         let worker = Rc::clone(self);
         // Box the task and use `poll_fn`: an `async` block around the task would reserve room for it twice.
@@ -357,11 +371,12 @@ impl Worker {
             ready!(worker.poll_memory(cx, Some(at)));
             task.as_mut().poll(cx)
         });
+
         self.shared.admission.clients.set_task(at, tokio::task::spawn_local(task).abort_handle());
     }
 
-    /// Starts the task that serves the protocol. Earlier steps have their own tasks, so that a connection does not hold
-    /// their memory for its whole life.
+    /// Starts the task that serves the port's protocol. The PROXY protocol header and the TLS handshake run in separate
+    /// tasks, so that a connection does not hold their memory for its whole life.
     fn start_task(
         self: &Rc<Self>,
         port: Port,
@@ -382,7 +397,8 @@ impl Worker {
                 self.spawn(at, async move {
                     let shared = &worker.shared;
                     if let Some(client) = shared.tls.server.accept(shared, guard.account(), client, port, since).await {
-                        // The time for the handshake does not count for the first request.
+                        // Restart the clock, so that the handshake does not count against the timeout for the first
+                        // request.
                         let serving = http1::serve(Rc::clone(&worker), client, peer, port, Instant::now(), guard);
                         worker.spawn(at, serving);
                     }
@@ -405,6 +421,7 @@ pub(super) async fn read_proxy_header(stream: &TcpStream) -> io::Result<Option<S
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         let before = header.len();
         header.extend_from_slice(&peeked[..count]);
         let parsed = proxy_protocol::parse(&header);
@@ -413,7 +430,8 @@ pub(super) async fn read_proxy_header(stream: &TcpStream) -> io::Result<Option<S
             Parsed::Partial => count,
             Parsed::Invalid => return Err(io::ErrorKind::InvalidData.into()),
         };
-        // These bytes were peeked, so they can be read at once.
+
+        // Consume only the bytes of the header. They were already peeked, so the read cannot block.
         if stream.try_read(&mut peeked[..header_bytes])? != header_bytes {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -470,7 +488,7 @@ mod tests {
         Ok(sender.send_request(request, true)?.0.await?.status().as_u16())
     }
 
-    /// The log of this process.
+    /// The warnings and errors that [`Logger`] has captured in this test process.
     static LOG: Mutex<String> = Mutex::new(String::new());
 
     struct Logger;
@@ -496,6 +514,7 @@ mod tests {
     async fn panic_ends_only_its_connection_or_stream() {
         tracing::subscriber::set_global_default(Logger).unwrap();
         let _sockets = scrimp_sys::inherited::TEST_LOCK.lock().await;
+
         // No other test uses this address, so the port stays free.
         let ip = [127, 0, 0, 72].into();
         let listen = Port::new(std::net::TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap().port()).unwrap();
@@ -521,6 +540,8 @@ mod tests {
             })
             .await;
         }
+
+        // A panic in an HTTP/2 request resets only its stream.
         let (sender, connection) = h2::client::handshake(TcpStream::connect(address).await.unwrap()).await.unwrap();
         let connection = tokio::spawn(connection);
         for panics in 4..=6 {
@@ -531,6 +552,7 @@ mod tests {
 
         assert!(get(&mut other, "/").await.starts_with("HTTP/1.1 502 "), "other connections are not affected");
         assert_eq!((counters.connections.get(), counters.connections_closed.get()), (5, 3));
+
         let line = format!("GET a{PANIC_PATH} for 127.0.0.1: the proxy panicked");
         until("the request is logged", || LOG.lock().unwrap().contains(&line)).await;
         connection.abort();

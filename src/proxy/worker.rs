@@ -31,13 +31,14 @@ use crate::udp::flow::Udp;
 use crate::upstream::http1_pool::UpstreamPool;
 use crate::upstream::http2_pool::Connections;
 
-/// How often a waiting client checks whether another client has become idle.
+/// How often a client that waits for a slot checks whether another client has become idle and can be evicted.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a draining proxy waits for the next request on a connection.
 const DRAIN_IDLE: Duration = Duration::from_secs(1);
 
-/// From this number of addresses on, a full memory budget may be the work of ordinary visitors.
+/// With at least this many client addresses, a full memory budget may be caused by ordinary visitors rather than an
+/// attack.
 const CROWD_ADDRESSES: usize = 64;
 
 /// The state that all tasks of one worker share.
@@ -53,16 +54,17 @@ pub(super) struct Worker {
     pub(super) list_changes: ListChanges,
     /// Notified when the proxy begins to drain.
     pub(super) drain_started: Rc<LocalNotify>,
-    /// Clients without a request.
+    /// Keep-alive clients that have no request in progress.
     pub(super) idle_clients: Rc<IdleClients>,
     /// Orders the clients that wait for a connection slot. The client that holds this lock gets the next slot.
     pub(super) slot_queue: Mutex<()>,
     /// When the proxy began to drain, because it is shutting down or because the balancer is leaving. `None` if it does
     /// not drain.
     pub(super) draining_since: Cell<Option<Instant>>,
-    /// Whether the proxy drains because it ends.
+    /// Whether the proxy drains because this process is about to exit. Unlike leaving, that cannot be undone.
     pub(super) is_ending: Cell<bool>,
-    /// Whether the proxy drains because the balancer stops. A process that was replaced drains too, but keeps its streams.
+    /// Whether the proxy drains because the balancer stops. `false` after an upgrade: the replaced process drains too,
+    /// but keeps its long-lived streams open.
     pub(super) is_stopping: Cell<bool>,
     pub(super) udp: Udp,
     pub(super) request_lines: Rc<Lines>,
@@ -71,14 +73,14 @@ pub(super) struct Worker {
     pub(super) config: RefCell<Rc<Settings>>,
 }
 
-/// The newest pools. While they do not change, an access costs one atomic load.
+/// A worker's cached snapshot of the newest pools. While they do not change, an access costs one atomic load.
 pub(super) struct CurrentPools {
     pub(super) source: watch::Receiver<Arc<Pools>>,
     pub(super) pools: Arc<Pools>,
 }
 
-/// The settings, shared by the connections of one worker with an `Rc`. With the `Arc` alone, the workers would compete
-/// for its counter.
+/// The settings, wrapped so that the connections of one worker can share them through an `Rc`. Cloning the `Arc`
+/// instead would make all workers contend for its reference count.
 pub(super) struct Settings(pub(super) Arc<Config>);
 
 impl Deref for Settings {
@@ -97,15 +99,16 @@ impl Worker {
             let pools = newest.source.get_and_update();
             newest.pools = pools;
         }
+
         look(&newest.pools)
     }
 
-    /// Whether the proxy drains, so that connections should end after their next response.
+    /// Whether the proxy drains, so that connections should close after their next response.
     pub(super) fn is_draining(&self) -> bool {
         self.draining_since.get().is_some()
     }
 
-    /// Begins or ends a drain, and wakes the connections.
+    /// Starts or cancels a drain, and wakes the connections.
     pub(super) fn set_draining(&self, is_draining: bool) {
         self.draining_since.set(is_draining.then(Instant::now));
         self.changes.notify_waiters();
@@ -113,13 +116,14 @@ impl Worker {
         self.idle_clients.wake();
     }
 
-    /// Whether a client has connected to a balancer that was leaving already. It has the usual time for its first request.
+    /// Whether a client connected after the balancer had begun to leave. Such a client gets the normal timeout for its
+    /// first request, not the short one of a drain.
     pub(super) fn is_late_client(&self, connected: Instant) -> bool {
         !self.is_ending.get() && self.draining_since.get().is_some_and(|since| since <= connected)
     }
 
-    /// Returns when to close a connection that has had no request since `idle_since`, if the proxy drains. A request may
-    /// be on its way.
+    /// Returns when a draining proxy closes a connection that has been idle since `idle_since`, or `None` if it does
+    /// not drain. The close is delayed because a request may already be in flight.
     pub(super) fn drain_deadline(&self, idle_since: Instant) -> Option<Instant> {
         self.draining_since.get().map(|since| since.max(idle_since) + DRAIN_IDLE)
     }
@@ -147,13 +151,14 @@ impl Worker {
         }
     }
 
-    /// Ready unless the memory budget is exceeded. Then the task of `cx` lets evicted connections close first. Otherwise,
-    /// all tasks that are ready would take more memory before any is freed. See `Budget::make_room` for `at`.
+    /// Ready unless the memory budget is exceeded. In that case the task yields, so that evicted connections close
+    /// before other tasks take even more memory. See `Budget::make_room` for `at`.
     #[inline]
     pub(super) fn poll_memory(&self, cx: &Context<'_>, at: Option<u32>) -> Poll<()> {
         if self.shared.memory.make_room(&self.shared.admission.clients, at) {
             return Poll::Ready(());
         }
+
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -164,22 +169,24 @@ impl Worker {
         self.idle_clients.close_one(Instant::now(), |address| clients.count(address))
     }
 
-    /// Closes an idle client in favour of a new one if a crowd takes much of the memory budget. Otherwise, keep-alive
-    /// connections would fill it, and busy clients would be evicted since they hold more.
+    /// Closes an idle client in favour of a new one, if many addresses together take much of the memory budget.
+    /// Otherwise idle keep-alive connections would fill the budget, and busy clients would be evicted because they hold
+    /// more.
     pub(super) fn thin_out_idle(&self) {
         if self.shared.memory.is_crowded() && self.shared.admission.clients.address_count() >= CROWD_ADDRESSES {
             self.close_idle();
         }
     }
 
-    /// Finds a slot for a client from `address`: a free one, or that of an idle client, or that of a client whose
-    /// address has the most connections. Busy clients are evicted only if `has_waited` is true, or if no client is
-    /// idle.
+    /// Finds a slot for a client from `address`: a free one, or else by evicting an idle client, or else by evicting a
+    /// client of the address with the most connections. Busy clients are evicted only if the new client `has_waited`,
+    /// or if no client is idle.
     pub(super) fn find_slot(&self, address: Option<IpAddr>, has_waited: bool) -> Option<Slot> {
         let admission = &self.shared.admission;
         if let Some(slot) = Slot::take(admission, address) {
             return Some(slot);
         }
+
         if !self.close_idle() {
             let may_evict_busy = has_waited || self.idle_clients.is_empty();
             if !may_evict_busy || !admission.clients.evict_from_busiest(address) {
@@ -187,10 +194,12 @@ impl Worker {
             }
             self.shared.counters.connections_ended.inc();
         }
+
         Slot::take_over(admission, address)
     }
 
-    /// Waits for a slot, behind the clients of this worker that came before. Returns `None` if the ports close.
+    /// Waits for a connection slot, behind this worker's clients that came earlier. Returns `None` if the listen ports
+    /// close.
     pub(super) async fn wait_for_slot(&self, address: Option<IpAddr>) -> Option<Slot> {
         let admission = &self.shared.admission;
         let began = Instant::now();
@@ -199,23 +208,27 @@ impl Worker {
         let _turn = match timeout(idle::IDLE_MIN, &mut queued).await {
             Ok(turn) => turn,
             Err(_) => {
-                // The clients ahead in the queue may all come from one address, and cannot evict others.
+                // Try once out of turn. The clients ahead may all come from the busiest address, which cannot evict
+                // anyone, whereas this client may be able to.
                 if let Some(slot) = self.find_slot(address, true) {
                     return Some(slot);
                 }
                 queued.await
             }
         };
+
         loop {
             // Register before the check, so that a slot that becomes free in between is not missed.
             let mut room = pin!(admission.room.notified());
             room.as_mut().enable();
+
             if self.shared.closing.is_cancelled() && !inherited::has_successor() {
                 return None;
             }
             if let Some(slot) = self.find_slot(address, began.elapsed() >= idle::IDLE_MIN) {
                 return Some(slot);
             }
+
             admission.request_room();
             let _ = timeout(CHECK_INTERVAL, room).await;
         }
@@ -230,11 +243,11 @@ impl Worker {
     }
 }
 
-/// Counts the end of a client's connection, also after a panic.
+/// Holds a client connection's slot and memory, and counts the connection as closed when dropped, even after a panic.
 pub(super) struct ConnectionGuard {
     pub(super) shared: Arc<Shared>,
     pub(super) slot: Slot,
-    /// The memory that each connection has. Declared after the slot, so that the account outlives it.
+    /// The fixed memory overhead of a connection. Declared after `slot`, so that the account outlives the slot.
     pub(super) memory: Charge,
 }
 
@@ -255,8 +268,8 @@ impl Drop for ConnectionGuard {
     }
 }
 
-/// Whether an application has reached its limit of connections and flows. Workers check it without a lock, so that a
-/// few more may slip in.
+/// Whether an application has reached its `limit` of connections and flows. Workers check this without a lock, so the
+/// limit may be exceeded by a few.
 pub(super) fn is_full(pool: &Pool, limit: Option<u32>) -> bool {
     limit.is_some_and(|limit| limit <= pool.app_uses())
 }

@@ -1,12 +1,14 @@
 //! Admission control: limits connections and UDP flows by file descriptors. Every file descriptor that clients can make
 //! the proxy open takes a slot.
 //!
-//! Some file descriptors are reserved for seed stores, gossip, health checks, the admin API and logs. Of the others,
-//! listening sockets take theirs first. UDP flows may take most of the rest, but connections and flows always leave
-//! each other some. A client connection takes two slots, its own and one for a connection to a backend, so that every
-//! accepted client can be served. Extra backend connections, beyond the one reserved per client, take one slot each:
-//! for parallel requests of one HTTP/2 client, for idle pooled connections, for connections that many clients share,
-//! and for temporary files.
+//! Some file descriptors are reserved for seed stores, gossip, health checks, the admin API and logs. Listening sockets
+//! take theirs from the remainder first. UDP flows may take most of what is left, but connections and flows always
+//! leave each other some.
+//!
+//! A client connection takes two slots, its own and one for a connection to a backend, so that every accepted client
+//! can be served. Extra backend connections, beyond the one reserved per client, take one slot each. They are needed
+//! for parallel requests of one HTTP/2 client, for idle pooled connections, and for connections that many clients
+//! share. A temporary file also takes an extra slot.
 //!
 //! When slots for clients run out, idle clients are closed, and then clients of the address with the most connections
 //! (see `clients`). When slots for extra backend connections run out, HTTP/2 clients with many open requests wait
@@ -28,10 +30,10 @@ use crate::limit::clients::Clients;
 use crate::limit::memory::{Account, Charge, Ledger, Usage};
 use crate::settings::Limits;
 
-/// How often a drain checks whether connections have ended.
+/// How often a drain checks whether the remaining connections have closed.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One in 8 file descriptors is reserved, but at least 64 and at most 512.
+/// One in 8 file descriptors is reserved for the rest of the node, such as gossip and logs: at least 64, at most 512.
 const RESERVE_PART: u64 = 8;
 const RESERVE_MIN: u64 = 64;
 const RESERVE_MAX: u64 = 512;
@@ -39,10 +41,11 @@ const RESERVE_MAX: u64 = 512;
 /// Number of file descriptors of one worker's event loop.
 const DESCRIPTORS_PER_WORKER: u64 = 4;
 
-/// There may be one pipe for every 64 file descriptors. A pipe takes two.
+/// One splice pipe is allowed for every 64 file descriptors. Each pipe takes two of them.
 const DESCRIPTORS_PER_PIPE: u64 = 64;
 
-/// Maximum number of pipes of all workers. The kernel allows one user no more of their size.
+/// Maximum number of splice pipes of all workers. The kernel's per-user limit on pipe memory allows no more of their
+/// size.
 const PIPES_MAX: u64 = 256;
 
 /// One in 32 file descriptors is for clients that wait for a slot, but at most as many as the kernel's listen backlog
@@ -50,22 +53,23 @@ const PIPES_MAX: u64 = 256;
 const WAITING_PART: u64 = 32;
 const WAITING_MAX: u64 = 4096;
 
-/// Listening sockets leave one in 4 file descriptors to clients.
+/// Listening sockets must leave at least a quarter of the file descriptors to clients.
 const SHARE_OF_CLIENTS: usize = 4;
 
-/// One in 4 slots is for connections, however many flows there are.
+/// UDP flows must leave a quarter of the slots to connections.
 const SHARE_OF_CONNECTIONS: usize = 4;
 
-/// One in 16 slots is for flows, however many connections there are.
+/// Connections must leave 1/16 of the slots to UDP flows.
 const SHARE_OF_FLOWS: usize = 16;
 
-/// One in 8 slots is for extra backend connections, however many clients there are.
+/// Client connections must leave 1/8 of the connection slots to extra backend connections.
 const SHARE_OF_EXTRA: usize = 8;
 
 /// Memory of a UDP flow, with its task and its entries in tables.
 const FLOW_BYTES: usize = 2048;
 
-/// Flows may take a quarter of the memory budget. They have their own eviction, since their addresses can be forged.
+/// UDP flows may take a quarter of the memory budget. Their source addresses can be forged, so they have this separate
+/// limit and are not evicted by address like connections.
 const MEMORY_PART_OF_FLOWS: usize = 4;
 
 /// Optional backend connections have the priority of a client with this many other open requests.
@@ -114,9 +118,12 @@ impl Admission {
         let pipes = (descriptors_max / DESCRIPTORS_PER_PIPE).min(PIPES_MAX) / workers;
         let reserve = (descriptors_max / RESERVE_PART).clamp(RESERVE_MIN, RESERVE_MAX);
         let reserve = reserve + (DESCRIPTORS_PER_WORKER + 2 * pipes) * workers;
-        // Twice, for waiting clients and for those that replace a connection that is still closing.
+
+        // Set `waiting` descriptors aside twice: for clients that wait for a slot, and for clients that replace an
+        // evicted connection that is still closing.
         let waiting = (descriptors_max / WAITING_PART).clamp(1, WAITING_MAX);
         let descriptors = descriptors_max.saturating_sub(reserve + 2 * waiting).max(2);
+
         let admission = Self {
             descriptors_max,
             descriptors: usize::try_from(descriptors).unwrap_or(usize::MAX),
@@ -128,6 +135,7 @@ impl Admission {
         admission
     }
 
+    /// Applies the configured limits and a memory budget of `memory` bytes, and wakes the clients that wait for a slot.
     pub(crate) fn set_limits(&self, limits: &Limits, memory: usize) {
         let flows = (limits.udp_flows as usize).min(memory / MEMORY_PART_OF_FLOWS / FLOW_BYTES);
         self.flows_limit.store(flows, Ordering::Relaxed);
@@ -142,10 +150,11 @@ impl Admission {
                  (LimitNOFILE= in a systemd unit)"
             );
         }
+
         self.room.notify_waiters();
     }
 
-    /// Records how many file descriptors the listening sockets take. Clients get the others.
+    /// Records how many file descriptors the listening sockets take. The remaining ones are available to clients.
     pub(crate) fn set_listening(&self, descriptors: usize) {
         self.listening.store(descriptors, Ordering::Relaxed);
     }
@@ -153,11 +162,12 @@ impl Admission {
     /// Checks whether listening sockets may take this many file descriptors.
     ///
     /// # Errors
-    /// The reason and a remedy, as a message for users.
+    /// Too few would be left for clients. The failure has a message and a hint for the user.
     pub(crate) fn check_listening(&self, descriptors: usize) -> Result<(), Failure> {
         if descriptors <= self.descriptors - self.descriptors / SHARE_OF_CLIENTS {
             return Ok(());
         }
+
         Err(Failure::new(
             format!(
                 "listening sockets would take {descriptors} of {} file descriptors, which leaves too few for clients",
@@ -220,27 +230,28 @@ impl Admission {
         self.is_draining.load(Ordering::Acquire)
     }
 
-    /// Waits until all connections have ended that were open when the drain began.
+    /// Waits until all connections that were open when the drain began have closed.
     pub(crate) async fn early_closed(&self) {
         while self.open() > self.late.load(Ordering::Acquire) {
             tokio::time::sleep(DRAIN_INTERVAL).await;
         }
     }
 
-    /// Waits until all late connections and all flows have ended.
+    /// Waits until all UDP flows, and all connections accepted since the drain began, have closed.
     pub(crate) async fn late_closed(&self) {
         while self.late.load(Ordering::Acquire) > 0 || self.flows.load(Ordering::Acquire) > 0 {
             tokio::time::sleep(DRAIN_INTERVAL).await;
         }
     }
 
-    /// Waits until all connections and all flows have ended.
+    /// Waits until all connections and all UDP flows have closed.
     pub(crate) async fn all_closed(&self) {
         while self.open() > 0 || self.flows.load(Ordering::Acquire) > 0 {
             tokio::time::sleep(DRAIN_INTERVAL).await;
         }
     }
 
+    /// Counts a new UDP flow. Returns `false` if there is no slot for it.
     pub(crate) fn enter_flow(&self) -> bool {
         let slots = self.slots().saturating_sub(self.extra.load(Ordering::Relaxed));
         let unused_by_clients = slots.saturating_sub(self.open.load(Ordering::Relaxed).saturating_mul(2));
@@ -265,12 +276,14 @@ impl Admission {
         half + half / (others + 1)
     }
 
+    /// Decrements `count`, the counter of connections or of flows, and wakes a client that waits for a slot.
     pub(crate) fn leave(&self, count: &AtomicUsize) {
         count.fetch_sub(1, Ordering::AcqRel);
         self.room.notify_one();
     }
 }
 
+/// Increments `count` if it is below `limit`. Returns whether it did.
 fn enter(count: &AtomicUsize, limit: usize) -> bool {
     count.fetch_update(Ordering::AcqRel, Ordering::Acquire, |open| (open < limit).then_some(open + 1)).is_ok()
 }
@@ -287,13 +300,13 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    /// Takes a free slot for a client at `address`, which is `None` for a trusted proxy, since that forwards many
-    /// clients.
+    /// Takes a free slot for a client at `address`, or returns `None` at the limit. `address` is `None` for a trusted
+    /// proxy, which forwards many clients.
     pub(crate) fn take(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
         Self::take_below(admission, address, admission.limit())
     }
 
-    /// Takes the slot of an evicted connection before that has closed.
+    /// Takes the slot of an evicted connection that may still be closing, and so may briefly exceed the limit.
     pub(crate) fn take_over(admission: &Arc<Admission>, address: Option<IpAddr>) -> Option<Self> {
         Self::take_below(admission, address, admission.limit() + admission.waiting_max)
     }
@@ -318,7 +331,7 @@ impl Slot {
         Account::new(ledger, Arc::clone(&self.usage), address)
     }
 
-    /// Counts the connection for `address`, which a trusted proxy has sent.
+    /// Attributes the connection to `address`, the client address that a trusted proxy has reported.
     pub(crate) fn set_address(&self, address: IpAddr) {
         self.admission.clients.set_address(self.at, address);
     }
@@ -361,8 +374,8 @@ impl Drop for Waiting {
 pub(crate) struct BackendSlot(Arc<Admission>);
 
 impl BackendSlot {
-    /// Takes a slot at the lowest priority, that of a client with 100 open requests. It leaves about half of the slots to
-    /// requests that cannot do without one.
+    /// Takes a slot at the lowest priority, that of a client with 100 open requests. It leaves about half of the slots
+    /// to requests that cannot do without one.
     pub(crate) fn take_spare(admission: &Arc<Admission>) -> Option<Self> {
         Self::take(admission, LOWEST_PRIORITY_REQUESTS)
     }
@@ -423,7 +436,7 @@ mod tests {
         Arc::new(admission)
     }
 
-    /// Lets in as many flows as possible, then client connections.
+    /// Admits as many flows as possible, then as many client connections. Returns both counts.
     fn enter_all(admission: &Arc<Admission>) -> (usize, usize) {
         let flows = (0..1000).take_while(|_| admission.enter_flow()).count();
         let clients: Vec<Slot> = (0..1000).map_while(|_| Slot::take(admission, None)).collect();
@@ -460,6 +473,7 @@ mod tests {
     fn listen_sockets_come_first() {
         let admission = with_slots(400, None, 0);
         assert_eq!(admission.check_listening(300), Ok(()));
+
         admission.set_listening(300);
         assert_eq!(enter_all(&admission), (0, 44));
         assert!(admission.check_listening(301).unwrap_err().to_string().contains("LimitNOFILE"));
@@ -473,7 +487,9 @@ mod tests {
             extra.extend((0..1000).map_while(|_| BackendSlot::take(&admission, others)));
             extra.len()
         };
+
         assert_eq!([99, 2, 1, 0].map(&mut open), [101, 133, 150, 200]);
+
         // Each client connection takes another slot for a connection to a backend.
         assert_eq!(enter_all(&admission), (0, 100));
     }

@@ -1,8 +1,10 @@
-//! A table of fixed size for the allowances of clients: how much of a rate, or of its wrong passwords, each has used.
+//! A fixed-size table of per-client allowances: how much of a rate limit, or of its login attempts, each client has
+//! used.
 //!
-//! A keyed hash assigns each key to a set of [`WAYS`] entries, so clients cannot aim at each other's entries. A new key
-//! replaces the entry of its set whose allowance is fullest. That client begins anew: a flood of addresses refuses nobody,
-//! and the clients that are near their limit are forgotten last. This module does no I/O.
+//! A keyed hash assigns each key to a set of [`WAYS`] entries, so an attacker cannot target another client's entry. A
+//! new key replaces the least used entry of its set, and the client of that entry starts over with a full allowance. A
+//! flood of addresses therefore locks no client out, and clients that are near their limit are forgotten last.
+//! This module does no I/O.
 
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::OnceLock;
@@ -18,11 +20,12 @@ pub(crate) trait Allowance: Default {
     /// Number of entries in the table.
     const ENTRIES: usize;
 
-    /// Returns the part that is used at `now`, from 0 to 1. Times count from the creation of the table.
+    /// Returns the fraction of the allowance that is used at `now`, from 0 to 1. `now` is the time since the table was
+    /// created.
     fn used(&self, now: Duration) -> f64;
 }
 
-/// Entries with the hashes of their keys.
+/// The entries among which a key is searched, each with the hash of its key.
 type Set<A> = [(u64, A); WAYS];
 
 /// The allowances of all clients, shared by all workers. Each set has its own lock.
@@ -39,7 +42,8 @@ impl<A: Allowance> Allowances<A> {
         Self { hasher: RandomState::new(), created: now, sets: OnceLock::new() }
     }
 
-    /// Calls `change` with the allowance of `key`, which is added if it is missing, and with the table's time.
+    /// Calls `change` with the allowance of `key` and the time since the table was created. An unknown key gets a full
+    /// allowance.
     pub(crate) fn update<T>(&self, key: impl Hash, now: Instant, change: impl FnOnce(&mut A, Duration) -> T) -> T {
         let hash = self.hasher.hash_one(key);
         let now = now.saturating_duration_since(self.created);
@@ -50,6 +54,7 @@ impl<A: Allowance> Allowances<A> {
             set[least_used] = (hash, A::default());
             least_used
         });
+
         change(&mut set[at].1, now)
     }
 
@@ -68,6 +73,7 @@ impl<A: Allowance> Allowances<A> {
         Some(change(allowance, now))
     }
 
+    /// Locks the set to which `hash` belongs.
     fn lock(&self, hash: u64) -> MutexGuard<'_, Set<A>> {
         let sets = self.sets.get_or_init(|| (0..A::ENTRIES.div_ceil(WAYS)).map(|_| Mutex::default()).collect());
         let at = usize::try_from(hash % sets.len() as u64).unwrap_or(0);

@@ -1,5 +1,5 @@
-//! The table of all client connections. When slots run out, it evicts a connection of the IP address that has the most.
-//! The memory budget evicts connections from it too.
+//! The table of all client connections. When connection slots run out, it evicts a connection of the IP address that
+//! has the most. The memory budget also uses the table to find and evict connections.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,9 +11,8 @@ use crate::limit::hosts::{Hosts, network};
 use crate::limit::memory::Usage;
 use crate::limit::memory::victims::Candidate;
 
-/// How many random connections are compared to find one of the address with the most. They miss an address with a
-/// quarter of all connections once in a hundred million times, and the cost does not grow with the number of
-/// connections.
+/// Number of random connections that are sampled to find the address with the most. Sampling keeps the cost independent
+/// of the number of connections. An address with a quarter of all connections is missed once in 100 million times.
 const DRAWS: usize = 64;
 
 /// All open client connections. The lock is taken when a connection is opened or closed, and never for a request.
@@ -25,7 +24,7 @@ struct Table {
     slots: Vec<Option<Client>>,
     free: Vec<u32>,
     hosts: Hosts,
-    /// Number of connections without an address that were not evicted.
+    /// Number of open connections from trusted proxies, which count for no address. Evicted ones are not included.
     proxy_connections: usize,
     last_number: u64,
 }
@@ -54,11 +53,12 @@ impl Clients {
             table.slots[at as usize] = client;
             return at;
         }
+
         table.slots.push(client);
         u32::try_from(table.slots.len() - 1).unwrap_or(u32::MAX)
     }
 
-    /// Counts a connection for `address` from now on: a trusted proxy has sent the client's address.
+    /// Attributes the connection at position `at` to `address`, the client address that a trusted proxy has reported.
     pub(crate) fn set_address(&self, at: u32, address: IpAddr) {
         let mut table = self.0.lock();
         let Some(client) = table.client(at).filter(|client| !client.is_evicted) else { return };
@@ -68,7 +68,8 @@ impl Clients {
         table.count(Some(address));
     }
 
-    /// Remembers the task that serves a connection from now on, so that it can be evicted.
+    /// Registers the task that serves the connection at position `at`, so that an eviction can abort it. Aborts the
+    /// task at once if the connection was already evicted.
     pub(crate) fn set_task(&self, at: u32, task: AbortHandle) {
         let unused = match self.0.lock().client(at) {
             Some(client) if !client.is_evicted => client.task.replace(task),
@@ -92,11 +93,14 @@ impl Clients {
         {
             table.uncount(client.address);
         }
+
         if table.free.len() == table.slots.len() {
             // The table is empty: release the capacity that a peak of connections has left behind.
             table.slots = Vec::new();
             table.free = Vec::new();
         }
+
+        // The entry may hold the last handle of a task, so drop it outside of the lock.
         drop(table);
         drop(client);
     }
@@ -111,21 +115,22 @@ impl Clients {
         self.0.lock().client(at)?.address.map(network)
     }
 
-    /// Returns the number of addresses. Each connection of a trusted proxy counts as one.
+    /// Returns the number of distinct client addresses. Each connection of a trusted proxy counts as one.
     pub(crate) fn address_count(&self) -> usize {
         let table = self.0.lock();
         table.hosts.len() + table.proxy_connections
     }
 
-    /// Evicts a connection of the address with the most, if the newcomer has fewer. Returns whether it evicted one.
+    /// Evicts a connection of the address with the most connections, to make room for a client at `newcomer`. Returns
+    /// `false` if no address has enough connections for that (see [`Hosts::is_evictable`]).
     pub(crate) fn evict_from_busiest(&self, newcomer: Option<IpAddr>) -> bool {
         let Some(task) = self.0.lock().take_one_of_busiest(newcomer) else { return false };
         task.abort();
         true
     }
 
-    /// Evicts the connections that `choose` selects from all, and returns them. Calls `mark` for each while it is still in
-    /// the table.
+    /// Passes all open connections to `choose`, evicts those that it selects, and returns them. Calls `mark` for each
+    /// victim under the table's lock, before the connection can close.
     pub(crate) fn evict(
         &self,
         choose: impl FnOnce(Vec<Candidate>) -> Vec<Candidate>,
@@ -137,6 +142,7 @@ impl Clients {
             Some(Candidate { at, number: *number, network: address.map(network), bytes: usage.bytes() })
         });
         let victims = choose(candidates.collect());
+
         let mut tasks = Vec::new();
         for victim in &victims {
             if let Some(client) = &table.slots[victim.at] {
@@ -144,6 +150,7 @@ impl Clients {
             }
             tasks.extend(table.evict(victim.at));
         }
+
         drop(table);
         tasks.iter().for_each(AbortHandle::abort);
         victims
@@ -169,6 +176,8 @@ impl Table {
         self.slots.get_mut(at as usize)?.as_mut()
     }
 
+    /// Samples the connections, marks one of the busiest address as evicted, and returns its task for the caller to
+    /// abort.
     fn take_one_of_busiest(&mut self, newcomer: Option<IpAddr>) -> Option<AbortHandle> {
         let length = self.slots.len();
         let draw = |number| if length <= DRAWS { number } else { fastrand::usize(..length) };
@@ -177,6 +186,7 @@ impl Table {
             Some((self.hosts.count(client.address?), at))
         });
         let (most, at) = drawn.max()?;
+
         let newcomer = newcomer.map_or(0, |address| self.hosts.count(address));
         if !Hosts::is_evictable(most, length - self.free.len(), newcomer) {
             return None;
@@ -212,15 +222,18 @@ mod tests {
             task
         };
         let newcomer = |address: &str| clients.evict_from_busiest(address.parse().ok());
+
         let few = [open("192.0.2.1"), open("192.0.2.2"), open("192.0.2.2")];
-        // Addresses of one network count together.
+        // IPv6 addresses of one /64 network count as one address.
         let many: Vec<_> = (1..=4).map(|last| open(&format!("2001:db8::{last}"))).collect();
+
         assert!(!newcomer("2001:db8::5"), "an address does not push out its own connections");
         for remaining in [3, 2, 1] {
             assert!(newcomer("192.0.2.9"));
             tokio::task::yield_now().await;
             assert_eq!(many.iter().filter(|task| !task.is_finished()).count(), remaining);
         }
+
         assert!(newcomer("192.0.2.9"), "the next address has two");
         assert!(!newcomer("192.0.2.9"), "each address has one");
         drop(few);

@@ -1,12 +1,12 @@
-//! Fair sharing of temporary files among client addresses: counts the bytes and files of each address, and decides which
-//! file is evicted when space or file descriptors run out. This module does no I/O.
+//! Fair sharing of temporary files among client addresses: counts the bytes and files of each address, and decides
+//! which file is evicted when space or file descriptors run out. This module does no I/O.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 
 use crate::limit::hosts::network;
 
-/// The number of a file. No number is used twice.
+/// Identifies a temporary file. IDs are never reused.
 pub(super) type FileId = u64;
 
 /// The open temporary files. `T` is what the caller needs to evict one.
@@ -14,7 +14,7 @@ pub(super) type FileId = u64;
 pub(super) struct DiskShares<T> {
     files: HashMap<FileId, Share<T>>,
     addresses: HashMap<IpAddr, Held>,
-    /// The size of all files together.
+    /// Total size of all files.
     bytes: u64,
 }
 
@@ -26,7 +26,7 @@ struct Share<T> {
     owner: T,
 }
 
-/// The files of one address, and their size together.
+/// The number and total size of the files of one client address.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Held {
     pub(super) bytes: u64,
@@ -51,15 +51,18 @@ impl<T> DiskShares<T> {
     pub(super) fn remove(&mut self, id: FileId) -> Option<T> {
         self.resize(id, |_| 0);
         let Share { address, owner, .. } = self.files.remove(&id)?;
+
         let held = self.addresses.get_mut(&address)?;
         held.files -= 1;
         if held.files == 0 {
             self.addresses.remove(&address);
         }
+
         if self.files.is_empty() {
-            // Frees the memory that many files have needed.
+            // Release the capacity that a peak of files has left behind in the maps.
             *self = Self::default();
         }
+
         Some(owner)
     }
 
@@ -86,38 +89,41 @@ impl<T> DiskShares<T> {
         self.files.get_mut(&id).map(|share| &mut share.owner)
     }
 
-    /// Returns the size of all files together.
+    /// Returns the total size of all files, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Returns the files that `address` has.
+    /// Returns the number and total size of the files of `address`.
     pub(super) fn held_by(&self, address: IpAddr) -> Held {
         self.addresses.get(&network(address)).copied().unwrap_or_default()
     }
 
-    /// Whether `address` would hold no more than all files leave free of `limit`, if it had `more` bytes more.
+    /// Whether `address` may take `more` bytes. Afterwards, it must hold no more than the part of `limit` that is still
+    /// free.
     pub(super) fn is_within_share(&self, address: IpAddr, more: u64, limit: u64) -> bool {
         self.bytes + self.held_by(address).bytes + 2 * more <= limit
     }
 
-    /// Evicts the largest file of the address with the most bytes, so that `address` can have `more`. Returns `None` if
-    /// `address` would then hold most itself.
+    /// Evicts the largest file of the address with the most bytes, to make room for `more` bytes of `address`. Returns
+    /// the file's owner, or `None` if no other address holds more than `address` would.
     pub(super) fn evict_for_bytes(&mut self, address: IpAddr, more: u64) -> Option<T> {
         self.evict(self.held_by(address).bytes + more, |held| held.bytes, |share| share.bytes)
     }
 
-    /// Evicts the smallest file of the address with the most files, so that `address` can have one more. Returns `None`
-    /// if `address` would then hold most itself.
+    /// Evicts the smallest file of the address with the most files, to make room for another file of `address`. Returns
+    /// the file's owner, or `None` if no other address has more files than `address` would.
     pub(super) fn evict_for_file(&mut self, address: IpAddr) -> Option<T> {
         self.evict(self.held_by(address).files as u64 + 1, |held| held.files as u64, |share| u64::MAX - share.bytes)
     }
 
-    /// Evicts the file with the highest `rank` of the address with the highest `amount`, if that is above `wanted`.
+    /// Finds the address with the highest `amount`, and evicts its unpinned file with the highest `rank`. Evicts
+    /// nothing unless that amount is above `wanted`.
     fn evict(&mut self, wanted: u64, amount: fn(Held) -> u64, rank: fn(&Share<T>) -> u64) -> Option<T> {
         let candidates = self.files.iter().filter(|(_, share)| !share.is_pinned);
         let (most, _, id) =
             candidates.map(|(id, share)| (amount(self.held_by(share.address)), rank(share), *id)).max()?;
+
         if most > wanted { self.remove(id) } else { None }
     }
 }
@@ -144,11 +150,14 @@ mod tests {
     fn address_with_most_bytes_loses_its_largest_file() {
         // The addresses of one IPv6 network count together.
         let mut shares = shares(&[("192.0.2.1", 50), ("2001:db8::1", 30), ("2001:db8::2", 40), ("192.0.2.2", 10)]);
+
         assert_eq!(shares.evict_for_bytes(ip("2001:db8::3"), 1), None, "it holds most itself");
         assert_eq!(shares.evict_for_bytes(ip("192.0.2.2"), 60), None, "it would hold as much");
         assert_eq!(shares.evict_for_bytes(ip("192.0.2.2"), 1), Some(2));
+
         assert!(shares.owner(2).is_none() && !shares.pin(2) && shares.pin(0));
         assert_eq!(shares.evict_for_bytes(ip("192.0.2.2"), 1), Some(1), "a pinned file stays");
+
         shares.resize(1, |_| 99);
         assert_eq!((shares.bytes(), shares.remove(1)), (60, None), "an evicted file counts no more");
     }

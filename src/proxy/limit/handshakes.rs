@@ -6,7 +6,8 @@ use parking_lot::Mutex;
 use scrimp_model::fair_table::{FairTable, Key};
 use tokio::sync::oneshot;
 
-/// A client's network, or the number of a trusted proxy's handshake: each of those counts like an address.
+/// The party for which a handshake counts: a client's network, or, for a trusted proxy, a unique number. A proxy
+/// forwards many clients, so each of its handshakes counts as a separate address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Owner {
     Network(IpAddr),
@@ -21,7 +22,7 @@ pub(crate) struct Handshakes(Mutex<Table>);
 struct Table {
     /// Dropping a sender evicts its handshake.
     handshakes: FairTable<Owner, oneshot::Sender<()>>,
-    /// The number of handshakes so far.
+    /// Number of handshakes begun so far. It provides the numbers for [`Owner::Alone`].
     begun: u64,
 }
 
@@ -33,11 +34,12 @@ pub(crate) struct Handshake<'a> {
 }
 
 impl Handshakes {
-    /// Begins a handshake of a client in `network`, which is `None` for a trusted proxy. Evicts another one if `limit`
-    /// are in progress.
+    /// Registers a handshake of a client in `network`, which is `None` for a trusted proxy. Evicts another handshake if
+    /// `limit` are already in progress.
     pub(crate) fn begin(&self, network: Option<IpAddr>, limit: usize) -> Handshake<'_> {
         let mut table = self.0.lock();
         while table.handshakes.evict_above(limit.saturating_sub(1)).is_some() {}
+
         table.begun += 1;
         let owner = network.map_or(Owner::Alone(table.begun), Owner::Network);
         let (sender, evicted) = oneshot::channel();
@@ -47,7 +49,7 @@ impl Handshakes {
 }
 
 impl Handshake<'_> {
-    /// Waits until the handshake must make room for another one.
+    /// Waits until this handshake is evicted to make room for another one.
     pub(crate) async fn evicted(mut self) {
         let _ = (&mut self.evicted).await;
     }
@@ -69,16 +71,19 @@ mod tests {
     fn oldest_handshake_of_the_busiest_address_is_evicted() {
         let handshakes = Handshakes::default();
         let mut all = Vec::new();
-        // Returns the positions of all evicted handshakes. An empty address is a trusted proxy.
+        // Begins a handshake, and returns the positions of all evicted ones. An empty address stands for a trusted
+        // proxy.
         let mut begin = |address: &str| {
             all.push(handshakes.begin(address.parse().ok(), 5));
             (0..all.len()).filter(|at| all[*at].evicted.try_recv() == Err(TryRecvError::Closed)).collect::<Vec<_>>()
         };
+
         for address in ["", "", "192.0.2.1", "192.0.2.2", "192.0.2.2"] {
             assert!(begin(address).is_empty());
         }
         assert_eq!(begin("192.0.2.3"), [3]);
         assert_eq!(begin("192.0.2.4"), [0, 3], "the oldest of all goes if each address has one");
+
         drop(all);
         assert_eq!(handshakes.0.lock().handshakes.count(), 0);
     }

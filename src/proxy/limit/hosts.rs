@@ -1,5 +1,5 @@
-//! Fair sharing of slots among client IP addresses: counts the slots of each, and decides which may be evicted. Does no
-//! I/O. This module does no I/O.
+//! Fair sharing of slots among client IP addresses: counts the slots of each, and decides which may be evicted.
+//! This module does no I/O.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -28,6 +28,7 @@ impl Hosts {
                 count.remove();
             }
         }
+
         if self.0.is_empty() {
             self.0.shrink_to_fit();
         }

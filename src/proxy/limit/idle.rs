@@ -11,12 +11,13 @@ use tokio::time::Instant;
 
 use crate::io::lru::{List, Table};
 
-/// Clients that have been idle for less time are not evicted: they may be about to send another request.
+/// Minimum idle time before a client can be evicted. Until then, it may be about to send another request.
 pub(crate) const IDLE_MIN: Duration = Duration::from_secs(1);
-/// How many of the clients that have been idle longest are compared.
+
+/// Number of candidates for an eviction. They are the clients that have been idle longest.
 const COMPARED: usize = 32;
 
-/// The idle clients. Lives on one thread.
+/// The idle keep-alive clients of one worker thread.
 #[derive(Default)]
 pub(crate) struct IdleClients {
     inner: RefCell<Inner>,
@@ -40,7 +41,7 @@ struct Client {
 enum State {
     Busy,
     Idle,
-    /// Its task was woken to close the connection.
+    /// The client was evicted: its task was woken to close the connection.
     Closing,
 }
 
@@ -56,8 +57,8 @@ impl IdleClients {
         inner.clients.iter(&inner.idle).filter_map(|(_, client)| client.waker.as_ref()).for_each(Waker::wake_by_ref);
     }
 
-    /// Evicts an idle client. The clients that have been idle longest are compared, and the address with the most
-    /// `connections` loses one. Returns false if no client has been idle for long enough.
+    /// Evicts an idle client. Among the clients that have been idle longest, it picks one of the address with the most
+    /// `connections`. Returns `false` if no client has been idle for [`IDLE_MIN`].
     pub(crate) fn close_one(&self, now: Instant, connections: impl Fn(IpAddr) -> usize) -> bool {
         let mut inner = self.inner.borrow_mut();
         let found = inner
@@ -77,7 +78,7 @@ impl IdleClients {
 }
 
 impl Inner {
-    /// Sets another state than `Idle`.
+    /// Takes the client at position `at` off the idle list, and sets its `state`, which must not be `Idle`.
     fn end_idle(&mut self, at: u32, state: State) {
         let Some(client) = self.clients.get_mut(at) else { return };
         if std::mem::replace(&mut client.state, state) == State::Idle {
@@ -86,11 +87,11 @@ impl Inner {
     }
 }
 
-/// One client, idle or not.
+/// A connection's handle to its entry in [`IdleClients`]. It exists whether the client is idle or busy.
 pub(crate) struct IdleClient {
     idle_clients: Rc<IdleClients>,
     address: IpAddr,
-    /// Its position in the table, once it has been idle.
+    /// The client's position in the table. `None` until it is idle for the first time.
     at: Option<u32>,
 }
 
@@ -108,9 +109,11 @@ impl IdleClient {
             .at
             .get_or_insert_with(|| clients.insert(Client { address, waker: None, state: State::Busy, idle_since }));
         let Some(client) = clients.get_mut(at) else { return };
+
         if !client.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             client.waker = Some(cx.waker().clone());
         }
+
         if client.state == State::Busy {
             client.state = State::Idle;
             client.idle_since = idle_since;
@@ -135,10 +138,13 @@ impl IdleClient {
 impl Drop for IdleClient {
     fn drop(&mut self) {
         let Some(at) = self.at else { return };
+
         let mut inner = self.idle_clients.inner.borrow_mut();
         inner.end_idle(at, State::Busy);
         let client = inner.clients.remove(at);
-        // The borrow must end first: the waker may be the last owner of its task.
+
+        // Release the borrow before dropping the waker. It may be the last owner of its task, whose destructor can
+        // borrow the table again.
         drop(inner);
         drop(client);
     }
@@ -164,6 +170,7 @@ mod tests {
         let [first, second, third, last] = clients;
         drop(last);
         assert!(!idle_clients.close_one(now, |_| 1), "none has been idle for long enough");
+
         let later = now + IDLE_MIN;
         for (is_found, closing) in
             [(true, [false, true, false]), (true, [false, true, true]), (false, [false, true, true])]
@@ -172,9 +179,11 @@ mod tests {
             assert_eq!([&first, &second, &third].map(IdleClient::must_close), closing);
         }
         assert!(idle_clients.close_one(later + IDLE_MIN, |_| 1) && first.must_close());
+
         let mut again = second;
         again.set_busy();
         assert!(!again.must_close(), "it has sent another request");
+
         drop((first, again, third));
         assert_eq!(idle_clients.inner.borrow().clients.positions(), 0);
     }
@@ -193,6 +202,7 @@ mod tests {
             assert!(idle_clients.close_one(now + IDLE_MIN, connections));
             clients.each_ref().map(IdleClient::must_close)
         };
+
         assert_eq!(closing(), [false, true, false, false]);
         assert_eq!(closing(), [false, true, false, true]);
         assert_eq!(closing(), [true, true, false, true]);

@@ -1,9 +1,11 @@
-//! Verifies passwords so that neither guessing nor a flood pays.
+//! Verifies login passwords, with protection against brute-force guessing and against floods of expensive hashes.
 //!
-//! - One bcrypt hash is verified at a time, in a thread beside the workers. Each client has one slot in that queue.
-//! - A right password is remembered as a keyed digest, so further requests need no verification.
+//! - One bcrypt hash is verified at a time, on a blocking thread. Each client has one slot in the queue for that
+//!   thread.
+//! - A correct password is cached as a keyed digest, so further requests need no bcrypt.
 //! - The requests of one client are checked one after the other, and a password counts as wrong until it is verified.
-//!   Otherwise a client could try thousands against the remembered ones, and watch which is answered at once.
+//!   Otherwise a client could try thousands of passwords against the cache, and watch which one gets an immediate
+//!   response.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -26,9 +28,12 @@ use crate::limit::hosts::network;
 /// A client that has sent this many wrong passwords to an application within [`WINDOW`] must wait.
 const WRONG_MAX: usize = 10;
 const WINDOW: Duration = Duration::from_secs(60);
-/// How long a right password is remembered after its last use. Active users thus never wait behind a flood.
+
+/// How long a correct password stays cached after its last use. The cache keeps active users from waiting behind a
+/// flood.
 const REMEMBERED: Duration = Duration::from_secs(300);
-/// How long a request waits in the queue at most.
+
+/// Maximum time that a request waits for its password to be verified.
 const WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// The name and password that a client has sent.
@@ -50,12 +55,12 @@ pub(crate) enum LoginError {
     Busy,
 }
 
-/// The times at which the recent wrong passwords of a client stop to count.
+/// The expiry times of a client's recent wrong passwords. A wrong password counts for [`WINDOW`].
 #[derive(Debug, Default)]
 struct WrongPasswords([Duration; WRONG_MAX]);
 
 impl Allowance for WrongPasswords {
-    /// The table takes 1.3 MiB. It holds more clients than can have a password verified in a minute.
+    /// 8,192 entries take 1.3 MiB. That is more clients than can have a password verified in a minute.
     const ENTRIES: usize = 8192;
 
     fn used(&self, now: Duration) -> f64 {
@@ -75,6 +80,7 @@ impl WrongPasswords {
         }
     }
 
+    /// Takes back the newest wrong password, because it has turned out to be correct.
     fn remove_last(&mut self, _now: Duration) {
         if let Some(newest) = self.0.iter_mut().max() {
             *newest = Duration::ZERO;
@@ -82,10 +88,11 @@ impl WrongPasswords {
     }
 }
 
-/// A keyed digest of a hash and a password. A new hash thus ends the old password at once.
+/// An HMAC of a user's bcrypt hash and a password. It covers the hash so that a password change invalidates the cached
+/// password at once.
 type Digest = [u8; 32];
 
-/// A password that was right.
+/// A cached password that bcrypt has verified.
 #[derive(Debug, Default)]
 struct RightPassword {
     digest: Digest,
@@ -93,7 +100,7 @@ struct RightPassword {
 }
 
 impl Allowance for RightPassword {
-    /// The table takes 0.2 MiB. An application has at most 64 users.
+    /// 4,096 entries take 0.2 MiB. For comparison, an application has at most 64 users.
     const ENTRIES: usize = 4096;
 
     fn used(&self, now: Duration) -> f64 {
@@ -109,7 +116,7 @@ struct ClientQueue {
     turns: Arc<Turns<()>>,
 }
 
-/// The logins of all workers.
+/// The password verifier and its caches, shared by all workers.
 #[derive(Debug)]
 pub(crate) struct Logins {
     key: hmac::Key,
@@ -121,8 +128,10 @@ pub(crate) struct Logins {
 }
 
 impl Logins {
+    /// Creates the verifier, with a random key for its digests.
+    ///
     /// # Errors
-    /// The system has no random numbers.
+    /// The system's random number generator has failed.
     pub(crate) fn new() -> anyhow::Result<Arc<Self>> {
         let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new()).ok();
         Ok(Arc::new(Self {
@@ -137,7 +146,7 @@ impl Logins {
     /// Returns the entry of `users` that the credentials match.
     ///
     /// # Errors
-    /// Why there is none. A blocked client does not learn whether its password is right.
+    /// Why the login is rejected. A blocked client does not learn whether its password is correct.
     pub(crate) async fn check(
         self: &Arc<Self>,
         (app, site): Scope<'_>,
@@ -160,24 +169,31 @@ impl Logins {
         {
             return Err(LoginError::Blocked(wait));
         }
+
         let Credentials { name, password } = credentials.ok_or(LoginError::Missing)?;
         let named = || users.as_slice().iter().filter(|user| user.name.as_str() == name);
         if let Some(user) = named().find(|user| self.is_remembered(&self.digest(user, &password), now)) {
             return Ok(user.clone());
         }
+
+        // Count the password as wrong in advance, so that a guess counts even if the client abandons its request.
         self.wrong.update(&key, now, WrongPasswords::add);
 
-        // An unknown name takes as long as a known one: its password is verified against another user's hash.
+        // Verify the password of an unknown name against another user's hash, so that timing does not reveal which
+        // names exist.
         let is_known = named().next().is_some();
         let dummy = if is_known { None } else { users.as_slice().iter().max_by_key(|user| user.hash.cost()) };
         let candidates: Vec<User> = named().chain(dummy).cloned().collect();
+
         let verifier = timeout_at(deadline, Arc::clone(&self.verifier).lock_owned()).await;
         let verifier = verifier.map_err(|_| LoginError::Busy)?;
-        // The thread holds the locks, since it runs to its end even if the request is dropped.
+
+        // Move the locks to the blocking thread, because it keeps running even if the request is dropped.
         let verify = move || {
             let slot = slot;
             let _locks = (turn, verifier);
             let logins = &slot.logins;
+
             let is_right = |user: &User| bcrypt::verify(&password, user.hash.expose()).unwrap_or(false);
             let user = match candidates.into_iter().find(is_right) {
                 Some(user) if is_known => user,
@@ -194,16 +210,17 @@ impl Logins {
     }
 
     fn digest(&self, user: &User, password: &[u8]) -> Digest {
-        // All hashes have the same length, so the parts need no separator.
+        // All bcrypt hashes have the same length, so hash and password need no separator.
         let mut context = hmac::Context::with_key(&self.key);
         context.update(user.hash.expose().as_bytes());
         context.update(password);
+
         let mut digest = Digest::default();
         digest.copy_from_slice(context.sign().as_ref());
         digest
     }
 
-    /// Whether a password was right recently. If so, it is remembered anew.
+    /// Whether `digest` is in the cache of correct passwords. A hit renews the entry.
     fn is_remembered(&self, digest: &Digest, now: Instant) -> bool {
         let renew = |right: &mut RightPassword, now: Duration| {
             let is_valid = right.digest == *digest && now < right.until;
@@ -212,6 +229,7 @@ impl Logins {
             }
             is_valid
         };
+
         self.right.update_known(digest, now, renew).unwrap_or(false)
     }
 }
@@ -223,7 +241,7 @@ struct QueueSlot {
 }
 
 impl QueueSlot {
-    /// Also returns the lock of the client.
+    /// Counts a request of `client`. Also returns the lock on which that client's requests take turns.
     fn take(logins: &Arc<Logins>, client: IpAddr) -> (Self, Arc<Turns<()>>) {
         let mut clients = logins.clients.lock();
         let queue = clients.entry(client).or_default();
@@ -250,7 +268,7 @@ mod tests {
 
     use super::*;
 
-    /// Checks a password of `ann`, whose right one is `right`.
+    /// Logs in as `ann` with `password`. Her correct password is "right".
     async fn check(logins: &Arc<Logins>, client: u8, password: &str) -> Result<(), LoginError> {
         let users = format!("ann:{}", bcrypt::hash_with_salt("right", 4, [7; 16]).unwrap()).parse().unwrap();
         let credentials = Credentials { name: "ann".to_owned(), password: password.into() };
@@ -268,8 +286,10 @@ mod tests {
             wrong.add(at(second));
         }
         assert_eq!((wrong.wait(at(55)), wrong.wait(at(60))), (at(5), at(0)));
+
         wrong.add(at(60));
         assert_eq!(wrong.wait(at(60)), at(6));
+
         wrong.remove_last(at(60));
         assert_eq!(wrong.wait(at(60)), at(0));
     }
@@ -278,14 +298,17 @@ mod tests {
     async fn remembered_password_passes_a_busy_verifier_but_helps_no_guesser() {
         let logins = Logins::new().unwrap();
         assert_eq!(check(&logins, 1, "right").await, Ok(()));
+
         let _flood = logins.verifier.lock().await;
         let mut cx = Context::from_waker(Waker::noop());
         assert_eq!(pin!(check(&logins, 1, "right")).poll(&mut cx), Poll::Ready(Ok(())));
+
         {
             let mut guess = pin!(check(&logins, 2, "guess"));
             assert!(guess.as_mut().poll(&mut cx).is_pending());
             assert!(pin!(check(&logins, 2, "right")).poll(&mut cx).is_pending(), "it waits behind the guess");
         }
+
         for _ in 1..WRONG_MAX {
             assert!(pin!(check(&logins, 2, "abandoned")).poll(&mut cx).is_pending());
         }

@@ -7,8 +7,8 @@
 //! Each holder of memory has a [`Charge`], and updates it before its task waits. That takes no lock and writes to no
 //! memory that other workers use. There are two kinds of memory:
 //!
-//! - **Needed** memory, such as a request's head, is never refused. If the sum exceeds the budget, connections of the
-//!   address that holds most are evicted (see `victims`). The others pause until that memory is free.
+//! - **Needed** memory, such as a request's head, is never refused. If the total exceeds the budget, connections of the
+//!   address that holds the most are evicted (see `victims`). All other connections pause until that memory is free.
 //! - **Optional** memory, such as a compression encoder or a large window, is taken only within [`Account::spare`].
 //!
 //! The budget does not count the kernel's memory for sockets and pipes, or tables with a small fixed size.
@@ -36,20 +36,25 @@ use crate::settings::Limits;
 /// The default budget is a quarter of the machine's memory. The rest is for the allocator's overhead, the kernel's
 /// socket buffers and other programs.
 const MACHINE_PART: u64 = 4;
-/// The memory of a machine whose `/proc` cannot be read.
+
+/// The memory that is assumed for a machine whose `/proc` cannot be read.
 const MACHINE_BYTES: u64 = 512 << 20;
+
 /// An eviction frees an eighth of the budget, so that the search for victims is rare.
 const FREED_PART: usize = 8;
-/// How long connections pause at most for evicted ones to close. After that, more are evicted.
+
+/// Maximum time for which connections pause while evicted connections close. After that, more are evicted.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// For this time after an eviction, connections of the address that held most get only one in [`SLOWED_TURNS`] turns.
-/// Otherwise each step of a visitor would wait for the work of all these connections.
+
+/// For this long after an eviction, connections of the address that held the most memory run in only one of
+/// [`SLOWED_TURNS`] polls. Otherwise they would delay every step of an ordinary visitor's request.
 const SLOWED_FOR: Duration = Duration::from_secs(2);
 const SLOWED_TURNS: u8 = 32;
-/// How many requests of one address wait in the queues of applications at the same time. Further ones wait behind them.
+
+/// Maximum number of requests of one address in the applications' queues. Further requests wait for one of these slots.
 const QUEUED_MAX: usize = 8;
 
-/// Returns the budget in bytes: that of the settings, or else a part of the memory of the machine or the cgroup.
+/// Returns the memory budget in bytes: the configured one, or else a quarter of the memory of the machine or cgroup.
 pub(crate) fn limit(limits: &Limits) -> usize {
     limits.memory.unwrap_or_else(|| {
         let bytes = procfs::memory_limit().unwrap_or(MACHINE_BYTES) / MACHINE_PART;
@@ -57,7 +62,7 @@ pub(crate) fn limit(limits: &Limits) -> usize {
     })
 }
 
-/// The budget of all workers.
+/// The memory budget, shared by all workers.
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: AtomicUsize,
@@ -68,7 +73,7 @@ pub(crate) struct Budget {
     /// Number of evicted connections that still hold memory.
     leaving: AtomicUsize,
     last_eviction: Mutex<Option<Eviction>>,
-    /// The shares by network, as `hosts::network` defines it.
+    /// The shared state of each client network, as `hosts::network` defines it.
     shares: Mutex<HashMap<IpAddr, Arc<Share>>>,
     /// Number of shares, including those of trusted proxies' connections.
     share_count: AtomicUsize,
@@ -79,7 +84,7 @@ pub(crate) struct Budget {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Eviction {
     pub(crate) at: Instant,
-    /// The network that held most. `None` for a trusted proxy.
+    /// The client network that held the most memory. `None` for a trusted proxy.
     pub(crate) network: Option<IpAddr>,
 }
 
@@ -87,9 +92,9 @@ pub(crate) struct Eviction {
 /// or wait in a queue.
 #[derive(Debug)]
 struct Share {
-    /// The memory of its connections, each rounded down to whole steps.
+    /// Total memory of the address's connections, each rounded down to a multiple of 64 KiB.
     bytes: AtomicUsize,
-    /// Its slots in the queues of applications.
+    /// The address's [`QUEUED_MAX`] slots in the queues of applications.
     queued: Semaphore,
 }
 
@@ -109,10 +114,12 @@ impl Budget {
         })
     }
 
-    /// Changes the limit. A lower one applies to open connections too.
+    /// Changes the limit, in bytes. A lower limit also applies to connections that are already open.
     pub(crate) fn set_limit(&self, limit: usize) {
         self.limit.store(limit, Relaxed);
         self.counters.memory_limit.set(limit as u64);
+
+        // An empty report checks the current usage against the new limit.
         self.report(0, 0);
     }
 
@@ -121,12 +128,13 @@ impl Budget {
         self.limit.load(Relaxed)
     }
 
-    /// Returns the bytes in use. Each worker may have up to one step that it has not reported yet.
+    /// Returns the bytes in use. Each worker may hold up to 64 KiB that it has not reported yet.
     pub(crate) fn used(&self) -> usize {
         self.used.load(Relaxed)
     }
 
-    /// Whether so much is in use that idle connections should not keep memory from optional uses.
+    /// Whether over 5/8 of the budget is in use. Idle connections should then release memory, so that optional uses can
+    /// have it.
     pub(crate) fn is_crowded(&self) -> bool {
         self.used() > self.limit() / 8 * 5
     }
@@ -136,8 +144,8 @@ impl Budget {
         *self.last_eviction.lock()
     }
 
-    /// Evicts some of `clients` if the budget is exceeded. Returns `false` if the calling task must let others run first:
-    /// evicted connections have not closed yet, or its address has caused the shortage. `at` is the position in
+    /// Evicts some of `clients` if the budget is exceeded. Returns `false` if the calling task must yield, because
+    /// evicted connections have not closed yet, or because its address has caused the shortage. `at` is the position in
     /// `clients` of the connection that the task reads from.
     #[inline]
     pub(crate) fn make_room(&self, clients: &Clients, at: Option<u32>) -> bool {
@@ -156,6 +164,7 @@ impl Budget {
             if self.leaving.load(Relaxed) > 0 && eviction_within(PAUSE_MAX).is_some() {
                 return false;
             }
+
             let wanted = used - limit + limit / FREED_PART;
             let evicted =
                 clients.evict(|candidates| victims::choose(candidates, wanted, limit), |usage| usage.evict(self));
@@ -184,44 +193,52 @@ impl Budget {
         }
     }
 
-    /// Returns how much one address may hold and still get optional memory. That is the free part of the first three
-    /// quarters of the budget. If others have taken it, a quarter of an equal share is left: those others hold more
-    /// than that, and are evicted first.
+    /// Returns how many bytes one address may hold and still get optional memory: whatever is free of the first three
+    /// quarters of the budget.
+    ///
+    /// The minimum is a quarter of the budget, divided by the number of competing addresses. It is safe to grant even
+    /// when the budget is full, because the addresses that filled it hold more and are evicted first.
     fn allowance(&self) -> usize {
         let quarter = self.limit() / 4;
         (3 * quarter).saturating_sub(self.used()).max(quarter / self.share_count.load(Relaxed).max(1))
     }
 
-    /// Returns the share of `network`, or a new one for `None`. Give it back with [`Self::leave_share`].
+    /// Returns the share of `network`, or a new share for a trusted proxy (`None`). Release it with
+    /// [`Self::leave_share`].
     fn join_share(&self, network: Option<IpAddr>) -> Arc<Share> {
         let create = || {
             self.share_count.fetch_add(1, Relaxed);
             Arc::new(Share { bytes: AtomicUsize::new(0), queued: Semaphore::new(QUEUED_MAX) })
         };
+
         match network {
             Some(network) => Arc::clone(self.shares.lock().entry(network).or_insert_with(create)),
             None => create(),
         }
     }
 
-    /// Removes the share of `network` if no other connection has it.
+    /// Releases `share`, and removes it from the table if no other connection of `network` holds it.
     fn leave_share(&self, network: Option<IpAddr>, share: Arc<Share>) {
         let mut shares = self.shares.lock();
         drop(share);
+
         if let Some(network) = network {
             if shares.get(&network).is_none_or(|share| Arc::strong_count(share) > 1) {
                 return;
             }
+
             shares.remove(&network);
             if shares.is_empty() {
                 shares.shrink_to_fit();
             }
         }
+
         self.share_count.fetch_sub(1, Relaxed);
     }
 }
 
-/// Memory that belongs to no connection, such as a cached response. It counts until this is dropped.
+/// Memory that belongs to no connection, such as a cached response. It counts against the budget until the charge is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct SharedCharge {
     budget: Arc<Budget>,
@@ -245,7 +262,7 @@ impl Drop for SharedCharge {
     }
 }
 
-/// Replaces the part `before` of a sum by `after`, and returns the new sum.
+/// Subtracts `before` from `sum` and adds `after`, in one atomic step. Returns the new sum.
 fn replace_part(sum: &AtomicUsize, before: usize, after: usize) -> usize {
     // Wraps around to a subtraction if `after` is lower.
     let change = after.wrapping_sub(before);
@@ -268,10 +285,13 @@ mod tests {
     fn small_charges_stay_on_their_worker() {
         let budget = Budget::new(64 * MIB, &Arc::default());
         let account = account(&Ledger::new(&budget), "192.0.2.1");
+
         let charge = account.charge(20_000);
         assert_eq!((account.bytes(), budget.used()), (20_000, 0));
+
         charge.set(MIB);
         assert_eq!(budget.used(), MIB);
+
         drop(charge);
         assert_eq!((account.bytes(), budget.used()), (0, 0));
     }
@@ -281,11 +301,14 @@ mod tests {
         let budget = Budget::new(64 * MIB, &Arc::default());
         let ledger = Ledger::new(&budget);
         let [first, same, other] = ["2001:db8::1", "2001:db8::2", "192.0.2.1"].map(|address| account(&ledger, address));
+
         let charge = first.charge(10 * MIB);
         assert_eq!([same.spare(), other.spare()], [28 * MIB, 38 * MIB]);
+
         charge.set(63 * MIB);
         assert_eq!([same.spare(), other.spare()], [0, 8 * MIB]);
         assert!(same.is_short() && !other.is_short());
+
         drop((charge, first, same, other));
         assert_eq!((budget.share_count.load(Relaxed), budget.shares.lock().len()), (0, 0));
     }
@@ -304,14 +327,17 @@ mod tests {
         let small = open("192.0.2.1", 20 * MIB);
         let large = open("192.0.2.2", 44 * MIB);
         assert!(budget.make_room(&clients, None));
+
         large.set(45 * MIB);
         assert!(!budget.make_room(&clients, None) && !budget.make_room(&clients, None));
         assert!(large.account().is_evicted() && !small.account().is_evicted());
+
         drop(large);
         let _again = open("192.0.2.2", 0);
         let turns = |at| (0..1000).filter(|_| budget.make_room(&clients, Some(at))).count();
         assert!(turns(0) == 1000 && (1..200).contains(&turns(2)), "only the address that held most is slowed");
-        // A connection that does not close cannot stop the others for long.
+
+        // An evicted connection that does not close pauses the other connections for at most `PAUSE_MAX`.
         budget.set_limit(16 * MIB);
         assert!(!budget.make_room(&clients, None) && small.account().is_evicted());
         tokio::time::advance(PAUSE_MAX).await;

@@ -17,14 +17,14 @@ pub(crate) type Rates = Allowances<Bucket>;
 /// The token bucket of one client at one rate.
 #[derive(Debug, Default)]
 pub(crate) struct Bucket {
-    /// When it is full again.
+    /// When the bucket is full again, as time since the table was created.
     full_at: Duration,
     /// The time in which an empty bucket fills.
     capacity: Duration,
 }
 
 impl Allowance for Bucket {
-    /// The table takes 2.6 MiB. A client needs its entry only until its bucket is full again.
+    /// 65,536 entries take 2.6 MiB. A client needs its entry only until its bucket is full again.
     const ENTRIES: usize = 65_536;
 
     fn used(&self, now: Duration) -> f64 {
@@ -33,20 +33,23 @@ impl Allowance for Bucket {
 }
 
 impl Rates {
-    /// Counts a request. A refused one does not count.
+    /// Takes a token for a request from the client's bucket. A rejected request takes none.
     ///
     /// # Errors
     /// The time until the client may send its next request.
     pub(crate) fn take(&self, app: Scope<'_>, limit: &RateLimit, client: IpAddr, now: Instant) -> Result<(), Duration> {
         let interval = limit.rate.interval();
         let capacity = interval.saturating_mul(limit.burst.get());
-        // A limit that changes gets new buckets: the debts of a slow rate would block clients for hours.
+
+        // The limit is part of the key, so a changed limit gets new buckets. Otherwise the debt from a slow rate would
+        // keep blocking clients for hours.
         self.update((app, limit, network(client)), now, |bucket, now| {
             let full_at = bucket.full_at.max(now) + interval;
             let wait = full_at.saturating_sub(now + capacity);
             if !wait.is_zero() {
                 return Err(wait);
             }
+
             *bucket = Bucket { full_at, capacity };
             Ok(())
         })
@@ -75,6 +78,7 @@ mod tests {
         let limit = limit("100/s", 30, "/");
         let rates = Rates::new(start);
         let take = |ms: u64| rates.take((&app, None), &limit, [10, 0, 0, 1].into(), start + Duration::from_millis(ms));
+
         assert_eq!((0..100).filter(|_| take(0).is_ok()).count(), 30);
         assert_eq!(take(3), Err(Duration::from_millis(7)));
         assert_eq!((1..=10_000).filter(|ms| take(*ms).is_ok()).count(), 1000);
@@ -85,6 +89,7 @@ mod tests {
     fn each_network_application_and_rule_has_its_own_bucket() {
         let now = Instant::now();
         let rates = Rates::new(now);
+
         for (app, rule, client, is_admitted) in [
             ("a", "/", "10.0.0.1", true),
             ("a", "/", "::ffff:10.0.0.1", false),
@@ -108,11 +113,14 @@ mod tests {
         let fast = limit("100/s", 100, "/");
         let slow = limit("5/h", 5, "/login");
         assert_eq!(rates.memory(), 0);
+
         let heavy = || rates.take((&app, None), &fast, [1, 1, 1, 1].into(), now).is_ok();
         assert_eq!((0..200).filter(|_| heavy()).count(), 100);
+
         for number in 0..1_000_000_u32 {
             assert_eq!(rates.take((&app, None), &slow, (10 << 24 | number).to_be_bytes().into(), now), Ok(()));
         }
+
         assert!(!heavy(), "the empty bucket was forgotten");
         assert!(rates.memory() < 3 << 20, "{} bytes", rates.memory());
     }

@@ -1,10 +1,11 @@
 //! Temporary files for the bodies of requests, and for responses to slow clients.
 //!
-//! A file has no name, so the kernel deletes it when it is closed, also after a crash. Threads of the runtime read and write
-//! it: a slow disk must not stop the other clients of a worker.
+//! A file has no name, so the kernel deletes it when it is closed, even after a crash. All disk I/O runs on the
+//! runtime's blocking threads, so that a slow disk does not stall the other clients of a worker.
 //!
-//! Only bytes that have arrived count. When space or file descriptors run out, a request evicts a file of the address that
-//! holds most (see `disk_shares`). A response evicts nothing, because its backend can wait for the client instead.
+//! Only bytes that have arrived count against the limit. When space or file descriptors run out, a request evicts a
+//! file of the address that holds the most (see `disk_shares`). A response evicts nothing, because its backend can wait
+//! for the client instead.
 
 mod error;
 
@@ -32,14 +33,19 @@ use crate::settings::TemporaryFiles;
 
 /// Maximum number of bytes that are written or read at once.
 const PIECE_BYTES: usize = 64 * 1024;
-/// How much of a piece stays in memory while its receiver accepts nothing.
+
+/// How many bytes of a piece read from disk stay in memory while the receiver is not accepting data.
 const KEPT_BYTES: usize = 1024;
+
 /// The part of a file that was read is freed on disk in steps of this many bytes.
 const FREED_BYTES: u64 = 1 << 20;
+
 /// A tenth of the disk stays free for other programs, but at most 256 MiB.
 const FREE_PART: u64 = 10;
 const FREE_BYTES_MAX: u64 = 256 << 20;
-/// A tmpfs is memory, so the files take at most a quarter of it. By default, its size is half of the machine's memory.
+
+/// A tmpfs lives in memory, so the files may take at most a quarter of it. By default, a tmpfs is half as large as the
+/// machine's memory.
 const TMPFS_PART: u64 = 4;
 
 /// `TMPFS_MAGIC` in statfs(2), the type of a tmpfs.
@@ -60,18 +66,18 @@ pub(crate) struct Usage {
     last_failure: watch::Sender<Option<Problem>>,
 }
 
-/// The parts of a file that its eviction needs.
+/// The handles that are needed to evict a file: to truncate it, wake its task and reuse its slot.
 #[derive(Debug)]
 struct Owner {
     storage: Arc<Storage>,
-    /// Counts the file descriptor.
+    /// The admission slot that accounts for the file's descriptor.
     slot: BackendSlot,
     /// Wakes the task that has the file.
     waker: Option<Waker>,
 }
 
 impl Owner {
-    /// Tells the task that its file was evicted, so that it closes the file. Returns the file's slot.
+    /// Wakes the task of an evicted file, so that it closes the file. Returns the file's slot.
     fn notify(self) -> BackendSlot {
         if let Some(waker) = self.waker {
             waker.wake();
@@ -99,6 +105,7 @@ impl Usage {
             Purpose::Response => BackendSlot::take_spare(admission),
         };
         let slot = slot.ok_or(FileError::NoDescriptor)?;
+
         let storage = Arc::new(Storage {
             settings: Arc::clone(settings),
             usage: Arc::clone(self),
@@ -108,6 +115,7 @@ impl Usage {
             file: OnceLock::new(),
             freed: AtomicU64::new(0),
         });
+
         shares.add(storage.id, address, Owner { storage: Arc::clone(&storage), slot, waker: None });
         Ok(TemporaryFile { storage, length: 0, writing: None })
     }
@@ -132,7 +140,7 @@ struct Storage {
     address: IpAddr,
     purpose: Purpose,
     file: OnceLock<File>,
-    /// The part before this offset is freed, on disk and in `usage`.
+    /// The bytes before this offset have been freed on disk, and no longer count in `usage`.
     freed: AtomicU64,
 }
 
@@ -145,18 +153,22 @@ impl Storage {
                 self.file.get_or_init(|| file)
             }
         };
+
         while let Some(evicted) = self.reserve(file, piece.len() as u64)? {
             evicted.storage.clear();
             evicted.notify();
         }
+
         Ok(file.write_all_at(piece, at)?)
     }
 
-    /// Counts `more` bytes and returns `None`, or returns another file that must be cleared first.
+    /// Reserves `more` bytes for this file, and returns `None` on success. If it had to evict another file, it reserves
+    /// nothing and returns that file's owner: the caller must clear that file and try again.
     fn reserve(&self, file: &File, more: u64) -> Result<Option<Owner>, FileError> {
         let disk = Disk::of(file)?;
         let mut shares = self.usage.shares.lock();
         shares.owner(self.id).ok_or(FileError::Evicted)?;
+
         let limit = disk.limit(shares.bytes()).min(self.settings.size_max);
         if shares.bytes() + more <= limit {
             shares.resize(self.id, |bytes| bytes + more);
@@ -174,16 +186,19 @@ impl Storage {
 
     fn read(&self, mut piece: Vec<u8>, at: u64) -> io::Result<Vec<u8>> {
         self.file.get().ok_or(io::ErrorKind::NotFound)?.read_exact_at(&mut piece, at)?;
-        // If a write has followed an eviction, the file has zeros instead of its earlier bytes.
+
+        // Fail if the file was evicted. Eviction truncates it, and a later write leaves zeros where its earlier bytes
+        // were.
         self.usage.shares.lock().owner(self.id).ok_or(io::ErrorKind::NotFound)?;
         Ok(piece)
     }
 
-    /// Frees the part before `end`, as far as that is worth a call.
+    /// Frees the disk space before offset `end`, in steps of [`FREED_BYTES`] to save system calls.
     fn free(&self, end: u64) {
         let from = self.freed.load(Relaxed);
         let to = end - end % FREED_BYTES;
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+
         if to > from
             && let Some(file) = self.file.get()
             && fallocate(file, flags, from, to - from).is_ok()
@@ -201,7 +216,7 @@ impl Storage {
     }
 }
 
-/// The file system of the files. Its sizes are in bytes.
+/// The file system that holds the temporary files. Sizes are in bytes.
 struct Disk {
     size: u64,
     free: u64,
@@ -216,13 +231,13 @@ impl Disk {
         Ok(Self { size: bytes(disk.f_blocks), free: bytes(disk.f_bavail), is_tmpfs })
     }
 
-    /// Returns how large all files may be together, if they now have `used` bytes.
+    /// Returns the maximum total size of the temporary files in bytes, given that they currently take `used` bytes.
     fn limit(&self, used: u64) -> u64 {
         let kept_free = FREE_BYTES_MAX.min(self.size / FREE_PART);
         let limit = used.saturating_add(self.free).saturating_sub(kept_free);
 
         match self.size {
-            // The file system does not tell its size.
+            // The file system does not report its size, so no limit can be derived from it.
             0 => u64::MAX,
             size if self.is_tmpfs => limit.min(size / TMPFS_PART),
             _ => limit,
@@ -244,8 +259,8 @@ impl TemporaryFile {
         self.length
     }
 
-    /// Whether a response may append its next piece, of at most `rest` bytes. Its address may take no more than all files
-    /// together leave free.
+    /// Whether a response may append its next piece, of at most `rest` bytes. For fairness, the client's address may
+    /// hold no more than the space that remains free.
     pub(crate) fn has_room(&self, rest: u64) -> bool {
         let Storage { settings, usage, address, .. } = &*self.storage;
         self.is_writing()
@@ -262,8 +277,8 @@ impl TemporaryFile {
         self.writing.is_some()
     }
 
-    /// Appends the first bytes of `bytes`, and returns how many were written. While this is pending, call it again with the
-    /// same bytes.
+    /// Appends the first bytes of `bytes`, and returns how many were written. While this is pending, call it again with
+    /// the same bytes.
     ///
     /// # Errors
     /// The file has no room or cannot be written. Unless it was evicted, its contents have not changed.
@@ -279,10 +294,12 @@ impl TemporaryFile {
         let written = ready!(writing.poll(cx));
         let count = *count;
         self.writing = None;
+
         if let Err(error @ (FileError::Io(_) | FileError::DiskFull)) = &written {
             self.storage.usage.record_failure(&self.storage.settings, error);
         }
         written?;
+
         self.length += count as u64;
         Poll::Ready(Ok(count))
     }
@@ -308,7 +325,8 @@ impl TemporaryFile {
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
         let owner = self.storage.usage.shares.lock().remove(self.storage.id);
-        // Freeing a large file takes too long for a worker.
+
+        // Truncate a large file on a blocking thread: freeing its blocks would stall the worker.
         if self.length > FREED_BYTES
             && let Ok(runtime) = Handle::try_current()
         {
@@ -324,7 +342,7 @@ impl Drop for TemporaryFile {
 /// Reads a [`TemporaryFile`] from its start.
 #[derive(Default)]
 pub(crate) struct Reader {
-    /// Where the next piece begins.
+    /// The file offset at which the next piece begins.
     next: u64,
     /// The piece that was read last. Its first `used` bytes are consumed.
     piece: Vec<u8>,
@@ -350,7 +368,8 @@ impl Reader {
         self.piece.is_empty() && self.reading.is_none() && self.next == file.length
     }
 
-    /// Returns the next bytes, or none if all that were written have been read. Reads at most `limit` bytes from the disk.
+    /// Returns the next unconsumed bytes, or an empty slice at the end of the file. Reads at most `limit` bytes from
+    /// the disk.
     ///
     /// # Errors
     /// The disk is damaged, or the file was evicted.
@@ -366,7 +385,9 @@ impl Reader {
             let reading = self.reading.get_or_insert_with(|| {
                 let storage = Arc::clone(&file.storage);
                 let count = usize::try_from(file.length - at).unwrap_or(usize::MAX).min(PIECE_BYTES).min(limit);
-                // The worker allocates it. Otherwise the allocator would keep free pages for each thread that ever read.
+
+                // Allocate the buffer on the worker's thread. Otherwise the allocator would keep free pages for each
+                // blocking thread that has ever read a file.
                 let piece = vec![0; count];
                 Operation::start(move || {
                     if frees {
@@ -375,11 +396,13 @@ impl Reader {
                     storage.read(piece, at)
                 })
             });
+
             let piece = ready!(reading.poll(cx));
             self.reading = None;
             self.piece = piece?;
             self.next += self.piece.len() as u64;
         }
+
         Poll::Ready(Ok(self.piece.get(self.used..).unwrap_or_default()))
     }
 
@@ -392,7 +415,8 @@ impl Reader {
         }
     }
 
-    /// Frees most of the piece while its receiver accepts nothing. It is read again later.
+    /// Frees most of the buffered piece, for use while the receiver is not accepting data. The freed bytes are read
+    /// from the disk again later.
     pub(crate) fn shrink(&mut self) {
         let rest = self.piece.get(self.used..).unwrap_or_default();
         if rest.len() > KEPT_BYTES {
@@ -444,7 +468,7 @@ mod tests {
         }
     }
 
-    /// Reads in pieces of any size.
+    /// Reads the whole file, consuming random amounts and shrinking the reader at random.
     async fn read_all(file: &TemporaryFile, mut reader: Reader) -> Vec<u8> {
         let mut all = Vec::new();
         while !reader.is_at_end(file) {
@@ -466,11 +490,14 @@ mod tests {
         let bytes: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(3 << 20).collect();
         append(&mut file, &bytes[..100]).await;
         append(&mut file, &bytes[100..]).await;
+
         assert!(read_all(&file, Reader::default()).await == bytes);
         assert!(read_all(&file, Reader::default()).await == bytes, "it can be read again");
         assert_eq!(usage.shares.lock().bytes(), 3 << 20);
+
         assert!(read_all(&file, Reader::freeing()).await == bytes);
         assert_eq!(usage.shares.lock().bytes(), 1 << 20, "the part that was read is free");
+
         drop(file);
         assert_eq!(usage.shares.lock().bytes(), 0);
     }
@@ -480,12 +507,15 @@ mod tests {
         let usage = Arc::default();
         let mut large = create(&usage, "/var/tmp", 1, Purpose::Request);
         append(&mut large, &vec![1; 4 << 20]).await;
+
         for (host, purpose) in [(1, Purpose::Request), (2, Purpose::Response)] {
             let mut file = create(&usage, "/var/tmp", host, purpose);
             assert!(matches!(poll_fn(|cx| file.poll_append(cx, b"x")).await, Err(FileError::Full)));
         }
+
         append(&mut create(&usage, "/var/tmp", 2, Purpose::Request), b"x").await;
         poll_fn(|cx| large.poll_evicted(cx)).await;
+
         let mut reader = Reader::default();
         assert!(large.pin().is_err() && poll_fn(|cx| reader.poll_read(cx, &large, 1).map_ok(drop)).await.is_err());
     }
@@ -501,6 +531,7 @@ mod tests {
     fn files_leave_disk_space_and_memory_free() {
         let limit =
             |size: u64, free: u64, is_tmpfs| Disk { size: size << 20, free: free << 20, is_tmpfs }.limit(5 << 20);
+
         assert_eq!([limit(1000, 500, false), limit(1000, 90, false)], [405 << 20, 0]);
         assert_eq!(limit(100_000, 1000, false), 749 << 20);
         assert_eq!([limit(1000, 900, true), limit(1000, 200, true)], [250 << 20, 105 << 20]);

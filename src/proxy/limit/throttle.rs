@@ -10,13 +10,13 @@ use tokio::time::{Instant, Sleep};
 
 use crate::io::alarm::Alarm;
 
-/// Permits the bytes of one direction piece by piece.
+/// Limits the bandwidth of one direction of a transfer, by permitting its bytes in small pieces.
 pub(crate) struct Throttle {
-    /// The limit of the client's connection.
+    /// The bandwidth limit of the client's connection in bytes per second, and its rate limiter.
     connection: Option<(NonZeroU64, Arc<Pace>)>,
-    /// The limit of the whole application.
+    /// The bandwidth limit of the whole application in bytes per second, and this transfer's part in it.
     app: Option<(NonZeroU64, Transfer)>,
-    /// The size of the next piece, and when it may be sent.
+    /// When the next piece may be sent, and its size in bytes.
     reserved: Option<(Instant, usize)>,
     /// How many bytes may be sent now.
     permitted: usize,
@@ -37,7 +37,7 @@ impl Throttle {
         }
     }
 
-    /// Ready when bytes may be sent. Returns how many, at most `wanted`. Call [`Self::record`] after that.
+    /// Ready when bytes may be sent. Returns how many, at most `wanted`. Call [`Self::record`] after sending them.
     pub(crate) fn poll_permit(&mut self, cx: &mut Context<'_>, wanted: usize) -> Poll<usize> {
         if self.permitted == 0 {
             let (due, bytes) = self.reserved.unwrap_or_else(|| self.reserve(wanted));
@@ -45,9 +45,11 @@ impl Throttle {
             if due > Instant::now() {
                 ready!(self.alarm.poll(cx, due));
             }
+
             self.reserved = None;
             self.permitted = bytes;
         }
+
         Poll::Ready(self.permitted.min(wanted))
     }
 
@@ -61,6 +63,7 @@ impl Throttle {
         }
     }
 
+    /// Reserves a piece of at most `wanted` bytes under both limits. Returns when it may be sent, and its size.
     fn reserve(&mut self, wanted: usize) -> (Instant, usize) {
         let now = Instant::now();
         let mut due = now;
@@ -68,14 +71,17 @@ impl Throttle {
         if let Some((rate, _)) = &self.connection {
             bytes = bytes.min(piece_bytes(*rate));
         }
+
         if let Some((rate, transfer)) = &mut self.app {
             let (begins, piece) = transfer.reserve(bytes, *rate, now.into());
             due = due.max(begins.into());
             bytes = piece;
         }
+
         if let Some((rate, pace)) = &self.connection {
             due = due.max(pace.reserve(bytes, *rate, now.into()).into());
         }
+
         (due, bytes)
     }
 }

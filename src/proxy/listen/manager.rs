@@ -22,12 +22,12 @@ use crate::listen;
 use crate::listen::{ListenError, ListenSocket, Listening, Sockets};
 use crate::shared::Shared;
 
-/// Backoff after a port could not be opened. The first delay is short, because the old sockets of a port that is
-/// closed and wanted again close only when the last worker drops them.
+/// Backoff after a port could not be opened. The first delay is short because a port that is closed and immediately
+/// reopened is only busy until the last worker has dropped its old sockets.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(5));
 
-/// How long clients of a port that systemd has opened wait for the first application there. After that they get an
-/// error, as if the port were served.
+/// How long after the start the proxy leaves a port from systemd unserved while no application uses it. Until then its
+/// clients wait in the backlog; afterwards they are accepted and get an error.
 const UNUSED_AFTER: Duration = Duration::from_secs(5);
 
 /// How long the last clients of a closing port have to complete their TCP handshake.
@@ -46,6 +46,7 @@ pub(crate) struct ManagerOutput {
     pub(crate) reports: watch::Receiver<Arc<Vec<ListenReport>>>,
 }
 
+/// The task that keeps the listen ports in line with the pools and settings.
 pub(crate) struct Manager {
     shared: Arc<Shared>,
     source: watch::Receiver<Arc<Pools>>,
@@ -54,7 +55,7 @@ pub(crate) struct Manager {
     sockets: watch::Sender<Sockets>,
     reports: watch::Sender<Arc<Vec<ListenReport>>>,
     worker_count: usize,
-    /// When to open the ports from systemd that no application uses. `None` if they are open.
+    /// When to start serving the ports from systemd that no application uses. `None` once that time has passed.
     open_unused_at: Option<Instant>,
     /// The state of each listen port at each address.
     ports: BTreeMap<PortKey, PortState>,
@@ -63,7 +64,7 @@ pub(crate) struct Manager {
 /// The state of one listen port at one address.
 enum PortState {
     Open(ListenSocket),
-    /// This machine does not support IPv4 or IPv6.
+    /// This machine does not support the address family (IPv4 or IPv6).
     Skipped,
     Failed {
         reason: Failure,
@@ -76,7 +77,7 @@ enum PortState {
 }
 
 impl PortState {
-    /// A port that is opened at the next opportunity.
+    /// Returns the state of a port that has not been tried yet. It is due immediately.
     fn new() -> Self {
         Self::Failed { reason: String::new().into(), is_taken: false, retry_at: Instant::now(), delay: BACKOFF.initial }
     }
@@ -85,7 +86,7 @@ impl PortState {
         Self::Failed { reason, is_taken, retry_at: now + delay, delay: BACKOFF.after(delay) }
     }
 
-    /// Returns when to try this port next.
+    /// Returns when to try to open this port next. `None` if it is open or skipped.
     fn due(&self) -> Option<Instant> {
         match self {
             Self::Open(_) | Self::Skipped => None,
@@ -102,11 +103,14 @@ impl Manager {
         mut managed: watch::Receiver<Arc<Managed>>,
     ) -> (Self, ManagerOutput) {
         let first = source.get_and_update();
+        // Make the first turn of `run` apply the initial pools and certificates.
         source.mark_changed();
         managed.mark_changed();
+
         let (pools, pools_out) = watch::channel(first);
         let (sockets, sockets_out) = watch::channel(Sockets::default());
         let (reports, reports_out) = watch::channel(Arc::default());
+
         let open_unused_at = Some(Instant::now() + UNUSED_AFTER);
         let ports = BTreeMap::new();
         let manager = Self { shared, source, managed, pools, sockets, reports, worker_count, open_unused_at, ports };
@@ -118,6 +122,7 @@ impl Manager {
         let closing = self.shared.closing.clone();
         let stop = self.shared.stop.clone();
         tracing::trace!("started: proxy manager");
+
         loop {
             let due = self.next_due();
             tokio::select! {
@@ -131,15 +136,20 @@ impl Manager {
                 () = self.shared.reconfigured.notified() => self.reconfigure(),
                 () = sleep_until(due) => {}
             }
+
             if self.open_unused_at.is_some_and(|at| at <= Instant::now()) {
                 self.open_unused_at = None;
                 self.update_wanted_ports();
             }
+
             self.open_ports();
             self.publish_ports();
-            // A worker reads the newest pools for each request, and the kernel queues the clients of a new port.
+
+            // Report the revision as live without waiting for the workers: they read the newest pools for each request,
+            // and the kernel queues the clients of a new port.
             self.shared.counters.revision.set(self.pools.get().revision);
         }
+
         if !stop.is_cancelled() {
             self.refuse_new_clients().await;
         }
@@ -147,12 +157,13 @@ impl Manager {
         self.publish_ports();
     }
 
-    /// Stops new connections, and waits until the workers have accepted those that the kernel has already opened.
-    /// Closing a port resets them, except if systemd or the next process has it open too: there, they wait.
+    /// Stops new connections, and waits until the workers have accepted those in the backlog, because closing a port
+    /// would reset them. Skips ports that systemd or the next process keeps open: their backlog survives.
     async fn refuse_new_clients(&self) {
         if inherited::has_successor() {
             return;
         }
+
         let mut closing = Vec::new();
         for state in self.ports.values() {
             if let PortState::Open(ListenSocket { socket: Listening::Tcp(socket), is_kept: false, .. }) = state
@@ -169,22 +180,27 @@ impl Manager {
         }
     }
 
+    /// Installs the newest certificates from automatic HTTPS.
     fn take_managed(&mut self) {
         self.shared.tls.server.replace_managed(self.managed.get_and_update());
     }
 
-    /// Publishes new pools before it updates the loads. So a worker that has picked a removed backend from the old
-    /// pools finds its token cancelled or the backend suspected, and no worker picks it later.
+    /// Publishes new pools to the workers, and then updates the backends' loads and the wanted ports.
+    ///
+    /// The order matters. A worker that has picked a removed backend from the old pools finds its token cancelled or
+    /// the backend suspected, and no worker can pick it after the update.
     fn publish_pools(&mut self) {
-        // The pools may have a port 443 that needs the newest certificates.
+        // Install pending certificates first: the new pools may open port 443, which needs them.
         if self.managed.has_changed().unwrap_or(false) {
             self.take_managed();
         }
+
         let next = self.source.get_and_update();
         self.shared.cache.follow(&next);
         let last = self.pools.send_replace(Arc::clone(&next));
         last.update_loads(&next);
         self.shared.loads_updated.send_replace(());
+
         self.update_wanted_ports();
     }
 
@@ -194,12 +210,14 @@ impl Manager {
         self.update_wanted_ports();
     }
 
-    /// Adds an entry for each wanted port and address, and removes the others, except those that systemd keeps open.
+    /// Adds an entry for each port and address that the pools and settings need. Removes all other entries, except
+    /// ports that systemd keeps open.
     fn update_wanted_ports(&mut self) {
         let pools = self.pools.get();
         let config = self.shared.config.load_full();
         let extra_port = self.shared.tls.extra_port(&config, &pools).map(|port| (port, IpProtocol::Tcp));
         let wanted: BTreeSet<(Port, IpProtocol)> = pools.ports.keys().copied().chain(extra_port).collect();
+
         let is_kept = |state: &PortState| matches!(state, PortState::Open(socket) if socket.is_kept);
         self.ports.retain(|(port, protocol, _), state| wanted.contains(&(*port, *protocol)) || is_kept(state));
         for (port, protocol) in &wanted {
@@ -227,6 +245,7 @@ impl Manager {
     fn open_ports(&mut self) {
         let now = Instant::now();
         let mut descriptors = self.descriptors();
+
         for ((port, protocol, address), state) in &mut self.ports {
             if state.due().is_none_or(|due| due > now) {
                 continue;
@@ -239,6 +258,7 @@ impl Manager {
             } else {
                 listen::open(*port, *address, *protocol, self.worker_count)
             };
+
             *state = match opened {
                 Ok(socket) => {
                     descriptors += needed;
@@ -246,7 +266,8 @@ impl Manager {
                 }
                 Err(ListenError::NoSuchFamily) => PortState::Skipped,
                 Err(ListenError::Taken) => {
-                    // The search for the program is too slow for each retry.
+                    // Reuse the previous explanation: finding the program that has the port is too slow to repeat on
+                    // each retry.
                     let reason = match state {
                         PortState::Failed { reason, is_taken: true, .. } => std::mem::take(reason),
                         _ => listen::explain_taken(*address, *protocol),
@@ -292,6 +313,7 @@ impl Manager {
         self.open_sockets().map(|((_, protocol, _), _)| listen::descriptors(*protocol, self.worker_count)).sum()
     }
 
+    /// Publishes the open ports to admission control and to the workers, and the reports of all ports for the status.
     fn publish_ports(&self) {
         self.shared.admission.set_listening(self.descriptors());
         self.shared.listening.store(Arc::new(self.open_addresses(IpProtocol::Tcp)));
@@ -306,6 +328,7 @@ impl Manager {
             }
             !is_same
         });
+
         let reports = Arc::new(self.make_reports());
         self.reports.send_if_new(reports);
     }
@@ -314,6 +337,7 @@ impl Manager {
         if self.shared.closing.is_cancelled() {
             return Vec::new();
         }
+
         let pools = self.pools.get();
         let claimed = pools.ports.iter().map(|((port, _), routes)| (*port, transport(routes)));
         let extra_port = self.shared.tls.extra_port(&self.shared.config.load(), &pools);
@@ -343,10 +367,12 @@ impl Manager {
                 PortState::Skipped => {}
             }
         }
+
         if addresses.is_empty() && reasons.is_empty() {
             reasons.push("this machine supports none of the addresses in lb.bind".into());
         }
-        // IPv4 and IPv6 mostly fail for the same reason.
+
+        // Report only the first reason: IPv4 and IPv6 usually fail for the same one.
         let error = reasons.into_iter().next();
         ListenReport { port, transport, addresses, error }
     }

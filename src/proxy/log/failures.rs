@@ -1,7 +1,8 @@
 //! The rate-limited log of requests, connections and datagrams that failed because of a backend.
 //!
-//! Failures are collected in a [`Batch`], and each batch is logged at once: the first failure after a quiet time
-//! immediately, later ones once per second. A batch describes at most [`DESCRIBED_MAX`] failures and counts the others.
+//! Failures are collected in a [`Batch`], which is logged as a whole: immediately for the first failure after a quiet
+//! period, and once per second after that. A batch describes at most [`DESCRIBED_MAX`] failures, and only counts the
+//! rest.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,9 +14,11 @@ use tokio_util::sync::CancellationToken;
 
 /// Interval between batches.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of failures that one batch describes. With the line that counts the others, and one for a panic, the
-/// log gets at most 10 lines per second.
+
+/// Maximum number of failures that one batch describes. With one summary line for the remaining failures and one line
+/// for a panic, the log gets at most 10 lines per second.
 const DESCRIBED_MAX: usize = 8;
+
 /// Maximum number of applications whose failures are counted separately.
 const APPS_MAX: usize = 64;
 
@@ -38,18 +41,20 @@ impl FailureLog {
         if batch.apps.is_empty() {
             self.has_failed.notify_one();
         }
+
         if batch.count(app) {
             let line = describe();
             batch.lines.push((app.clone(), line));
         }
     }
 
-    /// Logs the failures until `stop`.
+    /// Logs the collected failures, at most once per [`INTERVAL`], until `stop` is cancelled.
     pub(crate) async fn run(&self, stop: CancellationToken) {
         while stop.run_until_cancelled(self.has_failed.notified()).await.is_some() {
             self.write();
             let _ = stop.run_until_cancelled(tokio::time::sleep(INTERVAL)).await;
         }
+
         self.write();
     }
 
@@ -74,15 +79,15 @@ struct Batch {
 #[derive(Debug, Default)]
 struct AppFailures {
     count: usize,
-    /// How many of them are described.
+    /// How many of the application's failures have a line in the batch.
     described: usize,
 }
 
 impl Batch {
     /// Counts a failure. Returns whether the caller must add its description to `lines`.
     ///
-    /// If there is no room, a description of the application with the most descriptions is evicted, so that in the end
-    /// no application has two fewer than another with as many failures.
+    /// If the batch is full, the application with the most lines loses one. That way the lines are shared evenly among
+    /// the applications that fail.
     fn count(&mut self, app: &AppName) -> bool {
         let apps = self.apps.len();
         let failures = match self.apps.get_mut(app) {
@@ -94,23 +99,26 @@ impl Batch {
             }
         };
         failures.count += 1;
+
         let described = failures.described;
         if self.lines.len() >= DESCRIBED_MAX && !self.make_room(described) {
             return false;
         }
+
         if let Some(failures) = self.apps.get_mut(app) {
             failures.described += 1;
         }
         true
     }
 
-    /// Removes the last description of the application with the most, if an application with `described` descriptions
-    /// has at least two fewer. Returns whether it did.
+    /// Makes room for a line of an application that has `described` lines, by removing the last line of the application
+    /// with the most. Returns `false`, and removes nothing, unless that one has at least two more.
     fn make_room(&mut self, described: usize) -> bool {
-        // The fast path for a flood of failures: this application has its share.
+        // Fast path for a flood of failures: the application already has its equal share of the lines.
         if described * self.apps.len() >= DESCRIBED_MAX {
             return false;
         }
+
         let busiest = self.apps.iter_mut().max_by_key(|(app, failures)| (failures.described, failures.count, *app));
         let Some((app, failures)) = busiest else {
             return false;
@@ -118,6 +126,7 @@ impl Batch {
         if failures.described < described + 2 {
             return false;
         }
+
         failures.described -= 1;
         if let Some(at) = self.lines.iter().rposition(|(other, _)| other == app) {
             self.lines.remove(at);
@@ -154,7 +163,8 @@ impl Batch {
 mod tests {
     use super::*;
 
-    /// Returns the lines after these failures. The description of a failure is its application.
+    /// Returns the log lines for a batch of `failures`. Each failure is an application's name, which also serves as its
+    /// description.
     fn lines(failures: impl IntoIterator<Item = String>) -> Vec<String> {
         let mut batch = Batch::default();
         for failed in failures {
@@ -184,6 +194,7 @@ mod tests {
     fn flood_of_one_application_leaves_room_for_others() {
         let described = lines(repeat("web", 10_000).chain(repeat("api", 90)).chain(repeat("db", 1)));
         let count = |app: &str| described.iter().filter(|line| *line == app).count();
+
         assert_eq!((count("web"), count("api"), count("db")), (3, 4, 1));
         assert_eq!(described[8..], ["and 10083 more failures in the last second: 9997 of web, 86 of api"]);
     }
@@ -192,6 +203,7 @@ mod tests {
     fn many_applications_get_one_line_each() {
         let apps = (0..2000).map(|at| format!("app-{}", at / 2));
         let described = lines(apps);
+
         assert_eq!(described.len(), DESCRIBED_MAX + 1);
         assert!((0..DESCRIBED_MAX).all(|at| described[at] == format!("app-{at}")), "{described:?}");
         let rest = "and 1992 more failures in the last second: 2 of app-10, 2 of app-11, 2 of app-12, 2 of app-13, \

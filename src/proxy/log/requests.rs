@@ -1,4 +1,4 @@
-//! The request log (access log): one line for each request, written when its response has ended.
+//! The request log (access log): one line for each request, written when its response has finished.
 //!
 //! ```text
 //!  Entry ──line──► Lines of the worker ──0.2 s or 128 KiB──► queue ──► Writer ──► file or standard output
@@ -27,9 +27,11 @@ use crate::settings::RequestLog;
 
 /// Time for which lines are collected before they are written together.
 const DELAY: Duration = Duration::from_millis(200);
-/// Length of the collected lines at which they are written earlier.
+
+/// Size at which a batch of lines is sent to the writer without waiting for [`DELAY`].
 const BATCH_BYTES: usize = 128 * 1024;
-/// Number of batches that wait to be written.
+
+/// Maximum number of batches that wait for the writer. Further batches are dropped.
 const BATCHES_MAX: usize = 16;
 
 /// Lines that are written together.
@@ -48,7 +50,7 @@ pub(crate) fn queue() -> (mpsc::Sender<Batch>, mpsc::Receiver<Batch>) {
 pub(crate) struct Lines {
     /// `None` if there are no lines.
     batch: RefCell<Option<Batch>>,
-    /// Length of the last batch. The next one needs about the same memory.
+    /// Size of the previous batch in bytes, used to preallocate the next one.
     last_bytes: Cell<usize>,
     /// Notified when a batch has its first line.
     has_begun: Notify,
@@ -67,7 +69,7 @@ impl Lines {
         })
     }
 
-    /// Sends the collected lines to the writer from time to time. Never returns.
+    /// Sends each batch to the writer [`DELAY`] after its first line. Never returns.
     pub(crate) async fn run(self: Rc<Self>) -> Infallible {
         loop {
             self.has_begun.notified().await;
@@ -78,11 +80,15 @@ impl Lines {
 
     /// Appends the line that `write` writes.
     fn add(&self, config: &Arc<RequestLog>, write: impl FnOnce(&mut Vec<u8>)) {
-        // The last line may have caused a panic.
+        // Entries are also logged while a panic unwinds. If writing the previous line has panicked, the batch may still
+        // be borrowed: count this line as lost rather than panic again.
         let Ok(mut batch) = self.batch.try_borrow_mut() else { return self.lost().inc() };
+
+        // A batch has one configuration, so start a new batch after a reload.
         if let Some(old) = batch.take_if(|batch| !Arc::ptr_eq(&batch.config, config)) {
             self.send(old);
         }
+
         let collected = batch.get_or_insert_with(|| {
             self.has_begun.notify_one();
             let text = Vec::with_capacity(self.last_bytes.get() * 9 / 8);
@@ -90,12 +96,13 @@ impl Lines {
         });
         write(&mut collected.text);
         collected.lines += 1;
+
         if let Some(full) = batch.take_if(|batch| batch.text.len() >= BATCH_BYTES) {
             self.send(full);
         }
     }
 
-    /// Passes lines to the writer, or drops them if too many wait.
+    /// Passes a batch to the writer. If the queue is full, drops it and counts its lines as lost.
     fn send(&self, batch: Batch) {
         let lines = batch.lines;
         self.last_bytes.set(batch.text.len());
@@ -121,7 +128,7 @@ impl Drop for Lines {
     }
 }
 
-/// The line of a request that is being answered. It is written when this is dropped.
+/// The log line of a request in progress. It is written when the entry is dropped.
 pub(crate) struct Entry {
     lines: Rc<Lines>,
     config: Arc<RequestLog>,
@@ -134,12 +141,12 @@ pub(crate) struct Entry {
     attempts: u32,
     rule: Option<Box<RuleAnswer>>,
     cache: Option<Box<(AppName, CacheResult)>>,
-    /// 0 until the response begins.
+    /// The response's status code, or 0 until the response begins.
     status: u16,
-    /// When the response began.
+    /// Time from the start of the request until the response began.
     first_byte: Option<Duration>,
     bytes: u64,
-    /// When the response was complete.
+    /// Time from the start of the request until the response was complete. `None` while it is incomplete.
     duration: Option<Duration>,
     /// Whether a backend aborted the response.
     is_broken: bool,
@@ -194,18 +201,18 @@ impl Entry {
         self.complete();
     }
 
-    /// Records what the client has got, whatever a backend has sent.
+    /// Records the status and body size that the client has received, replacing what was recorded from a backend.
     pub(crate) fn set_response(&mut self, status: u16, bytes: usize) {
         self.status = status;
         self.bytes = bytes as u64;
     }
 
-    /// Records the part of the cache in the response.
+    /// Records how the cache of `app` was involved in the response, for example as a hit or a miss.
     pub(crate) fn set_cache(&mut self, app: AppName, result: CacheResult) {
         self.cache = Some(Box::new((app, result)));
     }
 
-    /// Records that a key of the application has refused or redirected the request.
+    /// Records that a rule of the application has rejected or redirected the request.
     pub(crate) fn set_rule(&mut self, rule: RuleAnswer) {
         self.rule = Some(Box::new(rule));
     }
@@ -225,11 +232,15 @@ impl Drop for Entry {
     fn drop(&mut self) {
         /// The status that nginx logs for clients that did not wait for a response.
         const CLIENT_GONE: u16 = 499;
+
         let status = if self.status == 0 { CLIENT_GONE } else { self.status };
+
+        // Sampling applies only to requests that did not fail.
         let has_failed = status >= 500 || self.is_broken;
         if !has_failed && fastrand::f64() >= self.config.sample {
             return;
         }
+
         let outcome = line::Outcome {
             status,
             bytes: self.bytes,
@@ -239,9 +250,11 @@ impl Drop for Entry {
             attempts: self.attempts,
             rule: self.rule.as_deref(),
             cache: self.cache.as_deref(),
-            // After a protocol upgrade, the connection ends when either side wants that.
+            // After a protocol upgrade (101), either side may close at any time, so the response never counts as
+            // incomplete.
             is_incomplete: self.duration.is_none() && status != 101,
         };
+
         let (before, after) = self.text.split_at(self.outcome_at);
         self.lines.add(&self.config, |out| {
             out.extend_from_slice(before);

@@ -1,4 +1,4 @@
-//! Serves a client's HTTP/1 connection: reads one request after another and answers each.
+//! Serves a client's HTTP/1 connection: reads one request after another and responds to each.
 
 use std::future::poll_fn;
 use std::io;
@@ -42,14 +42,18 @@ use crate::worker::{ConnectionGuard, Worker};
 
 /// Maximum number of empty lines before a request. They are ignored (RFC 9112, 2.2).
 const EMPTY_LINES_MAX: u8 = 4;
-/// How long a client may take to accept the end of its connection, or to end it after a complete request.
+
+/// How long the proxy waits for its shutdown of a connection to be written, and then for a client without a pending
+/// upload to close.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
-/// How often the proxy checks whether a connection is broken while it cannot read from it.
+
+/// How often the proxy checks for a reset on a connection that it cannot read from at the moment.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
 /// Memory of the futures of an upgraded connection.
 const TUNNEL_BYTES: usize = 4 * 1024;
 
-/// Serves a client's connection until it ends. The timeout for its first byte counts from `since`.
+/// Serves a client's connection until it closes. The timeout for its first byte counts from `since`.
 pub(crate) async fn serve(
     worker: Rc<Worker>,
     stream: Stream,
@@ -60,6 +64,7 @@ pub(crate) async fn serve(
 ) {
     let client = Rc::new(Client::new(worker, guard.account(), &stream, peer, port));
     let mut connection = Connection::new(client, stream, since);
+
     let action = loop {
         let action = match poll_fn(|cx| connection.poll_next(cx)).await {
             Next::Closed => return,
@@ -68,13 +73,14 @@ pub(crate) async fn serve(
                 return Box::pin(http2::serve(client, stream, ahead)).await;
             }
             Next::Refused(page) => Box::pin(connection.refuse(page)).await,
-            // In a box, so that an idle connection needs no memory for it.
+            // Box the request's future, so that an idle connection needs no memory for it.
             Next::Request(phases) => Box::pin(connection.respond(phases)).await,
         };
         if action != ConnectionAction::Keep {
             break action;
         }
     };
+
     match action {
         ConnectionAction::Keep | ConnectionAction::Close => {}
         ConnectionAction::Linger => Box::pin(connection.linger()).await,
@@ -84,8 +90,9 @@ pub(crate) async fn serve(
 
 /// The next event on a connection.
 enum Next<P> {
-    /// A request, with the phases that are left of it.
+    /// A request whose head was parsed, with its remaining phases.
     Request(P),
+    /// An invalid request, which gets this error page.
     Refused(Page),
     /// The connection begins with the preface of HTTP/2.
     Http2,
@@ -109,7 +116,8 @@ enum ConnectionAction {
     /// Read what the client still sends, then close. An immediate close could cause a reset, and the client could lose
     /// the response.
     Linger,
-    /// Reset the connection, since the response is incomplete. The client could take a normal close for its end.
+    /// Reset the connection, because the response is incomplete. The client could mistake a normal close for the end of
+    /// the body.
     Reset,
 }
 
@@ -118,8 +126,8 @@ struct Connection {
     stream: Stream,
     alarm: Alarm<Box<Sleep>>,
     idle_client: IdleClient,
-    /// When the wait for the next request began, or when its first byte arrived. For the first request on the
-    /// connection, always the former.
+    /// The start of the current timeout: when the wait for the next request began, or, once that request has begun,
+    /// when its first byte arrived. For the connection's first request, it stays the start of the wait.
     since: Instant,
     /// Whether the next request is the connection's first one.
     is_first: bool,
@@ -146,7 +154,7 @@ struct Connection {
     /// Bytes that wait to be written.
     output: WriteQueue,
     framing: Framing,
-    /// Counts `input` and `output`.
+    /// Accounts for the memory of `input` and `output`.
     buffers: Charge,
 }
 
@@ -171,7 +179,7 @@ impl Connection {
             input: Input::default(),
             scan: Scan::default(),
             empty_lines: 0,
-            // The agreement is binding (RFC 9113, 3.4). Without one, the client's first bytes decide.
+            // A protocol chosen by ALPN is binding (RFC 9113, 3.4). Without ALPN, the client's first bytes decide.
             may_be_http2: stream.alpn().is_none_or(|protocol| protocol == ALPN_HTTP2),
             must_be_http2: stream.alpn() == Some(ALPN_HTTP2),
             has_begun: false,
@@ -195,7 +203,7 @@ impl Connection {
         self.buffers.set(self.input.memory() + self.output.memory());
     }
 
-    /// Reads more input for a request in progress. Returns 0 at the connection's end.
+    /// Reads more input for a request in progress. Returns 0 at EOF.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let read = self.input.poll_fill(cx, &mut self.stream);
         self.count_buffers();
@@ -221,32 +229,37 @@ impl Connection {
                     Ok(None) => {}
                 },
             }
+
             match self.input.poll_fill(cx, &mut self.stream) {
                 Poll::Ready(Ok(1..)) => self.idle_client.set_busy(),
                 Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Next::Closed),
                 Poll::Pending => {
                     self.count_buffers();
+
                     if self.input.is_empty() {
-                        // The socket may have a request of which tokio has not told this task yet.
+                        // Check the socket itself before closing an evicted client: a request may have arrived that
+                        // tokio has not reported yet.
                         if self.idle_client.must_close() && !has_input(self.stream.tcp()) {
                             return Poll::Ready(Next::Closed);
                         }
                         self.idle_client.set_idle(cx, self.since);
                     }
+
                     if !self.has_begun && (self.empty_lines > 0 || !self.input.is_empty()) {
-                        // There is one deadline for the whole head.
+                        // Start one deadline for the whole head, so that trickling bytes cannot extend it.
                         self.has_begun = true;
                         if !self.is_first {
                             self.since = Instant::now();
                         }
                     }
+
                     return self.alarm.poll(cx, self.deadline()).map(|()| Next::Closed);
                 }
             }
         }
     }
 
-    /// Returns when the connection is closed if no complete head has arrived.
+    /// Returns when to close the connection if no complete request head has arrived by then.
     fn deadline(&self) -> Instant {
         let timeouts = &self.client.config.timeouts;
         let timeout = match (self.is_first, self.has_begun) {
@@ -275,6 +288,7 @@ impl Connection {
         if !self.may_be_http2 {
             return Preface::Absent;
         }
+
         let bytes = self.input.filled();
         let count = bytes.len().min(PREFACE.len());
         self.may_be_http2 = bytes[..count] == PREFACE[..count];
@@ -290,6 +304,7 @@ impl Connection {
 
     /// Parses the next request and begins its phases. Returns `None` if its head is incomplete.
     fn read_head(&mut self) -> Result<Option<impl LaterPhases<Self> + use<>>, Page> {
+        // Skip a few empty lines before the request line.
         while let [b'\r', b'\n', ..] = self.input.filled()
             && self.scan.whole_lines() == 0
         {
@@ -300,10 +315,12 @@ impl Connection {
             self.input.consume(2);
             self.scan = Scan::default();
         }
+
         let bytes = self.input.filled();
         if bytes.is_empty() {
             return Ok(None);
         }
+
         let limits = &self.client.config.limits;
         let Some(end) = self.scan.find_request(bytes, limits)? else {
             if self.input.is_full() {
@@ -312,6 +329,8 @@ impl Connection {
             return Ok(None);
         };
         let bytes = bytes.get(..end).unwrap_or_default();
+
+        // Parse the headers into an array on the stack, unless the configured limit is too large for it.
         let (mut escaped, mut inline, mut more);
         let room = if limits.header_fields <= FIELDS_INLINE {
             inline = [const { MaybeUninit::uninit() }; FIELDS_INLINE];
@@ -320,21 +339,25 @@ impl Connection {
             more = vec![MaybeUninit::uninit(); limits.header_fields];
             &mut more[..]
         };
+
         let is_tls = self.stream.is_tls();
         let head = match parse_request(bytes, room, limits, is_tls) {
             Ok(head) => head,
             Err(page) => {
+                // The target may contain raw bytes that need escaping. If that is not the cause, keep the first error.
                 escaped = Vec::new();
                 let head = parse_request_with_raw_bytes(bytes, &mut escaped, room, limits, is_tls);
                 head.unwrap_or(Err(page)).inspect_err(|_| self.client.count_request())?
             }
         };
+
         let phases = forward::run_phases(&self.client, head);
         self.is_http11 = head.is_http11;
         self.keeps_alive = head.keeps_alive;
         self.wants_close = !head.keeps_alive;
         self.awaits_continue = head.expects_continue && head.length.has_body();
         self.body = Body::new(head.length, Output::Plain);
+
         self.has_begun = false;
         self.empty_lines = 0;
         self.scan = Scan::default();
@@ -344,11 +367,11 @@ impl Connection {
         Ok(Some(phases))
     }
 
-    /// Runs the rest of a request, and decides what becomes of the connection.
+    /// Runs the remaining phases of a request, and decides what happens to the connection afterwards.
     async fn respond(&mut self, phases: impl LaterPhases<Self>) -> ConnectionAction {
         match phases(self, None).await {
             Outcome::Complete if self.keeps_alive && self.body.is_done() => self.keep(),
-            // The client sends nothing more, so closing causes no reset.
+            // The client has asked to close and sends nothing more, so closing at once cannot cause a reset.
             Outcome::Complete if self.wants_close && self.body.is_done() && !self.stream.is_tls() => {
                 ConnectionAction::Close
             }
@@ -359,7 +382,7 @@ impl Connection {
             Outcome::Interrupted(_) if self.framing == Framing::UntilClose => ConnectionAction::Reset,
             Outcome::Interrupted(_) | Outcome::ClientGone | Outcome::Refused => ConnectionAction::Close,
             Outcome::Upgraded(upgrade) => Box::pin(self.relay(upgrade)).await,
-            // In a box, since these answers are rare and their futures are large.
+            // Box this future: it is large, and responses that the proxy generates itself are rare.
             Outcome::Answer(answer) => Box::pin(self.send_answer(&answer)).await,
         }
     }
@@ -379,7 +402,8 @@ impl Connection {
         ConnectionAction::Close
     }
 
-    /// Answers a malformed request, then closes the connection: it is unclear where the next request would begin.
+    /// Responds to a malformed request with an error page, then closes the connection, because it is unclear where the
+    /// next request would begin.
     async fn refuse(&mut self, page: Page) -> ConnectionAction {
         self.keeps_alive = false;
         let is_head = self.input.filled().starts_with(b"HEAD ");
@@ -390,8 +414,10 @@ impl Connection {
     async fn send_answer(&mut self, answer: &Answer) -> ConnectionAction {
         let must_close = answer.page.is_some_and(Page::closes_connection) || self.client.worker.is_draining();
         self.keeps_alive &= self.body.is_done() && !must_close;
+
         let _answer = self.client.account.charge(answer.memory());
         write_answer(answer, self.connection_field(), self.output.bytes());
+
         let deadline = Instant::now() + self.client.config.timeouts.body_progress;
         let flushed = poll_fn(|cx| match self.poll_flush(cx) {
             Poll::Pending => self.alarm.poll(cx, deadline).map(|()| false),
@@ -400,13 +426,14 @@ impl Connection {
         if !flushed.await {
             return ConnectionAction::Close;
         }
+
         if self.keeps_alive {
             return self.keep();
         }
         self.close().await
     }
 
-    /// Tells the client that nothing more follows.
+    /// Shuts down the write side of the connection, so that the client sees EOF.
     async fn close(&mut self) -> ConnectionAction {
         let closing = poll_fn(|cx| Pin::new(&mut self.stream).poll_shutdown(cx));
         match tokio::time::timeout(CLOSE_MAX, closing).await {
@@ -425,7 +452,7 @@ impl Connection {
         .await;
     }
 
-    /// Returns the `Connection` field of the response.
+    /// Returns the `Connection` header for the response.
     fn connection_field(&self) -> ConnectionField {
         match (self.keeps_alive, self.is_http11) {
             (false, _) => ConnectionField::Close,
@@ -449,13 +476,15 @@ impl Server for Connection {
     }
 
     async fn begin_body(&mut self, request: &mut Request) -> Result<(), AttemptError> {
-        // Refuse a malformed body before a backend gets the request.
+        // Reject a body that is already known to be malformed before a backend gets the request.
         let ready = self.body.ready(&mut self.input).map_err(AttemptError::InvalidRequestBody)?;
         self.awaits_continue &= ready == 0;
+
         if ready > 0 && !request.is_streamed {
             request.push_body(self.input.filled().get(..ready).unwrap_or_default());
             self.body.consume(&mut self.input, ready);
         }
+
         self.input.release();
         self.count_buffers();
         Ok(())
@@ -474,6 +503,7 @@ impl Downstream for Connection {
                 Ok(0) | Err(_) => return Poll::Ready(Err(AttemptError::ClientGone)),
             }
         };
+
         Poll::Ready(Ok(self.input.filled().get(..ready).unwrap_or_default()))
     }
 
@@ -495,12 +525,13 @@ impl Downstream for Connection {
     }
 
     fn poll_client_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // Further requests that arrive in the meantime are kept, as far as the buffer has room.
+        // Read to detect a close. Pipelined requests that arrive meanwhile stay in the buffer, until it is full.
         while !self.input.is_full() {
             if let Ok(0) | Err(_) = ready!(self.poll_fill(cx)) {
                 return Poll::Ready(());
             }
         }
+
         self.poll_client_reset(cx)
     }
 
@@ -508,6 +539,7 @@ impl Downstream for Connection {
         loop {
             let check_at = *self.check_at.get_or_insert_with(|| Instant::now() + CHECK_INTERVAL);
             ready!(self.alarm.poll(cx, check_at));
+
             self.check_at = None;
             if is_broken(&self.stream) {
                 return Poll::Ready(());
@@ -516,7 +548,7 @@ impl Downstream for Connection {
     }
 
     fn send_interim(&mut self, head: &ResponseHead<'_, '_>) {
-        // HTTP/1.0 has no interim responses.
+        // Send nothing to an HTTP/1.0 client: that version has no interim responses.
         if self.is_http11 {
             self.awaits_continue &= head.status != 100;
             write_response(head, Length::None, ConnectionField::None, |_| {}, self.output.bytes());
@@ -525,9 +557,11 @@ impl Downstream for Connection {
 
     fn begin_response(&mut self, head: &ResponseHead<'_, '_>, length: Length) -> Output {
         self.client.count_response(head.status);
+
         let is_http11 = self.is_http11;
         let (declared, framing, output) = match (length, head.length) {
-            // Responses to HEAD, and those with status 304, declare the length of another response.
+            // A response to HEAD, or one with status 304, has no body but keeps the `Content-Length` that the body
+            // would have.
             (Length::None, Length::Known(_)) if head.status != 204 => (head.length, Framing::Unchanged, Output::Plain),
             (Length::None, _) => (Length::None, Framing::Unchanged, Output::Plain),
             (Length::Known(_), _) => (length, Framing::Unchanged, Output::Plain),
@@ -535,12 +569,15 @@ impl Downstream for Connection {
             (Length::UntilClose, _) if is_http11 => (Length::Chunked, Framing::Chunks, Output::Plain),
             (Length::Chunked | Length::UntilClose, _) => (Length::None, Framing::UntilClose, Output::Plain),
         };
+
         self.framing = framing;
         if framing == Framing::UntilClose {
-            // If the connection ends too early, the client must not take that for the end of the body.
+            // Close with a reset until the body is complete. Otherwise the client would mistake an early close for the
+            // end of the body.
             reset_on_close(self.stream.tcp());
         }
-        // If the request's body is incomplete, its rest may never arrive.
+
+        // Close the connection if the request's body is incomplete: its remainder may never arrive.
         let can_keep = self.body.is_done() && framing != Framing::UntilClose && !self.client.worker.is_draining();
         self.keeps_alive &= can_keep;
         let connection = self.connection_field();
@@ -564,15 +601,19 @@ impl Downstream for Connection {
             let _ = self.poll_flush(cx)?;
             return Poll::Ready(Ok(bytes.len()));
         }
+
         if self.output.len() == 0 {
             return Pin::new(&mut self.stream).poll_write(cx, bytes);
         }
-        // The head and the first part of the body are written at once. For a short part, a copy is cheaper.
+
+        // Send the queued head and the first part of the body in one write: a vectored write for a long part, and a
+        // copy, which is cheaper, for a short one.
         if bytes.len() > room {
             let written = self.output.poll_write_with(cx, &mut self.stream, bytes);
             self.count_buffers();
             return written;
         }
+
         self.output.bytes().extend_from_slice(bytes);
         let _ = self.poll_flush(cx)?;
         Poll::Ready(Ok(bytes.len()))
@@ -582,6 +623,7 @@ impl Downstream for Connection {
         if self.framing == Framing::Chunks || self.stream.plain().is_none() {
             return Poll::Ready(Ok(None));
         }
+
         ready!(self.poll_flush(cx))?;
         Poll::Ready(Ok(self.stream.plain()))
     }
@@ -602,6 +644,7 @@ impl Downstream for Connection {
             put_end(self.output.bytes(), trailers);
             self.framing = Framing::Unchanged;
         }
+
         ready!(self.poll_flush(cx))?;
         if self.framing == Framing::UntilClose {
             end_on_close(self.stream.tcp());
@@ -614,9 +657,10 @@ impl Downstream for Connection {
     }
 }
 
-/// Appends one of the proxy's own responses.
+/// Serializes one of the proxy's own responses into `out`.
 fn write_answer(answer: &Answer, connection: ConnectionField, out: &mut Vec<u8>) {
     out.extend_from_slice(format!("HTTP/1.1 {} {}\r\n", answer.status, answer.reason()).as_bytes());
+
     for header in answer.headers.as_slice() {
         put_field(out, header.name.as_bytes(), &header.value);
     }
@@ -631,6 +675,7 @@ fn write_answer(answer: &Answer, connection: ConnectionField, out: &mut Vec<u8>)
         ConnectionField::KeepAlive => put_field(out, b"connection", b"keep-alive"),
         ConnectionField::Close => put_field(out, b"connection", b"close"),
     }
+
     out.extend_from_slice(b"\r\n");
     if !answer.omits_body {
         out.extend_from_slice(&answer.body);

@@ -37,22 +37,28 @@ use crate::server::http2::stream::Exchange;
 use crate::server::http2::validate::Refusal;
 use crate::settings::Config;
 
-/// Maximum number of requests in progress.
+/// Maximum number of concurrent streams on one connection.
 const STREAMS_MAX: u32 = 100;
+
 /// Maximum number of bytes that wait to be sent on one stream. A limit of 64 KiB made large bodies slower.
 /// `send_budget` has a higher limit for all streams together, so one download leaves room for other responses.
 const SEND_BUFFER_BYTES: usize = 128 * 1024;
-/// Maximum number of streams that the client has reset before the proxy has accepted them. A browser cancels all requests
-/// of a page at once when its user moves on. `FloodMeter` counts them too.
+
+/// Maximum number of streams that the client has reset before the proxy has accepted them. The limit is generous
+/// because a browser cancels all requests of a page at once when its user navigates away. `FloodMeter` counts these
+/// resets too.
 const EARLY_RESETS_MAX: usize = 200;
-/// How often the proxy checks whether the large window of an idle client takes memory that others need.
+
+/// How often the proxy checks whether an idle client's large receive window holds memory that other connections need.
 const WINDOW_CHECK: Duration = Duration::from_secs(1);
-/// Maximum number of streams that `h2` has reset because the client broke the protocol on them.
+
+/// Maximum number of streams that `h2` resets for protocol errors of the client before it closes the connection.
 const LOCAL_RESETS_MAX: usize = 200;
+
 /// How long the proxy tries to send `GOAWAY` when it aborts a connection.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves a client's connection until it ends. `ahead` contains the bytes that were already read, beginning with the
+/// Serves a client's connection until it closes. `ahead` contains the bytes that were already read, beginning with the
 /// preface.
 pub(crate) async fn serve(client: Rc<Client>, stream: Stream, ahead: Bytes) {
     let wire = Wire::to_client(stream, ahead);
@@ -67,7 +73,8 @@ pub(crate) async fn serve(client: Rc<Client>, stream: Stream, ahead: Bytes) {
         Ok(Err(_)) => ConnectionEnd::Aborted,
         Err(_) => return,
     };
-    // Frees the memory of the receive window.
+
+    // Free the memory of the receive window before the lingering close, which can take a while.
     drop(session);
     match end {
         ConnectionEnd::Finished => Box::pin(linger::until_delivered(&wire, progress_timeout)).await,
@@ -95,17 +102,17 @@ fn builder(config: &Config) -> Builder {
 /// How a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConnectionEnd {
-    /// The protocol was ended in order. The client may still be reading responses.
+    /// The connection was shut down gracefully. The client may still be reading responses.
     Finished,
-    /// The protocol was ended because of an error, or because another client needs the slot.
+    /// The connection was shut down because of an error, or because another client needs its slot.
     Aborted,
     /// The client has closed or reset the connection.
     ClientGone,
-    /// The client did not react to the end of the protocol in time.
+    /// The connection did not close in time after the proxy had sent `GOAWAY`.
     TimedOut,
 }
 
-/// Runs a connection: accepts requests, enforces timeouts, and tells the client when the proxy is draining.
+/// Runs a connection: accepts requests, enforces timeouts, and notifies the client when the proxy is draining.
 async fn drive(connection: Connection<Wire, Piece>, session: &Rc<Session>) -> ConnectionEnd {
     let mut driver = Driver {
         connection,
@@ -119,6 +126,7 @@ async fn drive(connection: Connection<Wire, Piece>, session: &Rc<Session>) -> Co
         is_aborted: false,
         alarm: Alarm::boxed(Instant::now() + session.client.config.timeouts.header),
     };
+
     poll_fn(|cx| {
         let polled = driver.poll(cx);
         driver.count_memory();
@@ -132,14 +140,15 @@ struct Driver {
     session: Rc<Session>,
     draining: Notified,
     idle_client: IdleClient,
-    /// When the client was told that the proxy drains.
+    /// When the drain was announced to the client with a graceful `GOAWAY`. `None` before that.
     draining_since: Option<Instant>,
     /// Whether the client has sent a request.
     has_accepted: bool,
+    /// When the HTTP/2 handshake finished.
     since: Instant,
-    /// When the proxy has sent `GOAWAY` because it ends the connection.
+    /// When the proxy sent the final `GOAWAY` to close the connection.
     shut_down_at: Option<Instant>,
-    /// Whether the proxy ends the connection without waiting for a slow client.
+    /// Whether the proxy closes the connection without waiting for a slow client.
     is_aborted: bool,
     alarm: Alarm<Box<Sleep>>,
 }
@@ -148,14 +157,18 @@ impl Driver {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<ConnectionEnd> {
         self.draining.register(cx);
         self.session.wire.begin_turn();
+
         let announce = |size| self.connection.set_initial_window_size(size).is_ok();
         if let Some(size) = self.session.window.announce(0, announce) {
             self.connection.set_target_window_size(size);
         }
+
         loop {
             if let Poll::Ready(end) = self.session.wire.clone().poll_batch(cx, |cx| self.poll_connection(cx)) {
                 return Poll::Ready(end.unwrap_or(ConnectionEnd::ClientGone));
             }
+
+            // After each of these decisions, poll the connection again so that `h2` sends the `GOAWAY`.
             if self.must_announce_drain() {
                 self.draining_since = Some(Instant::now());
                 self.connection.graceful_shutdown();
@@ -184,6 +197,8 @@ impl Driver {
             if has_check {
                 continue;
             }
+
+            // The deadline has passed.
             if self.shut_down_at.is_some() {
                 return Poll::Ready(ConnectionEnd::TimedOut);
             }
@@ -214,27 +229,29 @@ impl Driver {
         self.shut_down_at.is_none() && session.window.is_large() && session.is_idle()
     }
 
-    /// Whether to close the connection because the memory for its large window is short. The window of a connection cannot be
-    /// taken back, and an idle client can connect again.
+    /// Whether to close an idle connection because memory is short and its large receive window reserves some. A
+    /// connection's window cannot be taken back, whereas an idle client can simply reconnect.
     fn must_free_memory(&self) -> bool {
         self.holds_idle_memory()
             && self.session.idle_since.get().elapsed() >= WINDOW_CHECK
             && self.session.client.account.is_short()
     }
 
-    /// Whether to tell the client that the proxy drains. A client that has connected since gets an answer to its first
-    /// request before: it would otherwise connect again and again.
+    /// Whether to announce the drain to the client now. A client that has connected during the drain first gets to send
+    /// one request, because it would otherwise reconnect again and again.
     fn must_announce_drain(&self) -> bool {
         let began = self.session.client.worker.draining_since.get();
         self.draining_since.is_none() && began.is_some_and(|began| self.has_accepted || self.since < began)
     }
 
-    /// Whether to close the connection to make room for another client. It must have no request in progress.
+    /// Whether the connection was evicted to make room for another client. Also records whether it is idle, since only
+    /// idle connections can be evicted this way.
     fn is_evicted(&mut self, cx: &Context<'_>) -> bool {
         if self.shut_down_at.is_some() || !self.session.is_idle() {
             self.idle_client.set_busy();
             return false;
         }
+
         let must_close = self.idle_client.must_close();
         if !must_close {
             self.idle_client.set_idle(cx, self.session.idle_since.get());
@@ -252,7 +269,7 @@ impl Driver {
         self.shut_down(reason);
     }
 
-    /// Lets `h2` read and write, and accepts requests. Ready when the connection has ended.
+    /// Lets `h2` read and write, and accepts requests. Ready when the connection has closed.
     fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<ConnectionEnd> {
         let is_aborted = self.is_aborted;
         let end = |result: Result<(), h2::Error>| match result {
@@ -260,16 +277,19 @@ impl Driver {
             Ok(()) if !is_aborted => ConnectionEnd::Finished,
             Ok(()) | Err(_) => ConnectionEnd::Aborted,
         };
+
         if self.shut_down_at.is_some() {
             return self.connection.poll_closed(cx).map(end);
         }
+
         loop {
             let has_room = self.session.poll_room(cx).is_ready();
             self.session.wire.set_paused(!has_room);
             if !has_room {
-                // Requests that have already arrived wait in `h2`.
+                // Keep the connection's I/O going without accepting. Requests that have already arrived wait in `h2`.
                 return self.connection.poll_closed(cx).map(end);
             }
+
             match ready!(self.connection.poll_accept(cx)) {
                 Some(Ok((request, respond))) => {
                     self.has_accepted = true;
@@ -281,21 +301,23 @@ impl Driver {
         }
     }
 
-    /// Returns when to end the connection, or when to reset it if the client was already told that it ends.
+    /// Returns when to shut the connection down, or, after the final `GOAWAY` was sent, when to reset it.
     fn deadline(&self) -> Instant {
         let timeouts = &self.session.client.config.timeouts;
         if let Some(shut_down_at) = self.shut_down_at {
             return shut_down_at + if self.is_aborted { ABORT_TIMEOUT } else { timeouts.body_progress };
         }
+
         let written = self.session.budget.last_progress().max(self.session.wire.blocked_since()).unwrap_or(self.since);
         let idle_since = self.session.idle_since.get().max(written);
         let mut deadline = match self.session.open.get() {
             // Parts of responses still wait to be written.
             _ if self.session.is_sending() => written + timeouts.body_progress,
             0 => idle_since + timeouts.idle,
-            // Requests have their own timeouts. Look again later.
+            // Requests in progress have their own timeouts, so only check again later.
             _ => Instant::now() + timeouts.idle,
         };
+
         let worker = &self.session.client.worker;
         if let Some(end) = worker.drain_deadline(idle_since)
             && self.session.is_idle()
@@ -303,6 +325,8 @@ impl Driver {
         {
             deadline = deadline.min(end);
         }
+
+        // The client's first SETTINGS frame and each header block must arrive within the header timeout.
         if !self.session.wire.has_settings() {
             deadline = deadline.min(self.since + timeouts.header);
         }
@@ -320,13 +344,14 @@ fn accept(session: &Rc<Session>, request: Request<RecvStream>, respond: SendResp
     let host_bytes = parts.uri.authority().map_or(0, |host| host.as_str().len());
     let target_bytes = parts.uri.path_and_query().map_or(0, |target| target.as_str().len());
     let bytes = field_bytes(&parts.headers) + host_bytes + target_bytes;
+
     match Exchange::new(OpenRequest::new(session, bytes), &parts, body, respond) {
         Ok((exchange, phases)) => {
             session.wire.with_meter(|meter| meter.count_accepted(bytes));
             stream::spawn(stream::run(exchange, phases));
         }
         Err(Refusal::Malformed) => session.wire.count_cancelled(),
-        // Answered, like a request that a backend refuses.
+        // A request that gets an error page counts as completed for the flood meter, like one that a backend rejects.
         Err(Refusal::Page(_)) => session.wire.with_meter(|meter| meter.count_answered(bytes)),
     }
 }

@@ -11,13 +11,15 @@ use tokio::time::{Instant, sleep};
 use crate::limit::memory::Budget;
 use crate::shared::Shared;
 
-/// Clients want more memory than the budget has.
+/// The problem that clients need more memory than the budget allows.
 const MEMORY_SHORT: Kind = Kind::new("memory-short", Alerting::Local("memory"));
-/// Clients want more connections or TLS handshakes than the limits allow.
+
+/// The problem that clients need more connections or TLS handshakes than the limits allow.
 const CONNECTIONS_SHORT: Kind = Kind::new("connections-short", Alerting::Local("connections"));
 
 /// How often the limits are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// How long a problem stays after the last eviction.
 const PROBLEM_STAYS: Duration = Duration::from_secs(10);
 
@@ -27,20 +29,24 @@ pub(crate) async fn run(shared: Arc<Shared>) {
     let mut crowding = Crowding::default();
 
     while shared.stop.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
-        // The last connection that took memory may not run again for a long time.
+        // Enforce the budget here too. Normally connections do that when polled, but the one that exceeded it may stay
+        // idle for a long time.
         memory.make_room(&shared.admission.clients, None);
+
         let shortage = memory_problem(memory);
         let is_short = shortage.is_some();
         MEMORY_SHORT.set(shortage);
         CONNECTIONS_SHORT.set(crowding.is_recent(&shared.counters).then(|| connections_problem(&shared)));
+
         if is_short {
-            // Returns the memory of evicted clients to the kernel before the next sweep of the workers.
+            // Return the memory of evicted clients to the kernel now, without waiting for the workers' next sweep.
             let _ = tokio::task::spawn_blocking(|| mimalloc::collect(true)).await;
         }
     }
 }
 
-/// Returns a problem if connections were evicted lately, or if they were and the budget is still nearly full.
+/// Returns a problem if connections were evicted for memory within [`PROBLEM_STAYS`], or earlier if the budget is still
+/// three quarters full.
 fn memory_problem(memory: &Budget) -> Option<Problem> {
     let eviction = memory.last_eviction()?;
     let limit = memory.limit();
@@ -48,6 +54,7 @@ fn memory_problem(memory: &Budget) -> Option<Problem> {
     if is_over {
         return None;
     }
+
     let holder = match eviction.network {
         Some(IpAddr::V4(address)) => address.to_string(),
         Some(IpAddr::V6(network)) => format!("{network}/64"),
@@ -72,21 +79,23 @@ fn connections_problem(shared: &Shared) -> Problem {
     Problem::new("lb.limits.connections", message).with_remedy(hint)
 }
 
-/// Detects that connections were evicted or refused for want of a slot.
+/// Detects that connections were evicted or refused because no slot was free.
 #[derive(Default)]
 struct Crowding {
-    /// Their number at the last check.
+    /// Total number of evicted and refused connections at the last check.
     count: u64,
+    /// When `count` last changed.
     last: Option<Instant>,
 }
 
 impl Crowding {
-    /// Whether that has happened within [`PROBLEM_STAYS`].
+    /// Whether a connection was evicted or refused within [`PROBLEM_STAYS`].
     fn is_recent(&mut self, counters: &ProxyCounters) -> bool {
         let count = counters.connections_ended.get() + counters.connections_refused.get();
         if std::mem::replace(&mut self.count, count) != count {
             self.last = Some(Instant::now());
         }
+
         self.last.is_some_and(|last| last.elapsed() < PROBLEM_STAYS)
     }
 }

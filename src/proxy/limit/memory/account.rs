@@ -1,4 +1,5 @@
-//! Counts the memory of each holder, connection and worker. All of these stay on one thread.
+//! Memory accounting on three levels: a [`Charge`] for each holder, an [`Account`] for each connection, and a
+//! [`Ledger`] for each worker. They all stay on their worker's thread.
 
 use std::cell::{Cell, OnceCell};
 use std::net::IpAddr;
@@ -12,7 +13,8 @@ use scrimp_model::backend::{AppLoad, Rank};
 use super::{Budget, Share, replace_part};
 use crate::limit::hosts::network;
 
-/// Other threads learn of changes in steps of this many bytes. An ordinary request takes less. A power of 2.
+/// Changes of memory are reported to other threads in steps of this many bytes, so an ordinary request, which takes
+/// less, reports nothing. A power of 2.
 const STEP_BYTES: usize = 64 * 1024;
 
 /// The memory of one worker's clients.
@@ -20,7 +22,7 @@ const STEP_BYTES: usize = 64 * 1024;
 pub(crate) struct Ledger {
     budget: Arc<Budget>,
     bytes: Cell<usize>,
-    /// The value of `bytes` that the budget knows.
+    /// The value of `bytes` that was last reported to the budget.
     reported: Cell<usize>,
 }
 
@@ -29,7 +31,7 @@ impl Ledger {
         Rc::new(Self { budget: Arc::clone(budget), bytes: Cell::new(0), reported: Cell::new(0) })
     }
 
-    /// Tells the budget the exact number of bytes.
+    /// Reports the worker's exact memory usage to the budget.
     #[cold]
     pub(crate) fn report(&self) {
         self.budget.report(self.reported.replace(self.bytes.get()), self.bytes.get());
@@ -39,7 +41,8 @@ impl Ledger {
 /// The part of an [`Account`] that other workers see when they search for connections to evict.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
-    /// Only the connection's own worker writes it.
+    /// The connection's memory. Only its own worker writes this counter, so an update needs no atomic
+    /// read-modify-write.
     bytes: AtomicUsize,
     is_evicted: AtomicBool,
 }
@@ -50,7 +53,8 @@ impl Usage {
         self.bytes.load(Relaxed)
     }
 
-    /// Marks the connection as evicted. It counts as leaving until its account is dropped. Call it once.
+    /// Marks the connection as evicted. It counts in [`Budget::leaving`] until its account is dropped. Call this at
+    /// most once.
     pub(super) fn evict(&self, budget: &Budget) {
         budget.leaving.fetch_add(1, Relaxed);
         self.is_evicted.store(true, Relaxed);
@@ -62,9 +66,11 @@ impl Usage {
 pub(crate) struct Account {
     ledger: Rc<Ledger>,
     usage: Arc<Usage>,
-    /// `None` for a trusted proxy. It forwards many clients, so each of its connections counts like an address.
+    /// `None` for a trusted proxy. A proxy forwards many clients, so each of its connections counts as a separate
+    /// address.
     network: Cell<Option<IpAddr>>,
-    /// Most connections never need it.
+    /// The state shared with other connections of the same address. Looked up on first use, since most connections
+    /// never need it.
     share: OnceCell<Arc<Share>>,
 }
 
@@ -81,7 +87,8 @@ impl Account {
         Self::new(&Ledger::new(&Budget::new(limit, &Arc::default())), Arc::default(), None)
     }
 
-    /// Counts the connection for `address`, which a trusted proxy has sent before anything else.
+    /// Attributes the connection to `address`, the client address from a trusted proxy's PROXY protocol header. Has no
+    /// effect once the account has joined a [`Share`].
     pub(crate) fn set_address(&self, address: IpAddr) {
         if self.share.get().is_none() {
             self.network.set(Some(network(address)));
@@ -93,7 +100,7 @@ impl Account {
         self.network.get()
     }
 
-    /// Counts `bytes` until the result is dropped.
+    /// Adds `bytes` to this account until the returned charge is dropped.
     #[inline]
     pub(crate) fn charge(self: &Rc<Self>, bytes: usize) -> Charge {
         let charge = Charge { account: Rc::clone(self), bytes: Cell::new(0) };
@@ -106,7 +113,8 @@ impl Account {
         self.usage.bytes()
     }
 
-    /// Whether the connection was evicted to free memory. Its task is aborted; tasks of its requests must end too.
+    /// Whether the connection was evicted to free memory. That aborts only the connection's own task, so the tasks of
+    /// its requests must check this and stop.
     pub(crate) fn is_evicted(&self) -> bool {
         self.usage.is_evicted.load(Relaxed)
     }
@@ -127,8 +135,9 @@ impl Account {
         self.ledger.budget.is_crowded()
     }
 
-    /// Waits until a request or connection of `app` has ended, and it is this client's turn. Each address has only a
-    /// few slots in the queue, so addresses take turns however many requests one of them has sent.
+    /// Waits in the queue of `app` until one of its requests or connections has finished and it is this client's turn.
+    /// Each address has only a few slots in the queue, so addresses take turns no matter how many requests one of them
+    /// has sent.
     pub(crate) async fn wait_for_room(&self, app: &AppLoad, rank: Rank) {
         let _slot = self.share().queued.acquire().await;
         let (_place, turn) = app.join_queue(rank);
@@ -147,6 +156,7 @@ impl Account {
         if old / STEP_BYTES != new / STEP_BYTES {
             self.report_to_share(old, new);
         }
+
         let ledger = &*self.ledger;
         let worker_bytes = ledger.bytes.get() - before + after;
         ledger.bytes.set(worker_bytes);
@@ -173,7 +183,7 @@ impl Drop for Account {
     }
 }
 
-/// The memory of one holder, such as a request or a buffer. It counts until this is dropped.
+/// The memory of one holder, such as a request or a buffer. It counts against the budget until the charge is dropped.
 #[derive(Debug)]
 pub(crate) struct Charge {
     account: Rc<Account>,

@@ -1,29 +1,30 @@
 //! Chooses the connections to evict when the memory budget is exceeded. This module does no I/O.
 //!
-//! The address that holds most loses its largest connection, again and again, until enough memory is free. Among equals,
-//! the oldest connection goes first.
+//! The address that holds the most memory loses its largest connection. That repeats until enough memory is free. On a
+//! tie, the oldest connection goes first.
 //!
-//! An attacker with many addresses can hold less on each than a visitor needs for one request. So the newest connections
-//! of addresses within their share are spared. They get only a part of the budget: otherwise a flood of new connections
-//! would evict all older ones.
+//! An attacker with many addresses can hold less on each than a visitor needs for one request, so the visitor would be
+//! evicted first. To prevent that, the newest connections of addresses within their fair share are spared. Spared
+//! connections may fill only a part of the budget: otherwise a flood of new connections would evict all older ones.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
 use std::net::IpAddr;
 
-/// The share of an address is 1/64 of the budget.
+/// The fair share of an address is 1/64 of the budget.
 const SHARE_PART: usize = 64;
+
 /// The connections that are spared hold at most a quarter of the budget.
 const SPARED_PART: usize = 4;
 
 /// A connection that can be evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Candidate {
-    /// Its position in the table of clients.
+    /// The connection's position in the table of clients.
     pub(crate) at: usize,
     /// Later connections have higher numbers.
     pub(crate) number: u64,
-    /// `None` for a trusted proxy. Each of its connections counts like an address.
+    /// `None` for a trusted proxy, each of whose connections counts as a separate address.
     pub(crate) network: Option<IpAddr>,
     pub(crate) bytes: usize,
 }
@@ -37,7 +38,8 @@ struct Holder {
 }
 
 impl Holder {
-    /// Returns a key that is highest for the next address to lose a connection. `None` if it has none to lose.
+    /// Returns a sort key: the address with the highest one loses a connection next. `None` if it has no connection
+    /// left to evict.
     fn rank(&self) -> Option<(usize, Reverse<u64>)> {
         self.connections.last().map(|next| (self.bytes, Reverse(next.number)))
     }
@@ -64,6 +66,7 @@ pub(crate) fn choose(candidates: Vec<Candidate>, wanted: usize, limit: usize) ->
         freed += victim.bytes;
         victims.push(victim);
     }
+
     victims
 }
 
@@ -92,6 +95,7 @@ fn holders(mut candidates: Vec<Candidate>, limit: usize) -> Vec<Holder> {
             holder.connections.push(connection);
         }
     }
+
     let mut holders: Vec<Holder> = holders.into_values().collect();
     for holder in &mut holders {
         holder.connections.sort_unstable_by_key(|connection| (connection.bytes, Reverse(connection.number)));

@@ -1,4 +1,4 @@
-//! The reasons why a temporary file cannot take a body, and the problem that tells the operator.
+//! The errors of temporary files, and the problem that reports them to the operator.
 
 use std::io;
 use std::path::Path;
@@ -10,8 +10,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 const TEMPORARY_FILES: Kind = Kind::new("temporary-files", Alerting::Local("temporary files"));
+
 /// How long the problem stays after the last failure.
 const PROBLEM_TIME: Duration = Duration::from_secs(60);
+
 /// Minimum time between two updates of the problem.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -21,16 +23,16 @@ pub(crate) enum FileError {
     /// The body alone is larger than all files together may be.
     #[error("the body is larger than lb.temporary-files.max-size")]
     TooLarge,
-    /// The files have reached their maximum size, and no other address must make way.
+    /// The files have reached their maximum total size, and no file of another address can be evicted.
     #[error("the temporary files have reached lb.temporary-files.max-size")]
     Full,
     /// Like [`Self::Full`], but the limit is the file system's.
     #[error("the file system has too little free space")]
     DiskFull,
-    /// No file descriptor is left, and no other address must make way.
+    /// No file descriptor is left, and no file of another address can be evicted.
     #[error("no file descriptor is left for a temporary file")]
     NoDescriptor,
-    /// The file had to make way for the request of another address.
+    /// The file was evicted to make room for a request from another address.
     #[error("the space for temporary files ran out, and this client used the most")]
     Evicted,
     #[error("cannot write a temporary file: {0}")]
@@ -38,7 +40,7 @@ pub(crate) enum FileError {
 }
 
 impl FileError {
-    /// Describes the failure for the operator. `directory` is that of the files.
+    /// Describes the failure for the operator. `directory` is where the temporary files are created.
     pub(super) fn problem(&self, directory: &Path) -> Problem {
         let hint = match self {
             Self::TooLarge | Self::Full | Self::Evicted => {
@@ -48,12 +50,13 @@ impl FileError {
             Self::NoDescriptor => "raise the limit (LimitNOFILE= in a systemd unit)",
             Self::Io(_) => "set lb.temporary-files.directory to a directory on a disk that scrimp may write to",
         };
+
         let directory = directory.display();
         Problem::new(&directory, format!("a body could not be buffered in {directory}: {self}")).with_remedy(hint)
     }
 }
 
-/// Keeps the last of the `failures` on the board of problems for [`PROBLEM_TIME`].
+/// Shows the latest of `failures` as a problem, and clears it after [`PROBLEM_TIME`] without a new one.
 pub(super) async fn report(mut failures: watch::Receiver<Option<Problem>>) {
     while failures.changed().await.is_ok() {
         loop {
@@ -65,6 +68,7 @@ pub(super) async fn report(mut failures: watch::Receiver<Option<Problem>>) {
                 break;
             }
         }
+
         TEMPORARY_FILES.clear();
     }
 }

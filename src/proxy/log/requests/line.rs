@@ -16,12 +16,12 @@ use scrimp_sys::time::Time;
 use crate::io::decimal::{put_decimal, put_three_digits};
 use crate::settings::{RequestLog, RequestLogFormat};
 
-/// Maximum length of a text of the client, before it is escaped.
+/// Maximum length in bytes of a value that the client has sent, before it is escaped. Longer values are truncated.
 const TEXT_BYTES_MAX: usize = 1024;
 
 /// Facts about a request that are known when it arrives.
 pub(crate) struct Facts<'a> {
-    /// The address of the client. If a trusted proxy forwards the request, that of the proxy's client.
+    /// The client's address. Behind a trusted proxy, this is the address that the proxy has reported.
     pub(crate) client: &'a [u8],
     pub(crate) method: &'a str,
     pub(crate) host: &'a str,
@@ -34,12 +34,12 @@ pub(crate) struct Facts<'a> {
     pub(crate) id: &'a str,
 }
 
-/// The key of an application that has refused or redirected a request.
+/// The rule of an application that has rejected or redirected a request.
 pub(crate) struct RuleAnswer {
     pub(crate) step: RuleStep,
     /// `None` if the request has no route any more.
     pub(crate) app: Option<AppName>,
-    /// The path of the longest rule that covers the request, or else that of the route.
+    /// The path of the longest rule that covers the request, or the path of the route if no rule does.
     pub(crate) rule: PathPrefix,
 }
 
@@ -59,10 +59,12 @@ pub(super) struct Outcome<'a> {
     pub(super) is_incomplete: bool,
 }
 
-/// Formats the line of a request that arrived at `now`, without its outcome. Also returns where that belongs.
+/// Formats the line of a request that arrived at `now`, without its outcome. Also returns the offset at which the
+/// outcome must be inserted.
 pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> (Vec<u8>, usize) {
     let path = if config.query { facts.target } else { facts.target.split('?').next().unwrap_or_default() };
     let mut out = Vec::with_capacity(512);
+
     match config.format {
         RequestLogFormat::Json => {
             out.extend_from_slice(b"{\"time\":\"");
@@ -71,6 +73,7 @@ pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> 
             out.push(b'.');
             put_three_digits(&mut out, millis);
             out.extend_from_slice(b"Z\"");
+
             for (name, text) in [
                 ("request_id", facts.id.as_bytes()),
                 ("client", facts.client),
@@ -82,6 +85,7 @@ pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> 
             ] {
                 put_text(&mut out, name, text);
             }
+
             let outcome_at = out.len();
             out.extend_from_slice(b"}\n");
             (out, outcome_at)
@@ -90,6 +94,7 @@ pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> 
             put_escaped(&mut out, facts.client);
             out.extend_from_slice(b" - - [");
             put_time(&mut out, config.format, now);
+
             out.extend_from_slice(b"] \"");
             put_escaped(&mut out, facts.method.as_bytes());
             out.push(b' ');
@@ -97,19 +102,21 @@ pub(super) fn begin(config: &RequestLog, facts: &Facts<'_>, now: SystemTime) -> 
             out.push(b' ');
             out.extend_from_slice(facts.protocol.as_bytes());
             out.extend_from_slice(b"\" ");
+
             let outcome_at = out.len();
             for text in [&referer(facts.referer, config.query), facts.user_agent] {
                 out.extend_from_slice(b" \"");
                 put_escaped(&mut out, if text.is_empty() { b"-" } else { text });
                 out.push(b'"');
             }
+
             out.push(b'\n');
             (out, outcome_at)
         }
     }
 }
 
-/// Returns a referer without user and password. Its query is logged like that of the request.
+/// Returns the referer `url` without user and password. Its query and fragment are kept only if `with_query` is set.
 fn referer(url: &[u8], with_query: bool) -> Vec<u8> {
     let query_at = url.iter().position(|byte| b"?#".contains(byte)).unwrap_or(url.len());
     let (location, query) = url.split_at(query_at);
@@ -130,6 +137,7 @@ pub(super) fn put_outcome(format: RequestLogFormat, outcome: &Outcome<'_>, out: 
         out.push(b' ');
         return put_decimal(out, bytes);
     }
+
     if let Some(backend) = outcome.backend {
         put_text(out, "app", backend.app.as_str().as_bytes());
         put_text(out, "backend", backend.node_name.as_str().as_bytes());
@@ -138,6 +146,7 @@ pub(super) fn put_outcome(format: RequestLogFormat, outcome: &Outcome<'_>, out: 
     {
         put_text(out, "app", app.as_str().as_bytes());
     }
+
     if let Some((_, result)) = outcome.cache {
         put_text(out, "cache", result.as_str().as_bytes());
     }
@@ -145,6 +154,7 @@ pub(super) fn put_outcome(format: RequestLogFormat, outcome: &Outcome<'_>, out: 
         put_text(out, "rule", rule.as_str().as_bytes());
         put_text(out, "step", step.key().as_bytes());
     }
+
     for (name, number) in [("status", status.into()), ("bytes", bytes), ("attempts", attempts.into())] {
         put_name(out, name);
         put_decimal(out, number);
@@ -157,12 +167,13 @@ pub(super) fn put_outcome(format: RequestLogFormat, outcome: &Outcome<'_>, out: 
             put_three_digits(out, time.subsec_micros() % 1000);
         }
     }
+
     if outcome.is_incomplete {
         out.extend_from_slice(b",\"incomplete\":true");
     }
 }
 
-/// Appends the beginning of a further member of a JSON object.
+/// Appends `,"name":`, the start of another member of a JSON object.
 fn put_name(out: &mut Vec<u8>, name: &str) {
     for piece in [",\"", name, "\":"] {
         out.extend_from_slice(piece.as_bytes());
@@ -174,19 +185,21 @@ fn put(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
     let _ = out.write_fmt(text);
 }
 
-/// Whether no byte must be escaped. Looks at all bytes, because the processor can then compare many at once.
+/// Whether `text` needs no escaping. Checks all bytes without an early exit, so that the loop can be vectorized.
 fn is_plain(text: &[u8]) -> bool {
     let must_escape = |byte: u8| !(b' '..=b'~').contains(&byte) | (byte == b'"') | (byte == b'\\');
     !text.iter().fold(false, |found, byte| found | must_escape(*byte))
 }
 
-/// Appends a member of a JSON object, unless it is empty.
+/// Appends a string member to a JSON object, truncated and escaped. Appends nothing if `text` is empty.
 fn put_text(out: &mut Vec<u8>, name: &str, text: &[u8]) {
     if text.is_empty() {
         return;
     }
+
     put_name(out, name);
     out.push(b'"');
+
     let text = text.get(..TEXT_BYTES_MAX).unwrap_or(text);
     if is_plain(text) {
         out.extend_from_slice(text);
@@ -199,15 +212,18 @@ fn put_text(out: &mut Vec<u8>, name: &str, text: &[u8]) {
             }
         }
     }
+
     out.push(b'"');
 }
 
-/// Appends a text as nginx does: quotes, backslashes and everything except printable ASCII become `\xHH`.
+/// Appends `text`, truncated and escaped as nginx does: quotes, backslashes and everything except printable ASCII
+/// become `\xHH`.
 fn put_escaped(out: &mut Vec<u8>, text: &[u8]) {
     let text = text.get(..TEXT_BYTES_MAX).unwrap_or(text);
     if is_plain(text) {
         return out.extend_from_slice(text);
     }
+
     for byte in text {
         match byte {
             b'"' | b'\\' | ..b' ' | 0x7f.. => put(out, format_args!("\\x{byte:02X}")),
@@ -216,11 +232,13 @@ fn put_escaped(out: &mut Vec<u8>, text: &[u8]) {
     }
 }
 
-/// Appends a time without fractions of a second. Its text is made once per second and thread.
+/// Appends a time without fractions of a second. Each thread caches the result, so it is formatted only once per
+/// second.
 fn put_time(out: &mut Vec<u8>, format: RequestLogFormat, time: SystemTime) {
     thread_local! {
         static LAST: RefCell<Option<(RequestLogFormat, Time, String)>> = const { RefCell::new(None) };
     }
+
     let time = Time::from(time);
     LAST.with_borrow_mut(|last| {
         last.take_if(|last| (last.0, last.1) != (format, time));
@@ -232,12 +250,15 @@ fn put_time(out: &mut Vec<u8>, format: RequestLogFormat, time: SystemTime) {
 /// Formats a time like `2026-12-18T12:03:10` or `18/Dec/2026:12:03:10 +0000`.
 fn format_time(format: RequestLogFormat, time: Time) -> String {
     const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    // 2026-12-18T12:03:10Z
+
+    // Cut the fields out of the RFC 3339 form, such as `2026-12-18T12:03:10Z`.
     let text = time.to_string();
     let part = |range: Range<usize>| text.get(range).unwrap_or_default();
+
     if format == RequestLogFormat::Json {
         return part(0..19).to_owned();
     }
+
     let month = part(5..7).parse::<usize>().ok().and_then(|month| MONTHS.get(month.checked_sub(1)?));
     format!("{}/{}/{}:{} +0000", part(8..10), month.unwrap_or(&""), part(0..4), part(11..19))
 }
@@ -252,6 +273,7 @@ mod tests {
         let (text, at) = begin(&config, facts, now);
         let (before, after) = text.split_at(at);
         let mut out = before.to_vec();
+
         let outcome = Outcome {
             status: 200,
             bytes: 12,
@@ -263,6 +285,7 @@ mod tests {
             cache: None,
             is_incomplete: false,
         };
+
         put_outcome(format, &outcome, &mut out);
         out.extend_from_slice(after);
         String::from_utf8(out).unwrap()

@@ -22,7 +22,7 @@ const HANGS_AFTER: Duration = Duration::from_secs(5);
 
 const REFUSED: Kind = Kind::new("refused-log", Alerting::Never);
 
-/// Writes batches until all workers have ended.
+/// Writes batches until all workers have exited.
 pub(crate) async fn run(mut batches: mpsc::Receiver<Batch>, counters: Arc<ProxyCounters>) {
     let mut writer = Writer::default();
     while let Some(batch) = batches.recv().await {
@@ -45,8 +45,9 @@ impl Writer {
     async fn write(&mut self, Batch { config, text, .. }: Batch) -> bool {
         let name = |path: &PathBuf| path.to_string_lossy().into_owned();
         let destination = config.file.as_ref().map_or_else(|| "standard output".to_owned(), name);
+
         let mut file = self.file.take();
-        // A disk or a reader may hang.
+        // Write on a blocking thread, because the disk or the reader of standard output may hang.
         let mut writing = tokio::task::spawn_blocking(move || {
             let outcome = match &config.file {
                 Some(path) => write_to_file(&mut file, path, config.size_max / 2, &text),
@@ -54,6 +55,7 @@ impl Writer {
             };
             outcome.map(|()| file)
         });
+
         let outcome = match timeout(HANGS_AFTER, &mut writing).await {
             Ok(outcome) => outcome,
             Err(_) => {
@@ -62,6 +64,7 @@ impl Writer {
                 writing.await
             }
         };
+
         let failure = match outcome {
             Ok(Ok(file)) => {
                 self.file = file;
@@ -75,6 +78,7 @@ impl Writer {
             None if self.has_failed => info!("the request log is written to {destination} again"),
             _ => {}
         }
+
         self.has_failed = failure.is_some();
         failure.is_none()
     }
@@ -107,13 +111,14 @@ fn write_to_file(open: &mut Option<LogFile>, path: &Path, size_max: u64, text: &
         fs::rename(path, path.with_added_extension("1"))?;
         current = LogFile::new(path)?;
     }
+
     let file = &mut open.insert(current).file;
     file.write_all(text)
 }
 
 impl LogFile {
     fn new(path: &Path) -> io::Result<Self> {
-        // The log has addresses of clients.
+        // The log contains client addresses, so it must not be world-readable.
         let file = paths::append(path, 0o640).inspect_err(|error| {
             if is_refusal(error) {
                 REFUSED

@@ -1,5 +1,5 @@
-//! Estimates the memory that `h2` holds for a client's connection, since `h2` does not tell it. Requests and bodies count
-//! their own memory. This module does no I/O.
+//! Estimates the memory that `h2` holds for a client's connection, since `h2` does not report it. Requests and bodies
+//! account for their own memory. This module does no I/O.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -9,15 +9,18 @@ use crate::limit::memory::{Account, Charge};
 
 /// Memory of a connection without streams: buffers for reading and writing, and the HPACK tables.
 const CONNECTION_BYTES: usize = 56 * 1024;
+
 /// Memory of a stream's task, without its request.
 pub(crate) const TASK_BYTES: usize = 1024;
-/// Memory of a stream or a frame in the tables of `h2`. These never shrink.
+
+/// Memory of a stream or a frame in the tables of `h2`. These tables never shrink, so their peak size counts.
 const ENTRY_BYTES: usize = 512;
-/// A header block takes up to 8 times the limit for its headers: its frames, and a table entry for each short header.
-/// HPACK lets a few bytes stand for all of that.
+
+/// A header block can take up to 8 times the size limit for headers in memory: for its frames, and a table entry for
+/// each short header. With HPACK, a client can cause that with only a few bytes.
 const BLOCK_FACTOR: usize = 8;
 
-/// The state of a connection before its task waits.
+/// The events of one turn (one poll) of a connection's task, and the connection's state afterwards.
 pub(crate) struct Turn {
     /// Number of frames that were read in this turn.
     pub(crate) frames: usize,
@@ -58,7 +61,7 @@ pub(crate) struct Footprint {
 }
 
 impl Footprint {
-    /// Begins to count a connection on which the headers of a request may have `header_bytes`.
+    /// Starts accounting for a connection. `header_bytes` is the size limit for the headers of a request.
     pub(crate) fn new(account: &Rc<Account>, header_bytes: usize) -> Self {
         Self {
             charge: account.charge(CONNECTION_BYTES),
@@ -75,17 +78,20 @@ impl Footprint {
         self.accepted.set(self.accepted.get() + 1);
     }
 
-    /// Records that `h2` has got a response head with `bytes` of memory.
+    /// Records that a response head with `bytes` of memory was queued in `h2`.
     pub(crate) fn head_queued(&self, bytes: usize) {
         let unsent = self.unsent.get();
         self.unsent.set(UnsentHeads { count: unsent.count + 1, largest_bytes: unsent.largest_bytes.max(bytes) });
     }
 
-    /// Updates the charge.
+    /// Updates the connection's memory charge at the end of a turn.
     pub(crate) fn update(&self, turn: &Turn) {
         let streams_max = STREAMS_MAX as usize;
+
+        // Header blocks pile up in `h2` only while accepting is paused. Otherwise at most one is incomplete.
         let waiting = (self.blocks.get() + turn.header_blocks).saturating_sub(self.accepted.take());
         self.blocks.set(if turn.is_paused { waiting.min(streams_max) } else { usize::from(turn.is_in_block) });
+
         if !turn.is_blocked {
             self.unsent.take();
         }
@@ -125,9 +131,11 @@ mod tests {
             footprint.update(&turn);
             account.bytes() - CONNECTION_BYTES
         };
+
         footprint.request_accepted();
         assert_eq!(after(Turn { header_blocks: 4, is_paused: true, ..QUIET }), 3 * 8000);
         assert_eq!(after(Turn { is_in_block: true, ..QUIET }), 8000);
+
         (0..500).for_each(|_| footprint.head_queued(300));
         assert_eq!(after(Turn { is_blocked: true, ..QUIET }), 100 * 300);
         assert_eq!(after(QUIET), 0);

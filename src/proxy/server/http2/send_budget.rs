@@ -15,21 +15,29 @@ use crate::limit::memory::{Account, Charge};
 
 /// Maximum number of bytes that `h2` holds for writing: enough to keep a fast client busy.
 const SEND_BYTES_MAX: usize = 192 * 1024;
-/// Limit for bytes that were read for streams which cannot send. The closer their number comes, the less is read at
-/// once.
+
+/// Limit for the bytes that were read from backends for streams that cannot send. Reads get smaller as this limit
+/// approaches.
 const HELD_BYTES_MAX: usize = 256 * 1024;
-/// How many bytes of both kinds a connection may always hold.
+
+/// Lower bound of a connection's send limit, however short memory is.
 const BYTES_MIN: usize = 8 * 1024;
-/// Each connection may hold this part of its address's spare memory. An unused budget of 128 MiB allows the maximum.
+
+/// A connection's send limit is 1/512 of its address's spare memory. An unused budget of 128 MiB yields
+/// [`SEND_BYTES_MAX`].
 const MEMORY_PART: usize = 512;
-/// Memory of a piece besides its bytes: its frame, and the stream and the ended task that it keeps.
+
+/// Memory overhead of a [`Piece`]: its frame in `h2`, and the stream and finished task that it keeps alive.
 const PIECE_STATE_BYTES: usize = 1024;
 
 /// Counts the bytes that `h2` holds for writing, and the bytes that were read for streams which cannot send now.
 pub(crate) struct SendBudget {
-    /// Counts the pieces. Each exchange counts the bytes that it has read.
+    /// Accounts for the memory of the pieces in `h2`. Bytes that were read but not handed to `h2` are charged by their
+    /// request.
     charge: Charge,
+    /// Bytes that `h2` holds for writing.
     bytes: Cell<usize>,
+    /// Bytes that were read for streams that cannot send.
     held: Cell<usize>,
     /// When bytes were last handed to `h2` or written.
     moved: Cell<Option<Instant>>,
@@ -47,7 +55,7 @@ impl SendBudget {
         }
     }
 
-    /// Returns the present limit for bytes that `h2` holds.
+    /// Returns the current limit for the bytes that `h2` holds. It shrinks when memory is short.
     fn limit(&self) -> usize {
         (self.charge.account().spare() / MEMORY_PART).clamp(BYTES_MIN, SEND_BYTES_MAX)
     }
@@ -57,25 +65,28 @@ impl SendBudget {
         if self.bytes.get() < self.limit() {
             return Poll::Ready(());
         }
+
         let mut waiting = self.waiting.borrow_mut();
-        // Streams that the client has reset leave their wakers here. The others register again.
+        // Streams that the client has reset leave stale wakers behind. Bound the list by waking all: live streams
+        // register again.
         if waiting.len() >= 2 * STREAMS_MAX as usize {
             waiting.drain(..).for_each(Waker::wake);
         }
         if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
             waiting.push(cx.waker().clone());
         }
+
         Poll::Pending
     }
 
-    /// Returns how much of a body may be read at once, after [`Self::poll_room`] was ready: a quarter of the rest, so
-    /// that a dozen blocked streams still leave full reads to others.
+    /// Returns how many bytes of a body may be read at once, after [`Self::poll_room`] was ready. That is a quarter of
+    /// what is left of [`HELD_BYTES_MAX`], so that a dozen blocked streams still leave full reads to others.
     pub(crate) fn room(&self) -> usize {
         (HELD_BYTES_MAX.saturating_sub(self.held.get()) / 4).min(self.limit())
     }
 
-    /// Like [`Self::room`], for the read of a response's head. That takes place even without room, and brings the
-    /// beginning of the body along, so the result is lower.
+    /// Returns how many bytes may be read together with a response's head. This is lower than [`Self::room`], because a
+    /// head is read even without room and brings the beginning of the body along.
     pub(crate) fn head_room(&self) -> usize {
         self.limit().saturating_sub(self.bytes.get() + self.held.get()) / 2
     }
@@ -90,6 +101,7 @@ impl SendBudget {
         self.moved.get()
     }
 
+    /// Releases a piece of `bytes` bytes. Wakes the waiting streams once less than half of the limit is in use.
     fn give_back(&self, bytes: usize) {
         let remaining = self.bytes.get().saturating_sub(bytes);
         self.bytes.set(remaining);
@@ -126,7 +138,8 @@ impl Drop for BlockedBytes {
     }
 }
 
-/// A piece of a body that was handed to `h2`. It counts until it was written or dropped.
+/// A piece of a response body that was handed to `h2`. It counts against the [`SendBudget`] until it is written or
+/// dropped.
 pub(crate) struct Piece {
     bytes: Bytes,
     counted: usize,
@@ -173,13 +186,16 @@ mod tests {
         let memory = Account::alone(256 << 20);
         let budget = Rc::new(SendBudget::new(&memory));
         let mut cx = Context::from_waker(Waker::noop());
+
         let pieces: Vec<Piece> = (0..)
             .map_while(|_| budget.poll_room(&mut cx).is_ready().then(|| Piece::new(vec![0; 16384], &budget)))
             .collect();
         assert_eq!(pieces.len(), 12);
         assert_eq!((budget.room(), budget.head_room()), (HELD_BYTES_MAX / 4, 0));
+
         drop(pieces);
-        // Each stream may hold a quarter of the rest, and none of them keeps the others from sending.
+        // Each blocked stream may hold a quarter of the remaining limit, and none of them keeps other streams from
+        // sending.
         assert_eq!(budget.head_room(), SEND_BYTES_MAX / 2);
         let mut held: Vec<BlockedBytes> = (0..3).map(|_| BlockedBytes::new(&budget)).collect();
         let rooms = held.iter_mut().map(|held| {
@@ -189,6 +205,7 @@ mod tests {
         });
         assert_eq!(rooms.collect::<Vec<_>>(), [65_536, 49_152, 36_864]);
         assert!(budget.poll_room(&mut cx).is_ready());
+
         held[1].set(10);
         drop(held);
         assert_eq!(budget.room(), HELD_BYTES_MAX / 4);
@@ -200,14 +217,17 @@ mod tests {
         let memory = Account::alone(256 << 20);
         let mut cx = Context::from_waker(Waker::noop());
         let all_memory = memory.spare();
+
         let fill = |budget: Rc<SendBudget>| {
             let piece = || Piece::new(vec![0; budget.room().min(16384)], &budget);
             (0..).map_while(|_| budget.poll_room(&mut cx).is_ready().then(piece)).collect::<Vec<Piece>>()
         };
+
         let pieces: Vec<Vec<Piece>> = (0..3000).map(|_| Rc::new(SendBudget::new(&memory))).map(fill).collect();
         assert_eq!((pieces[0].len(), pieces[2999].len()), (12, 1));
         let bytes: usize = pieces.iter().flatten().map(Piece::remaining).sum();
         assert!(bytes <= all_memory / 2 + 3000 * BYTES_MIN, "{bytes}");
+
         drop(pieces);
         assert_eq!(memory.spare(), all_memory);
     }

@@ -13,13 +13,17 @@ use crate::http2::wire::Wire;
 use crate::server::http2::footprint::Footprint;
 use crate::server::http2::send_budget::SendBudget;
 
-/// How many bytes a client may send, on all streams together, before they were forwarded.
+/// The connection's initial receive window: how many bytes a client may send, on all streams together, before they are
+/// forwarded.
 pub(crate) const WINDOW_BYTES: u32 = 512 * 1024;
-/// Length of all heads that wait for a backend at which nothing more is read from the client. These heads can be sent without
-/// the client's help, so the connection cannot get stuck. Heads whose body is received first do not count.
+
+/// Once the request heads that wait for a backend total this many bytes, nothing more is read from the client. That
+/// cannot deadlock, because these heads can be sent without further input. Heads of requests whose body is received
+/// first do not count.
 const WAITING_BYTES_MAX: usize = 256 * 1024;
-/// Length of all heads that may always be kept after a backend got them, in case another backend must get them too. More
-/// are kept while there is memory.
+
+/// Up to this many bytes of request heads may always be kept after they were sent, for a retry with another backend.
+/// More are kept only while there is spare memory.
 const KEPT_BYTES_MIN: usize = 256 * 1024;
 
 /// A client's connection.
@@ -32,13 +36,13 @@ pub(crate) struct Session {
     /// Number of requests in progress.
     pub(crate) open: Cell<usize>,
     pub(crate) idle_since: Cell<Instant>,
-    /// Length of all heads that no backend has yet.
+    /// Total bytes of the request heads that were not sent to a backend yet.
     waiting_bytes: Cell<usize>,
-    /// Length of all heads that are kept for another attempt.
+    /// Total bytes of the request heads that are kept for a retry.
     kept_bytes: Cell<usize>,
     /// Wakes the task that reads from the client.
     reader: RefCell<Option<Waker>>,
-    /// Lets one request at a time connect to a backend while connections are short.
+    /// Lets only one request at a time connect to a backend while slots for backend connections are scarce.
     pub(crate) turn: Semaphore,
 }
 
@@ -75,25 +79,26 @@ impl Session {
         if self.waiting_bytes.get() < WAITING_BYTES_MAX {
             return Poll::Ready(());
         }
+
         *self.reader.borrow_mut() = Some(cx.waker().clone());
         Poll::Pending
     }
 }
 
-/// Where the head of a request is.
+/// The state of a request's head in the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Head {
-    /// No backend has it yet.
+    /// The head was not sent to a backend yet.
     Waiting,
-    /// A backend has it, and the proxy keeps it for another attempt.
+    /// The head was sent to a backend, and is kept for a retry.
     Kept,
     Freed,
 }
 
-/// A request in progress. It counts until it is dropped.
+/// A request in progress. It counts in its [`Session`] until it is dropped.
 pub(crate) struct OpenRequest {
     pub(crate) session: Rc<Session>,
-    /// Length of its head.
+    /// Size of the request's head in bytes.
     pub(crate) header_bytes: usize,
     head: Head,
     /// How many other requests were in progress when this one arrived.
@@ -108,10 +113,11 @@ impl OpenRequest {
         Self { session: Rc::clone(session), header_bytes, head: Head::Waiting, others }
     }
 
-    /// Records that a backend has the head. Returns whether it may be kept for another attempt.
+    /// Records that the head was sent to a backend. Returns whether it may be kept for a retry.
     pub(crate) fn head_sent(&mut self) -> bool {
         if self.head == Head::Waiting {
             self.head_freed();
+
             let session = &self.session;
             let kept = session.kept_bytes.get() + self.header_bytes;
             let may_keep = kept <= KEPT_BYTES_MIN || self.header_bytes <= session.client.account.spare() / 2;
@@ -120,6 +126,7 @@ impl OpenRequest {
                 self.head = Head::Kept;
             }
         }
+
         self.head == Head::Kept
     }
 
@@ -142,9 +149,11 @@ impl OpenRequest {
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         self.head_freed();
+
         let session = &self.session;
         session.open.set(session.open.get() - 1);
         session.idle_since.set(Instant::now());
+
         if std::thread::panicking() {
             session.client.worker.shared.counters.panics.inc();
         }

@@ -1,4 +1,4 @@
-//! Serves one request of a client.
+//! Serves one HTTP/2 stream of a client: one request and its response.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -38,19 +38,22 @@ use crate::server::http2::validate::Refusal;
 /// Maximum length of trailers, as for HTTP/1.1.
 const TRAILER_BYTES_MAX: usize = 8 * 1024;
 
-/// Starts the task of a stream. The task's own memory stays until its last waker is dropped, and `h2` keeps one until the client
-/// has taken the response. So the future is in a box, which is freed when it ends, together with its charges.
+/// Spawns the task of a stream, with its future in a box.
+///
+/// A task's allocation lives until its last waker is dropped, and `h2` keeps one until the client has received the
+/// response. The box, with the future's memory charges, is freed as soon as the future completes.
 pub(super) fn spawn(future: impl Future<Output = ()> + 'static) {
     drop(tokio::task::spawn_local(Box::pin(future)));
 }
 
-/// Runs the rest of a request, and ends its stream.
+/// Runs the remaining phases of a request, and finishes its stream.
 pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exchange>>) {
     let session = Rc::clone(&exchange.open.session);
-    // The client has already cancelled the request.
+    // Do nothing if the client has already cancelled the request.
     if poll_fn(|cx| Poll::Ready(exchange.poll_reset(cx).is_ready())).await {
         return;
     }
+
     let others = Some(OtherRequests { count: exchange.open.others, turn: &session.turn });
     let body = if exchange.is_body_read { None } else { Some(Rc::clone(&exchange.body)) };
     let outcome = {
@@ -79,6 +82,7 @@ pub(crate) async fn run(mut exchange: Exchange, phases: Box<impl LaterPhases<Exc
         // An upgrade is impossible, since HTTP/2 requests never ask for one.
         Outcome::Interrupted(_) | Outcome::Upgraded(_) => exchange.reset(Reason::INTERNAL_ERROR),
     }
+
     let bytes = exchange.open.header_bytes;
     session.wire.with_meter(|meter| meter.count_answered(bytes));
     exchange.discard_body().await;
@@ -91,16 +95,16 @@ pub(crate) struct Exchange {
     is_body_read: bool,
     /// Whether the request declares no body, but the client has not ended the stream yet.
     may_have_body: bool,
-    /// How much of the request's body is missing, if its length is known.
+    /// How many bytes of the request's body have not arrived yet, if its length is known.
     unread: Option<u64>,
-    /// The last piece of a body with known length. It is held back until the stream ends, so that a backend never gets
-    /// a complete request if the client sends too much.
+    /// The last piece of a request body with known length. It is held back until the stream ends, so that a backend
+    /// never gets a complete request if the client sends more than it has declared.
     held_back: Bytes,
     /// The piece that is being forwarded.
     piece: Bytes,
-    /// The trailers of the request, as lines.
+    /// The trailers of the request, serialized as HTTP/1 header lines.
     trailers: Box<[u8]>,
-    /// How many more bytes the client may send after `piece` was forwarded.
+    /// Flow-control window, in bytes, to return to the client once `piece` has been forwarded.
     unreleased: usize,
     awaits_continue: bool,
     respond: SendResponse<Piece>,
@@ -117,8 +121,8 @@ pub(crate) struct Exchange {
 }
 
 impl Exchange {
-    /// Checks a request and begins its phases. If it is refused, answers it with a page or a reset, and returns the
-    /// reason.
+    /// Validates a request and begins its phases. An invalid request gets an error page or a stream reset, and the
+    /// reason is returned.
     pub(crate) fn new(
         open: OpenRequest,
         parts: &request::Parts,
@@ -129,6 +133,7 @@ impl Exchange {
         let is_whole = body.is_end_stream();
         let cookies = validate::join_cookies(&parts.headers);
         let fields = validate::fields(&parts.headers, cookies.as_ref());
+
         let head = match validate::request(parts, &fields, is_whole, &session.client.config.limits) {
             Ok(head) => head,
             Err(refusal) => {
@@ -136,7 +141,8 @@ impl Exchange {
                 return Err(refusal);
             }
         };
-        // In a box, since the task would otherwise have room for it twice.
+
+        // Box the phases: as an argument of the stream's `async fn`, they would otherwise take room in the task twice.
         let phases = Box::new(forward::run_phases(&session.client, head));
         let exchange = Self {
             is_body_read: is_whole,
@@ -169,6 +175,7 @@ impl Exchange {
                     self.awaits_continue = false;
                     self.unreleased = bytes.len();
                     self.unread = self.unread.map(|unread| unread.saturating_sub(bytes.len() as u64));
+
                     let is_last = self.unread == Some(0) && !body.is_end();
                     if is_last {
                         self.held_back = bytes;
@@ -182,6 +189,7 @@ impl Exchange {
                     if let Some(trailers) = trailers {
                         self.trailers = trailer_lines(&trailers).map_err(AttemptError::InvalidRequestBody)?;
                     }
+
                     self.piece = std::mem::take(&mut self.held_back);
                 }
             }
@@ -189,7 +197,7 @@ impl Exchange {
         Poll::Ready(Ok(()))
     }
 
-    /// Receives and drops the rest of the body, after the response has ended.
+    /// Receives and discards the rest of the request's body, after the response has finished.
     async fn discard_body(&mut self) {
         if !self.is_body_read {
             self.open.head_freed();
@@ -211,6 +219,7 @@ impl Exchange {
         if self.is_ended {
             return Poll::Pending;
         }
+
         match &mut self.send {
             Some(send) => send.poll_reset(cx).map(drop),
             None => self.respond.poll_reset(cx).map(drop),
@@ -225,6 +234,9 @@ impl Server for Exchange {
         if !self.may_have_body {
             return Ok(());
         }
+
+        // The head declared no body, but the stream is still open. Wait for the next frame to find out whether a body
+        // follows.
         let deadline = Instant::now() + self.open.session.client.config.timeouts.header;
         let reading = poll_fn(|cx| self.poll_piece(cx));
         match tokio::time::timeout_at(deadline, reading).await {
@@ -302,9 +314,11 @@ impl Downstream for Exchange {
         {
             response.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from(declared));
         }
+
         self.open.session.client.count_response(head.status);
         self.open.session.wire.with_meter(|meter| meter.count_sent(0));
         self.open.session.footprint.head_queued(head_memory(head));
+
         self.may_trail = head.may_trail;
         self.is_ended = length == Length::None || (length == Length::Known(0) && !self.may_trail);
         self.unsent = if let Length::Known(length) = length { Some(length) } else { None };
@@ -324,7 +338,8 @@ impl Downstream for Exchange {
         let budget = &self.open.session.budget;
         ready!(budget.poll_room(cx));
         match &mut self.send {
-            // Reserve only one byte of the connection's window, since the backend may be slow.
+            // Reserve only one byte of the connection's window, so that a stream with a slow backend does not starve
+            // the others.
             Some(send) if !self.is_ended => poll_capacity(send, 1, cx).map_ok(|_| budget.room()),
             _ => Poll::Ready(Ok(budget.room())),
         }
@@ -332,17 +347,20 @@ impl Downstream for Exchange {
 
     fn poll_send(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let send = self.send.as_mut().ok_or(io::ErrorKind::BrokenPipe)?;
-        // If the stream is blocked, all of these bytes stay in memory.
+
+        // Count all bytes as held before waiting for capacity: they stay in memory while the stream is blocked.
         self.held.set(bytes.len());
         let wanted = bytes.len().min(PIECE_BYTES);
         let count = ready!(poll_capacity(send, wanted, cx))?.min(wanted);
         self.held.set(bytes.len() - count);
+
         let piece = Piece::new(bytes.get(..count).unwrap_or_default().to_vec(), &self.open.session.budget);
         if let Some(unsent) = &mut self.unsent {
             *unsent = unsent.saturating_sub(count as u64);
             self.is_ended = *unsent == 0 && !self.may_trail;
         }
         send.send_data(piece, self.is_ended).map_err(|_| io::ErrorKind::BrokenPipe)?;
+
         self.open.session.wire.with_meter(|meter| {
             meter.count_sent(count);
             if count == wanted {
@@ -421,7 +439,8 @@ async fn discard_body(body: &RefCell<IncomingBody>) {
     .await;
 }
 
-/// Ready when at least one byte can be sent. Returns how many can be, which may be more or less than `wanted`.
+/// Ready when at least one byte can be sent. Returns the stream's send capacity in bytes, which may be more or less
+/// than `wanted`.
 fn poll_capacity(send: &mut SendStream<Piece>, wanted: usize, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
     send.reserve_capacity(wanted);
     match send.capacity() {
@@ -437,6 +456,7 @@ fn poll_capacity(send: &mut SendStream<Piece>, wanted: usize, cx: &mut Context<'
 fn send_answer(session: &Session, respond: &mut SendResponse<Piece>, answer: Answer) {
     let mut response = Response::new(());
     *response.status_mut() = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+
     let fields = response.headers_mut();
     for header in answer.headers.as_slice() {
         append_field(fields, &header.as_field());
@@ -445,8 +465,9 @@ fn send_answer(session: &Session, respond: &mut SendResponse<Piece>, answer: Ans
         fields.append(CONTENT_LENGTH, HeaderValue::from(length));
     }
     put_our_date(fields);
+
     session.footprint.head_queued(answer.memory() - answer.body.capacity() + fields.len() * FIELD_BYTES);
-    // An error means that the client is gone.
+    // Ignore send errors: they mean that the client is gone.
     if let Ok(mut send) = respond.send_response(response, answer.omits_body)
         && !answer.omits_body
     {
@@ -469,7 +490,8 @@ fn put_our_date(fields: &mut HeaderMap) {
     }
 }
 
-/// Copies the fields of a backend's response that are forwarded. Returns whether there is a date.
+/// Copies the forwardable headers of a backend's response into `fields`. Returns whether the response has a `Date`
+/// header.
 fn put_fields(head: &ResponseHead<'_, '_>, fields: &mut HeaderMap) -> bool {
     put_response_fields(head, |field| append_field(fields, field))
 }
@@ -483,11 +505,12 @@ fn append_field(fields: &mut HeaderMap, field: &Field<'_>) {
     }
 }
 
-/// Returns those trailers that may be forwarded, as lines.
+/// Validates a request's trailers, and returns those that may be forwarded as HTTP/1 header lines.
 fn trailer_lines(trailers: &HeaderMap) -> Result<Box<[u8]>, &'static str> {
     if !trailers.values().all(validate::is_value) {
         return Err("a trailer has white space around it");
     }
+
     let mut lines = Vec::new();
     put_lines(trailers, &mut lines);
     if lines.len() > TRAILER_BYTES_MAX { Err("trailers are too long") } else { Ok(lines.into()) }

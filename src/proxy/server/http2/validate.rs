@@ -1,8 +1,8 @@
 //! Checks the requests of HTTP/2 clients (RFC 9113, 8.2 and 8.3).
 //!
-//! `h2` has already checked that names and values are valid, that pseudo-header fields are complete and come first, and
-//! that no field is about the connection. This module does the rest, as strictly as for HTTP/1.1: a request that two
-//! readers could understand differently is refused. This module does no I/O.
+//! `h2` has already checked that names and values are valid, that pseudo-headers are complete and come first, and that
+//! there are no connection-specific headers. This module does the rest, as strictly as for HTTP/1.1: it rejects any
+//! request that two parsers could interpret differently. This module does no I/O.
 
 use bytes::{BufMut, BytesMut};
 use h2::Reason;
@@ -20,7 +20,7 @@ use crate::settings::Limits;
 pub(crate) enum Refusal {
     /// The request is malformed: its stream is reset.
     Malformed,
-    /// The request is answered with this page.
+    /// The client gets this error page.
     Page(Page),
 }
 
@@ -31,11 +31,13 @@ impl Refusal {
 
 /// Joins several `cookie` headers (RFC 9113, 8.2.3). Returns `None` if there are fewer than two.
 ///
-/// Empty ones are left out. A value that ends with a space is malformed in HTTP/2, and a backend may then close a
-/// connection that other clients share.
+/// Empty headers are left out, because they could make the result end with a space. That is malformed in HTTP/2, and a
+/// backend may then close a connection that other clients share.
 pub(crate) fn join_cookies(fields: &HeaderMap) -> Option<BytesMut> {
     let cookies = fields.get_all(COOKIE);
+    // Return `None` unless there is a second cookie header.
     cookies.iter().nth(1)?;
+
     let mut joined = BytesMut::new();
     for cookie in cookies.iter().filter(|cookie| !cookie.is_empty()) {
         if !joined.is_empty() {
@@ -46,7 +48,8 @@ pub(crate) fn join_cookies(fields: &HeaderMap) -> Option<BytesMut> {
     Some(joined)
 }
 
-/// Returns all fields. Joined cookies take the place of the first `cookie` field.
+/// Returns all headers as a list. The joined `cookies`, if any, replace the first `cookie` header, and the others are
+/// left out.
 pub(crate) fn fields<'b>(fields: &'b HeaderMap, cookies: Option<&'b BytesMut>) -> Vec<Field<'b>> {
     let mut list = Vec::with_capacity(fields.len());
     let mut has_cookies = false;
@@ -76,16 +79,19 @@ pub(crate) fn request<'h, 'b>(
     if !parts.headers.values().all(is_value) {
         return Err(Refusal::Malformed);
     }
+
     let host = host(parts)?;
     let path = parts.uri.path_and_query().map_or("", PathAndQuery::as_str);
     check_line(method, path, fields.len(), limits).map_err(Refusal::Page)?;
     if !is_path(path, method) || !is_url_text(path) {
         return Err(Refusal::Malformed);
     }
+
     let is_bodiless = method == "GET" || method == "HEAD";
     let length = match (only(&parts.headers, &CONTENT_LENGTH)?, is_whole) {
         (None, true) => Length::None,
-        // Most likely, the end of the stream follows in a frame of its own. Otherwise, the body is declared later.
+        // For GET and HEAD, an empty frame with END_STREAM most likely follows. If a body comes instead, `begin_body`
+        // declares it.
         (None, false) if is_bodiless => Length::None,
         (None, false) => Length::Chunked,
         (Some(length), _) => Length::Known(parse_decimal(length.as_bytes()).ok_or(Refusal::Malformed)?),
@@ -93,10 +99,12 @@ pub(crate) fn request<'h, 'b>(
     if is_whole && length.has_body() {
         return Err(Refusal::Malformed);
     }
+
     let expectation = parts.headers.get_all(EXPECT).iter().map(|value| Expectation::of(value.as_bytes())).max();
     if expectation == Some(Expectation::Unknown) {
         return Err(Refusal::Page(Page::ExpectationFailed));
     }
+
     Ok(RequestHead {
         method,
         path,
@@ -113,11 +121,12 @@ pub(crate) fn request<'h, 'b>(
     })
 }
 
-/// Returns the one host that the request names, in `:authority`, in `host`, or in both.
+/// Returns the request's host from `:authority` or the `host` header. If both are present, they must agree.
 fn host(parts: &request::Parts) -> Result<Host<'_>, Refusal> {
     if parts.uri.scheme_str().is_some_and(|scheme| scheme != "http" && scheme != "https") {
         return Err(Refusal::Malformed);
     }
+
     let field = only(&parts.headers, &HOST)?.map(HeaderValue::as_bytes);
     let authority = parts.uri.authority().map(|authority| authority.as_str().as_bytes());
     let host = match (authority, field) {
@@ -125,17 +134,19 @@ fn host(parts: &request::Parts) -> Result<Host<'_>, Refusal> {
         (Some(host), _) | (None, Some(host)) => host,
         (None, None) => return Err(Refusal::Malformed),
     };
+
     Host::read(host).ok_or(Refusal::Malformed)
 }
 
-/// Returns the value of a field that may occur only once.
+/// Returns the value of a header that may occur only once. A repeated header makes the request malformed.
 fn only<'b>(fields: &'b HeaderMap, name: &http::HeaderName) -> Result<Option<&'b HeaderValue>, Refusal> {
     let mut values = fields.get_all(name).iter();
     let first = values.next();
     if values.next().is_some() { Err(Refusal::Malformed) } else { Ok(first) }
 }
 
-/// Whether a value has no white space around it (RFC 9113, 8.2.1). `h2` has checked the rest.
+/// Whether a header value has no leading or trailing white space (RFC 9113, 8.2.1). `h2` has already checked its
+/// characters.
 pub(crate) fn is_value(value: &HeaderValue) -> bool {
     let is_blank = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
     let bytes = value.as_bytes();
@@ -165,6 +176,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
+
         let cookies = join_cookies(&parts.headers);
         let fields = super::fields(&parts.headers, cookies.as_ref());
         super::request(&parts, &fields, is_whole, &LIMITS).map(|head| {
@@ -182,6 +194,7 @@ mod tests {
         assert_eq!(get("http://a.example/x?y", &[]), Ok("/x?y a.example".to_owned()));
         assert_eq!(get("/x", &[("host", "b:80")]), Ok("/x b:80".to_owned()));
         assert_eq!(get("https://A/x", &[("host", "a")]), Ok("/x A".to_owned()));
+
         for (uri, fields) in [
             ("http://a/x", &[("host", "b")][..]),
             ("http://a/x", &[("host", "a:80")]),
@@ -196,6 +209,7 @@ mod tests {
         ] {
             assert_eq!(get(uri, fields), Err(Refusal::Malformed), "{uri} {fields:?}");
         }
+
         let many = [("a", "1"), ("b", "1"), ("c", "1"), ("d", "1"), ("e", "1"), ("f", "1")];
         assert_eq!(get("http://a/", &many), Err(Refusal::Page(Page::HeaderTooLarge)));
         assert_eq!(get("http://a/123456789012345678901", &[]), Err(Refusal::Page(Page::TargetTooLong)));
@@ -211,6 +225,7 @@ mod tests {
         assert_eq!(post(&[], true), Ok(Length::None));
         assert_eq!(post(&[("content-length", "7")], false), Ok(Length::Known(7)));
         assert_eq!(post(&[("content-length", "0")], true), Ok(Length::Known(0)));
+
         for (length, is_whole) in [
             ("7", true),
             ("+7", false),
@@ -222,6 +237,7 @@ mod tests {
             assert_eq!(post(&[("content-length", length)], is_whole), Err(Refusal::Malformed), "{length}");
         }
         assert_eq!(post(&[("content-length", "7"), ("content-length", "7")], false), Err(Refusal::Malformed));
+
         let get =
             |fields: &[(&str, &str)], is_whole| judge("GET", "http://a/", fields, is_whole).map(|(_, length)| length);
         assert_eq!(get(&[], false), Ok(Length::None));
