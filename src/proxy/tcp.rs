@@ -4,12 +4,12 @@
 pub(super) mod relay;
 pub(crate) mod upgrade;
 
-use std::fmt;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use scrimp_model::backend::{Lease, Rank};
@@ -23,6 +23,7 @@ use crate::forward::attempt::{AttemptError, FailedAttempt};
 use crate::io::proxy_protocol;
 use crate::io::stream::{Stream, reset_on_close};
 use crate::limit::memory::{Account, Charge};
+use crate::settings::Config;
 use crate::tcp::relay::{Endpoint, Payload};
 use crate::tls::{self, BackendHello};
 use crate::upstream::connect;
@@ -96,52 +97,35 @@ fn connect(
         let mut ahead = Bytes::new();
         let mut name = None;
         if is_by_name {
-            let has_any = worker.with_pools(
-                |pools| matches!(pools.stream(port), Some(PortRoutes::Tcp(routes)) if routes.any.is_some()),
-            );
-            match Box::pin(tls::read_name(&client, since, &config.timeouts, has_any, &hello)).await {
-                Some(found) => (ahead, name) = found,
-                None => {
-                    // In some protocols, such as MySQL's, the client waits for the server's first message.
-                    if since.elapsed() >= config.timeouts.first_byte {
-                        log_unserved(&worker, peer, port, None);
-                    }
-                    reset_on_close(&client);
-                    return None;
+            let has_any = has_app_without_domain(&worker, port);
+            let Some(found) = Box::pin(tls::read_name(&client, since, &config.timeouts, has_any, &hello)).await else {
+                // Log a timeout, because it may point to a wrong configuration. In some protocols, such as MySQL's, the
+                // server speaks first, and such a client needs an application without a domain.
+                if since.elapsed() >= config.timeouts.first_byte {
+                    log_unserved(&worker, peer, port, None);
                 }
-            }
+                reset_on_close(&client);
+                return None;
+            };
+            (ahead, name) = found;
         }
-        // The pools may have changed while the client was slow to send its SNI.
-        let Some(mut pool) = current_pool(&worker, port, name.as_ref()) else {
-            shared.counters.empty_pool.inc();
-            log_unserved(&worker, peer, port, name.as_ref());
+
+        // Look up the pool only now: the pools may have changed while the client was sending its SNI.
+        let Some(mut pool) = route(&worker, &config, peer, port, name.as_ref()) else {
             reset_on_close(&client);
             return None;
         };
-        let admits = |pool: &Arc<Pool>| worker.admits(pool, peer.ip(), format_args!("TCP port {port}"));
-        if !admits(&pool) {
-            reset_on_close(&client);
-            return None;
-        }
-        // A later pool may be that of another application.
-        let current = || current_pool(&worker, port, name.as_ref()).filter(admits);
-        let log = |pool: &Pool, reason: &dyn fmt::Display| {
-            let client = peer.ip().to_canonical();
-            shared.failures.record(&pool.app, || format!("TCP port {port} for {client}: {reason}"));
-        };
-        if is_full(&pool, config.limits.app_connections) {
-            log(&pool, &format_args!("{} has as many connections as lb.limits.app-connections allows", pool.app));
-            reset_on_close(&client);
-            return None;
-        }
+        // A newer pool may belong to another application, so each lookup checks the client's access again.
+        let current = || current_pool(&worker, port, name.as_ref()).filter(|pool| admits(&worker, pool, peer, port));
+
         let mut failed = None;
         let mut attempts = Attempts::default();
         while attempts.allows_another() {
             let lease = tokio::select! {
-                biased;
-                lease = pick(&mut pool, &current, hello.account(), peer, attempts.addresses(), config.hold) => lease,
-                // The client has reset its connection and needs no backend any more.
-                _ = client.ready(Interest::ERROR) => return None,
+            biased;
+            lease = pick(&mut pool, &current, hello.account(), peer, attempts.addresses(), config.hold) => lease,
+            // The client has reset its connection and needs no backend any more.
+            _ = client.ready(Interest::ERROR) => return None,
             };
             let Some(lease) = lease else { break };
             if !attempts.is_empty() {
@@ -152,58 +136,93 @@ fn connect(
                 let is_retry = !attempts.is_empty();
                 let connecting = pin!(connect::backend(&worker, &lease, BackendHello::default(), timeout, is_retry));
                 tokio::select! {
-                    biased;
-                    connected = run_until_removed(shared, &lease, connecting) => connected,
-                    _ = client.ready(Interest::ERROR) => return None,
+                biased;
+                connected = run_until_removed(shared, &lease, connecting) => connected,
+                _ = client.ready(Interest::ERROR) => return None,
                 }
             };
-            match connected {
+
+            let connect_error = match connected {
                 Some(Ok(backend)) => {
                     worker.with_pools(|pools| {
                         pools.note_plain_tcp(&pool, lease.backend(), peer.ip(), std::time::Instant::now);
                     });
-                    // The PROXY protocol header comes before the client's bytes.
-                    let version = lease.backend().settings.proxy_protocol;
-                    let header = version.and_then(|version| Some((version, client.local_addr().ok()?)));
-                    let ahead = match header {
-                        Some((version, local)) => {
-                            [proxy_protocol::header(version, peer, local), ahead.into()].concat().into()
-                        }
-                        None => ahead,
-                    };
+                    let ahead = prepend_proxy_header(ahead, &lease, &client, peer);
                     return Some(Connected { client: client.into(), peer, backend, ahead, lease });
                 }
-                ended => {
-                    let connect_error = ended.and_then(Result::err);
-                    let is_local = connect_error.as_ref().is_some_and(is_local_error);
-                    let error =
-                        if connect_error.is_some() { AttemptError::NotSent } else { AttemptError::BackendRemoved };
-                    failed = Some(FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error });
-                    // With other backends, this machine would fail in the same way.
-                    if is_local {
-                        break;
-                    }
-                }
+                Some(Err(error)) => Some(error),
+                None => None,
+            };
+
+            // Do not retry after a local error, such as a lack of file descriptors: other backends would fail too.
+            let is_local = connect_error.as_ref().is_some_and(is_local_error);
+            failed = Some(failed_attempt(&lease, connect_error));
+            if is_local {
+                break;
             }
             // No bytes were sent yet, so another backend can be tried.
             attempts.record_failure(lease.backend().address, false, config.timeouts.connect, Instant::now());
             pool = current().unwrap_or(pool);
         }
-        shared.counters.empty_pool.inc();
-        match failed {
-            Some(failed) => log(&pool, &failed),
-            None if pool.are_backends_full() => {
-                log(&pool, &format_args!("{} has as many connections as its limit `connections` allows", pool.app));
-            }
-            None => log(&pool, &format_args!("{} has no backend that is ready", pool.app)),
-        }
+
+        record_no_backend(&worker, &pool, peer, port, failed.as_ref());
         None
     }
 }
 
-/// Chooses a backend that is not in `tried`. If all have as many connections as their limits allow, waits until one has
-/// ended, for at most `hold`. It also waits while the pool is empty, as during a restart of its only backend. Then `pool` is
-/// the newest one. Returns `None` without a backend.
+/// Returns the pool for a new client whose SNI is `name`. Returns `None`, and records why, if no application matches,
+/// or if the application does not admit the client or has reached its limit of connections.
+fn route(worker: &Worker, config: &Config, peer: SocketAddr, port: Port, name: Option<&Hostname>) -> Option<Arc<Pool>> {
+    let Some(pool) = current_pool(worker, port, name) else {
+        worker.shared.counters.empty_pool.inc();
+        log_unserved(worker, peer, port, name);
+        return None;
+    };
+
+    if !admits(worker, &pool, peer, port) {
+        return None;
+    }
+
+    if is_full(&pool, config.limits.app_connections) {
+        let reason = format_args!("{} has as many connections as lb.limits.app-connections allows", pool.app);
+        log_failure(worker, &pool, peer, port, &reason);
+        return None;
+    }
+
+    Some(pool)
+}
+
+/// Whether the IP allowlist of the pool's application admits the client at `peer`.
+fn admits(worker: &Worker, pool: &Arc<Pool>, peer: SocketAddr, port: Port) -> bool {
+    worker.admits(pool, peer.ip(), format_args!("TCP port {port}"))
+}
+
+/// Whether `port` has an application without a domain, which takes the clients that no other application matches.
+fn has_app_without_domain(worker: &Worker, port: Port) -> bool {
+    worker.with_pools(|pools| matches!(pools.stream(port), Some(PortRoutes::Tcp(routes)) if routes.any.is_some()))
+}
+
+/// Puts a PROXY protocol header before the client's bytes in `ahead`, if the backend of `lease` expects one.
+fn prepend_proxy_header(ahead: Bytes, lease: &Lease, client: &TcpStream, peer: SocketAddr) -> Bytes {
+    if let Some(version) = lease.backend().settings.proxy_protocol
+        && let Ok(local) = client.local_addr()
+    {
+        return [proxy_protocol::header(version, peer, local), ahead.into()].concat().into();
+    }
+
+    ahead
+}
+
+/// Describes a failed connect to the backend of `lease`. Without a `connect_error`, the backend was removed meanwhile.
+fn failed_attempt(lease: &Lease, connect_error: Option<io::Error>) -> FailedAttempt {
+    let error = if connect_error.is_some() { AttemptError::NotSent } else { AttemptError::BackendRemoved };
+    FailedAttempt { backend: Arc::clone(lease.backend()), error, connect_error }
+}
+
+/// Picks a backend that is not in `tried`, or returns `None` if there is none.
+///
+/// Waits for at most `hold` while all backends are at their connection limits, or while the pool is empty, as during a
+/// restart of its only backend. While waiting, it replaces `pool` with the result of `current`.
 async fn pick(
     pool: &mut Arc<Pool>,
     current: &impl Fn() -> Option<Arc<Pool>>,
@@ -218,7 +237,8 @@ async fn pick(
             return Some(lease);
         }
         let limited = pool.limited_app(tried).cloned();
-        if hold.is_zero() || limited.is_none() && !pool.backends.is_empty() {
+        let is_worth_waiting = limited.is_some() || pool.backends.is_empty();
+        if hold.is_zero() || !is_worth_waiting {
             return None;
         }
         let until = *until.get_or_insert_with(|| Instant::now() + hold);
@@ -242,7 +262,27 @@ fn current_pool(worker: &Worker, port: Port, name: Option<&Hostname>) -> Option<
     })
 }
 
-/// Logs that no application on this port is for the client. `name` is its SNI.
+/// Counts and logs a client that no backend of `pool` could take. `failed` is the last attempt, if there was one.
+fn record_no_backend(worker: &Worker, pool: &Pool, peer: SocketAddr, port: Port, failed: Option<&FailedAttempt>) {
+    worker.shared.counters.empty_pool.inc();
+
+    let log = |reason: &dyn fmt::Display| log_failure(worker, pool, peer, port, reason);
+    match failed {
+        Some(failed) => log(failed),
+        None if pool.are_backends_full() => {
+            log(&format_args!("{} has as many connections as its limit `connections` allows", pool.app));
+        }
+        None => log(&format_args!("{} has no backend that is ready", pool.app)),
+    }
+}
+
+/// Logs why the application of `pool` could not serve the client at `peer`.
+fn log_failure(worker: &Worker, pool: &Pool, peer: SocketAddr, port: Port, reason: &dyn fmt::Display) {
+    let client = peer.ip().to_canonical();
+    worker.shared.failures.record(&pool.app, || format!("TCP port {port} for {client}: {reason}"));
+}
+
+/// Logs that no application on `port` matches the client. `name` is the client's SNI.
 fn log_unserved(worker: &Worker, peer: SocketAddr, port: Port, name: Option<&Hostname>) {
     let app = worker.with_pools(|pools| match pools.stream(port) {
         Some(PortRoutes::Tcp(routes)) => {

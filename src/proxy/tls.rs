@@ -51,7 +51,10 @@ pub fn check(config: &Config) -> Result<(), TlsError> {
         Ok(files) => errors.extend(files.validity_errors().map(Failure::from)),
         Err(TlsError(more)) => errors.extend_from_slice(more),
     }
-    errors.extend(backends.err().into_iter().flat_map(|TlsError(more)| more));
+    if let Err(TlsError(more)) = backends {
+        errors.extend(more);
+    }
+
     if errors.is_empty() { Ok(()) } else { Err(TlsError(errors)) }
 }
 
@@ -123,9 +126,11 @@ impl Tls {
     /// ACME HTTP-01 challenges. Certificates from files need no challenges. The port waits for the first pools like each
     /// other one, because the old process of an upgrade still serves it.
     pub(super) fn extra_port(&self, config: &Config, pools: &Pools) -> Option<Port> {
-        let (https, table) = (&config.https, self.server.table());
+        let https = &config.https;
+        let table = self.server.table();
+
         let has_site = matches!(pools.stream(https.tls_port), Some(PortRoutes::Http(_)));
-        let is_needed = table.has_managed() || has_site && https.redirect && table.has_files();
+        let is_needed = table.has_managed() || (has_site && https.redirect && table.has_files());
         let is_free = pools.stream(https.clear_port).is_none()
             && !pools.local_ports.contains_key(&(https.clear_port, IpProtocol::Tcp));
         (is_needed && is_free && !pools.is_provisional).then_some(https.clear_port)
@@ -246,7 +251,9 @@ pub mod testing {
     /// If rustls finds another name.
     #[must_use]
     pub fn name_in_hello(bytes: &[u8]) -> Option<Option<String>> {
-        let (ours, theirs) = (hello::read(bytes), by_rustls(bytes));
+        let ours = hello::read(bytes);
+        let theirs = by_rustls(bytes);
+
         match (&ours, &theirs) {
             (Hello::Tls(ours), Some(theirs)) => {
                 let ours = ours.as_ref().map(|name| name.as_str().to_owned());

@@ -33,6 +33,7 @@ use scrimp_model::pool::Pool;
 use scrimp_model::tunnel::UDP_UPGRADE_GRACE;
 use scrimp_report::Counter;
 use socket::Received;
+use socket2::Socket;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::task::AbortHandle;
@@ -47,17 +48,26 @@ use crate::worker::{Worker, is_full};
 
 /// After this many datagrams, other tasks run.
 const BATCH_MAX: usize = 64;
-/// How long an answer may take. A flow that is not proven is not evicted within this time, and the old socket of a flow
-/// that changes its backend stays open for it.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a backend that has answered may be silent while it is only suspected. Its machine may pause, and a game would lose
-/// its players.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// How long a backend's reply may take. For this long, an unproven flow is not evicted, and a flow that changes its
+/// backend keeps its old socket open.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a flow stays with a suspected backend that has replied before but is silent now. The machine may only have
+/// paused, and moving the flows would, for example, cost a game server its players.
+const SUSPECTED_SILENCE_MAX: Duration = Duration::from_secs(5);
+
 /// How many backends are tried for one datagram, and how many failed ones a flow remembers.
 const TRIES: usize = 8;
-/// Shortest and longest interval between two searches for idle flows.
-const SWEEP: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
-/// Interval between two searches after the listen ports have closed. A restart waits for the last flow.
+
+/// Shortest interval between two sweeps for idle flows.
+const SWEEP_MIN: Duration = Duration::from_millis(10);
+
+/// Longest interval between two sweeps for idle flows.
+const SWEEP_MAX: Duration = Duration::from_secs(1);
+
+/// Interval between two sweeps after the listen ports have closed. It is short because a restart waits for the last
+/// flow.
 const CLOSING_SWEEP: Duration = Duration::from_millis(100);
 
 /// Events for which sockets are watched. Not for room to write, which the kernel would report after each datagram.
@@ -71,10 +81,10 @@ struct GroupGuard {
 
 impl Drop for GroupGuard {
     fn drop(&mut self) {
-        let (udp, shared) = (&self.worker.udp, &self.worker.shared);
-        let mut flows = udp.flows.borrow_mut();
+        let shared = &self.worker.shared;
+        let mut flows = self.worker.udp.flows.borrow_mut();
         for id in flows.of_group(self.group) {
-            let is_needed = flows.get(id).is_some_and(|entry| entry.flow.outlasts_port(shared, Instant::now()));
+            let is_needed = flows.get(id).is_some_and(|entry| entry.flow.survives_port_close(shared, Instant::now()));
             if !(is_needed && shared.closing.is_cancelled()) {
                 flows.remove(id);
             }
@@ -110,35 +120,46 @@ pub(super) async fn serve(worker: Rc<Worker>, port: Port, socket: Arc<UdpSocket>
 
 /// Removes idle flows until the worker ends.
 pub(super) async fn sweep(worker: Rc<Worker>) {
-    let (udp, shared) = (&worker.udp, &worker.shared);
+    let udp = &worker.udp;
+    let shared = &worker.shared;
     tracing::trace!("started: sweep of UDP flows");
     loop {
         if udp.flows.borrow().len() == 0 {
             udp.flow_started.notified().await;
         }
         let idle = shared.config.load().timeouts.udp_idle;
-        let interval = if shared.closing.is_cancelled() { CLOSING_SWEEP } else { (idle / 4).clamp(SWEEP.0, SWEEP.1) };
+        let interval =
+            if shared.closing.is_cancelled() { CLOSING_SWEEP } else { (idle / 4).clamp(SWEEP_MIN, SWEEP_MAX) };
         tokio::time::sleep(interval).await;
         let now = Instant::now();
         let mut flows = udp.flows.borrow_mut();
         while let Some(id) = flows.idle(now.into(), idle) {
             flows.remove(id);
         }
-        // A quiet flow must not hold back a backend that drains. The client's next datagram starts a new flow.
-        let is_unused = |load: &Load| load.is_unready() && !load.drain().is_some_and(|drain| drain.is_last);
-        let quiet = flows.all_quiet(now.into(), ANSWER_TIMEOUT);
-        let quiet = quiet.filter(|(_, entry)| is_unused(&entry.flow.lease.backend().load));
-        let all = flows.all_quiet(now.into(), Duration::ZERO);
-        let is_closing = shared.closing.is_cancelled();
-        let overdue = all.filter(|(_, Entry { flow, .. })| {
-            is_grace_over(flow.lease.backend(), now) || (is_closing && !flow.outlasts_port(shared, now))
-        });
-        let ended: Vec<FlowId> = quiet.chain(overdue).map(|(id, _)| id).collect();
-        ended.into_iter().for_each(|id| drop(flows.remove(id)));
+        for id in drained_flows(&flows, shared, now) {
+            flows.remove(id);
+        }
     }
 }
 
-/// Whether the drain of a backend ends its busy flows too. It has such flows only if no other backend could take them.
+/// Returns the flows that must end because their backend drains, or because the listen ports have closed.
+fn drained_flows(flows: &Flows<Entry>, shared: &Shared, now: Instant) -> Vec<FlowId> {
+    // A quiet flow must not delay a backend that drains. The client's next datagram simply starts a new flow.
+    let is_unused = |load: &Load| load.is_unready() && !load.drain().is_some_and(|drain| drain.is_last);
+    let quiet = flows.all_quiet(now.into(), REPLY_TIMEOUT);
+    let quiet = quiet.filter(|(_, entry)| is_unused(&entry.flow.lease.backend().load));
+
+    let all_flows = flows.all_quiet(now.into(), Duration::ZERO);
+    let is_closing = shared.closing.is_cancelled();
+    let overdue = all_flows.filter(|(_, Entry { flow, .. })| {
+        is_grace_over(flow.lease.backend(), now) || (is_closing && !flow.survives_port_close(shared, now))
+    });
+
+    quiet.chain(overdue).map(|(id, _)| id).collect()
+}
+
+/// Whether a draining backend is closing or has used up its `drain-grace`, so that even its busy flows must end. It
+/// still has busy flows only if no other backend could take them.
 fn is_grace_over(backend: &Backend, now: Instant) -> bool {
     backend.load.drain().filter(|drain| !drain.is_last).is_some_and(|drain| {
         drain.state == AppState::Closing || drain.since + backend.settings.drain_grace() <= now.into_std()
@@ -157,9 +178,12 @@ struct ReadBatch<'a> {
 impl ReadBatch<'_> {
     /// Returns whether all datagrams were read. The kernel reports later ones.
     fn read(mut self) -> bool {
-        let (socket, bound) = (self.listener.socket.get_ref(), self.listener.bound.ip());
+        let socket = self.listener.socket.get_ref();
+        let bound = self.listener.bound.ip();
         let udp = &self.worker.udp;
-        let (mut buffer, mut control) = (udp.buffer.borrow_mut(), udp.control.borrow_mut());
+        let mut buffer = udp.buffer.borrow_mut();
+        let mut control = udp.control.borrow_mut();
+
         for _ in 0..BATCH_MAX {
             match socket::receive(socket, bound, &mut buffer, &mut control) {
                 Ok(Received { length, client, local }) => self.forward(buffer.get(..length), client, local),
@@ -180,7 +204,8 @@ impl ReadBatch<'_> {
         self.count(|counters| &counters.udp_no_backend);
         // Without a pool, the port is being closed.
         let Some(Pool { app, .. }) = self.pool.as_deref() else { return };
-        let (port, client) = (self.listener.bound.port(), client.ip().to_canonical());
+        let port = self.listener.bound.port();
+        let client = client.ip().to_canonical();
         let line = || format!("UDP port {port} for {client}: {app} has no backend that can be reached");
         self.worker.shared.failures.record(app, line);
     }
@@ -190,15 +215,14 @@ impl ReadBatch<'_> {
         let Some(bytes) = bytes else {
             return;
         };
-        if !is_answerable(client, SocketAddr::new(local, self.listener.bound.port())) {
+
+        let port = self.listener.bound.port();
+        if !can_reply_to(client, SocketAddr::new(local, port)) {
             self.count(|counters| &counters.udp_unanswerable);
             return;
         }
-        let port = self.listener.bound.port();
-        if self
-            .pool
-            .as_ref()
-            .is_some_and(|pool| !self.worker.admits(pool, client.ip(), format_args!("UDP port {port}")))
+        if let Some(pool) = &self.pool
+            && !self.worker.admits(pool, client.ip(), format_args!("UDP port {port}"))
         {
             return;
         }
@@ -209,7 +233,7 @@ impl ReadBatch<'_> {
         let flow = match found.and_then(|id| Some((id, Rc::clone(&flows.get(id)?.flow)))) {
             Some((id, flow)) => {
                 flows.touch(id, now.into());
-                if flow.is_answered.get() {
+                if flow.has_reply.get() {
                     flows.prove(id);
                 }
                 if self.is_current(&flow, now) { Some(flow) } else { self.reassign(&mut flows, id, &flow, now) }
@@ -265,12 +289,14 @@ impl ReadBatch<'_> {
             *flow.pool.borrow_mut() = Arc::clone(pool);
             return true;
         }
-        let is_silent = |limit| flow.asked_at.get().is_some_and(|at| now.duration_since(at) >= limit);
+
+        // The backend is no longer in the pool, so its health decides.
+        let is_silent = |limit| flow.awaiting_since.get().is_some_and(|at| now.duration_since(at) >= limit);
         match backend.load.health() {
             _ if pool.backends.is_empty() => true,
             BackendHealth::Healthy => false,
-            BackendHealth::Busy | BackendHealth::Suspected if flow.is_answered.get() => !is_silent(PAUSE_MAX),
-            BackendHealth::Busy | BackendHealth::Suspected | BackendHealth::Down => !is_silent(ANSWER_TIMEOUT),
+            BackendHealth::Busy | BackendHealth::Suspected if flow.has_reply.get() => !is_silent(SUSPECTED_SILENCE_MAX),
+            BackendHealth::Busy | BackendHealth::Suspected | BackendHealth::Down => !is_silent(REPLY_TIMEOUT),
         }
     }
 
@@ -287,14 +313,16 @@ impl ReadBatch<'_> {
             self.record_unserved(key.client);
             return None;
         };
-        let slot = (!is_full(pool, limit)).then(|| self.take_slot(flows, key.client.ip(), now)).flatten();
+        let slot = if is_full(pool, limit) { None } else { self.take_slot(flows, key.client.ip(), now) };
         let Some(slot) = slot else {
             self.count(|counters| &counters.udp_full);
             return None;
         };
         let mut tried = Vec::new();
         let flow = self.connect(flows, pool, &key, &mut tried, now)?;
-        let entry = Entry { answering: spawn_answers(self.worker, &flow), flow: Rc::clone(&flow), _slot: slot, tried };
+        let entry =
+            Entry { reply_task: spawn_reply_task(self.worker, &flow), flow: Rc::clone(&flow), _slot: slot, tried };
+
         if flows.len() == 0 {
             self.worker.udp.flow_started.notify_one();
         }
@@ -304,11 +332,17 @@ impl ReadBatch<'_> {
 
     /// Takes a slot for a flow of `client`, and evicts another flow if necessary.
     fn take_slot(&self, flows: &mut Flows<Entry>, client: IpAddr, now: Instant) -> Option<FlowSlot> {
-        let take = || FlowSlot::take(&self.worker.shared.admission, &self.worker.shared.counters, &self.worker.account);
-        take().or_else(|| {
-            flows.remove(flows.evictable(now.into(), ANSWER_TIMEOUT).or_else(|| flows.evictable_of_busy_host(client))?);
-            take()
-        })
+        if let Some(slot) = self.take_free_slot() {
+            return Some(slot);
+        }
+
+        let victim = flows.evictable(now.into(), REPLY_TIMEOUT).or_else(|| flows.evictable_of_busy_host(client))?;
+        flows.remove(victim);
+        self.take_free_slot()
+    }
+
+    fn take_free_slot(&self) -> Option<FlowSlot> {
+        FlowSlot::take(&self.worker.shared.admission, &self.worker.shared.counters, &self.worker.account)
     }
 
     /// Moves a flow to another backend. Returns `None` if there is none; the flow is removed then.
@@ -333,32 +367,37 @@ impl ReadBatch<'_> {
             return None;
         };
         next.id.set(Some(id));
-        next.is_answered.set(flow.is_answered.get());
+        next.has_reply.set(flow.has_reply.get());
         flow.id.set(None);
-        let answering = spawn_answers(self.worker, &next);
+        let reply_task = spawn_reply_task(self.worker, &next);
+
         let entry = flows.get_mut(id)?;
         entry.tried = tried;
-        let old = std::mem::replace(&mut entry.answering, answering);
+        let old = std::mem::replace(&mut entry.reply_task, reply_task);
         entry.flow = Rc::clone(&next);
-        // The old backend may still answer an earlier datagram.
-        let awaits_answer = flow.awaits_answer(now) && !flow.is_unreachable.get() && !self.is_killed(flow);
-        // The old socket stays open for the answer, and needs a slot of its own.
-        match awaits_answer
-            .then(|| FlowSlot::take(&self.worker.shared.admission, &self.worker.shared.counters, &self.worker.account))
-            .flatten()
-        {
-            Some(slot) => {
-                tokio::task::spawn_local(async move {
-                    tokio::time::sleep(ANSWER_TIMEOUT).await;
-                    old.abort();
-                    drop(slot);
-                });
-            }
-            None => old.abort(),
-        }
+
+        self.retire(flow, old, now);
         Some(next)
     }
 
+    /// Aborts `reply_task`, which reads the socket of a flow's previous backend. If that backend may still reply to an
+    /// earlier datagram, the abort is delayed by [`REPLY_TIMEOUT`].
+    fn retire(&self, flow: &Flow, reply_task: AbortHandle, now: Instant) {
+        let may_reply = flow.awaits_reply(now) && !flow.is_unreachable.get() && !self.is_killed(flow);
+
+        // While the old socket stays open, it needs a slot of its own.
+        if may_reply && let Some(slot) = self.take_free_slot() {
+            tokio::task::spawn_local(async move {
+                tokio::time::sleep(REPLY_TIMEOUT).await;
+                reply_task.abort();
+                drop(slot);
+            });
+        } else {
+            reply_task.abort();
+        }
+    }
+
+    /// Whether the flow's backend was removed and its connections are cut.
     fn is_killed(&self, flow: &Flow) -> bool {
         is_cut(&self.worker.shared, &flow.lease.backend().load)
     }
@@ -372,22 +411,11 @@ impl ReadBatch<'_> {
         tried: &mut Vec<SocketAddr>,
         now: Instant,
     ) -> Option<Rc<Flow>> {
-        while let Some(lease) = pick(pool, key.client, tried, now).filter(|_| tried.len() <= TRIES) {
+        while let Some(lease) = pick(pool, key.client, tried, now)
+            && tried.len() <= TRIES
+        {
             let address = lease.backend().address;
-            let is_own_port = is_own_listener(&self.worker.shared.listening_udp.load(), address);
-            let open = || match is_own_port {
-                true => Err(io::ErrorKind::ConnectionRefused.into()),
-                false => watched(socket::connect(address)?),
-            };
-            let connected = open().or_else(|error| match flows.evictable(now.into(), ANSWER_TIMEOUT) {
-                // There may be no file descriptor left. Evicting a flow frees one.
-                Some(id) if is_local_error(&error) => {
-                    flows.remove(id);
-                    open()
-                }
-                _ => Err(error),
-            });
-            match connected {
+            match self.open_socket(flows, address, now) {
                 Ok(backend) => {
                     return Some(Rc::new(Flow {
                         listener: Rc::clone(self.listener),
@@ -397,9 +425,9 @@ impl ReadBatch<'_> {
                         lease,
                         pool: RefCell::new(Arc::clone(pool)),
                         id: Cell::new(None),
-                        asked_at: Cell::new(None),
+                        awaiting_since: Cell::new(None),
                         sent_at: Cell::new(now),
-                        is_answered: Cell::new(false),
+                        has_reply: Cell::new(false),
                         is_unreachable: Cell::new(false),
                     }));
                 }
@@ -417,30 +445,48 @@ impl ReadBatch<'_> {
         self.record_unserved(key.client);
         None
     }
+
+    /// Opens a socket to the backend at `address`. Refuses our own listen ports, where the datagrams would loop.
+    fn open_socket(&self, flows: &mut Flows<Entry>, address: SocketAddr, now: Instant) -> io::Result<AsyncFd<Socket>> {
+        let is_own_port = is_own_listener(&self.worker.shared.listening_udp.load(), address);
+        let open = || {
+            if is_own_port { Err(io::ErrorKind::ConnectionRefused.into()) } else { watched(socket::connect(address)?) }
+        };
+
+        open().or_else(|error| match flows.evictable(now.into(), REPLY_TIMEOUT) {
+            // A local error may mean that no file descriptor is left. Evict a flow to free one, and try again.
+            Some(id) if is_local_error(&error) => {
+                flows.remove(id);
+                open()
+            }
+            _ => Err(error),
+        })
+    }
 }
 
 impl Flow {
     fn record_sent(&self, now: Instant) {
         self.sent_at.set(now);
-        self.asked_at.update(|first| first.or(Some(now)));
+        self.awaiting_since.update(|first| first.or(Some(now)));
     }
 
-    fn record_answer(&self) {
-        self.asked_at.set(None);
-        self.is_answered.set(true);
+    fn record_reply(&self) {
+        self.awaiting_since.set(None);
+        self.has_reply.set(true);
     }
 
-    /// Whether the client's last datagram may still be answered. An answer may have any number of datagrams.
-    fn awaits_answer(&self, now: Instant) -> bool {
-        now < self.sent_at.get() + ANSWER_TIMEOUT
+    /// Whether a reply to the client's last datagram may still come. This goes by time alone, because a reply can
+    /// consist of any number of datagrams.
+    fn awaits_reply(&self, now: Instant) -> bool {
+        now < self.sent_at.get() + REPLY_TIMEOUT
     }
 
-    /// Whether the flow stays for its answers after the listen ports have closed. A stop waits only briefly, because no
-    /// process serves the ports meanwhile.
-    fn outlasts_port(&self, shared: &Shared, now: Instant) -> bool {
+    /// Whether the flow stays open for replies after the listen ports have closed. An upgrade gives it a grace period.
+    /// A stop waits only briefly, because no process serves the ports in the meantime.
+    fn survives_port_close(&self, shared: &Shared, now: Instant) -> bool {
         match shared.replaced_at.get() {
             Some(replaced_at) => now < *replaced_at + UDP_UPGRADE_GRACE,
-            None => self.awaits_answer(now),
+            None => self.awaits_reply(now),
         }
     }
 
@@ -468,25 +514,26 @@ fn pick(pool: &Pool, client: SocketAddr, tried: &[SocketAddr], now: Instant) -> 
     pool.pick(client.ip(), tried)
 }
 
-/// Starts a task that forwards the answers of a flow.
-fn spawn_answers(worker: &Rc<Worker>, flow: &Rc<Flow>) -> AbortHandle {
-    let (worker, flow) = (Rc::clone(worker), Rc::clone(flow));
+/// Starts the task that forwards the backend's replies to the client. The task ends the flow if the client loses its
+/// access.
+fn spawn_reply_task(worker: &Rc<Worker>, flow: &Rc<Flow>) -> AbortHandle {
+    let worker = Rc::clone(worker);
+    let flow = Rc::clone(flow);
     let changes_seen = worker.changes.notifications();
-    let answer = async move {
-        let answers = pin!(forward_answers(&worker, &flow));
-        if worker
-            .run_while_admitted(flow.lease.backend(), flow.client.ip(), None, changes_seen, answers)
-            .await
-            .is_none()
-        {
+
+    let task = async move {
+        let replies = pin!(forward_replies(&worker, &flow));
+        let result =
+            worker.run_while_admitted(flow.lease.backend(), flow.client.ip(), None, changes_seen, replies).await;
+        if result.is_none() {
             end_flow(&worker, &flow);
         }
     };
-    tokio::task::spawn_local(answer).abort_handle()
+    tokio::task::spawn_local(task).abort_handle()
 }
 
-/// Forwards answers until it is aborted, or the backend is removed and its flows are cut.
-async fn forward_answers(worker: &Worker, flow: &Flow) -> io::Result<()> {
+/// Forwards the backend's replies until the task is aborted, or until the backend is removed and its flows are cut.
+async fn forward_replies(worker: &Worker, flow: &Flow) -> io::Result<()> {
     let load = &flow.lease.backend().load;
     let cancelled = pin!(load.removed.cancelled());
     let mut removal = RemovalWatch::new(&worker.shared, load, cancelled);
@@ -500,7 +547,7 @@ async fn forward_answers(worker: &Worker, flow: &Flow) -> io::Result<()> {
             }
             ready = flow.backend.ready(INTEREST) => {
                 let mut ready = ready?;
-                if read_answers(worker, flow) {
+                if read_replies(worker, flow) {
                     ready.clear_ready();
                 } else {
                     drop(ready);
@@ -511,12 +558,13 @@ async fn forward_answers(worker: &Worker, flow: &Flow) -> io::Result<()> {
     }
 }
 
-/// Returns whether all answers were read.
-fn read_answers(worker: &Worker, flow: &Flow) -> bool {
+/// Reads and forwards up to [`BATCH_MAX`] replies. Returns `true` if the socket is empty, so the caller must wait for
+/// readiness.
+fn read_replies(worker: &Worker, flow: &Flow) -> bool {
     let mut buffer = worker.udp.buffer.borrow_mut();
     for _ in 0..BATCH_MAX {
         match io::Read::read(&mut flow.backend.get_ref(), &mut buffer) {
-            Ok(length) => forward_answer(worker, flow, buffer.get(..length).unwrap_or_default()),
+            Ok(length) => forward_reply(worker, flow, buffer.get(..length).unwrap_or_default()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
             Err(error) if is_unreachable_error(&error) => flow.record_unreachable(worker),
             // An interruption, or an error that an earlier datagram has caused.
@@ -526,9 +574,12 @@ fn read_answers(worker: &Worker, flow: &Flow) -> bool {
     false
 }
 
-fn forward_answer(worker: &Worker, flow: &Flow, bytes: &[u8]) {
-    let (now, shared) = (Instant::now(), &worker.shared);
-    flow.record_answer();
+/// Sends one datagram from the backend to the client, and records that the backend is alive.
+fn forward_reply(worker: &Worker, flow: &Flow, bytes: &[u8]) {
+    let now = Instant::now();
+    let shared = &worker.shared;
+
+    flow.record_reply();
     let load = &flow.lease.backend().load;
     load.record_success(now.into());
     load.refusals.clear();
@@ -540,7 +591,7 @@ fn forward_answer(worker: &Worker, flow: &Flow, bytes: &[u8]) {
     let Some(id) = flow.id.get() else {
         return;
     };
-    if shared.closing.is_cancelled() && !flow.outlasts_port(shared, now) {
+    if shared.closing.is_cancelled() && !flow.survives_port_close(shared, now) {
         return end_flow(worker, flow);
     }
     let mut flows = worker.udp.flows.borrow_mut();
@@ -556,9 +607,9 @@ fn end_flow(worker: &Worker, flow: &Flow) {
     }
 }
 
-/// Whether `client` may be answered. A spoofed datagram can carry our own address as its source: then the proxy would
-/// talk to itself forever.
-fn is_answerable(client: SocketAddr, local: SocketAddr) -> bool {
+/// Whether a reply may be sent to `client`. A spoofed datagram can carry our own address `local` as its source, and the
+/// proxy would then talk to itself forever.
+fn can_reply_to(client: SocketAddr, local: SocketAddr) -> bool {
     client.port() != 0 && (client.ip(), client.port()) != (local.ip(), local.port())
 }
 
@@ -579,7 +630,7 @@ mod tests {
         for (client, expected) in
             [("192.0.2.1:53", false), ("192.0.2.2:0", false), ("192.0.2.1:54", true), ("192.0.2.2:53", true)]
         {
-            assert_eq!(is_answerable(client.parse().unwrap(), local), expected, "{client}");
+            assert_eq!(can_reply_to(client.parse().unwrap(), local), expected, "{client}");
         }
     }
 }

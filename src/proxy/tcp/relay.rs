@@ -90,7 +90,8 @@ pub(crate) fn run<'a>(
     backend: Endpoint<'a>,
     payload: Payload,
 ) -> impl Future<Output = ()> + 'a {
-    let (shared, load) = (&*worker.shared, &lease.backend().load);
+    let shared = &*worker.shared;
+    let load = &lease.backend().load;
     let idle = shared.config.load().timeouts.tcp_idle;
     let tls = account.charge(backend.stream.encryption_bytes());
     let buffers = account.charge(0);
@@ -133,24 +134,27 @@ pub(crate) fn run<'a>(
         match outcome {
             Outcome::BackendBroke if relay.is_finished => Box::pin(linger(&mut relay.client, idle)).await,
             Outcome::ClientBroke if relay.is_finished => Box::pin(linger(&mut relay.backend, idle)).await,
-            Outcome::BackendBroke => {
-                shared.counters.broken.inc();
-                lease.record_failure(Instant::now().into());
-                let backend = lease.backend();
-                shared.failures.record(&backend.app, || {
-                    let client = relay
-                        .client
-                        .tcp()
-                        .peer_addr()
-                        .map_or_else(|_| "a client".to_owned(), |client| client.ip().to_canonical().to_string());
-                    format!("connection for {client}: {backend} broke it off")
-                });
-            }
+            Outcome::BackendBroke => record_broken(shared, lease, &relay.client),
             Outcome::Removed => shared.counters.killed.inc(),
             Outcome::Drained => Box::pin(ending::close(&mut relay, lease)).await,
             Outcome::Finished | Outcome::Idle | Outcome::ClientBroke => {}
         }
     }
+}
+
+/// Counts and logs that the connection to the backend of `lease` has failed, and records that as the backend's failure.
+fn record_broken(shared: &Shared, lease: &Lease, client: &StreamRef<'_>) {
+    shared.counters.broken.inc();
+    lease.record_failure(Instant::now().into());
+
+    let backend = lease.backend();
+    shared.failures.record(&backend.app, || {
+        let client = match client.tcp().peer_addr() {
+            Ok(address) => address.ip().to_canonical().to_string(),
+            Err(_) => "a client".to_owned(),
+        };
+        format!("connection for {client}: {backend} broke it off")
+    });
 }
 
 /// The state of a relay.
@@ -177,7 +181,7 @@ struct Relay<'a> {
     /// detects it. Backends are read until they have sent everything, and need no such future.
     client_reset: Option<Pin<Box<dyn Future<Output = ()> + 'a>>>,
     /// Whether the last bytes went to the backend, which may be working on a request.
-    is_answer_due: bool,
+    is_response_due: bool,
     /// Whether one side received everything that the other one sent.
     is_finished: bool,
 }
@@ -208,15 +212,16 @@ impl<'a> Relay<'a> {
             is_backend_down: false,
             backend_reset: None,
             client_reset: None,
-            is_answer_due: false,
+            is_response_due: false,
             is_finished: false,
         }
     }
 
     /// Keeps both directions within the bandwidth that the application allows.
     fn limit(&mut self, shared: &Shared, backend: &Backend, client: IpAddr) {
-        // A trusted proxy forwards connections of many clients.
-        let client = Some(client).filter(|client| !shared.config.load().trusts(*client));
+        // A trusted proxy forwards many clients, so its connections do not share the bandwidth of one address.
+        let client = if shared.config.load().trusts(client) { None } else { Some(client) };
+
         for (direction, way) in [(&mut self.up, Way::Up), (&mut self.down, Way::Down)] {
             direction.bulk.disable();
             direction.throttle = Some(Box::new(Throttle::new(backend, way, client, Arc::default())));
@@ -238,7 +243,8 @@ impl<'a> Relay<'a> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm<&mut Sleep>) -> Poll<Outcome> {
-        let before = (self.up.moved, self.down.moved);
+        let up_before = self.up.moved;
+        let down_before = self.down.moved;
         let up = self.up.poll(cx, &mut self.client, &mut self.backend, self.down.is_done);
         let down = self.down.poll(cx, &mut self.backend, &mut self.client, self.up.is_done);
         match (up, down) {
@@ -251,9 +257,42 @@ impl<'a> Relay<'a> {
             (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => return Poll::Ready(Outcome::Finished),
             _ => {}
         }
-        let has_moved = (self.up.moved, self.down.moved) != before;
-        // The client is not being read: it has ended its direction, or the backend accepts no more bytes. If bytes have
-        // just moved, skip the check, which would take a lock for every piece.
+
+        let has_moved = self.up.moved != up_before || self.down.moved != down_before;
+        if let Poll::Ready(outcome) = self.poll_reset(cx, has_moved) {
+            return Poll::Ready(outcome);
+        }
+
+        if has_moved {
+            self.moved_at = Instant::now();
+            self.is_response_due = self.down.moved == down_before;
+            if std::mem::take(&mut self.down.has_arrived) {
+                let record = if self.is_upgraded { Load::record_upgraded_data } else { Load::record_success };
+                record(self.load, self.moved_at.into());
+            }
+        }
+
+        while alarm.poll(cx, self.moved_at + self.timeout()).is_ready() {
+            if self.has_keepalive {
+                return Poll::Ready(Outcome::Idle);
+            }
+
+            self.has_keepalive = true;
+            // Leave a tunnel connection alone: it has a shorter keepalive of its own, which keeps NAT mappings open.
+            if !self.backend.is_tunnel() {
+                keep_alive(self.backend.tcp());
+            }
+        }
+
+        Poll::Pending
+    }
+
+    /// Ready if a side that is not being read has reset its connection. `has_moved` says whether bytes moved in this
+    /// poll.
+    #[inline]
+    fn poll_reset(&mut self, cx: &mut Context<'_>, has_moved: bool) -> Poll<Outcome> {
+        // The client is not being read if it has closed its direction, or if the backend accepts no more bytes. Skip
+        // the check while bytes move and the watch is already registered, because it would take a lock for every piece.
         let is_watched = has_moved && self.client_reset.is_some();
         if let Some(client) = self.client.plain()
             && !(self.up.awaits_data() || is_watched)
@@ -267,24 +306,7 @@ impl<'a> Relay<'a> {
         {
             return Poll::Ready(Outcome::BackendBroke);
         }
-        if has_moved {
-            self.moved_at = Instant::now();
-            self.is_answer_due = self.down.moved == before.1;
-            if std::mem::take(&mut self.down.has_arrived) {
-                let record = if self.is_upgraded { Load::record_upgraded_data } else { Load::record_success };
-                record(self.load, self.moved_at.into());
-            }
-        }
-        while alarm.poll(cx, self.moved_at + self.timeout()).is_ready() {
-            if self.has_keepalive {
-                return Poll::Ready(Outcome::Idle);
-            }
-            self.has_keepalive = true;
-            // The tunnel has a shorter keepalive of its own, which keeps a NAT open.
-            if !self.backend.is_tunnel() {
-                keep_alive(self.backend.tcp());
-            }
-        }
+
         Poll::Pending
     }
 }
@@ -470,7 +492,8 @@ impl<'a> Direction<'a> {
         self.readiness = Readiness::Unknown;
         let buffer = self.buffer.insert(buffer::take_read_buffer());
         let received = receive(from, buffer).map_err(|_| BrokenSide::From)?;
-        (self.start, self.end) = (0, received.unwrap_or(0));
+        self.start = 0;
+        self.end = received.unwrap_or(0);
         match received {
             Some(count @ 1..) => self.record_read(count),
             Some(_) => self.is_eof = true,
@@ -537,7 +560,10 @@ impl<'a> Direction<'a> {
         if count == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
-        self.throttle.iter_mut().for_each(|throttle| throttle.record(count));
+
+        if let Some(throttle) = &mut self.throttle {
+            throttle.record(count);
+        }
         self.start += count;
         if self.start == self.end && self.buffer.as_ref().is_some_and(|bytes| bytes.len() != BUFFER_BYTES) {
             // This buffer held bytes from before the relay, and has the wrong size for reads.
@@ -594,8 +620,11 @@ impl<'a> Direction<'a> {
             self.pipe = None;
             let buffer = self.buffer.get_or_insert_with(buffer::take_read_buffer);
             if let Some(count) = ready!(from.poll_receive(cx, buffer))? {
-                (self.start, self.end) = (0, count);
-                if let (Some(tcp), 1..) = (from.plain(), count) {
+                self.start = 0;
+                self.end = count;
+                if count > 0
+                    && let Some(tcp) = from.plain()
+                {
                     self.read_more(cx, tcp);
                 }
                 let count = self.end;
@@ -608,11 +637,11 @@ impl<'a> Direction<'a> {
     /// Checks whether the connection's end follows right behind the bytes, to pass on both in one packet. That makes a
     /// connection with one short answer 5 % cheaper. Makes no system call unless there is more input.
     fn read_more(&mut self, cx: &mut Context<'_>, from: &TcpStream) {
-        let Some(room) =
-            self.buffer.as_mut().and_then(|buffer| buffer.get_mut(self.end..)).filter(|room| !room.is_empty())
-        else {
+        let Some(room) = self.buffer.as_mut().and_then(|buffer| buffer.get_mut(self.end..)) else { return };
+        if room.is_empty() {
             return;
-        };
+        }
+
         match from.poll_read_ready(cx).map(|_| receive(from, room)) {
             Poll::Pending if is_registered() => self.readiness = Readiness::Registered,
             Poll::Pending => {}
@@ -629,7 +658,9 @@ impl<'a> Direction<'a> {
             let Some(pipe) = &mut self.pipe else {
                 return Poll::Ready(Err(io::ErrorKind::InvalidInput.into()));
             };
-            let (buffer, mut copied) = (&mut self.buffer, 0);
+
+            let buffer = &mut self.buffer;
+            let mut copied = 0;
             let filled = from.try_io(Interest::READABLE, || {
                 match pipe.fill(from, usize::MAX) {
                     // The socket is empty, at its end, or before an urgent byte. Splice never moves past an urgent
@@ -642,7 +673,9 @@ impl<'a> Direction<'a> {
                 copied = rustix::io::retry_on_intr(|| rustix::io::read(from, &mut buffer[..]))?;
                 Ok(copied)
             });
-            (self.start, self.end) = (0, copied);
+
+            self.start = 0;
+            self.end = copied;
             match filled {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 done => return Poll::Ready(done),

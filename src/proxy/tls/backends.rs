@@ -89,7 +89,7 @@ impl Backends {
     ) -> io::Result<Stream> {
         self.handshake(carrier, backend, hello).await.map_err(|error| {
             let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-            let remedy = match cause {
+            let hint = match cause {
                 Some(rustls::Error::InvalidCertificate(_)) => {
                     let names: Vec<_> =
                         self.names(backend, hello.host).iter().map(|name| name.to_str().into_owned()).collect();
@@ -102,7 +102,7 @@ impl Backends {
                 ) if hello.is_http2 => "; it does not speak HTTP/2: give the application the protocol https".to_owned(),
                 _ => String::new(),
             };
-            io::Error::new(io::ErrorKind::InvalidData, format!("{error}{remedy}"))
+            io::Error::new(io::ErrorKind::InvalidData, format!("{error}{hint}"))
         })
     }
 
@@ -127,20 +127,20 @@ impl Backends {
     /// Returns the names that a backend's certificate may have. The first one is sent as SNI. The backend itself
     /// announces them, but only members with the cluster's key can do that.
     fn names(&self, backend: &Backend, host: Option<&str>) -> Vec<ServerName<'static>> {
-        let name = |name: &str| ServerName::try_from(name.to_owned()).ok();
-        if let Some(one) = &self.name {
-            return name(one.as_str()).into_iter().collect();
+        let parse = |name: &str| ServerName::try_from(name.to_owned()).ok();
+        if let Some(configured) = &self.name {
+            return parse(configured.as_str()).into_iter().collect();
         }
-        let domain = backend.domain.as_ref().and_then(|domain| name(domain.as_str()));
-        // A node name like 10.0.0.1 would be read as an IP address, which need not be its own.
-        let node = backend.node_name.as_str().parse::<Hostname>().ok().and_then(|node| name(node.as_str()));
+
+        let domain = backend.domain.as_ref().and_then(|domain| parse(domain.as_str()));
+
+        // Use the node's name only as a DNS name. One like 10.0.0.1 would parse as an IP address that the node may not
+        // own.
+        let node = backend.node_name.as_str().parse::<Hostname>().ok().and_then(|node| parse(node.as_str()));
         let node = node.filter(|name| matches!(name, ServerName::DnsName(_)));
-        host.and_then(name)
-            .into_iter()
-            .chain(domain)
-            .chain(node)
-            .chain([ServerName::from(node_ip(backend).to_canonical())])
-            .collect()
+
+        let ip = ServerName::from(node_ip(backend).to_canonical());
+        host.and_then(parse).into_iter().chain(domain).chain(node).chain([ip]).collect()
     }
 }
 
@@ -151,15 +151,17 @@ fn node_ip(backend: &Backend) -> IpAddr {
 
 /// Loads a CA bundle.
 fn load_ca_bundle(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let wrong = |error: Failure| TlsError(vec![error.context("lb.backend-tls.ca")]);
-    let all = scrimp_sys::pem_file::read_chain(file).map_err(wrong)?;
+    let invalid = |error: Failure| TlsError(vec![error.context("lb.backend-tls.ca")]);
+    let bundle = scrimp_sys::pem_file::read_chain(file).map_err(invalid)?;
+
     let mut roots = RootCertStore::empty();
-    for (at, certificate) in all.iter().enumerate() {
+    for (at, certificate) in bundle.iter().enumerate() {
         roots.add(certificate.clone()).map_err(|error| {
-            wrong(format!("certificate {} of {} cannot be used: {error}: remove it", at + 1, file.display()).into())
+            invalid(format!("certificate {} of {} cannot be used: {error}: remove it", at + 1, file.display()).into())
         })?;
     }
-    Ok(all)
+
+    Ok(bundle)
 }
 
 impl Clients {
@@ -168,9 +170,9 @@ impl Clients {
         let mut pins = Vec::new();
         match source {
             Source::Unverified => {}
-            Source::File(all) => {
-                roots.add_parsable_certificates(all.iter().cloned());
-                pins.clone_from(all);
+            Source::File(bundle) => {
+                roots.add_parsable_certificates(bundle.iter().cloned());
+                pins.clone_from(bundle);
             }
             Source::System => {
                 let found = tokio::task::spawn_blocking(rustls_native_certs::load_native_certs).await?;
@@ -190,7 +192,8 @@ impl Clients {
             config.alpn_protocols = vec![protocol.to_vec()];
             Arc::new(config)
         };
-        let (http, http2) = (offering(ALPN_HTTP), offering(ALPN_HTTP2));
+        let http = offering(ALPN_HTTP);
+        let http2 = offering(ALPN_HTTP2);
         Ok(Self { http, http2, tcp: Arc::new(tcp), verifier })
     }
 }
@@ -264,10 +267,10 @@ impl ServerCertVerifier for Verifier {
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
         let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
         let mut algorithms = schemes.flat_map(|(_, algorithms)| *algorithms);
-        match algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok()) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
-        }
+        let is_valid =
+            algorithms.any(|algorithm| key.verify_signature(*algorithm, message, signed.signature()).is_ok());
+
+        if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(CertificateError::BadSignature.into()) }
     }
 
     fn verify_tls13_signature(

@@ -39,7 +39,7 @@ pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTi
         names: certificate::dns_names(leaf),
         validity_error: certificate::validity(leaf)
             .and_then(|validity| certificate::validity_error(&files.chain, validity, now))
-            .map(|(text, remedy)| format!("{text}: {remedy}")),
+            .map(|(message, hint)| format!("{message}: {hint}")),
         key: Arc::new(key),
     })
 }
@@ -47,8 +47,11 @@ pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTi
 /// Checks that a key belongs to the first certificate of a chain.
 fn check_key(files: &Certificate, chain: &[CertificateDer<'_>], key: &dyn SigningKey) -> Result<(), String> {
     let Some(public) = key.public_key() else { return Ok(()) };
-    let has_key = |one| certificate::public_key_info(one).is_some_and(|own| own == public);
-    let (position, chain, key) = (chain.iter().position(has_key), files.chain.display(), files.key.display());
+    let has_key = |certificate| certificate::public_key_info(certificate).is_some_and(|info| info == public);
+    let position = chain.iter().position(has_key);
+
+    let chain = files.chain.display();
+    let key = files.key.display();
     match position {
         Some(0) => Ok(()),
         Some(_) => {

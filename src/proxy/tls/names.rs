@@ -15,19 +15,19 @@ pub(super) struct Names {
 impl Names {
     /// Takes the names (in lower case) of each certificate. Earlier certificates are preferred.
     pub(super) fn new<'n>(certificates: impl IntoIterator<Item = &'n [String]>) -> Self {
-        let mut all = Self::default();
+        let mut index = Self::default();
         for (at, names) in certificates.into_iter().enumerate() {
             for name in names {
                 let positions = match name.strip_prefix("*.") {
-                    Some(parent) => all.wildcard.entry(parent.to_owned()).or_default(),
-                    None => all.exact.entry(name.clone()).or_default(),
+                    Some(parent) => index.wildcard.entry(parent.to_owned()).or_default(),
+                    None => index.exact.entry(name.clone()).or_default(),
                 };
                 if positions.last() != Some(&at) {
                     positions.push(at);
                 }
             }
         }
-        all
+        index
     }
 
     /// Returns the certificates for a host (lower case, no final dot), the preferred one first. Wildcards are used only
@@ -39,8 +39,8 @@ impl Names {
 
     /// Returns the certificates with a wildcard for a host, for clients that support none of those with the exact name.
     pub(super) fn wildcards(&self, host: &str) -> &[usize] {
-        let wildcard = || self.wildcard.get(host.split_once('.')?.1);
-        wildcard().map(Vec::as_slice).unwrap_or_default()
+        let Some((_, parent)) = host.split_once('.') else { return &[] };
+        self.wildcard.get(parent).map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Whether a request for `host` may come over a connection that was opened for `sni`. That is so if both names are
@@ -51,7 +51,7 @@ impl Names {
         let Some(sni) = sni.filter(|sni| *sni != host) else { return true };
         let served = match self.find(sni) {
             [] => DEFAULT,
-            some => some,
+            found => found,
         };
         self.find(host).iter().any(|at| served.contains(at))
     }

@@ -9,15 +9,14 @@ pub(super) fn is_http(bytes: &[u8]) -> bool {
 
 /// Returns the whole response to a request that begins with these bytes.
 pub(super) fn page(request: &[u8], port: Port, has_certificates: bool) -> Vec<u8> {
-    let place = host(request).map_or_else(
-        || "https://".to_owned(),
-        |host| match port.get() {
-            443 => format!("https://{host}/"),
-            other => format!("https://{host}:{other}/"),
-        },
-    );
+    let url = match (host(request), port.get()) {
+        (None, _) => "https://".to_owned(),
+        (Some(host), 443) => format!("https://{host}/"),
+        (Some(host), port) => format!("https://{host}:{port}/"),
+    };
+
     let text = if has_certificates {
-        format!("400: this port speaks HTTPS, and the request came without TLS: use {place}\n")
+        format!("400: this port speaks HTTPS, and the request came without TLS: use {url}\n")
     } else {
         "400: this port is for HTTPS, and the balancer has no certificate yet: scrimp status says what to do\n"
             .to_owned()

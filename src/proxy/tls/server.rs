@@ -26,7 +26,7 @@ use crate::limit::handshakes::Handshakes;
 use crate::limit::memory::{Account, Charge};
 use crate::settings::Timeouts;
 use crate::shared::Shared;
-use crate::tls::table::{Files, Own, Table, answer_to_challenge, host_of};
+use crate::tls::table::{Acme, Files, Table, challenge_certificate, host_of};
 use crate::tls::{TlsError, refusal};
 
 /// The ALPN protocols, the preferred one first.
@@ -50,8 +50,13 @@ const SUITES: [SupportedCipherSuite; 9] = [
 const READ_BYTES: usize = 4096;
 /// Memory of a handshake's task and state, without the bytes that the client has sent.
 const HANDSHAKE_BYTES: usize = 10 * 1024;
-/// After a refusal: how long, and how many bytes, the proxy still reads before it closes the connection.
-const LINGER: (Duration, usize) = (Duration::from_secs(1), 64 * 1024);
+
+/// How long the proxy keeps reading from a client whose handshake it has rejected, before it closes the connection.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Maximum number of bytes that the proxy discards from a client whose handshake it has rejected.
+const LINGER_BYTES_MAX: usize = 64 * 1024;
+
 /// The fatal alert `decode_error` (RFC 8446, 6.2), in a record of TLS 1.2.
 const DECODE_ERROR: [u8; 7] = [21, 3, 3, 0, 2, 2, 50];
 
@@ -69,12 +74,12 @@ pub(crate) struct Server {
 #[derive(Debug, Default)]
 struct Sources {
     files: Files,
-    own: Own,
+    acme: Acme,
 }
 
 impl Sources {
     fn table(&self) -> Table {
-        Table::new(&self.files, &self.own)
+        Table::new(&self.files, &self.acme)
     }
 }
 
@@ -90,11 +95,16 @@ impl ResolvesServerCert for Certificates {
 
 impl Server {
     pub(super) fn new(files: Files) -> Result<Self, TlsError> {
-        let sources = Sources { files, own: Own::default() };
+        let sources = Sources { files, acme: Acme::default() };
         let certificates = Arc::new(Certificates(ArcSwap::from_pointee(sources.table())));
         let config = config(Arc::clone(&certificates)).map_err(|error| TlsError(vec![error.to_string().into()]))?;
-        let (config, sources) = (Arc::new(config), Mutex::new(sources));
-        Ok(Self { config, certificates, sources, handshakes: Handshakes::default() })
+
+        Ok(Self {
+            config: Arc::new(config),
+            certificates,
+            sources: Mutex::new(sources),
+            handshakes: Handshakes::default(),
+        })
     }
 
     /// Returns the certificates in use.
@@ -116,7 +126,7 @@ impl Server {
 
     /// Replaces the ACME certificates. New handshakes use them.
     pub(crate) fn replace_managed(&self, managed: Arc<Managed>) {
-        self.update(|sources| sources.own = sources.own.next(managed));
+        self.update(|sources| sources.acme = sources.acme.next(managed));
     }
 
     /// Changes the sources of certificates, then the table of those in use.
@@ -137,16 +147,17 @@ impl Server {
         port: Port,
         since: Instant,
     ) -> Option<Stream> {
-        let (counters, config) = (&shared.counters, shared.config.load_full());
+        let counters = &shared.counters;
+        let config = shared.config.load_full();
         let _state = account.charge(HANDSHAKE_BYTES);
         let slot = self.handshakes.begin(account.network(), shared.admission.handshake_limit());
         let result = tokio::select! {
-            biased;
-            result = self.handshake(client, account.charge(0), port, since, &config.timeouts) => result,
-            () = slot.evicted() => {
-                counters.connections_ended.inc();
-                Err(Failure::NoAnswer)
-            }
+        biased;
+        result = self.handshake(client, account.charge(0), port, since, &config.timeouts) => result,
+        () = slot.evicted() => {
+        counters.connections_ended.inc();
+        Err(HandshakeEnd::Dropped)
+        }
         };
         match result {
             Ok(stream) => {
@@ -156,14 +167,15 @@ impl Server {
                 }
                 Some(Stream::from(stream))
             }
-            Err(failure) => {
-                match failure {
-                    Failure::Closed => {}
-                    Failure::Validated(..) => counters.tls_handshakes.inc(),
-                    Failure::NoAnswer | Failure::Answer(..) => counters.tls_failures.inc(),
+            Err(end) => {
+                match end {
+                    HandshakeEnd::Closed => {}
+                    HandshakeEnd::Validated(..) => counters.tls_handshakes.inc(),
+                    HandshakeEnd::Dropped | HandshakeEnd::Rejected(..) => counters.tls_failures.inc(),
                 }
-                if let Failure::Answer(client, answer) | Failure::Validated(client, answer) = failure {
-                    linger(client, &answer).await;
+
+                if let HandshakeEnd::Rejected(client, reply) | HandshakeEnd::Validated(client, reply) = end {
+                    linger(client, &reply).await;
                 }
                 None
             }
@@ -181,7 +193,7 @@ impl Server {
             }
             Some(name) if hello.alpn().is_some_and(|offered| offered.eq([ALPN_ACME])) => {
                 let digest = table.alpn_digest(name);
-                digest.and_then(|digest| answer_to_challenge(name, digest)).map(|key| (key, &[ALPN_ACME][..]))
+                digest.and_then(|digest| challenge_certificate(name, digest)).map(|key| (key, &[ALPN_ACME][..]))
             }
             Some(_) => None,
         };
@@ -200,33 +212,37 @@ impl Server {
         port: Port,
         since: Instant,
         timeouts: &Timeouts,
-    ) -> Result<TlsStream<TlsSocket>, Failure> {
-        let whole = since + timeouts.header.max(timeouts.first_byte);
-        let first = since + timeouts.first_byte;
-        let accepted = match read_hello(&client, &charge, port, self.table().has_any(), first, whole).await {
-            Ok(accepted) => accepted,
-            Err(HelloError::Closed) => return Err(Failure::Closed),
-            Err(HelloError::TimedOut) => return Err(Failure::NoAnswer),
-            Err(HelloError::Answer(answer)) => return Err(Failure::Answer(client, answer)),
-        };
+    ) -> Result<TlsStream<TlsSocket>, HandshakeEnd> {
+        let deadline = since + timeouts.header.max(timeouts.first_byte);
+        let first_byte_deadline = since + timeouts.first_byte;
+        let accepted =
+            match read_hello(&client, &charge, port, self.table().has_any(), first_byte_deadline, deadline).await {
+                Ok(accepted) => accepted,
+                Err(HelloError::Closed) => return Err(HandshakeEnd::Closed),
+                Err(HelloError::TimedOut) => return Err(HandshakeEnd::Dropped),
+                Err(HelloError::Rejected(reply)) => return Err(HandshakeEnd::Rejected(client, reply)),
+            };
+
         let config = self.config_for(&accepted.client_hello(), &client);
         let hello_bytes = charge.bytes();
         let client = TlsSocket::to_client(client, charge, hello_bytes);
         let rest = StartHandshake::from_parts(accepted, client).into_stream(config).into_fallible();
-        match timeout_at(whole, rest).await {
+
+        match timeout_at(deadline, rest).await {
+            // A CA needs only the handshake to validate a TLS-ALPN-01 challenge, so close its connection right away.
             Ok(Ok(stream)) if stream.get_ref().1.alpn_protocol() == Some(ALPN_ACME) => {
                 let (client, mut connection) = stream.into_inner();
-                let mut answer = Vec::new();
+                let mut reply = Vec::new();
                 connection.send_close_notify();
-                let _ = connection.write_tls(&mut answer);
-                Err(client.into_tcp().map_or(Failure::NoAnswer, |tcp| Failure::Validated(tcp, answer)))
+                let _ = connection.write_tls(&mut reply);
+                Err(client.into_tcp().map_or(HandshakeEnd::Dropped, |tcp| HandshakeEnd::Validated(tcp, reply)))
             }
             Ok(Ok(stream)) => Ok(stream.into()),
             // rustls has sent an alert. The client gets time to read it, since closing now could cause a reset.
             Ok(Err((_, client))) => {
-                Err(client.into_tcp().map_or(Failure::NoAnswer, |tcp| Failure::Answer(tcp, Vec::new())))
+                Err(client.into_tcp().map_or(HandshakeEnd::Dropped, |tcp| HandshakeEnd::Rejected(tcp, Vec::new())))
             }
-            Err(_) => Err(Failure::NoAnswer),
+            Err(_) => Err(HandshakeEnd::Dropped),
         }
     }
 }
@@ -245,15 +261,16 @@ fn config(certificates: Arc<Certificates>) -> Result<ServerConfig, rustls::Error
     Ok(config)
 }
 
-/// A handshake that leads to no connection for requests.
-enum Failure {
-    /// The client left before it had sent a message, perhaps to check whether the port is open.
+/// How a handshake ended if it yields no connection for requests.
+enum HandshakeEnd {
+    /// The client left before it had sent a `ClientHello`, perhaps because it only checked whether the port is open.
     Closed,
-    /// The client was too slow, or its handshake was evicted. It gets no answer.
-    NoAnswer,
-    /// The client gets these bytes as the last answer. They are empty if an answer was sent already.
-    Answer(TcpStream, Vec<u8>),
-    /// The client is a CA that has validated a TLS-ALPN-01 challenge. These bytes close the connection.
+    /// The client was too slow, or its handshake was evicted. The connection is closed without a reply.
+    Dropped,
+    /// The handshake failed. The client gets these bytes as a last reply; they are empty if rustls has already sent an
+    /// alert.
+    Rejected(TcpStream, Vec<u8>),
+    /// The client is a CA that has validated a TLS-ALPN-01 challenge. The bytes are the `close_notify` to send to it.
     Validated(TcpStream, Vec<u8>),
 }
 
@@ -261,8 +278,8 @@ enum Failure {
 enum HelloError {
     Closed,
     TimedOut,
-    /// The client gets these bytes as an answer.
-    Answer(Vec<u8>),
+    /// The input is invalid. The client gets these bytes as a reply: a TLS alert, or an error page for plain HTTP.
+    Rejected(Vec<u8>),
 }
 
 /// Reads a `ClientHello`. Its first bytes must arrive by `first`, all of it by `whole`. Adds its bytes to `charge`.
@@ -271,18 +288,19 @@ async fn read_hello(
     charge: &Charge,
     port: Port,
     has_certificates: bool,
-    first: Instant,
-    whole: Instant,
+    first_byte_deadline: Instant,
+    hello_deadline: Instant,
 ) -> Result<Accepted, HelloError> {
     let mut acceptor = Acceptor::default();
     let mut is_first = true;
-    let mut judge = |bytes: &[u8]| {
+    let mut parse = |bytes: &[u8]| {
         if std::mem::take(&mut is_first) && refusal::is_http(bytes) {
-            return Err(HelloError::Answer(refusal::page(bytes, port, has_certificates)));
+            return Err(HelloError::Rejected(refusal::page(bytes, port, has_certificates)));
         }
-        feed(&mut acceptor, bytes).map_err(HelloError::Answer)
+        feed(&mut acceptor, bytes).map_err(HelloError::Rejected)
     };
-    let mut deadline = first;
+
+    let mut deadline = first_byte_deadline;
     loop {
         // A new socket is reported as readable even if nothing has arrived. So only a successful read counts.
         timeout_at(deadline, client.readable())
@@ -294,9 +312,11 @@ async fn read_hello(
         match client.try_read(&mut buffer) {
             Ok(0) => return Err(HelloError::Closed),
             Ok(count) => {
-                deadline = whole;
+                // Extend the deadline only after a successful read: a new socket is reported as readable even if
+                // nothing has arrived.
+                deadline = hello_deadline;
                 charge.set(charge.bytes() + count);
-                if let Some(accepted) = judge(buffer.get(..count).unwrap_or_default())? {
+                if let Some(accepted) = parse(buffer.get(..count).unwrap_or_default())? {
                     return Ok(accepted);
                 }
             }
@@ -315,31 +335,32 @@ fn feed(acceptor: &mut Acceptor, mut bytes: &[u8]) -> Result<Option<Accepted>, V
         Ok(_) if !bytes.is_empty() => Err(DECODE_ERROR.to_vec()),
         Ok(accepted) => Ok(accepted),
         Err((_, mut alert)) => {
-            let mut answer = Vec::new();
-            let _ = alert.write_all(&mut answer);
-            Err(if answer.is_empty() { DECODE_ERROR.to_vec() } else { answer })
+            let mut reply = Vec::new();
+            let _ = alert.write_all(&mut reply);
+            Err(if reply.is_empty() { DECODE_ERROR.to_vec() } else { reply })
         }
     }
 }
 
-/// Sends the last answer and reads a little of what the client still sends, since closing at once could cause a reset
-/// that overtakes the answer.
-async fn linger(mut client: TcpStream, answer: &[u8]) {
-    let (limit, bytes_max) = LINGER;
+/// Sends a last `reply`, and discards a little of what the client still sends. Closing at once could cause a reset that
+/// destroys the reply.
+async fn linger(mut client: TcpStream, reply: &[u8]) {
     let sending = async {
-        if client.write_all(answer).await.is_err() || client.shutdown().await.is_err() {
+        if client.write_all(reply).await.is_err() || client.shutdown().await.is_err() {
             return;
         }
-        let mut left = bytes_max;
+
+        let mut allowed = LINGER_BYTES_MAX;
         while client.readable().await.is_ok() {
             let mut buffer = [0; READ_BYTES];
             match client.try_read(&mut buffer) {
                 Ok(0) => return,
-                Ok(count) if count < left => left -= count,
+                Ok(count) if count < allowed => allowed -= count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Ok(_) | Err(_) => return,
             }
         }
     };
-    let _ = timeout(limit, sending).await;
+
+    let _ = timeout(LINGER_TIMEOUT, sending).await;
 }

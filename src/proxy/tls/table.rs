@@ -23,75 +23,95 @@ pub(super) struct Files(Vec<Loaded>);
 impl Files {
     /// Loads all certificates. Returns all errors, not only the first one.
     pub(super) fn load(files: &[Certificate]) -> Result<Self, TlsError> {
-        let (provider, now) = (aws_lc_rs::default_provider(), SystemTime::now());
+        let provider = aws_lc_rs::default_provider();
+        let now = SystemTime::now();
+
+        let mut loaded = Vec::new();
         let mut errors = Vec::new();
-        let mut load = |files| load::load(files, &provider, now).map_err(|error| errors.push(error)).ok();
-        let all: Vec<Loaded> = files.iter().filter_map(&mut load).collect();
-        if errors.is_empty() { Ok(Self(all)) } else { Err(TlsError(errors)) }
+        for certificate in files {
+            match load::load(certificate, &provider, now) {
+                Ok(certificate) => loaded.push(certificate),
+                Err(error) => errors.push(error),
+            }
+        }
+
+        if errors.is_empty() { Ok(Self(loaded)) } else { Err(TlsError(errors)) }
     }
 
     /// Returns the reasons why clients refuse some certificates today.
     pub(super) fn validity_errors(&self) -> impl Iterator<Item = &str> {
-        self.0.iter().filter_map(|one| one.validity_error.as_deref())
+        self.0.iter().filter_map(|loaded| loaded.validity_error.as_deref())
     }
 
     /// Checks certificates that are to replace these. Present ones may stay after they have expired, but new ones must
     /// be valid.
     pub(super) fn check_replacement(&self, next: &Self) -> Result<(), TlsError> {
-        let is_present = |one: &Loaded| self.0.iter().any(|mine| mine.key.cert == one.key.cert);
-        let new = next.0.iter().filter(|one| !is_present(one));
-        let errors: Vec<String> = new.filter_map(|one| one.validity_error.clone()).collect();
+        let is_in_use = |loaded: &Loaded| self.0.iter().any(|current| current.key.cert == loaded.key.cert);
+        let new = next.0.iter().filter(|loaded| !is_in_use(loaded));
+        let errors: Vec<String> = new.filter_map(|loaded| loaded.validity_error.clone()).collect();
+
         if errors.is_empty() { Ok(()) } else { Err(TlsError(errors.into_iter().map(Into::into).collect())) }
     }
 }
 
-/// A managed certificate, ready for use.
-type Ready = (Arc<ManagedCertificate>, Arc<CertifiedKey>);
+/// An ACME certificate whose key is loaded.
+#[derive(Debug)]
+struct Ready {
+    certificate: Arc<ManagedCertificate>,
+    key: Arc<CertifiedKey>,
+}
 
 /// The certificates from ACME.
 #[derive(Debug, Default)]
-pub(super) struct Own {
+pub(super) struct Acme {
     managed: Arc<Managed>,
     ready: Vec<Ready>,
     /// For names that have no certificate yet. `None` if the balancer does not use ACME.
     self_signed: Option<Arc<CertifiedKey>>,
 }
 
-impl Own {
-    /// Takes over a new state. Only keys of new certificates are loaded.
+impl Acme {
+    /// Returns the certificates for a new state of ACME. Reuses the keys of unchanged certificates, and loads only new
+    /// ones.
     pub(super) fn next(&self, managed: Arc<Managed>) -> Self {
-        let known: HashMap<&CertificateName, &Ready> = self.ready.iter().map(|one| (&one.0.name, one)).collect();
-        let is_on = managed.thumbprint.is_some();
-        let ready = managed.certificates.iter().filter_map(|one| match known.get(&one.name) {
-            Some((last, key)) if last == one => Some((Arc::clone(one), Arc::clone(key))),
-            _ => Some((Arc::clone(one), certified(one)?)),
+        let known: HashMap<&CertificateName, &Ready> =
+            self.ready.iter().map(|ready| (&ready.certificate.name, ready)).collect();
+        let ready = managed.certificates.iter().filter_map(|certificate| {
+            let key = match known.get(&certificate.name) {
+                Some(previous) if previous.certificate == *certificate => Arc::clone(&previous.key),
+                _ => certified(certificate)?,
+            };
+            Some(Ready { certificate: Arc::clone(certificate), key })
         });
-        Self {
-            ready: ready.collect(),
-            self_signed: self.self_signed.clone().or_else(|| signed(SelfSigned::placeholder()?)).filter(|_| is_on),
-            managed,
-        }
+        let ready = ready.collect();
+
+        let uses_acme = managed.thumbprint.is_some();
+        let self_signed =
+            if uses_acme { self.self_signed.clone().or_else(|| signed(SelfSigned::placeholder()?)) } else { None };
+
+        Self { managed, ready, self_signed }
     }
 }
 
-/// Loads the key of a managed certificate. If that fails, the certificate is not used, which is logged.
-fn certified(one: &ManagedCertificate) -> Option<Arc<CertifiedKey>> {
-    let key = aws_lc_rs::default_provider().key_provider.load_private_key(PrivateKeyDer::Pkcs8(one.key.clone_key()));
-    match key {
-        Ok(key) => Some(Arc::new(CertifiedKey::new(one.chain.clone(), key))),
+/// Loads the key of a managed certificate. If the key is invalid, logs a warning and returns `None`.
+fn certified(certificate: &ManagedCertificate) -> Option<Arc<CertifiedKey>> {
+    let key = PrivateKeyDer::Pkcs8(certificate.key.clone_key());
+    match aws_lc_rs::default_provider().key_provider.load_private_key(key) {
+        Ok(key) => Some(Arc::new(CertifiedKey::new(certificate.chain.clone(), key))),
         Err(error) => {
-            tracing::warn!("the certificate for {} cannot be used, because its key is invalid: {error}", one.name);
+            let name = &certificate.name;
+            tracing::warn!("the certificate for {name} cannot be used, because its key is invalid: {error}");
             None
         }
     }
 }
 
-/// Creates the certificate that answers a TLS-ALPN-01 challenge (RFC 8737, 3).
-pub(super) fn answer_to_challenge(name: &str, digest: &[u8; 32]) -> Option<Arc<CertifiedKey>> {
-    let mut wanted = CertificateParams::new([name.to_owned()]).ok()?;
-    wanted.distinguished_name = DistinguishedName::new();
-    wanted.custom_extensions = vec![CustomExtension::new_acme_identifier(digest)];
-    signed(SelfSigned::sign(&wanted)?)
+/// Creates the certificate that fulfils a TLS-ALPN-01 challenge (RFC 8737, 3).
+pub(super) fn challenge_certificate(name: &str, digest: &[u8; 32]) -> Option<Arc<CertifiedKey>> {
+    let mut params = CertificateParams::new([name.to_owned()]).ok()?;
+    params.distinguished_name = DistinguishedName::new();
+    params.custom_extensions = vec![CustomExtension::new_acme_identifier(digest)];
+    signed(SelfSigned::sign(&params)?)
 }
 
 fn signed(SelfSigned { leaf, key }: SelfSigned) -> Option<Arc<CertifiedKey>> {
@@ -115,16 +135,17 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// Merges both kinds of certificates. Files win for each name that they cover.
-    pub(super) fn new(files: &Files, own: &Own) -> Self {
-        let mut keys: Vec<Arc<CertifiedKey>> = files.0.iter().map(|one| Arc::clone(&one.key)).collect();
-        let mut names: Vec<Vec<String>> = files.0.iter().map(|one| one.names.clone()).collect();
-        let (file_count, in_files) = (keys.len(), Names::new(names.iter().map(Vec::as_slice)));
+    /// Merges the certificates from files and from ACME. Files win for each name that they cover.
+    pub(super) fn new(files: &Files, acme: &Acme) -> Self {
+        let mut keys: Vec<Arc<CertifiedKey>> = files.0.iter().map(|loaded| Arc::clone(&loaded.key)).collect();
+        let mut names: Vec<Vec<String>> = files.0.iter().map(|loaded| loaded.names.clone()).collect();
+        let file_count = keys.len();
+        let in_files = Names::new(names.iter().map(Vec::as_slice));
         let is_free = |name: &str| in_files.find(name).is_empty();
         let mut addresses = Vec::new();
         let mut ready = HashMap::new();
-        for (one, key) in &own.ready {
-            match &one.name {
+        for Ready { certificate, key } in &acme.ready {
+            match &certificate.name {
                 CertificateName::Host(name) => {
                     let name = name.to_string();
                     if is_free(&name) {
@@ -134,8 +155,10 @@ impl Table {
                 CertificateName::Address(ip) => addresses.push((ip.to_canonical(), Arc::clone(key))),
             }
         }
-        if let Some(key) = &own.self_signed {
-            let pending = own.managed.pending.iter().map(ToString::to_string);
+
+        // The self-signed certificate stands in for all names that still wait for a real one.
+        if let Some(key) = &acme.self_signed {
+            let pending = acme.managed.pending.iter().map(ToString::to_string);
             names.push(pending.filter(|name| is_free(name) && !ready.contains_key(name)).collect());
             keys.push(Arc::clone(key));
         }
@@ -143,11 +166,12 @@ impl Table {
             names.push(vec![name]);
             keys.push(Arc::clone(key));
         }
-        let everywhere: Vec<String> = own.managed.everywhere.iter().map(ToString::to_string).collect();
+
+        let everywhere: Vec<String> = acme.managed.everywhere.iter().map(ToString::to_string).collect();
         Self {
             names: Names::new(names.iter().map(Vec::as_slice)),
             everywhere: Names::new([everywhere.as_slice()]),
-            managed: Arc::clone(&own.managed),
+            managed: Arc::clone(&acme.managed),
             keys,
             file_count,
             addresses,
@@ -158,13 +182,14 @@ impl Table {
     /// wildcard. Without SNI, or without a certificate for it, returns the first certificate from a file, or else the
     /// self-signed one.
     pub(super) fn resolve(&self, hello: &ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let (positions, others) = match hello.server_name().map(host_of).map(|name| (name, self.names.find(name))) {
+        let (preferred, wildcards) = match hello.server_name().map(host_of).map(|name| (name, self.names.find(name))) {
             None | Some((_, [])) => (&[0][..], &[][..]),
             Some((name, positions)) => (positions, self.names.wildcards(name)),
         };
-        let mut keys = positions.iter().chain(others).filter_map(|at| self.keys.get(*at));
-        let suits = |key: &&Arc<CertifiedKey>| key.key.choose_scheme(hello.signature_schemes()).is_some();
-        keys.clone().find(suits).or_else(|| keys.next()).cloned()
+
+        let mut keys = preferred.iter().chain(wildcards).filter_map(|at| self.keys.get(*at));
+        let is_supported = |key: &&Arc<CertifiedKey>| key.key.choose_scheme(hello.signature_schemes()).is_some();
+        keys.clone().find(is_supported).or_else(|| keys.next()).cloned()
     }
 
     /// Returns the certificate for a client that has connected to `local` without SNI. Behind NAT, `local` is a private

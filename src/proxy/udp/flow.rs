@@ -45,8 +45,8 @@ impl Default for Udp {
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) flow: Rc<Flow>,
-    /// The task that forwards answers.
-    pub(crate) answering: AbortHandle,
+    /// The task that forwards the backend's replies.
+    pub(crate) reply_task: AbortHandle,
     pub(crate) _slot: FlowSlot,
     /// Backends that were unreachable since the last answer.
     pub(crate) tried: Vec<SocketAddr>,
@@ -54,7 +54,7 @@ pub(crate) struct Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.answering.abort();
+        self.reply_task.abort();
     }
 }
 
@@ -71,11 +71,12 @@ pub(crate) struct Flow {
     pub(crate) pool: RefCell<Arc<Pool>>,
     /// The position in the table. `None` before the flow is in it, and after the client was moved to another backend.
     pub(crate) id: Cell<Option<FlowId>>,
-    /// When the first datagram since the last answer was sent.
-    pub(crate) asked_at: Cell<Option<Instant>>,
+    /// When the first datagram since the last reply was sent. `None` if none was sent since.
+    pub(crate) awaiting_since: Cell<Option<Instant>>,
     /// When the last datagram was sent.
     pub(crate) sent_at: Cell<Instant>,
-    pub(crate) is_answered: Cell<bool>,
+    /// Whether a backend has ever replied to this client.
+    pub(crate) has_reply: Cell<bool>,
     /// The network has reported that the backend is unreachable.
     pub(crate) is_unreachable: Cell<bool>,
 }

@@ -218,9 +218,11 @@ mod tests {
 
     #[test]
     fn quietest_unproven_flow_of_the_largest_group_is_replaced() {
-        let (mut flows, start) = (Flows::default(), Instant::now());
+        let mut flows = Flows::default();
+        let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
-        let (small, large) = (flows.open_group(), flows.open_group());
+        let small = flows.open_group();
+        let large = flows.open_group();
         flows.insert(key(small, 1), "small", at(0));
         let first = flows.insert(key(large, 1), "first", at(1));
         flows.insert(key(large, 2), "second", at(2));
@@ -244,7 +246,9 @@ mod tests {
     fn busy_host_loses_flows_to_hosts_with_fewer() {
         let seed = scrimp_model::testing::test_seed();
         fastrand::seed(seed);
-        let (mut flows, start) = (Flows::default(), Instant::now());
+
+        let mut flows = Flows::default();
+        let start = Instant::now();
         let group = flows.open_group();
         let local = IpAddr::from([127, 0, 0, 1]);
         let key_of = |ip: [u8; 4], port| Key { group, client: (ip, port).into(), local };
@@ -254,16 +258,19 @@ mod tests {
         };
         (1..=3).for_each(|last| begin(SocketAddr::from(([10, 0, 0, last], 1))));
         (1..=60).for_each(|last| begin(SocketAddr::from(([0x2001, 0xdb8, 0, 0, 0, 0, 0, last], 1))));
-        let (crowd, stranger) = ("2001:db8::99".parse().unwrap(), "2001:db8:0:1::1".parse().unwrap());
+
+        let crowd = "2001:db8::99".parse().unwrap();
+        let newcomer = "2001:db8:0:1::1".parse().unwrap();
         assert_eq!(flows.evictable_of_busy_host(crowd), None, "a host does not replace its own flows");
-        // A single call may draw no flow of the busy network.
-        for left in (2..=60).rev() {
-            let Some(id) = (0..1000).find_map(|_| flows.evictable_of_busy_host(stranger)) else {
-                panic!("{left} left")
+
+        // Retry each eviction, because a single random sample may contain no flow of the busy network.
+        for remaining in (2..=60).rev() {
+            let Some(id) = (0..1000).find_map(|_| flows.evictable_of_busy_host(newcomer)) else {
+                panic!("{remaining} left")
             };
             assert!(flows.remove(id).unwrap().is_ipv6());
         }
-        assert_eq!(flows.evictable_of_busy_host(stranger), None, "each host has one flow");
+        assert_eq!(flows.evictable_of_busy_host(newcomer), None, "each host has one flow");
         assert_eq!((flows.len(), flows.hosts.len()), (4, 4));
         // A host with 2 of many flows keeps them.
         for last in 4..=20 {
@@ -271,7 +278,15 @@ mod tests {
                 flows.insert(key_of([10, 0, 0, last], port), local, start);
             }
         }
-        assert!((0..100).all(|_| flows.evictable_of_busy_host(stranger).is_none()));
+        assert!((0..100).all(|_| flows.evictable_of_busy_host(newcomer).is_none()));
+    }
+
+    /// A flow in the plain list that serves as the reference for the table.
+    struct ModelFlow {
+        key: Key,
+        value: u32,
+        is_proven: bool,
+        active_ms: u64,
     }
 
     /// Compares the table with a plain list over many random steps.
@@ -279,62 +294,64 @@ mod tests {
     fn flows_behave_like_a_plain_list() {
         let seed = scrimp_model::testing::test_seed();
         let mut random = fastrand::Rng::with_seed(seed);
-        let (mut flows, start) = (Flows::default(), Instant::now());
+        let mut flows = Flows::default();
+        let start = Instant::now();
         let groups = [flows.open_group(), flows.open_group()];
-        // Key, value, proven, last active.
-        let mut model: Vec<(Key, u32, bool, u64)> = Vec::new();
+        let mut model: Vec<ModelFlow> = Vec::new();
+
         for step in 1..20_000_u32 {
             let now = u64::from(step);
             let at = start + Duration::from_millis(now);
             let key = key(groups[random.usize(..2)], random.u16(1..60));
-            let known = model.iter().position(|(other, ..)| *other == key);
+            let known = model.iter().position(|flow| flow.key == key);
             let found = flows.find(&key);
-            assert_eq!(found.map(|id| *flows.get(id).unwrap()), known.map(|known| model[known].1));
+            assert_eq!(found.map(|id| *flows.get(id).unwrap()), known.map(|known| model[known].value));
+
             match (random.u8(..10), found, known) {
                 (0..6, Some(id), Some(known)) => {
                     flows.touch(id, at);
-                    let mut flow = model.remove(known);
-                    flow.3 = now;
-                    model.push(flow);
+                    let flow = model.remove(known);
+                    model.push(ModelFlow { active_ms: now, ..flow });
                 }
                 (6, Some(id), Some(known)) => {
                     flows.prove(id);
-                    let mut flow = model.remove(known);
-                    flow.2 = true;
-                    model.push(flow);
                     flows.touch(id, at);
-                    model.last_mut().unwrap().3 = now;
+                    let flow = model.remove(known);
+                    model.push(ModelFlow { is_proven: true, active_ms: now, ..flow });
                 }
                 (7, Some(id), Some(known)) => {
-                    assert_eq!(flows.remove(id), Some(model.remove(known).1));
+                    assert_eq!(flows.remove(id), Some(model.remove(known).value));
                 }
                 (8, ..) => {
                     if let Some(id) = flows.idle(at, Duration::from_millis(100)) {
                         let value = flows.remove(id).unwrap();
-                        let known = model.iter().position(|flow| flow.1 == value).unwrap();
-                        assert!(model.remove(known).3 + 100 <= now);
+                        let known = model.iter().position(|flow| flow.value == value).unwrap();
+                        assert!(model.remove(known).active_ms + 100 <= now);
                     } else {
-                        assert!(model.iter().all(|flow| flow.3 + 100 > now));
+                        assert!(model.iter().all(|flow| flow.active_ms + 100 > now));
                     }
                 }
                 (_, None, None) => {
                     flows.insert(key, step, at);
-                    model.push((key, step, false, now));
+                    model.push(ModelFlow { key, value: step, is_proven: false, active_ms: now });
                 }
                 _ => {}
             }
-            let unproven = |group| model.iter().filter(move |flow| flow.0.group == group && !flow.2);
-            // Of two groups with the same size, `max_by_key` returns the later one.
+
+            let unproven = |group| model.iter().filter(move |flow| flow.key.group == group && !flow.is_proven);
+            // Of two groups with the same size, `max_by_key` returns the later one, as it does in the table.
             let largest = groups.into_iter().max_by_key(|group| unproven(*group).count()).unwrap();
-            let quietest = unproven(largest).min_by_key(|flow| flow.3).filter(|flow| flow.3 + 10 <= now);
+            let quietest =
+                unproven(largest).min_by_key(|flow| flow.active_ms).filter(|flow| flow.active_ms + 10 <= now);
             let id = flows.evictable(at, QUIET);
-            assert_eq!(id.and_then(|id| flows.get(id)).copied(), quietest.map(|flow| flow.1));
+            assert_eq!(id.and_then(|id| flows.get(id)).copied(), quietest.map(|flow| flow.value));
             assert_eq!(flows.len(), model.len());
             if step % 100 == 0 {
                 for group in groups {
                     let mut of_group: Vec<u32> =
                         flows.of_group(group).into_iter().filter_map(|id| flows.get(id).copied()).collect();
-                    let mut expected: Vec<u32> = model.iter().filter(|f| f.0.group == group).map(|f| f.1).collect();
+                    let mut expected: Vec<u32> =
+                        model.iter().filter(|flow| flow.key.group == group).map(|flow| flow.value).collect();
                     of_group.sort_unstable();
                     expected.sort_unstable();
                     assert_eq!(of_group, expected);

@@ -63,7 +63,7 @@ pub(super) fn receive(
 ) -> io::Result<Received> {
     if !bound.is_unspecified() {
         let (length, client) = socket.recv_from(buffer)?;
-        return Ok(Received { length, client: plain(client), local: bound });
+        return Ok(Received { length, client: without_flow_label(client), local: bound });
     }
     let mut slices = [IoSliceMut::new(buffer)];
     let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, Some(&mut control.0), MsgFlags::empty())?;
@@ -79,13 +79,15 @@ pub(super) fn receive(
         v4().or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::V6((*v6).into())))
     });
     match (client, local) {
-        (Some(client), Some(local)) => Ok(Received { length: message.bytes, client: plain(client), local }),
+        (Some(client), Some(local)) => {
+            Ok(Received { length: message.bytes, client: without_flow_label(client), local })
+        }
         _ => Err(io::ErrorKind::InvalidData.into()),
     }
 }
 
 /// Removes the flow label of IPv6, so that packets with different labels count as the same client's.
-fn plain(client: SocketAddr) -> SocketAddr {
+fn without_flow_label(client: SocketAddr) -> SocketAddr {
     match client {
         SocketAddr::V6(mut v6) => {
             v6.set_flowinfo(0);
@@ -106,7 +108,11 @@ pub(super) fn reply(
     if !bound.is_unspecified() {
         return socket.send_to(bytes, client).map(drop);
     }
-    let (fd, slices, flags) = (socket.as_raw_fd(), [IoSlice::new(bytes)], MsgFlags::empty());
+
+    // A socket at a wildcard address must set the source explicitly, or the kernel might choose another one.
+    let fd = socket.as_raw_fd();
+    let slices = [IoSlice::new(bytes)];
+    let flags = MsgFlags::empty();
     match (client, local) {
         (SocketAddr::V4(client), IpAddr::V4(local)) => {
             let from = libc::in_addr { s_addr: u32::from(local).to_be() };

@@ -49,8 +49,14 @@ impl Ending {
             down.boundaries = Some(Box::new(Boundaries::websocket()));
             down.follow_messages();
         }
-        let (watch, changes) = (DrainWatch::default(), Notified::new(&worker.changes));
-        Self { payload, watch, changes, is_registered: false, is_half_closed: false }
+
+        Self {
+            payload,
+            watch: DrainWatch::default(),
+            changes: Notified::new(&worker.changes),
+            is_registered: false,
+            is_half_closed: false,
+        }
     }
 
     /// Returns `polled`, the result of the relay's turn, or [`Outcome::Drained`] if [`close`] must follow.
@@ -83,9 +89,12 @@ impl Ending {
     ) -> Poll<Outcome> {
         let usage = self.usage(relay);
         let Some(demand) = self.watch.poll(cx, worker, lease.backend(), usage) else { return Poll::Pending };
-        if self.payload == Payload::Tcp && relay.is_answer_due && !self.is_half_closed {
-            // A slow query looks like an idle connection. The backend answers it before it reads the FIN, and then closes.
-            (self.is_half_closed, self.watch) = (true, DrainWatch::default());
+
+        if self.payload == Payload::Tcp && relay.is_response_due && !self.is_half_closed {
+            // A slow query looks like an idle connection, so only half-close for now. The backend sends its response
+            // before it reads the FIN, and then closes.
+            self.is_half_closed = true;
+            self.watch = DrainWatch::default();
             relay.up.end_with(&[]);
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -100,7 +109,8 @@ impl Ending {
         }
         // Bytes that wait for a slow receiver are a transfer in progress.
         let is_empty = |direction: &Direction<'_>| direction.is_waiting || direction.is_done;
-        let is_idle = is_empty(&relay.up) && is_empty(&relay.down) && !(self.is_half_closed && relay.is_answer_due);
+        let awaits_last_response = self.is_half_closed && relay.is_response_due;
+        let is_idle = is_empty(&relay.up) && is_empty(&relay.down) && !awaits_last_response;
         Usage::Unknown { idle_since: is_idle.then_some(relay.moved_at.into_std()) }
     }
 }
@@ -111,9 +121,13 @@ impl Direction<'_> {
         if !last.is_empty() && !self.is_eof {
             let bytes = [self.waiting(), last].concat();
             self.release();
-            (self.start, self.end, self.buffer) = (0, bytes.len(), Some(bytes));
+            self.start = 0;
+            self.end = bytes.len();
+            self.buffer = Some(bytes);
         }
-        (self.is_eof, self.is_waiting) = (true, false);
+
+        self.is_eof = true;
+        self.is_waiting = false;
     }
 }
 
@@ -123,7 +137,10 @@ pub(super) async fn close(relay: &mut Relay<'_>, lease: &Lease) {
     match down.boundaries.take() {
         // The client answers the close frame with its own, which tells the backend.
         Some(boundaries) => down.end_with(boundaries.farewell()),
-        None => [&mut *up, &mut *down].into_iter().for_each(|direction| direction.end_with(&[])),
+        None => {
+            up.end_with(&[]);
+            down.end_with(&[]);
+        }
     }
     let both = poll_fn(|cx| {
         let _ = down.poll(cx, backend, client, false);

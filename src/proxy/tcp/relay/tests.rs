@@ -11,10 +11,13 @@ async fn pair() -> (TcpStream, TcpStream) {
 
 /// Moves `bytes` bytes step by step. Returns how many reads showed that the sender is alive.
 async fn signs_of_life(direction: &mut Direction<'_>, from: &TcpStream, to: &TcpStream, bytes: usize) -> usize {
-    let (mut signs, mut read) = (0, 0);
-    let (mut from_side, mut to_side) = (StreamRef::Plain(from), StreamRef::Plain(to));
+    let mut from_side = StreamRef::Plain(from);
+    let mut to_side = StreamRef::Plain(to);
     from.readable().await.unwrap();
     direction.update_readiness(&from_side);
+
+    let mut signs = 0;
+    let mut read = 0;
     while read < bytes || !direction.waiting().is_empty() || direction.pipe.as_ref().is_some_and(|pipe| pipe.held() > 0)
     {
         let step = poll_fn(|cx| direction.advance(cx, &mut from_side, &mut to_side, false)).await;
@@ -24,19 +27,22 @@ async fn signs_of_life(direction: &mut Direction<'_>, from: &TcpStream, to: &Tcp
     signs
 }
 
-/// Polls a direction whose sender has sent five bytes and then closed, after `behind` was called. Returns the
-/// forwarded bytes, and the result or `None` if the direction waits for more.
-async fn after_five_bytes(behind: fn(&TcpStream)) -> (Vec<u8>, Option<Result<(), BrokenSide>>) {
-    let ((mut backend, from), (to, mut client)) = (pair().await, pair().await);
+/// Polls a direction once, after its sender has sent five bytes and closed. `before_close` is applied to the sender's
+/// socket. Returns the forwarded bytes, and the result, which is `None` if the direction waits for more.
+async fn after_five_bytes(before_close: fn(&TcpStream)) -> (Vec<u8>, Option<Result<(), BrokenSide>>) {
+    let (mut backend, from) = pair().await;
+    let (to, mut client) = pair().await;
     backend.write_all(b"hello").await.unwrap();
-    behind(&backend);
+    before_close(&backend);
     drop(backend);
     // Wait until the bytes and the close have arrived.
     from.ready(Interest::READABLE).await.unwrap();
     while !from.ready(Interest::READABLE | Interest::ERROR).await.unwrap().is_read_closed() {
         tokio::task::yield_now().await;
     }
-    let (mut from_side, mut to_side) = (StreamRef::Plain(&from), StreamRef::Plain(&to));
+
+    let mut from_side = StreamRef::Plain(&from);
+    let mut to_side = StreamRef::Plain(&to);
     let mut direction = Direction::new(Bytes::new(), None);
     let polled = poll_fn(|cx| Poll::Ready(direction.poll(cx, &mut from_side, &mut to_side, false))).await;
     assert!(direction.buffer.is_none() || !direction.is_done);
@@ -44,13 +50,11 @@ async fn after_five_bytes(behind: fn(&TcpStream)) -> (Vec<u8>, Option<Result<(),
     client.read_exact(&mut got).await.unwrap();
     let is_ended = client.try_read(&mut [0]).is_ok_and(|count| count == 0);
     assert_eq!(is_ended, matches!(polled, Poll::Ready(Ok(()))), "the end arrives together with the bytes");
-    (
-        got,
-        match polled {
-            Poll::Ready(done) => Some(done),
-            Poll::Pending => None,
-        },
-    )
+
+    match polled {
+        Poll::Ready(done) => (got, Some(done)),
+        Poll::Pending => (got, None),
+    }
 }
 
 #[tokio::test]
@@ -67,7 +71,8 @@ async fn reset_after_the_last_bytes_is_no_end() {
 
 #[tokio::test]
 async fn bytes_that_waited_are_no_sign_of_life() {
-    let ((mut backend, from), (to, client)) = (pair().await, pair().await);
+    let (mut backend, from) = pair().await;
+    let (to, client) = pair().await;
     let reading = tokio::spawn(async move { tokio::io::copy(&mut { client }, &mut tokio::io::sink()).await });
     let mut direction = Direction::new(Bytes::new(), None);
     // Enough for a bulk transfer, so that the rest is spliced.
@@ -81,7 +86,8 @@ async fn bytes_that_waited_are_no_sign_of_life() {
     assert_eq!(signs_of_life(&mut direction, &from, &to, bytes).await, 1);
     assert!(direction.bulk.is_active());
     // After all input was read, new bytes are a sign of life.
-    let (mut from_side, mut to_side) = (StreamRef::Plain(&from), StreamRef::Plain(&to));
+    let mut from_side = StreamRef::Plain(&from);
+    let mut to_side = StreamRef::Plain(&to);
     let step = poll_fn(|cx| Poll::Ready(direction.advance(cx, &mut from_side, &mut to_side, false))).await;
     assert!(step.is_pending() && direction.pipe.is_none() && direction.buffer.is_none());
     backend.write_all(b"more").await.unwrap();
@@ -92,10 +98,12 @@ async fn bytes_that_waited_are_no_sign_of_life() {
 
 #[tokio::test]
 async fn bytes_behind_a_waiting_piece_are_no_sign_of_life() {
-    let ((mut backend, from), (to, client)) = (pair().await, pair().await);
+    let (mut backend, from) = pair().await;
+    let (to, client) = pair().await;
     let counter = Counter::default();
     let mut direction = Direction::new(Bytes::new(), Some(&counter));
-    let (mut from_side, mut to_side) = (StreamRef::Plain(&from), StreamRef::Plain(&to));
+    let mut from_side = StreamRef::Plain(&from);
+    let mut to_side = StreamRef::Plain(&to);
     let mut turn = |cx: &mut Context<'_>, direction: &mut Direction<'_>| {
         assert!(direction.poll(cx, &mut from_side, &mut to_side, false).is_pending());
         Poll::Ready(())
