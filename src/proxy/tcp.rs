@@ -32,17 +32,17 @@ use crate::upstream::removal::run_until_removed;
 use crate::upstream::retries::Attempts;
 use crate::worker::{ConnectionGuard, Worker, is_full};
 
-/// How often a queued client checks for a new backend.
+/// How often a client that waits for a backend checks whether the pool has changed.
 const ROOM_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Memory of the future that connects to a backend.
 const CONNECTING_BYTES: usize = 2 * 1024;
 
-/// Serves one client until its connection ends. With `is_by_name`, the SNI in its `ClientHello` selects the
+/// Serves one client until its connection closes. With `is_by_name`, the SNI in its `ClientHello` selects the
 /// application.
 ///
-/// This is not an `async fn`, since that reserves space for its arguments twice, and the future lives as long as the
-/// connection.
+/// This is not an `async fn`, because that would reserve space for the arguments twice in a future that lives as long
+/// as the connection.
 pub(super) fn serve(
     worker: Rc<Worker>,
     client: TcpStream,
@@ -52,14 +52,16 @@ pub(super) fn serve(
     since: Instant,
     guard: ConnectionGuard,
 ) -> impl Future<Output = ()> {
-    // On the heap, since its memory is needed only until the backend is connected.
+    // Box the connecting phase, so that its memory is freed once the backend is connected.
     let connecting =
         Box::pin(connect(Rc::clone(&worker), client, peer, port, is_by_name, since, guard.account().charge(0)));
     let changes_seen = worker.changes.notifications();
+
     async move {
         let Some(Connected { mut client, peer, mut backend, ahead, lease }) = connecting.await else {
             return;
         };
+
         let counters = &worker.shared.counters;
         let client_end = Endpoint { stream: &mut client, ahead, sent: Some(&counters.bytes_in) };
         let backend_end = Endpoint { stream: &mut backend, ahead: Bytes::new(), sent: Some(&counters.bytes_out) };
@@ -69,18 +71,19 @@ pub(super) fn serve(
     }
 }
 
-/// A client with its backend.
+/// A client connection and the backend connection that was opened for it.
 struct Connected {
     client: Stream,
     peer: SocketAddr,
     backend: Stream,
-    /// Bytes that the backend gets before the client's next ones.
+    /// Bytes to send to the backend before relaying starts: the PROXY protocol header, and what was read to find the
+    /// SNI.
     ahead: Bytes,
     lease: Lease,
 }
 
-/// Connects to a backend. On `None`, the failure is already counted and logged, and the client is closed.
-/// `hello` counts the bytes that are read for the SNI.
+/// Routes a client and connects to a backend, with failover to others. On `None`, the failure is already counted and
+/// logged, and the client is closed. `hello` accounts for the memory of the bytes that are read to find the SNI.
 fn connect(
     worker: Rc<Worker>,
     client: TcpStream,
@@ -91,9 +94,11 @@ fn connect(
     hello: Charge,
 ) -> impl Future<Output = Option<Connected>> {
     let config = worker.shared.config.load_full();
+
     async move {
         let shared = &worker.shared;
         let _future = hello.account().charge(CONNECTING_BYTES);
+
         let mut ahead = Bytes::new();
         let mut name = None;
         if is_by_name {
@@ -131,6 +136,7 @@ fn connect(
             if !attempts.is_empty() {
                 shared.counters.retries.inc();
             }
+
             let connected = {
                 let timeout = attempts.connect_timeout(&worker, &config, &pool, lease.backend());
                 let is_retry = !attempts.is_empty();
@@ -160,6 +166,7 @@ fn connect(
             if is_local {
                 break;
             }
+
             // No bytes were sent yet, so another backend can be tried.
             attempts.record_failure(lease.backend().address, false, config.timeouts.connect, Instant::now());
             pool = current().unwrap_or(pool);
@@ -236,17 +243,20 @@ async fn pick(
         if let Some(lease) = pool.pick(peer.ip(), tried) {
             return Some(lease);
         }
+
         let limited = pool.limited_app(tried).cloned();
         let is_worth_waiting = limited.is_some() || pool.backends.is_empty();
         if hold.is_zero() || !is_worth_waiting {
             return None;
         }
+
         let until = *until.get_or_insert_with(|| Instant::now() + hold);
         tokio::select! {
             Some(()) = async { account.wait_for_room(limited.as_ref()?, Rank::First).await; Some(()) } => {}
-            // A new backend may have room.
+            // Also wake up periodically, because the pool may have gained a backend with room.
             () = sleep(ROOM_INTERVAL) => {}
         }
+
         if Instant::now() >= until {
             return None;
         }
@@ -254,7 +264,7 @@ async fn pick(
     }
 }
 
-/// Returns the current pool for a client with this SNI.
+/// Returns the current pool of `port` for a client whose SNI is `name`.
 fn current_pool(worker: &Worker, port: Port, name: Option<&Hostname>) -> Option<Arc<Pool>> {
     worker.with_pools(|pools| match pools.stream(port) {
         Some(PortRoutes::Tcp(routes)) => routes.find(name.map(Hostname::as_str)).cloned(),
@@ -290,8 +300,9 @@ fn log_unserved(worker: &Worker, peer: SocketAddr, port: Port, name: Option<&Hos
         }
         _ => None,
     });
-    // Without an application, the port is about to close.
+    // Log nothing if the port has no application left: it is about to close.
     let Some(app) = app else { return };
+
     worker.shared.failures.record(&app, || {
         let client = peer.ip().to_canonical();
         let reason = match name {

@@ -34,7 +34,7 @@ use crate::io::tls_socket::Carrier;
 use crate::limit::memory::Charge;
 use crate::settings::{Config, Timeouts};
 
-/// All errors in certificates. Each names the file and a remedy.
+/// All errors found in the certificates. Each one reports the file and how to fix it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{}", Vec::from_iter(.0.iter().map(ToString::to_string)).join("\n"))]
 pub struct TlsError(pub Vec<Failure>);
@@ -46,6 +46,7 @@ pub struct TlsError(pub Vec<Failure>);
 pub fn check(config: &Config) -> Result<(), TlsError> {
     let files = Files::load(&config.certificates);
     let backends = Backends::load(&config.backend_tls);
+
     let mut errors = Vec::new();
     match &files {
         Ok(files) => errors.extend(files.validity_errors().map(Failure::from)),
@@ -74,8 +75,8 @@ pub(super) struct Tls {
 }
 
 impl Tls {
-    /// Loads the certificates in `config`. Certificates that are not valid today are served: a machine that restarts
-    /// after a failed renewal should serve as much as possible.
+    /// Loads the certificates in `config`. Expired or not yet valid certificates are served anyway: a machine that
+    /// restarts after a failed renewal should serve as much as possible.
     pub(super) fn new(config: &Config) -> Result<Self, TlsError> {
         let files = Files::load(&config.certificates)?;
         Ok(Self { server: Server::new(files)?, backends: ArcSwap::from_pointee(Backends::load(&config.backend_tls)?) })
@@ -85,6 +86,7 @@ impl Tls {
     pub(super) fn reload(&self, config: &Config) -> Result<(), TlsError> {
         let files = Files::load(&config.certificates)?;
         let backends = Backends::load(&config.backend_tls)?;
+
         self.server.replace_files(files)?;
         self.backends.store(backends.into());
         Ok(())
@@ -95,8 +97,8 @@ impl Tls {
         self.server.table().has_files()
     }
 
-    /// Whether an HTTP port uses TLS. With certificates from files, all except port 80 do. Port 443 does even without a
-    /// certificate, so that it never serves plain HTTP.
+    /// Whether an HTTP port uses TLS. With certificates from files, every port except 80 does. Port 443 does even
+    /// without a certificate, so that it never serves plain HTTP.
     pub(super) fn is_tls_port(&self, port: Port, config: &Config) -> bool {
         port != config.https.clear_port && (port == config.https.tls_port || self.server.table().has_files())
     }
@@ -108,7 +110,7 @@ impl Tls {
         backend: &Backend,
         hello: BackendHello<'_>,
     ) -> std::io::Result<Stream> {
-        // Holds the current settings, since new ones may come during the handshake.
+        // Hold a reference to the current settings, because a reload may replace them during the handshake.
         let backends = self.backends.load_full();
         backends.connect(carrier, backend, hello).await
     }
@@ -122,9 +124,9 @@ impl Tls {
         }
     }
 
-    /// Returns port 80 if it must be open although no application is there: to redirect clients to HTTPS, or to answer
-    /// ACME HTTP-01 challenges. Certificates from files need no challenges. The port waits for the first pools like each
-    /// other one, because the old process of an upgrade still serves it.
+    /// Returns port 80 if it must be open although no application uses it: to redirect clients to HTTPS, or to respond
+    /// to ACME HTTP-01 challenges. Like every other port, it is not opened while the pools are provisional, because
+    /// during an upgrade the old process still serves it.
     pub(super) fn extra_port(&self, config: &Config, pools: &Pools) -> Option<Port> {
         let https = &config.https;
         let table = self.server.table();
@@ -133,15 +135,17 @@ impl Tls {
         let is_needed = table.has_managed() || (has_site && https.redirect && table.has_files());
         let is_free = pools.stream(https.clear_port).is_none()
             && !pools.local_ports.contains_key(&(https.clear_port, IpProtocol::Tcp));
+
         (is_needed && is_free && !pools.is_provisional).then_some(https.clear_port)
     }
 
-    /// Whether a certificate has this host.
+    /// Whether any certificate covers `host`.
     pub(super) fn has(&self, host: &str) -> bool {
         self.server.table().has(host)
     }
 
-    /// Whether clients may be sent to HTTPS for this host: it has a certificate that every balancer has.
+    /// Whether clients may be redirected to HTTPS for `host`. That requires a certificate from a file, or one that
+    /// every balancer has.
     pub(super) fn is_secure(&self, host: &str) -> bool {
         self.server.table().is_secure(host)
     }
@@ -157,8 +161,8 @@ impl Tls {
         }
     }
 
-    /// Returns the thumbprint that ends the answer to an HTTP-01 challenge (RFC 8555, 8.1), or `None` if this balancer gets
-    /// no certificates by ACME.
+    /// Returns the ACME account's thumbprint, the last part of the response to an HTTP-01 challenge (RFC 8555, 8.1).
+    /// `None` if this balancer does not use ACME.
     pub(super) fn thumbprint(&self) -> Option<String> {
         self.server.table().managed.thumbprint.as_deref().map(str::to_owned)
     }
@@ -196,9 +200,11 @@ impl ClientEncryption {
 /// and SSH.
 const GREETING_WAIT: Duration = Duration::from_secs(2);
 
-/// Reads the beginning of a TCP client's input, until its SNI is known, or that it does not use TLS. Returns all bytes
-/// that were read, for the backend. Returns `None` if the client has closed its connection, or has not sent enough in
-/// time, counted from `since`. If `may_be_silent`, a client that sends nothing for 2 s has no SNI.
+/// Reads from a TCP client until its SNI is known, or until it is clear that it does not use TLS. Returns all bytes
+/// that were read, which the backend must get, and the SNI.
+///
+/// Returns `None` if the client has closed its connection or timed out, counted from `since`. With `may_be_silent`, a
+/// client that sends nothing for 2 s counts as having no SNI instead.
 pub(super) async fn read_name(
     client: &TcpStream,
     since: Instant,
@@ -208,9 +214,11 @@ pub(super) async fn read_name(
 ) -> Option<(Bytes, Option<Hostname>)> {
     /// How many bytes are read at once.
     const READ_BYTES: usize = 2048;
+
     let mut received = BytesMut::new();
     loop {
-        // A new socket is reported as readable even if nothing has arrived. So only bytes that were read count.
+        // Judge silence by the bytes that were read, because a new socket is reported as readable even if nothing has
+        // arrived.
         let is_silent = received.is_empty();
         let wait = match is_silent {
             true if may_be_silent => GREETING_WAIT.min(timeouts.first_byte),
@@ -222,6 +230,7 @@ pub(super) async fn read_name(
             Err(_) if is_silent && may_be_silent => return Some((Bytes::new(), None)),
             Err(_) => return None,
         }
+
         received.reserve(READ_BYTES);
         charge.set(received.capacity());
         match client.try_read_buf(&mut received) {
@@ -260,9 +269,10 @@ pub mod testing {
                 assert_eq!(ours, *theirs, "rustls reads another name");
             }
             (Hello::Incomplete, Some(_)) => panic!("the message is complete"),
-            // Our parser refuses some messages that rustls accepts, and does not check other parts of the message.
+            // No mismatch: our parser rejects some messages that rustls accepts, and skips parts that rustls validates.
             (Hello::Other, _) | (_, None) => {}
         }
+
         match ours {
             Hello::Incomplete => None,
             Hello::Other => Some(None),

@@ -2,13 +2,13 @@
 //!
 //! Each worker has its own socket for each listen port. The kernel always gives a client's datagrams to the same
 //! socket, so that a flow belongs to one worker and needs no lock. Towards the backend, every flow has a connected
-//! socket: the kernel assigns answers to flows, drops datagrams from other senders, and reports unreachable backends.
-//! This takes one file descriptor for each flow.
+//! socket: the kernel then assigns replies to flows, drops datagrams from other senders, and reports unreachable
+//! backends. This takes one file descriptor for each flow.
 //!
 //! The number of flows is limited. At the limit, a new flow evicts the one that has been idle longest, unless that is
-//! proven (see `flows`) or may still get an answer. So a flood costs only a few lookups for each datagram, and known
+//! proven (see `flows`) or may still get a reply. So a flood costs only a few lookups for each datagram, and known
 //! clients are still served. If all flows are proven, a client with few flows evicts one of a host that has a large
-//! part of them.
+//! share of them.
 
 pub(super) mod flow;
 mod flows;
@@ -46,7 +46,7 @@ use crate::upstream::connect::{is_local_error, is_own_listener};
 use crate::upstream::removal::{RemovalWatch, is_cut};
 use crate::worker::{Worker, is_full};
 
-/// After this many datagrams, other tasks run.
+/// After reading this many datagrams, a task yields to other tasks.
 const BATCH_MAX: usize = 64;
 
 /// How long a backend's reply may take. For this long, an unproven flow is not evicted, and a flow that changes its
@@ -70,7 +70,8 @@ const SWEEP_MAX: Duration = Duration::from_secs(1);
 /// flow.
 const CLOSING_SWEEP: Duration = Duration::from_millis(100);
 
-/// Events for which sockets are watched. Not for room to write, which the kernel would report after each datagram.
+/// The events for which UDP sockets are registered. Writability is left out, because the kernel would report it after
+/// each datagram.
 const INTEREST: Interest = Interest::READABLE.add(Interest::ERROR);
 
 /// Removes the flows of a listening socket when it is closed.
@@ -89,7 +90,8 @@ impl Drop for GroupGuard {
                 flows.remove(id);
             }
         }
-        // During a drain, some flows remain. Their group stays until the worker ends.
+
+        // During a drain, flows that wait for a reply remain. Their group then stays open until the worker exits.
         flows.close_group(self.group);
     }
 }
@@ -105,6 +107,7 @@ pub(super) async fn serve(worker: Rc<Worker>, port: Port, socket: Arc<UdpSocket>
     let listener = Rc::new(Listener { socket: watched(socket)?, bound });
     let group = worker.udp.flows.borrow_mut().open_group();
     let guard = GroupGuard { worker: Rc::clone(&worker), group };
+
     loop {
         let mut ready = listener.socket.readable().await?;
         let batch =
@@ -118,19 +121,22 @@ pub(super) async fn serve(worker: Rc<Worker>, port: Port, socket: Arc<UdpSocket>
     }
 }
 
-/// Removes idle flows until the worker ends.
+/// Periodically removes flows that are idle, or that a drain or shutdown ends. Runs until the worker exits.
 pub(super) async fn sweep(worker: Rc<Worker>) {
     let udp = &worker.udp;
     let shared = &worker.shared;
     tracing::trace!("started: sweep of UDP flows");
+
     loop {
         if udp.flows.borrow().len() == 0 {
             udp.flow_started.notified().await;
         }
+
         let idle = shared.config.load().timeouts.udp_idle;
         let interval =
             if shared.closing.is_cancelled() { CLOSING_SWEEP } else { (idle / 4).clamp(SWEEP_MIN, SWEEP_MAX) };
         tokio::time::sleep(interval).await;
+
         let now = Instant::now();
         let mut flows = udp.flows.borrow_mut();
         while let Some(id) = flows.idle(now.into(), idle) {
@@ -172,11 +178,13 @@ struct ReadBatch<'a> {
     listener: &'a Rc<Listener>,
     group: Group,
     pool: Option<Arc<Pool>>,
+    /// The clock is read at most once per batch.
     now: Option<Instant>,
 }
 
 impl ReadBatch<'_> {
-    /// Returns whether all datagrams were read. The kernel reports later ones.
+    /// Reads and forwards up to [`BATCH_MAX`] datagrams. Returns `true` if the socket is empty, so the caller must wait
+    /// for readiness.
     fn read(mut self) -> bool {
         let socket = self.listener.socket.get_ref();
         let bound = self.listener.bound.ip();
@@ -188,10 +196,12 @@ impl ReadBatch<'_> {
             match socket::receive(socket, bound, &mut buffer, &mut control) {
                 Ok(Received { length, client, local }) => self.forward(buffer.get(..length), client, local),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // The socket is empty, or only this datagram failed. The next one wakes the task.
+                // The socket is empty, or receiving this one datagram failed. In both cases, the next datagram wakes
+                // the task.
                 Err(_) => return true,
             }
         }
+
         false
     }
 
@@ -202,7 +212,8 @@ impl ReadBatch<'_> {
     /// Counts and logs a datagram that is dropped because no backend can be reached.
     fn record_unserved(&self, client: SocketAddr) {
         self.count(|counters| &counters.udp_no_backend);
-        // Without a pool, the port is being closed.
+
+        // Log nothing without a pool: the port is being closed.
         let Some(Pool { app, .. }) = self.pool.as_deref() else { return };
         let port = self.listener.bound.port();
         let client = client.ip().to_canonical();
@@ -226,6 +237,7 @@ impl ReadBatch<'_> {
         {
             return;
         }
+
         let now = *self.now.get_or_insert_with(Instant::now);
         let key = Key { group: self.group, client, local };
         let mut flows = self.worker.udp.flows.borrow_mut();
@@ -240,6 +252,7 @@ impl ReadBatch<'_> {
             }
             None => self.start_flow(&mut flows, key, now),
         };
+
         if let Some(flow) = flow {
             self.send(&mut flows, flow, bytes, now);
         }
@@ -253,7 +266,7 @@ impl ReadBatch<'_> {
                     flow.record_sent(now);
                     return self.count(|counters| &counters.udp_in);
                 }
-                // This error was caused by an earlier datagram.
+                // The error was caused by an earlier datagram. This one was not sent, so retry it with another backend.
                 Err(error) if is_unreachable_error(&error) => {
                     flow.record_unreachable(self.worker);
                     let Some(id) = flow.id.get() else {
@@ -267,23 +280,26 @@ impl ReadBatch<'_> {
                 Err(_) => break,
             }
         }
+
         self.count(|counters| &counters.udp_unsent);
     }
 
-    /// Whether a flow keeps its backend. It leaves a draining backend at once, since a flow has no end to wait for,
-    /// except if the pool has no other. It stays with a suspected backend, like a connection, as long as its own
-    /// datagrams are answered.
+    /// Whether a flow keeps its backend. It leaves a draining backend at once, unless the pool has no other, because a
+    /// flow has no end to wait for. Like a connection, it stays with a suspected backend as long as its own datagrams
+    /// get replies.
     fn is_current(&self, flow: &Flow, now: Instant) -> bool {
         let backend = flow.lease.backend();
         if flow.is_unreachable.get() || backend.load.is_removed() {
             return false;
         }
+
         let Some(pool) = &self.pool else {
             return true;
         };
         if Arc::ptr_eq(pool, &flow.pool.borrow()) {
             return true;
         }
+
         let found = pool.backends.binary_search_by_key(&backend.address, |other| other.address);
         if found.is_ok_and(|at| Arc::ptr_eq(&pool.backends[at].load, &backend.load)) {
             *flow.pool.borrow_mut() = Arc::clone(pool);
@@ -300,14 +316,17 @@ impl ReadBatch<'_> {
         }
     }
 
-    /// Starts a flow for a new client.
+    /// Starts a flow for a new client. Returns `None`, and counts the reason, if the datagram must be dropped.
     fn start_flow(&self, flows: &mut Flows<Entry>, key: Key, now: Instant) -> Option<Rc<Flow>> {
         let shared = &self.worker.shared;
-        // The sender claims an address of our own listen ports. The answer would arrive there as a new datagram.
+
+        // Drop a datagram whose source is one of our own listen ports. The reply would arrive there as a new datagram,
+        // and loop.
         if is_own_listener(&shared.listening_udp.load(), key.client) {
             self.count(|counters| &counters.udp_unanswerable);
             return None;
         }
+
         let limit = shared.config.load().limits.app_connections;
         let Some(pool) = self.pool.as_ref().filter(|pool| !pool.backends.is_empty()) else {
             self.record_unserved(key.client);
@@ -318,6 +337,7 @@ impl ReadBatch<'_> {
             self.count(|counters| &counters.udp_full);
             return None;
         };
+
         let mut tried = Vec::new();
         let flow = self.connect(flows, pool, &key, &mut tried, now)?;
         let entry =
@@ -353,6 +373,7 @@ impl ReadBatch<'_> {
             tried.push(flow.lease.backend().address);
             self.count(|counters| &counters.retries);
         }
+
         let key = Key { group: self.group, client: flow.client, local: flow.local };
         let connected = match &self.pool {
             Some(pool) if tried.len() <= TRIES => self.connect(flows, pool, &key, &mut tried, now),
@@ -362,10 +383,11 @@ impl ReadBatch<'_> {
             }
         };
         let Some(next) = connected else {
-            // All backends were tried. The next datagram starts a new flow.
+            // No backend is left to try. Remove the flow, so that the client's next datagram starts afresh.
             flows.remove(id);
             return None;
         };
+
         next.id.set(Some(id));
         next.has_reply.set(flow.has_reply.get());
         flow.id.set(None);
@@ -402,7 +424,8 @@ impl ReadBatch<'_> {
         is_cut(&self.worker.shared, &flow.lease.backend().load)
     }
 
-    /// Opens a flow to a backend that is not in `tried`.
+    /// Opens a flow to a backend that is not in `tried`, and adds the backends that fail to `tried`. On `None`, the
+    /// failure is already counted.
     fn connect(
         &self,
         flows: &mut Flows<Entry>,
@@ -437,11 +460,13 @@ impl ReadBatch<'_> {
                         self.count(|counters| &counters.udp_full);
                         return None;
                     }
+
                     lease.record_failure(Instant::now().into());
                     tried.push(address);
                 }
             }
         }
+
         self.record_unserved(key.client);
         None
     }
@@ -511,6 +536,7 @@ fn pick(pool: &Pool, client: SocketAddr, tried: &[SocketAddr], now: Instant) -> 
         }
         avoided.push(lease.backend().address);
     }
+
     pool.pick(client.ip(), tried)
 }
 
@@ -537,6 +563,7 @@ async fn forward_replies(worker: &Worker, flow: &Flow) -> io::Result<()> {
     let load = &flow.lease.backend().load;
     let cancelled = pin!(load.removed.cancelled());
     let mut removal = RemovalWatch::new(&worker.shared, load, cancelled);
+
     loop {
         tokio::select! {
             biased;
@@ -567,10 +594,11 @@ fn read_replies(worker: &Worker, flow: &Flow) -> bool {
             Ok(length) => forward_reply(worker, flow, buffer.get(..length).unwrap_or_default()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return true,
             Err(error) if is_unreachable_error(&error) => flow.record_unreachable(worker),
-            // An interruption, or an error that an earlier datagram has caused.
+            // Keep reading after an interrupted call, or after another error that an earlier datagram has caused.
             Err(_) => {}
         }
     }
+
     false
 }
 
@@ -583,17 +611,20 @@ fn forward_reply(worker: &Worker, flow: &Flow, bytes: &[u8]) {
     let load = &flow.lease.backend().load;
     load.record_success(now.into());
     load.refusals.clear();
+
     let listener = &flow.listener;
     match socket::reply(listener.socket.get_ref(), listener.bound.ip(), bytes, flow.client, flow.local) {
         Ok(()) => shared.counters.udp_out.inc(),
         Err(_) => shared.counters.udp_unsent.inc(),
     }
+
     let Some(id) = flow.id.get() else {
         return;
     };
     if shared.closing.is_cancelled() && !flow.survives_port_close(shared, now) {
         return end_flow(worker, flow);
     }
+
     let mut flows = worker.udp.flows.borrow_mut();
     flows.touch(id, now.into());
     if let Some(entry) = flows.get_mut(id) {

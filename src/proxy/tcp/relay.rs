@@ -1,7 +1,7 @@
 //! Relays bytes in both directions between two connections. Each direction ends on its own (half-close).
 //!
-//! Small pieces are copied through a buffer. Bulk data between two connections without TLS is moved through a pipe in
-//! the kernel ([`crate::io::splice`]). The size of its pieces decides which way a direction takes.
+//! Small pieces are copied through a buffer. Bulk data between two connections without TLS is spliced through a pipe in
+//! the kernel ([`crate::io::splice`]). Each direction chooses between the two by the size of its recent reads.
 
 mod ending;
 
@@ -38,10 +38,11 @@ use crate::upstream::connect::{KEEPALIVE, keep_alive};
 use crate::upstream::removal::RemovalWatch;
 use crate::worker::Worker;
 
-/// After a connection has failed: how long the input of the other one is read and discarded. A close with unread input
-/// would cause a reset, which destroys bytes that the peer has not received yet. Later, the kernel must deliver them.
+/// How long the input of one connection is read and discarded after the other has failed. Closing with unread input
+/// would cause a reset, which destroys bytes that the peer has not received yet.
 const LINGER_MAX: Duration = Duration::from_secs(30);
-/// After this many bytes, a direction lets other tasks run.
+
+/// After this many bytes, a direction yields to other tasks.
 pub(crate) const TURN_BYTES: usize = 1024 * 1024;
 
 /// One side of a relay.
@@ -56,7 +57,7 @@ pub(crate) struct Endpoint<'a> {
 /// Why a relay ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    /// Both sides have ended their direction.
+    /// Both sides have closed their direction.
     Finished,
     /// No bytes moved for the idle timeout.
     Idle,
@@ -66,11 +67,11 @@ enum Outcome {
     BackendBroke,
     /// The backend was removed, and its connections are cut.
     Removed,
-    /// A drain ends the connections in an orderly way.
+    /// A drain requires both connections to be closed gracefully.
     Drained,
 }
 
-/// How long the machine of a backend may leave bytes unacknowledged after it was found to be down.
+/// How long a backend that was declared down may leave bytes unacknowledged before its connection fails.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 /// Relays bytes until both directions have ended, a connection fails, no bytes move for `tcp-idle`, or the backend of
@@ -79,8 +80,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// If one connection fails, the other one is reset, so that its peer sees a failure too. The exception is a connection
 /// that fails after its side has sent everything: then the relay counts as finished.
 ///
-/// With thousands of connections, a small piece costs mostly the time to load this state from memory. So the future is
-/// small and hardly nested. (An `async fn` reserves space for its arguments twice.)
+/// With thousands of connections, relaying a small piece costs mostly cache misses on the future's state. So the future
+/// is kept small and flat, and this is not an `async fn`, which would reserve space for its arguments twice.
 pub(crate) fn run<'a>(
     worker: &'a Worker,
     account: &Rc<Account>,
@@ -95,12 +96,14 @@ pub(crate) fn run<'a>(
     let idle = shared.config.load().timeouts.tcp_idle;
     let tls = account.charge(backend.stream.encryption_bytes());
     let buffers = account.charge(0);
+
     let mut relay = Relay::new(client, backend, load, idle);
     relay.is_upgraded = matches!(payload, Payload::WebSocket | Payload::Upgraded);
     let mut ending = Ending::new(worker, payload, &mut relay.down);
     if lease.backend().limits.has_bandwidth() {
         relay.limit(shared, lease.backend(), peer.to_canonical());
     }
+
     async move {
         let _tls = tls;
         let outcome = {
@@ -108,6 +111,7 @@ pub(crate) fn run<'a>(
             let mut removal = RemovalWatch::new(shared, load, cancelled);
             let timer = pin!(tokio::time::sleep(relay.timeout()));
             let mut alarm = Alarm::new(timer);
+
             let outcome = poll_fn(|cx| match removal.poll(cx) {
                 Poll::Ready(()) => Poll::Ready(Outcome::Removed),
                 Poll::Pending => {
@@ -119,18 +123,21 @@ pub(crate) fn run<'a>(
             });
             outcome.await
         };
-        // If one side had sent everything before its connection failed, the other side still gets all of it: a reset,
-        // or a close with unread input, would destroy bytes that wait in the kernel.
+
+        // A side that had sent everything before its connection failed counts as finished, so that the other side still
+        // gets all of it. A reset, or a close with unread input, would destroy the bytes that are queued in the kernel.
         relay.is_finished = match outcome {
             Outcome::Finished => true,
             Outcome::BackendBroke => relay.down.is_done,
             Outcome::ClientBroke => relay.up.is_done,
             Outcome::Idle | Outcome::Removed | Outcome::Drained => false,
         };
+
         if outcome != Outcome::Drained {
-            // `linger` takes one more buffer.
+            // Account for the extra buffer that `linger` may take.
             buffers.set(buffers.bytes() + BUFFER_BYTES);
         }
+
         match outcome {
             Outcome::BackendBroke if relay.is_finished => Box::pin(linger(&mut relay.client, idle)).await,
             Outcome::ClientBroke if relay.is_finished => Box::pin(linger(&mut relay.backend, idle)).await,
@@ -159,7 +166,9 @@ fn record_broken(shared: &Shared, lease: &Lease, client: &StreamRef<'_>) {
 
 /// The state of a relay.
 struct Relay<'a> {
+    /// From the client to the backend.
     up: Direction<'a>,
+    /// From the backend to the client.
     down: Direction<'a>,
     client: StreamRef<'a>,
     backend: StreamRef<'a>,
@@ -167,18 +176,21 @@ struct Relay<'a> {
     load: &'a Load,
     /// Whether the connection began as an HTTP request.
     is_upgraded: bool,
+    /// The idle timeout.
     idle: Duration,
+    /// When bytes last moved in either direction.
     moved_at: Instant,
-    /// Whether TCP keepalive is on for the backend's connection. It is switched on after the first 60 s of silence,
-    /// since most connections end earlier, and not at all if `idle` is shorter. A client's connection inherits it from
-    /// the listening socket.
+    /// Whether TCP keepalive needs no enabling on the backend's connection any more. It is enabled only after the first
+    /// 60 s of silence, since most connections close earlier, and never if `idle` is shorter. The client's connection
+    /// inherits keepalive from the listening socket.
     has_keepalive: bool,
     /// Whether the machine of the backend is down.
     is_backend_down: bool,
-    /// Detects a reset by a backend that has ended its direction. Nothing is read from it any more.
+    /// Detects a reset by a backend that has closed its direction. Such a backend is no longer read, so no read would
+    /// notice it.
     backend_reset: Option<Pin<Box<dyn Future<Output = ()> + 'a>>>,
-    /// Detects a reset by a client that is not being read, so that its backend does not work in vain. Otherwise a read
-    /// detects it. Backends are read until they have sent everything, and need no such future.
+    /// Detects a reset by a client that is not being read at the moment, so that the backend does not work in vain.
+    /// While the client is being read, the read reports the reset.
     client_reset: Option<Pin<Box<dyn Future<Output = ()> + 'a>>>,
     /// Whether the last bytes went to the backend, which may be working on a request.
     is_response_due: bool,
@@ -187,8 +199,8 @@ struct Relay<'a> {
 }
 
 impl Drop for Relay<'_> {
-    /// Resets connections that are cut because their backend was removed, or to make room for another client. Otherwise
-    /// their peers would take the close for an orderly end.
+    /// Resets both connections unless the relay has finished, for example if the backend was removed or the client
+    /// evicted. Otherwise the peers would mistake the close for a graceful end.
     fn drop(&mut self) {
         if !self.is_finished {
             reset_on_close(self.client.tcp());
@@ -228,8 +240,8 @@ impl<'a> Relay<'a> {
         }
     }
 
-    /// Closes the connection to a machine that is down if it does not acknowledge bytes for 20 s. The kernel would try
-    /// for a quarter of an hour.
+    /// If the backend is down, makes its connection fail once bytes stay unacknowledged for 20 s. By default, the
+    /// kernel would retransmit for a quarter of an hour.
     fn limit_silence(&mut self) {
         if !self.is_backend_down && self.load.is_removed() && self.load.health() == BackendHealth::Down {
             self.is_backend_down = true;
@@ -237,7 +249,8 @@ impl<'a> Relay<'a> {
         }
     }
 
-    /// Returns how long no bytes may move before keepalive is switched on or, if it is on, before the relay ends.
+    /// Returns how long the relay may be silent before it must act: first to enable keepalive, and after that to close
+    /// as idle.
     fn timeout(&self) -> Duration {
         if self.has_keepalive { self.idle } else { KEEPALIVE.0 }
     }
@@ -300,6 +313,7 @@ impl<'a> Relay<'a> {
         {
             return Poll::Ready(Outcome::ClientBroke);
         }
+
         if let Some(backend) = self.backend.plain()
             && self.down.is_done
             && self.backend_reset.get_or_insert_with(|| Box::pin(broken(backend))).as_mut().poll(cx).is_ready()
@@ -311,7 +325,7 @@ impl<'a> Relay<'a> {
     }
 }
 
-/// Reads and discards input until the peer closes its side or the time is over.
+/// Reads and discards input until the peer closes its side, for at most `idle` or [`LINGER_MAX`].
 async fn linger(side: &mut StreamRef<'_>, idle: Duration) {
     let rest = async {
         let mut buffer = buffer::take_read_buffer();
@@ -321,8 +335,8 @@ async fn linger(side: &mut StreamRef<'_>, idle: Duration) {
     let _ = tokio::time::timeout(idle.min(LINGER_MAX), rest).await;
 }
 
-/// Waits for an error of a connection without TLS. With TLS, only the next read or write can detect it, since they need
-/// the connection for themselves.
+/// Waits for an error on a connection without TLS. A TLS connection cannot be watched like this, because its reads and
+/// writes need exclusive access; there, the next read or write detects the error.
 async fn broken(stream: &TcpStream) {
     let _ = stream.ready(Interest::ERROR).await;
 }
@@ -347,14 +361,15 @@ impl BrokenSide {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Readiness {
     Unknown,
-    /// Input is available. This can be checked without a lock.
+    /// Input is available. This state is detected without taking the runtime's lock.
     Readable,
     /// No input is available, and the runtime will wake the task when some arrives.
     Registered,
 }
 
-/// One direction. Holds no buffer and no pipe while it is idle.
+/// One direction of a relay. Holds no buffer and no pipe while it is idle.
 struct Direction<'a> {
+    /// Its bytes from `start` to `end` have been read but not yet written.
     buffer: Option<Vec<u8>>,
     start: usize,
     end: usize,
@@ -362,21 +377,21 @@ struct Direction<'a> {
     bulk: Bulk,
     /// `None` if the application has no bandwidth limit.
     throttle: Option<Box<Throttle>>,
-    /// The position in the messages that were read. Only for the backend's side of a WebSocket.
+    /// Tracks the frame boundaries in the bytes that were read. Only set for the backend's side of a WebSocket.
     boundaries: Option<Box<Boundaries>>,
     /// The receiver's TLS layer may still hold written bytes.
     needs_flush: bool,
     is_eof: bool,
     is_done: bool,
-    /// An error that followed right behind the buffered bytes. It is reported after they are written.
+    /// A read error that came right after the buffered bytes. It is reported once they are written.
     broke: Option<io::Error>,
     readiness: Readiness,
     /// Nothing is buffered, so that the next step is a read.
     is_waiting: bool,
-    /// All available input was read: the next bytes will have arrived later.
+    /// All available input was read, so the next read returns bytes that have newly arrived.
     is_drained: bool,
-    /// Bytes were read that had just arrived, which shows that the sender is alive. Bytes that have waited for a slow
-    /// receiver do not show it.
+    /// Newly arrived bytes were read, which proves that the sender is alive. Bytes that were queued in the kernel
+    /// because of a slow receiver do not prove that.
     has_arrived: bool,
     /// Number of reads and writes that moved bytes.
     moved: u64,
@@ -407,8 +422,8 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Ready when all bytes and the end are passed on. If the other direction has ended already (`is_last`), the end
-    /// needs no call of its own, since the connection closes now.
+    /// Ready when all bytes and the EOF have been passed on. `is_last` means that the other direction has already
+    /// finished: the connection is about to close then, so the EOF needs no system call of its own.
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -420,6 +435,7 @@ impl<'a> Direction<'a> {
         if self.awaits_data() {
             return Poll::Pending;
         }
+
         if std::mem::take(&mut self.is_waiting)
             && self.readiness == Readiness::Readable
             && let (Some(from), Some(to)) = (from.plain(), to.plain())
@@ -431,6 +447,7 @@ impl<'a> Direction<'a> {
                 return Poll::Pending;
             }
         }
+
         let mut bytes = 0;
         while !self.is_done {
             bytes += ready!(self.advance(cx, from, to, is_last))?;
@@ -439,6 +456,7 @@ impl<'a> Direction<'a> {
                 return Poll::Pending;
             }
         }
+
         Poll::Ready(Ok(()))
     }
 
@@ -454,7 +472,8 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Makes one step. Returns the number of bytes that it read.
+    /// Performs the next step: writes what is buffered, flushes, passes on the EOF, or reads. Returns the number of
+    /// bytes read.
     fn advance(
         &mut self,
         cx: &mut Context<'_>,
@@ -467,13 +486,16 @@ impl<'a> Direction<'a> {
             self.moved += 1;
             return Poll::Ready(Ok(0));
         }
+
         if !self.waiting().is_empty() {
             return self.write(cx, to).map_ok(|()| 0).map_err(|_| BrokenSide::To);
         }
+
         if self.needs_flush {
             ready!(to.poll_flush(cx)).map_err(|_| BrokenSide::To)?;
             self.needs_flush = false;
         }
+
         if self.is_eof {
             let closes_now = is_last && to.plain().is_some();
             if !closes_now {
@@ -483,6 +505,7 @@ impl<'a> Direction<'a> {
             self.release();
             return Poll::Ready(Ok(0));
         }
+
         self.read(cx, from, to).map_err(|_| BrokenSide::From)
     }
 
@@ -499,26 +522,34 @@ impl<'a> Direction<'a> {
             Some(_) => self.is_eof = true,
             None => {}
         }
+
         if self.end > 0 {
             self.read_more(cx, from);
             self.follow_messages();
         }
+
+        // Write now only if the input is exhausted. Otherwise more bytes, an EOF or an error follow, which `advance`
+        // handles.
         if self.readiness == Readiness::Registered {
             if let Some(sent @ 1..) = transmit(to, self.waiting(), SendFlags::empty()).map_err(|_| BrokenSide::To)? {
                 self.start = sent;
                 self.moved += 1;
             }
-            // If some bytes are left, later ones have to wait too, and will not show that the sender is alive.
+
+            // Set `is_drained` only if everything was written. Otherwise later bytes queue up behind these, and do not
+            // prove that the sender is alive.
             if self.start == self.end {
                 self.is_drained = true;
                 self.is_waiting = true;
                 buffer::return_read_buffer(self.buffer.take());
             }
         }
+
         Ok(())
     }
 
-    /// Follows the messages in a buffer that was just filled. Drops those behind the last one, if a drain ends them.
+    /// Tracks the WebSocket frames in a buffer that was just filled. Once a drain ends the stream, drops the bytes
+    /// after the next boundary.
     #[inline]
     fn follow_messages(&mut self) {
         if let (Some(boundaries), Some(buffer)) = (&mut self.boundaries, &self.buffer) {
@@ -541,6 +572,7 @@ impl<'a> Direction<'a> {
         self.buffer.as_ref().map_or(0, Vec::capacity)
     }
 
+    /// Returns the buffered bytes that have not been written yet.
     fn waiting(&self) -> &[u8] {
         match &self.buffer {
             Some(buffer) => buffer.get(self.start..self.end).unwrap_or_default(),
@@ -554,6 +586,7 @@ impl<'a> Direction<'a> {
             Some(throttle) => ready!(throttle.poll_permit(cx, waiting)),
             None => waiting,
         };
+
         let bytes = self.waiting().get(..permitted).unwrap_or_default();
         let is_last = self.is_eof && permitted == waiting;
         let count = ready!(if is_last { to.poll_write_last(cx, bytes) } else { to.poll_write(cx, bytes) })?;
@@ -566,11 +599,14 @@ impl<'a> Direction<'a> {
         }
         self.start += count;
         if self.start == self.end && self.buffer.as_ref().is_some_and(|bytes| bytes.len() != BUFFER_BYTES) {
-            // This buffer held bytes from before the relay, and has the wrong size for reads.
+            // Drop the buffer with the bytes from before the relay, instead of reusing it: it has the wrong size for
+            // reads.
             self.buffer = None;
         }
+
         self.needs_flush = to.plain().is_none();
-        // A receiver that accepts nothing stops all progress: the next read waits until the buffer is written.
+        // Writes count as progress too: with a slow receiver, the next read has to wait until the whole buffer is
+        // written.
         self.moved += 1;
         Poll::Ready(Ok(()))
     }
@@ -579,10 +615,11 @@ impl<'a> Direction<'a> {
         if let Some(error) = self.broke.take() {
             return Poll::Ready(Err(error));
         }
+
         let polled = match (from.plain(), to.plain()) {
             _ if self.readiness == Readiness::Registered => Poll::Pending,
             (Some(tcp), Some(_)) if self.bulk.is_active() && self.take_pipe() => match self.fill(cx, tcp) {
-                // This socket does not support splice. Nothing was read.
+                // This socket does not support splice. Nothing was read, so fall back to copying.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::InvalidInput => {
                     self.bulk.disable();
                     self.copy(cx, from)
@@ -591,6 +628,7 @@ impl<'a> Direction<'a> {
             },
             _ => self.copy(cx, from),
         };
+
         let count = match polled {
             Poll::Ready(read) => read?,
             Poll::Pending => {
@@ -603,6 +641,7 @@ impl<'a> Direction<'a> {
                 return Poll::Pending;
             }
         };
+
         if count == 0 {
             self.is_eof = true;
         } else {
@@ -611,12 +650,14 @@ impl<'a> Direction<'a> {
         Poll::Ready(Ok(count))
     }
 
+    /// Reads into the buffer. Returns the number of bytes, which is 0 at EOF.
     fn copy(&mut self, cx: &mut Context<'_>, from: &mut StreamRef<'_>) -> Poll<io::Result<usize>> {
         loop {
-            // Waits before it takes a buffer.
+            // Wait for input before taking a buffer, so that an idle connection holds none.
             if std::mem::replace(&mut self.readiness, Readiness::Unknown) != Readiness::Readable {
                 ready!(from.poll_readable(cx))?;
             }
+
             self.pipe = None;
             let buffer = self.buffer.get_or_insert_with(buffer::take_read_buffer);
             if let Some(count) = ready!(from.poll_receive(cx, buffer))? {
@@ -627,6 +668,7 @@ impl<'a> Direction<'a> {
                 {
                     self.read_more(cx, tcp);
                 }
+
                 let count = self.end;
                 self.follow_messages();
                 return Poll::Ready(Ok(count));
@@ -634,8 +676,8 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Checks whether the connection's end follows right behind the bytes, to pass on both in one packet. That makes a
-    /// connection with one short answer 5 % cheaper. Makes no system call unless there is more input.
+    /// Reads again in case the EOF follows right after the buffered bytes, so that both can be passed on in one packet.
+    /// That makes a connection with one short response 5 % cheaper. Makes no system call unless there is more input.
     fn read_more(&mut self, cx: &mut Context<'_>, from: &TcpStream) {
         let Some(room) = self.buffer.as_mut().and_then(|buffer| buffer.get_mut(self.end..)) else { return };
         if room.is_empty() {
@@ -651,6 +693,8 @@ impl<'a> Direction<'a> {
         }
     }
 
+    /// Splices input into the pipe, or reads it into the buffer where splice cannot go on. Returns the number of bytes,
+    /// which is 0 at EOF.
     fn fill(&mut self, cx: &mut Context<'_>, from: &TcpStream) -> Poll<io::Result<usize>> {
         loop {
             self.readiness = Readiness::Unknown;
@@ -663,12 +707,13 @@ impl<'a> Direction<'a> {
             let mut copied = 0;
             let filled = from.try_io(Interest::READABLE, || {
                 match pipe.fill(from, usize::MAX) {
-                    // The socket is empty, at its end, or before an urgent byte. Splice never moves past an urgent
-                    // byte, but a read does.
+                    // The socket is empty, at EOF, or before an urgent byte. Fall through to a normal read, which can
+                    // move past an urgent byte where splice cannot.
                     Ok(0) => {}
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                     done => return done,
                 }
+
                 let buffer = buffer.get_or_insert_with(buffer::take_read_buffer);
                 copied = rustix::io::retry_on_intr(|| rustix::io::read(from, &mut buffer[..]))?;
                 Ok(copied)
@@ -683,7 +728,8 @@ impl<'a> Direction<'a> {
         }
     }
 
-    /// Takes a pipe if this direction has none. Returns whether it has one now; then it needs no buffer.
+    /// Takes a pipe unless this direction already has one, and returns whether it has one now. With a pipe, it gives
+    /// its buffer back.
     fn take_pipe(&mut self) -> bool {
         if self.pipe.is_none() {
             self.pipe = Pipe::take();
@@ -694,6 +740,7 @@ impl<'a> Direction<'a> {
         self.pipe.is_some()
     }
 
+    /// Gives back the buffer and the pipe.
     fn release(&mut self) {
         buffer::return_read_buffer(self.buffer.take());
         self.pipe = None;

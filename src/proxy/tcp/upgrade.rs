@@ -19,13 +19,13 @@ pub(crate) struct Tunnel {
     pub(crate) backend: Upstream,
     pub(crate) lease: Lease,
     pub(crate) is_websocket: bool,
-    /// The path of the request, which selects the list of `clients`.
+    /// The path of the upgrade request. It selects the `clients` allowlist that keeps applying to the connection.
     pub(crate) path: Option<Box<str>>,
 }
 
 impl Tunnel {
-    /// Relays bytes until both sides are done. `peer` is the address of the client, and `ahead` holds the bytes that the
-    /// client sent right behind its request.
+    /// Relays bytes until both sides are done. `peer` is the address of the client, and `ahead` holds the bytes that
+    /// the client sent right after its request.
     pub(crate) async fn run(
         self,
         worker: &Worker,
@@ -36,11 +36,15 @@ impl Tunnel {
     ) {
         let Self { backend: Upstream { stream: mut backend, input, slot: _slot, .. }, lease, is_websocket, path } =
             self;
+
+        // Keep the bytes that the backend sent right after its response head, and free the read buffer.
         let behind = Bytes::copy_from_slice(input.filled());
         drop(input);
+
         let payload = if is_websocket { Payload::WebSocket } else { Payload::Upgraded };
         let client_end = Endpoint { stream: client, ahead, sent: None };
         let backend_end = Endpoint { stream: &mut backend, ahead: behind, sent: None };
+
         let relay = pin!(relay::run(worker, account, &lease, peer, client_end, backend_end, payload));
         worker.run_while_admitted(lease.backend(), peer, path.as_deref(), worker.changes.notifications(), relay).await;
     }

@@ -46,10 +46,12 @@ pub(super) struct Backends {
     /// The name that the certificates of all backends must have, if it is set.
     name: Option<Hostname>,
     source: Source,
-    /// Created for the first backend with TLS: most clusters have none, and the system's CA certificates take memory.
+    /// Created when the first backend needs TLS, because most clusters have none, and the system's CA certificates take
+    /// memory.
     clients: OnceCell<Clients>,
 }
 
+/// The source of the certificates that are trusted when backends are verified.
 #[derive(Debug)]
 enum Source {
     /// The CAs that the system trusts.
@@ -60,6 +62,7 @@ enum Source {
     Unverified,
 }
 
+/// The rustls client configurations, which differ only in the ALPN protocol that they offer.
 #[derive(Debug)]
 struct Clients {
     http: Arc<ClientConfig>,
@@ -79,8 +82,8 @@ impl Backends {
         Ok(Self { name, source, clients: OnceCell::new() })
     }
 
-    /// Does the TLS handshake of a new connection to a backend, and verifies its certificate. A failure has the kind
-    /// `InvalidData`, and names the remedy if the certificate is the cause.
+    /// Does the TLS handshake of a new connection to a backend, and verifies its certificate. An error has the kind
+    /// `InvalidData`, and includes a hint if the cause is the certificate or missing support for HTTP/2.
     pub(super) async fn connect(
         &self,
         carrier: Carrier,
@@ -113,19 +116,22 @@ impl Backends {
             Transport::Http => &clients.http,
             Transport::Tcp | Transport::Udp => &clients.tcp,
         };
+
         let names = self.names(backend, hello.host);
         let name = names.first().cloned().unwrap_or_else(|| ServerName::from(node_ip(backend)));
         let stream = TlsConnector::from(Arc::clone(config)).connect(name, TlsSocket::to_backend(carrier)).await?;
+
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         clients.verifier.check_name(leaf, &names).map_err(io::Error::other)?;
         if hello.is_http2 && stream.get_ref().1.alpn_protocol() != Some(ALPN_HTTP2) {
             return Err(io::Error::other(rustls::Error::NoApplicationProtocol));
         }
+
         Ok(Stream::from(TlsStream::from(stream)))
     }
 
-    /// Returns the names that a backend's certificate may have. The first one is sent as SNI. The backend itself
-    /// announces them, but only members with the cluster's key can do that.
+    /// Returns the names of which a backend's certificate must have at least one. The first is sent as SNI. The backend
+    /// announces these names itself, which is acceptable because only authenticated cluster members can do that.
     fn names(&self, backend: &Backend, host: Option<&str>) -> Vec<ServerName<'static>> {
         let parse = |name: &str| ServerName::try_from(name.to_owned()).ok();
         if let Some(configured) = &self.name {
@@ -144,12 +150,13 @@ impl Backends {
     }
 }
 
-/// Returns the address of the backend's machine. For the tunnel, the backend's `address` is only an alias.
+/// Returns the IP address of the backend's machine. For a tunnelled backend, that is not its `address`, which is only a
+/// local alias.
 fn node_ip(backend: &Backend) -> IpAddr {
     backend.tunnel.as_ref().map_or(backend.address, |target| target.node_address).ip()
 }
 
-/// Loads a CA bundle.
+/// Loads a CA bundle, and checks that rustls can use each certificate in it.
 fn load_ca_bundle(file: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let invalid = |error: Failure| TlsError(vec![error.context("lb.backend-tls.ca")]);
     let bundle = scrimp_sys::pem_file::read_chain(file).map_err(invalid)?;
@@ -183,9 +190,11 @@ impl Clients {
                 }
             }
         }
+
         let provider = Arc::new(aws_lc_rs::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let verifier = Arc::new(Verifier { roots, pins, is_off: matches!(source, Source::Unverified), algorithms });
+
         let tcp = client_config(provider, Arc::clone(&verifier)).map_err(io::Error::other)?;
         let offering = |protocol: &[u8]| {
             let mut config = tcp.clone();
@@ -206,8 +215,8 @@ fn client_config(provider: Arc<CryptoProvider>, verifier: Arc<Verifier>) -> Resu
         .with_no_client_auth())
 }
 
-/// Verifies the signatures of a backend's certificate. The names are checked after the handshake, since a certificate
-/// may have any of several.
+/// Verifies the signatures of a backend's certificate. Its name is checked after the handshake instead, because rustls
+/// knows only one expected name and any of several is acceptable.
 #[derive(Debug)]
 struct Verifier {
     roots: RootCertStore,
@@ -218,7 +227,7 @@ struct Verifier {
 }
 
 impl Verifier {
-    /// Whether a certificate is pinned, and so accepted without a CA.
+    /// Whether `leaf` is accepted without a CA: it is pinned, or verification is off.
     fn is_pinned(&self, leaf: &CertificateDer<'_>) -> bool {
         self.is_off || self.pins.iter().any(|pin| pin == leaf)
     }
@@ -228,13 +237,15 @@ impl Verifier {
         if self.is_pinned(leaf) {
             return Ok(());
         }
+
         let leaf = ParsedCertificate::try_from(leaf)?;
         let is_for = |name: &ServerName<'_>| verify_server_name(&leaf, name).is_ok();
         if names.iter().any(is_for) { Ok(()) } else { Err(CertificateError::NotValidForName.into()) }
     }
 }
 
-/// Returns the key that must have signed the handshake. rustls itself finds it only in certificates of X.509 version 3.
+/// Returns the public key of `leaf`, which must have signed the handshake. rustls itself can extract it only from X.509
+/// version 3 certificates.
 fn public_key(leaf: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, CertificateError> {
     public_key_info(leaf).ok_or(CertificateError::BadEncoding)
 }
@@ -262,9 +273,11 @@ impl ServerCertVerifier for Verifier {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        // rustls has no function for TLS 1.2 that takes a key. There, one scheme stands for several curves.
         let key = public_key(leaf)?;
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
+
+        // rustls cannot verify a TLS 1.2 signature with a raw key, so do it here. In TLS 1.2, one signature scheme
+        // stands for several curves, so try all of its algorithms.
         let schemes = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
         let mut algorithms = schemes.flat_map(|(_, algorithms)| *algorithms);
         let is_valid =

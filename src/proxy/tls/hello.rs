@@ -1,23 +1,31 @@
-//! Parses the SNI (server name indication) from a TLS `ClientHello` (RFC 8446, 4.1.2; RFC 6066, 3). Does no I/O.
+//! Parses the SNI (server name indication) from a TLS `ClientHello` (RFC 8446, 4.1.2; RFC 6066, 3).
 //!
-//! Nothing is decrypted. The rest of the message is for the backend that gets it, and is not checked.
+//! Nothing is decrypted. The rest of the message is not validated: that is left to the backend that receives it.
 //!
 //! This module does no I/O.
 
 use NoMessage::{Incomplete, Invalid};
 use scrimp_model::name::Hostname;
 
-/// Maximum number of bytes that are searched. Browsers send 2 KiB with post-quantum keys.
+/// Maximum number of bytes that are searched for the SNI. For comparison, browsers send 2 KiB with post-quantum keys.
 pub(super) const HELLO_BYTES_MAX: usize = 16 * 1024;
 
 /// The type of records that hold handshake messages.
 const HANDSHAKE: u8 = 22;
+
 /// Length of a record's header: type, version and length.
 const RECORD_HEADER_BYTES: usize = 5;
+
 /// Maximum length of a record (RFC 8446, 5.1).
 const RECORD_BYTES_MAX: usize = 1 << 14;
+
+/// The handshake type of a `ClientHello`.
 const CLIENT_HELLO: u8 = 1;
+
+/// The type of the SNI extension.
 const SERVER_NAME: u16 = 0;
+
+/// The type of a host name within the SNI extension.
 const HOST_NAME: u8 = 0;
 
 /// Result of [`read`].
@@ -31,7 +39,7 @@ pub(super) enum Hello {
     Other,
 }
 
-/// Searches the first bytes of a connection.
+/// Looks for a `ClientHello` and its SNI in the first bytes of a connection.
 pub(super) fn read(bytes: &[u8]) -> Hello {
     match message(bytes) {
         Ok(message) => server_name(&message).map_or(Hello::Other, Hello::Tls),
@@ -50,19 +58,23 @@ enum NoMessage {
 fn message(mut bytes: &[u8]) -> Result<Vec<u8>, NoMessage> {
     let mut message = Vec::new();
     loop {
-        // Refuse wrong bytes at once: the client may wait for an answer before it sends more.
+        // Reject non-TLS bytes without waiting for a whole record header: the client may be waiting for a reply before
+        // it sends more.
         if bytes.first().is_some_and(|kind| *kind != HANDSHAKE) || bytes.get(1).is_some_and(|major| *major != 3) {
             return Err(Invalid);
         }
+
         let (header, rest) = bytes.split_at_checked(RECORD_HEADER_BYTES).ok_or(Incomplete)?;
         let length = header.iter().skip(3).fold(0, |high, low| high << 8 | usize::from(*low));
         if length == 0 || length > RECORD_BYTES_MAX {
             return Err(Invalid);
         }
+
         message.extend_from_slice(rest.get(..length).unwrap_or(rest));
         if message.first().is_some_and(|kind| *kind != CLIENT_HELLO) {
             return Err(Invalid);
         }
+
         if let Some((&[_, high, middle, low], body)) = message.split_first_chunk::<4>() {
             let wanted = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
             if wanted > HELLO_BYTES_MAX {
@@ -72,6 +84,7 @@ fn message(mut bytes: &[u8]) -> Result<Vec<u8>, NoMessage> {
                 return Ok(body.to_vec());
             }
         }
+
         bytes = rest.get(length..).ok_or(Incomplete)?;
     }
 }
@@ -79,6 +92,7 @@ fn message(mut bytes: &[u8]) -> Result<Vec<u8>, NoMessage> {
 /// Returns the SNI, `Some(None)` if there is none, or `None` if the message is malformed.
 fn server_name(message: &[u8]) -> Option<Option<Hostname>> {
     let mut fields = Fields(message);
+    // Skip the version, the random and the session ID.
     fields.take(2 + 32)?;
     fields.prefixed(1)?;
     let suites = fields.prefixed(2)?;
@@ -86,7 +100,8 @@ fn server_name(message: &[u8]) -> Option<Option<Hostname>> {
     if suites.is_empty() || compressions.is_empty() {
         return None;
     }
-    // Before TLS 1.2, a message may end here.
+
+    // Before TLS 1.2, a `ClientHello` may end without any extensions, and then has no SNI.
     if fields.0.is_empty() {
         return Some(None);
     }
@@ -94,17 +109,19 @@ fn server_name(message: &[u8]) -> Option<Option<Hostname>> {
     if !fields.0.is_empty() {
         return None;
     }
+
     let mut found = None;
     while !extensions.0.is_empty() {
         let kind = extensions.number(2)?;
         let content = extensions.prefixed(2)?;
         if kind == usize::from(SERVER_NAME) {
-            // With two names, the backend might read the other one.
+            // Reject a second SNI extension: the backend might use a different name than the proxy used for routing.
             if found.replace(host_name(content)?).is_some() {
                 return None;
             }
         }
     }
+
     Some(found)
 }
 
@@ -113,14 +130,15 @@ fn host_name(extension: &[u8]) -> Option<Hostname> {
     let mut list = Fields(fields.prefixed(2)?);
     let kind = list.number(1)?;
     let name = list.prefixed(2)?;
-    // Only one type of name is defined, and only one name of a type is allowed.
+
+    // Require exactly one host name: no other type of name is defined, and each type may occur only once.
     if kind != usize::from(HOST_NAME) || !list.0.is_empty() || !fields.0.is_empty() {
         return None;
     }
     Hostname::from_ascii(std::str::from_utf8(name).ok()?).ok()
 }
 
-/// Reads values from the start of its bytes.
+/// A cursor that reads TLS fields from the front of a byte slice.
 struct Fields<'b>(&'b [u8]);
 
 impl<'b> Fields<'b> {
@@ -130,12 +148,12 @@ impl<'b> Fields<'b> {
         Some(taken)
     }
 
-    /// Reads a number of 1 or 2 bytes.
+    /// Reads a big-endian number of 1 or 2 bytes.
     fn number(&mut self, bytes: usize) -> Option<usize> {
         Some(self.take(bytes)?.iter().fold(0, |high, low| high << 8 | usize::from(*low)))
     }
 
-    /// Reads a length, which takes `bytes` bytes, and then as many bytes as it says.
+    /// Reads a length-prefixed field, whose length takes `bytes` bytes.
     fn prefixed(&mut self, bytes: usize) -> Option<&'b [u8]> {
         let count = self.number(bytes)?;
         self.take(count)
@@ -171,7 +189,7 @@ pub(super) mod tests {
         [&[CLIENT_HELLO, 0], &length(body.len())[..], &body].concat()
     }
 
-    /// Splits a message into records with this many bytes each.
+    /// Splits a message into records with at most `bytes` bytes of payload each.
     fn records(message: &[u8], bytes: usize) -> Vec<u8> {
         let record = |piece: &[u8]| [&[HANDSHAKE, 3, 1], &length(piece.len())[..], piece].concat();
         message.chunks(bytes.min(RECORD_BYTES_MAX)).flat_map(record).collect()
@@ -187,6 +205,7 @@ pub(super) mod tests {
         for length in 0..bytes.len() {
             assert_eq!(read(&bytes[..length]), Hello::Incomplete, "{length} of {}", bytes.len());
         }
+
         assert_eq!(read(&bytes), host("shop.example.com"));
         assert_eq!(read(&[&bytes[..], b"more"].concat()), host("shop.example.com"));
     }
@@ -205,6 +224,7 @@ pub(super) mod tests {
         let without = |extensions: &[u8]| read(&records(&client_hello(extensions), usize::MAX));
         assert_eq!(without(&[]), Hello::Tls(None));
         assert_eq!(without(&extension(43, &[2, 3, 4])), Hello::Tls(None));
+
         // Clients of TLS 1.0 and 1.1 may send no extensions.
         let old = [&[3, 1], &[7; 32][..], &[0], &length(2), &[0, 47], &[1, 0]].concat();
         let old = [&[CLIENT_HELLO, 0], &length(old.len())[..], &old].concat();
@@ -216,6 +236,7 @@ pub(super) mod tests {
         for bytes in [&b"G"[..], b"\0", b"\x15\x03", b"\x16\x02", b"\x16\x03\x01\0\0", b"\x16\x03\x01\x40\x01"] {
             assert_eq!(read(bytes), Hello::Other, "{bytes:?}");
         }
+
         // Another type of handshake message, and a message that is too long.
         assert_eq!(read(&records(&[2], 1)), Hello::Other);
         assert_eq!(read(&records(&[CLIENT_HELLO, 1, 0, 0], 4)), Hello::Other);
@@ -226,12 +247,14 @@ pub(super) mod tests {
         for name in ["", "a b", "a..b", "-a", "ü", "10.0.0.1/", "a\0b", &"a".repeat(254)] {
             assert_eq!(read(&hello(name)), Hello::Other, "{name:?}");
         }
+
         let name = |kind: u8, name: &[u8]| [&[kind], &length(name.len())[..], name].concat();
         let list = |names: &[Vec<u8>]| {
             let names = names.concat();
             extension(SERVER_NAME, &[&length(names.len())[..], &names].concat())
         };
         let read = |extensions: &[Vec<u8>]| read(&records(&client_hello(&extensions.concat()), usize::MAX));
+
         assert_eq!(read(&[list(&[name(0, b"a.b")])]), host("a.b"));
         assert_eq!(read(&[list(&[name(1, b"a.b")])]), Hello::Other);
         assert_eq!(read(&[list(&[name(0, b"a.b"), name(0, b"c.d")])]), Hello::Other);
@@ -242,7 +265,7 @@ pub(super) mod tests {
 
     #[test]
     fn search_is_limited() {
-        // In records of one byte each, the headers count too.
+        // With one byte per record, the record headers make the input exceed the limit before the message is complete.
         let endless = records(&[&[CLIENT_HELLO, 0, 0x3f, 0xff], &[0; 8000][..]].concat(), 1);
         assert_eq!(read(&endless[..HELLO_BYTES_MAX - 1]), Hello::Incomplete);
         assert_eq!(read(&endless[..HELLO_BYTES_MAX]), Hello::Other);

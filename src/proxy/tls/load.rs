@@ -1,4 +1,4 @@
-//! Loads certificates from files and checks them. Every error names the file and says what to do.
+//! Loads certificates from files and checks them. Every error reports the file and how to fix it.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -15,9 +15,9 @@ use tokio_rustls::rustls::sign::{CertifiedKey, SigningKey};
 #[derive(Debug)]
 pub(super) struct Loaded {
     pub(super) key: Arc<CertifiedKey>,
-    /// Its DNS names, in lower case.
+    /// The certificate's DNS names, in lower case.
     pub(super) names: Vec<String>,
-    /// Why clients refuse it today, if they do: it has expired, or it is not valid yet.
+    /// Why clients currently reject the certificate: it has expired, or is not valid yet. `None` if it is valid.
     pub(super) validity_error: Option<String>,
 }
 
@@ -31,10 +31,12 @@ pub(crate) fn load(files: &Certificate, provider: &CryptoProvider, now: SystemTi
             files.key.display()
         )
     })?;
+
     check_key(files, &chain, &*key)?;
     certificate::sort_chain(&mut chain);
     let key = CertifiedKey::new(chain, key);
     let leaf = key.cert.first().ok_or_else(|| no_certificate(&files.chain))?;
+
     Ok(Loaded {
         names: certificate::dns_names(leaf),
         validity_error: certificate::validity(leaf)

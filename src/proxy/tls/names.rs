@@ -1,4 +1,4 @@
-//! Selects certificates by host name (SNI). Does no I/O: it takes lists of names, and returns indices.
+//! Selects certificates by host name (SNI). It takes lists of names, and returns indices into the list of certificates.
 //!
 //! This module does no I/O.
 
@@ -8,12 +8,12 @@ use std::collections::HashMap;
 #[derive(Debug, Default)]
 pub(super) struct Names {
     exact: HashMap<String, Vec<usize>>,
-    /// Wildcard names, by the part behind `*.`, for which they cover one label.
+    /// Wildcard names, keyed by the part after `*.`. A wildcard covers exactly one label.
     wildcard: HashMap<String, Vec<usize>>,
 }
 
 impl Names {
-    /// Takes the names (in lower case) of each certificate. Earlier certificates are preferred.
+    /// Builds the index from the names (in lower case) of each certificate. Earlier certificates are preferred.
     pub(super) fn new<'n>(certificates: impl IntoIterator<Item = &'n [String]>) -> Self {
         let mut index = Self::default();
         for (at, names) in certificates.into_iter().enumerate() {
@@ -30,24 +30,26 @@ impl Names {
         index
     }
 
-    /// Returns the certificates for a host (lower case, no final dot), the preferred one first. Wildcards are used only
-    /// if no certificate has the exact name. Several certificates may have keys of different types, for old and new
-    /// clients.
+    /// Returns the indices of the certificates for `host` (lower case, no final dot), the preferred one first.
+    /// Wildcards are used only if no certificate has the exact name. A host may have several certificates, with
+    /// different key types for old and new clients.
     pub(super) fn find(&self, host: &str) -> &[usize] {
         self.exact.get(host).map_or_else(|| self.wildcards(host), Vec::as_slice)
     }
 
-    /// Returns the certificates with a wildcard for a host, for clients that support none of those with the exact name.
+    /// Returns the indices of the wildcard certificates that cover `host`. They are also the fallback for clients that
+    /// support no certificate with the exact name.
     pub(super) fn wildcards(&self, host: &str) -> &[usize] {
         let Some((_, parent)) = host.split_once('.') else { return &[] };
         self.wildcard.get(parent).map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// Whether a request for `host` may come over a connection that was opened for `sni`. That is so if both names are
-    /// equal or have the same certificate: browsers use one connection for several hosts (connection coalescing).
-    /// Clients without `sni`, such as an nginx in front, get the first certificate whatever they request.
+    /// Whether a request for `host` may come over a connection that was opened for `sni`. It may if both names are
+    /// equal or share a certificate, because browsers use one connection for several hosts (connection coalescing). A
+    /// client without `sni`, such as an nginx in front, cannot choose a certificate, so it may request any host.
     pub(super) fn covers(&self, sni: Option<&str>, host: &str) -> bool {
         const DEFAULT: &[usize] = &[0];
+
         let Some(sni) = sni.filter(|sni| *sni != host) else { return true };
         let served = match self.find(sni) {
             [] => DEFAULT,
@@ -89,16 +91,17 @@ mod tests {
             (Some("b.com"), "b.com"),
             // No certificate has this name, but the names are equal.
             (Some("c.com"), "c.com"),
-            // Clients without a name get the first certificate. They cannot get another one.
+            // Clients without SNI always get the first certificate, so they may request any host.
             (None, "a.com"),
             (None, "b.com"),
             (None, "10.0.0.1"),
             (None, "c.com"),
-            // Clients with an unknown name get the first certificate too.
+            // A client with an unknown SNI gets the first certificate, so it may request that certificate's hosts.
             (Some("c.com"), "a.com"),
         ] {
             assert!(names.covers(sni, host), "{sni:?} {host}");
         }
+
         for (sni, host) in [
             (Some("a.com"), "b.com"),
             (Some("b.com"), "a.com"),

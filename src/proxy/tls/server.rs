@@ -31,10 +31,13 @@ use crate::tls::{TlsError, refusal};
 
 /// The ALPN protocols, the preferred one first.
 const ALPN: &[&[u8]] = &[ALPN_HTTP2, b"http/1.1", b"http/1.0"];
+
 /// The ALPN protocol of the ACME TLS-ALPN-01 challenge (RFC 8737).
 const ALPN_ACME: &[u8] = b"acme-tls/1";
+
 /// The cipher suites of Mozilla's intermediate profile in its order, without DHE, which no client needs any more. The
-/// server's order counts: OpenSSL clients prefer AES with 256 bits, which takes more work and protects no better.
+/// server's order takes precedence, because OpenSSL clients would choose AES-256, which costs more CPU time and
+/// protects no better.
 const SUITES: [SupportedCipherSuite; 9] = [
     cipher_suite::TLS13_AES_128_GCM_SHA256,
     cipher_suite::TLS13_AES_256_GCM_SHA384,
@@ -46,8 +49,10 @@ const SUITES: [SupportedCipherSuite; 9] = [
     cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
     cipher_suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 ];
+
 /// How many bytes are read at once.
 const READ_BYTES: usize = 4096;
+
 /// Memory of a handshake's task and state, without the bytes that the client has sent.
 const HANDSHAKE_BYTES: usize = 10 * 1024;
 
@@ -70,7 +75,7 @@ pub(crate) struct Server {
     handshakes: Handshakes,
 }
 
-/// All certificates by where they come from.
+/// All certificates, grouped by their origin.
 #[derive(Debug, Default)]
 struct Sources {
     files: Files,
@@ -115,7 +120,7 @@ impl Server {
     /// Replaces the certificates from files.
     ///
     /// # Errors
-    /// A new certificate is not valid today. The current ones stay in use then.
+    /// A new certificate has expired or is not valid yet. The current ones stay in use then.
     pub(super) fn replace_files(&self, files: Files) -> Result<(), TlsError> {
         self.update(|sources| {
             sources.files.check_replacement(&files)?;
@@ -129,7 +134,7 @@ impl Server {
         self.update(|sources| sources.acme = sources.acme.next(managed));
     }
 
-    /// Changes the sources of certificates, then the table of those in use.
+    /// Applies `change` to the sources of certificates, and rebuilds the table of certificates in use.
     fn update<T>(&self, change: impl FnOnce(&mut Sources) -> T) -> T {
         let mut sources = self.sources.lock();
         let result = change(&mut sources);
@@ -137,8 +142,8 @@ impl Server {
         result
     }
 
-    /// Does the handshake of a connection that was accepted at `since`. If it fails, answers the client, counts the
-    /// failure and returns `None`.
+    /// Does the TLS handshake of a connection that was accepted at `since`. If it fails, sends the client an alert or
+    /// error page where possible, counts the failure and returns `None`.
     pub(crate) async fn accept(
         &self,
         shared: &Shared,
@@ -150,6 +155,7 @@ impl Server {
         let counters = &shared.counters;
         let config = shared.config.load_full();
         let _state = account.charge(HANDSHAKE_BYTES);
+
         let slot = self.handshakes.begin(account.network(), shared.admission.handshake_limit());
         let result = tokio::select! {
         biased;
@@ -159,6 +165,7 @@ impl Server {
         Err(HandshakeEnd::Dropped)
         }
         };
+
         match result {
             Ok(stream) => {
                 counters.tls_handshakes.inc();
@@ -198,13 +205,14 @@ impl Server {
             Some(_) => None,
         };
         let Some((key, protocols)) = special else { return Arc::clone(&self.config) };
+
         let mut config = ServerConfig::clone(&self.config);
         config.cert_resolver = Arc::new(SingleCertAndKey::from(key));
         config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(config)
     }
 
-    /// Does the handshake. `charge` counts the buffers of rustls.
+    /// Reads the `ClientHello` and completes the handshake. `charge` accounts for the buffers of rustls.
     async fn handshake(
         &self,
         client: TcpStream,
@@ -238,7 +246,7 @@ impl Server {
                 Err(client.into_tcp().map_or(HandshakeEnd::Dropped, |tcp| HandshakeEnd::Validated(tcp, reply)))
             }
             Ok(Ok(stream)) => Ok(stream.into()),
-            // rustls has sent an alert. The client gets time to read it, since closing now could cause a reset.
+            // rustls has sent an alert. Give the client time to read it, since closing now could cause a reset.
             Ok(Err((_, client))) => {
                 Err(client.into_tcp().map_or(HandshakeEnd::Dropped, |tcp| HandshakeEnd::Rejected(tcp, Vec::new())))
             }
@@ -253,8 +261,10 @@ fn config(certificates: Arc<Certificates>) -> Result<ServerConfig, rustls::Error
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?
         .with_no_client_auth()
         .with_cert_resolver(certificates);
+
     config.ignore_client_order = true;
     config.alpn_protocols = ALPN.iter().map(|protocol| protocol.to_vec()).collect();
+
     // Session resumption uses tickets, encrypted with a key that rotates every few hours. The proxy stores no sessions.
     config.ticketer = aws_lc_rs::Ticketer::new()?;
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -282,7 +292,8 @@ enum HelloError {
     Rejected(Vec<u8>),
 }
 
-/// Reads a `ClientHello`. Its first bytes must arrive by `first`, all of it by `whole`. Adds its bytes to `charge`.
+/// Reads a `ClientHello`, and adds its size to `charge`. Its first bytes must arrive by `first_byte_deadline`, and all
+/// of it by `hello_deadline`.
 async fn read_hello(
     client: &TcpStream,
     charge: &Charge,
@@ -302,12 +313,12 @@ async fn read_hello(
 
     let mut deadline = first_byte_deadline;
     loop {
-        // A new socket is reported as readable even if nothing has arrived. So only a successful read counts.
         timeout_at(deadline, client.readable())
             .await
             .map_err(|_| HelloError::TimedOut)?
             .map_err(|_| HelloError::Closed)?;
-        // Inside the loop, so that no buffer is held while waiting.
+
+        // Declare the buffer after the await, so that it is not part of the future while the client is silent.
         let mut buffer = [0; READ_BYTES];
         match client.try_read(&mut buffer) {
             Ok(0) => return Err(HelloError::Closed),
@@ -326,12 +337,14 @@ async fn read_hello(
     }
 }
 
-/// Gives bytes to rustls. Returns the message if it is complete, or the alert that the client must get.
+/// Passes bytes to rustls. Returns the `ClientHello` once it is complete. The error is the TLS alert to send to the
+/// client.
 fn feed(acceptor: &mut Acceptor, mut bytes: &[u8]) -> Result<Option<Accepted>, Vec<u8>> {
-    // rustls accepts no more bytes when its buffer is full without a complete message.
+    // Stop early if rustls takes no more bytes, which happens when its buffer is full without a complete message.
     while !bytes.is_empty() && acceptor.read_tls(&mut bytes).is_ok_and(|count| count > 0) {}
+
     match acceptor.accept() {
-        // Bytes that follow the message would be lost.
+        // Reject the client if rustls has not taken all bytes, because the remainder would be lost.
         Ok(_) if !bytes.is_empty() => Err(DECODE_ERROR.to_vec()),
         Ok(accepted) => Ok(accepted),
         Err((_, mut alert)) => {

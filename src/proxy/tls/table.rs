@@ -38,13 +38,13 @@ impl Files {
         if errors.is_empty() { Ok(Self(loaded)) } else { Err(TlsError(errors)) }
     }
 
-    /// Returns the reasons why clients refuse some certificates today.
+    /// Returns an error message for each certificate that has expired or is not valid yet.
     pub(super) fn validity_errors(&self) -> impl Iterator<Item = &str> {
         self.0.iter().filter_map(|loaded| loaded.validity_error.as_deref())
     }
 
-    /// Checks certificates that are to replace these. Present ones may stay after they have expired, but new ones must
-    /// be valid.
+    /// Checks whether `next` may replace the current certificates. One that is already in use may stay even if it has
+    /// expired, but each new one must be valid.
     pub(super) fn check_replacement(&self, next: &Self) -> Result<(), TlsError> {
         let is_in_use = |loaded: &Loaded| self.0.iter().any(|current| current.key.cert == loaded.key.cert);
         let new = next.0.iter().filter(|loaded| !is_in_use(loaded));
@@ -66,7 +66,7 @@ struct Ready {
 pub(super) struct Acme {
     managed: Arc<Managed>,
     ready: Vec<Ready>,
-    /// For names that have no certificate yet. `None` if the balancer does not use ACME.
+    /// The placeholder for names that have no certificate yet. `None` if the balancer does not use ACME.
     self_signed: Option<Arc<CertifiedKey>>,
 }
 
@@ -119,7 +119,7 @@ fn signed(SelfSigned { leaf, key }: SelfSigned) -> Option<Arc<CertifiedKey>> {
     Some(Arc::new(CertifiedKey::new(vec![leaf], key)))
 }
 
-/// An index of all certificates. It never changes: a new one replaces it.
+/// An immutable index of all certificates. Each change builds a new table.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     /// Certificates from files, then the self-signed one, then the managed ones.
@@ -127,10 +127,10 @@ pub(super) struct Table {
     /// The number of `keys` from files.
     file_count: usize,
     names: Names,
-    /// Certificates for addresses of this balancer.
+    /// Certificates for IP addresses of this balancer.
     addresses: Vec<(IpAddr, Arc<CertifiedKey>)>,
     pub(super) managed: Arc<Managed>,
-    /// [`Managed::everywhere`], for fast search.
+    /// The names whose certificate every balancer has ([`Managed::everywhere`]), indexed for fast lookup.
     everywhere: Names,
 }
 
@@ -142,6 +142,7 @@ impl Table {
         let file_count = keys.len();
         let in_files = Names::new(names.iter().map(Vec::as_slice));
         let is_free = |name: &str| in_files.find(name).is_empty();
+
         let mut addresses = Vec::new();
         let mut ready = HashMap::new();
         for Ready { certificate, key } in &acme.ready {
@@ -192,8 +193,9 @@ impl Table {
         keys.clone().find(is_supported).or_else(|| keys.next()).cloned()
     }
 
-    /// Returns the certificate for a client that has connected to `local` without SNI. Behind NAT, `local` is a private
-    /// address. Then a certificate for an address of the same family is taken.
+    /// Returns the certificate for a client that has connected to the address `local` without SNI. Behind NAT, `local`
+    /// is a private address that has no certificate, so the fallback is one for another address, preferably of the same
+    /// family.
     pub(super) fn of_address(&self, local: IpAddr) -> Option<&Arc<CertifiedKey>> {
         let local = local.to_canonical();
         let best = self.addresses.iter().min_by_key(|(ip, _)| (*ip != local, ip.is_ipv4() != local.is_ipv4()));
@@ -205,7 +207,7 @@ impl Table {
         self.managed.challenges.iter().find(|(wanted, _)| wanted.to_string() == name).map(|(_, digest)| digest)
     }
 
-    /// Whether there is any certificate, also a self-signed one.
+    /// Whether there is any certificate, even if only a self-signed one.
     pub(super) fn has_any(&self) -> bool {
         !self.keys.is_empty()
     }
@@ -221,13 +223,12 @@ impl Table {
         thumbprint.is_some() && !(certificates.is_empty() && pending.is_empty())
     }
 
-    /// Whether a certificate has this host.
+    /// Whether any certificate covers `host`.
     pub(super) fn has(&self, host: &str) -> bool {
         !self.names.find(host).is_empty()
     }
 
-    /// Whether clients may be told to use only HTTPS for this host: its certificate is in a file, or every balancer has
-    /// it.
+    /// Whether clients may be sent to HTTPS for `host`: its certificate comes from a file, or every balancer has it.
     pub(super) fn is_secure(&self, host: &str) -> bool {
         let is_in_file = || self.names.find(host).iter().any(|at| *at < self.file_count);
         !self.everywhere.find(host).is_empty() || is_in_file()

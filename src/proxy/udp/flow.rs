@@ -48,7 +48,7 @@ pub(crate) struct Entry {
     /// The task that forwards the backend's replies.
     pub(crate) reply_task: AbortHandle,
     pub(crate) _slot: FlowSlot,
-    /// Backends that were unreachable since the last answer.
+    /// Backends that were unreachable since the last reply.
     pub(crate) tried: Vec<SocketAddr>,
 }
 
@@ -69,7 +69,8 @@ pub(crate) struct Flow {
     pub(crate) lease: Lease,
     /// The latest pool in which the backend was found.
     pub(crate) pool: RefCell<Arc<Pool>>,
-    /// The position in the table. `None` before the flow is in it, and after the client was moved to another backend.
+    /// The flow's position in the table. `None` before it is inserted, and after the client was moved to another
+    /// backend.
     pub(crate) id: Cell<Option<FlowId>>,
     /// When the first datagram since the last reply was sent. `None` if none was sent since.
     pub(crate) awaiting_since: Cell<Option<Instant>>,

@@ -1,8 +1,8 @@
-//! The table of a worker's UDP flows, and the choice of the flow to evict when it is full. Does no I/O.
+//! The table of a worker's UDP flows, and the choice of the flow to evict when it is full.
 //!
-//! A flow is *proven* when its client has sent another datagram after an answer: senders with a spoofed address do not
-//! receive answers. (The kernel's connection tracking calls such flows "assured", and keeps them too when its table is
-//! full.)
+//! A flow is *proven* when its client has sent another datagram after a reply, which suggests a real address: spoofed
+//! senders receive no replies. (The kernel's connection tracking calls such flows "assured", and also keeps them when
+//! its table is full.)
 //!
 //! This module does no I/O.
 
@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::io::lru::{List, Table};
 use crate::limit::hosts::Hosts;
 
-/// The flows of one listening socket.
+/// Identifies the set of flows of one listening socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Group(u32);
 
@@ -31,7 +31,7 @@ pub(super) struct Key {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FlowId(u32);
 
-/// How many random flows are compared to find one of a host that has many.
+/// Number of random flows that are sampled to find a host with many flows.
 const DRAWS: usize = 8;
 
 #[derive(Debug)]
@@ -76,6 +76,7 @@ impl<T> Flows<T> {
         if at == self.groups.len() {
             self.groups.push(None);
         }
+
         self.groups[at] = Some(Lists::default());
         Group(u32::try_from(at).unwrap_or(u32::MAX))
     }
@@ -85,6 +86,7 @@ impl<T> Flows<T> {
         let Some(lists) = self.groups.get_mut(group.0 as usize) else {
             return true;
         };
+
         let is_empty = lists.as_ref().is_none_or(|lists| lists.unproven.len() + lists.proven.len() == 0);
         if is_empty {
             *lists = None;
@@ -130,8 +132,9 @@ impl<T> Flows<T> {
         let entry = self.table.remove(id.0)?;
         self.index.remove(&entry.key);
         self.hosts.remove(entry.key.client.ip());
+
         if self.index.is_empty() {
-            // Frees the memory that a flood has needed.
+            // Release the capacity that a flood has left behind in the index.
             self.index.shrink_to_fit();
         }
         Some(entry.value)
@@ -144,9 +147,9 @@ impl<T> Flows<T> {
         self.oldest_if_quiet(&lists.unproven, now, quiet)
     }
 
-    /// Finds a flow that a new one of `newcomer` may evict if [`Flows::evictable`] finds none. It may be proven, but
-    /// its host has at least 1/16 of all flows, and at least 2 more than the newcomer. Hosts with fewer flows lose
-    /// none: the newcomers may be spoofed, with any number of addresses.
+    /// Finds a flow that a new flow of `newcomer` may evict if [`Flows::evictable`] finds none. The victim may be
+    /// proven, but its host has at least 1/16 of all flows, and at least 2 more than the newcomer. Hosts with fewer
+    /// flows lose none, because an attacker can spoof newcomers from any number of addresses.
     ///
     /// Compares a few random flows, so that the cost does not grow with their number. A host with a quarter of all
     /// flows is found nine times out of ten.
@@ -157,17 +160,18 @@ impl<T> Flows<T> {
             let entry = self.table.get(at)?;
             Some((self.hosts.count(entry.key.client.ip()), Reverse(entry.last_active), at))
         });
+
         let (most, _, at) = drawn.max()?;
         Hosts::is_evictable(most, self.len(), self.hosts.count(newcomer)).then_some(FlowId(at))
     }
 
-    /// Finds a flow that has been idle for `idle`.
+    /// Finds a flow that has been idle for at least `idle`.
     pub(super) fn idle(&self, now: Instant, idle: Duration) -> Option<FlowId> {
         let mut lists = self.groups.iter().flatten().flat_map(|lists| [&lists.unproven, &lists.proven]);
         lists.find_map(|list| self.oldest_if_quiet(list, now, idle))
     }
 
-    /// Returns all flows that have been idle for `quiet`.
+    /// Returns all flows that have been idle for at least `quiet`.
     pub(super) fn all_quiet(&self, now: Instant, quiet: Duration) -> impl Iterator<Item = (FlowId, &T)> {
         let lists = self.groups.iter().flatten().flat_map(|lists| [&lists.unproven, &lists.proven]);
         let is_quiet = move |entry: &Entry<T>| now.saturating_duration_since(entry.last_active) >= quiet;
@@ -197,7 +201,7 @@ impl<T> Flows<T> {
         self.change_list(id.0, Table::link);
     }
 
-    /// Links a flow to its list, or unlinks it.
+    /// Calls `change`, which links or unlinks the flow at position `at`, with the list to which that flow belongs.
     fn change_list(&mut self, at: u32, change: impl FnOnce(&mut Table<Entry<T>>, &mut List, u32)) {
         let Some(entry) = self.table.get(at) else { return };
         let Some(Some(lists)) = self.groups.get_mut(entry.key.group.0 as usize) else { return };
@@ -227,17 +231,21 @@ mod tests {
         let first = flows.insert(key(large, 1), "first", at(1));
         flows.insert(key(large, 2), "second", at(2));
         flows.insert(key(large, 3), "third", at(3));
+
         let quietest =
             |flows: &Flows<&'static str>, now| flows.evictable(now, QUIET).and_then(|id| flows.get(id)).copied();
         assert_eq!(quietest(&flows, at(10)), None, "no flow has been quiet for long enough");
         assert_eq!(quietest(&flows, at(11)), Some("first"));
+
         flows.touch(first, at(4));
         assert_eq!(quietest(&flows, at(20)), Some("second"));
+
         flows.prove(flows.find(&key(large, 2)).unwrap());
         assert_eq!(quietest(&flows, at(20)), Some("third"));
         flows.prove(flows.find(&key(large, 3)).unwrap());
         flows.prove(first);
         assert_eq!(quietest(&flows, at(20)), Some("small"));
+
         flows.prove(flows.find(&key(small, 1)).unwrap());
         assert_eq!(quietest(&flows, at(99)), None);
     }
@@ -272,7 +280,8 @@ mod tests {
         }
         assert_eq!(flows.evictable_of_busy_host(newcomer), None, "each host has one flow");
         assert_eq!((flows.len(), flows.hosts.len()), (4, 4));
-        // A host with 2 of many flows keeps them.
+
+        // A host that has only 2 of many flows is not busy, and loses none.
         for last in 4..=20 {
             for port in 1..=2 {
                 flows.insert(key_of([10, 0, 0, last], port), local, start);
@@ -346,6 +355,7 @@ mod tests {
             let id = flows.evictable(at, QUIET);
             assert_eq!(id.and_then(|id| flows.get(id)).copied(), quietest.map(|flow| flow.value));
             assert_eq!(flows.len(), model.len());
+
             if step % 100 == 0 {
                 for group in groups {
                     let mut of_group: Vec<u32> =

@@ -22,20 +22,23 @@ pub(super) fn connect(backend: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Binds a flow to the port of the aliases, at a random address in 127.128.0.0/9.
+/// Binds the socket of a flow that goes to a tunnel alias: to the alias's own `port`, at a random address in
+/// 127.128.0.0/9.
 ///
-/// Each user can send from any loopback address with `IP_PKTINFO`, and so pose as a flow at an ephemeral port. But no other user
-/// can send from this port, if it is below 1024.
+/// An ephemeral port would not identify the flow, because any local user can send from any loopback address with
+/// `IP_PKTINFO`. But no other user can send from `port`, if it is below 1024.
 fn bind_for_alias(socket: &Socket, port: u16) -> io::Result<()> {
     let bind = || {
         let ip = Ipv4Addr::new(127, fastrand::u8(128..), fastrand::u8(..), fastrand::u8(1..255));
         socket.bind(&SocketAddr::from((ip, port)).into())
     };
-    // Two flows rarely draw the same of 8 million addresses.
+
+    // Retry in case another flow has drawn the same of the 8 million addresses. That is rare, so three tries are
+    // enough.
     bind().or_else(|_| bind()).or_else(|_| bind())
 }
 
-/// Buffer for a datagram's control messages, in which the kernel tells its destination address.
+/// Buffer for a datagram's control messages, in which the kernel reports its destination address.
 #[derive(Debug)]
 pub(crate) struct Control(Vec<u8>);
 
@@ -65,8 +68,11 @@ pub(super) fn receive(
         let (length, client) = socket.recv_from(buffer)?;
         return Ok(Received { length, client: without_flow_label(client), local: bound });
     }
+
+    // A socket at a wildcard address learns the datagram's destination from a control message.
     let mut slices = [IoSliceMut::new(buffer)];
     let message = recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut slices, Some(&mut control.0), MsgFlags::empty())?;
+
     let local = message.cmsgs()?.find_map(|control| match control {
         ControlMessageOwned::Ipv4PacketInfo(info) => {
             Some(IpAddr::from(u32::from_be(info.ipi_spec_dst.s_addr).to_be_bytes()))
@@ -78,6 +84,7 @@ pub(super) fn receive(
         let v4 = || address.as_sockaddr_in().map(|v4| SocketAddr::V4((*v4).into()));
         v4().or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::V6((*v6).into())))
     });
+
     match (client, local) {
         (Some(client), Some(local)) => {
             Ok(Received { length: message.bytes, client: without_flow_label(client), local })

@@ -1,4 +1,4 @@
-//! Ends a relay in an orderly way when a drain demands it: with a FIN, and for WebSocket with a close frame before that.
+//! Closes a relay gracefully when a drain requires it: with a FIN, and for WebSocket with a close frame before that.
 
 use std::future::poll_fn;
 use std::task::{Context, Poll};
@@ -15,9 +15,11 @@ use crate::io::stream::StreamRef;
 use crate::upstream::drain::{Demand, DrainWatch, Usage};
 use crate::worker::Worker;
 
-/// How long the last bytes of the client may take to reach the backend, such as its answer to a close frame.
+/// How long the client's last bytes, such as its reply to a close frame, may take to reach the backend.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long late bytes are read and dropped. They would cause a reset. An idle client may not see the FIN for hours.
+
+/// How long to read and discard late input before closing, since unread input would cause a reset. The wait is short
+/// because an idle client may not react to the FIN for hours.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// The protocol that a relay carries.
@@ -36,15 +38,15 @@ pub(super) struct Ending {
     watch: DrainWatch,
     changes: Notified,
     is_registered: bool,
-    /// Whether the backend has got the FIN already, and may still answer the client's last request.
+    /// Whether the FIN was already sent to the backend, which may still respond to the client's last request.
     is_half_closed: bool,
 }
 
 impl Ending {
-    /// `down` is the direction from the backend, before it has moved any bytes.
+    /// Prepares to watch for a drain. `down` is the direction from the backend, and must not have moved any bytes yet.
     pub(super) fn new(worker: &Worker, payload: Payload, down: &mut Direction<'_>) -> Self {
         if payload == Payload::WebSocket {
-            // Frames cannot be seen in a pipe.
+            // Frame boundaries must be tracked, which is impossible for bytes that are spliced through a pipe.
             down.bulk.disable();
             down.boundaries = Some(Box::new(Boundaries::websocket()));
             down.follow_messages();
@@ -59,7 +61,8 @@ impl Ending {
         }
     }
 
-    /// Returns `polled`, the result of the relay's turn, or [`Outcome::Drained`] if [`close`] must follow.
+    /// Passes on `polled`, the result of polling the relay, unless a drain ends the relay. Then it returns
+    /// [`Outcome::Drained`], and the caller must run [`close`].
     #[inline]
     pub(super) fn poll(
         &mut self,
@@ -72,6 +75,7 @@ impl Ending {
         if !std::mem::replace(&mut self.is_registered, true) {
             self.changes.register(cx);
         }
+
         match polled {
             Poll::Pending if self.watch.is_needed(worker, relay.load) => self.poll_drain(cx, worker, lease, relay),
             Poll::Ready(Outcome::Finished) if self.is_half_closed => Poll::Ready(Outcome::Drained),
@@ -99,6 +103,7 @@ impl Ending {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let is_at_boundary = relay.down.boundaries.as_mut().is_none_or(|boundaries| boundaries.end());
         if is_at_boundary || demand == Demand::EndNow { Poll::Ready(Outcome::Drained) } else { Poll::Pending }
     }
@@ -107,7 +112,8 @@ impl Ending {
         if self.payload != Payload::Tcp {
             return Usage::Stream;
         }
-        // Bytes that wait for a slow receiver are a transfer in progress.
+
+        // A direction that holds bytes for a slow receiver has a transfer in progress, so it is not idle.
         let is_empty = |direction: &Direction<'_>| direction.is_waiting || direction.is_done;
         let awaits_last_response = self.is_half_closed && relay.is_response_due;
         let is_idle = is_empty(&relay.up) && is_empty(&relay.down) && !awaits_last_response;
@@ -116,7 +122,7 @@ impl Ending {
 }
 
 impl Direction<'_> {
-    /// Reads no more, and ends the direction after the bytes that it holds and `last`.
+    /// Stops reading. The direction sends its buffered bytes, then `last`, and then closes.
     fn end_with(&mut self, last: &[u8]) {
         if !last.is_empty() && !self.is_eof {
             let bytes = [self.waiting(), last].concat();
@@ -131,17 +137,20 @@ impl Direction<'_> {
     }
 }
 
-/// Ends both connections. The backend is free after [`REPLY_TIMEOUT`] at most, even if the client is slow.
+/// Closes both connections gracefully. The backend is released after [`REPLY_TIMEOUT`] at most, even if the client is
+/// slow.
 pub(super) async fn close(relay: &mut Relay<'_>, lease: &Lease) {
     let Relay { up, down, client, backend, is_finished, .. } = relay;
     match down.boundaries.take() {
-        // The client answers the close frame with its own, which tells the backend.
+        // Send a close frame to the client only. It replies with its own close frame, which is relayed to the backend.
         Some(boundaries) => down.end_with(boundaries.farewell()),
         None => {
             up.end_with(&[]);
             down.end_with(&[]);
         }
     }
+
+    // Wait for the client's last bytes to reach the backend, and then release the backend.
     let both = poll_fn(|cx| {
         let _ = down.poll(cx, backend, client, false);
         up.poll(cx, client, backend, false)
@@ -149,16 +158,20 @@ pub(super) async fn close(relay: &mut Relay<'_>, lease: &Lease) {
     let _ = timeout(REPLY_TIMEOUT, both).await;
     let _ = poll_fn(|cx| Poll::Ready(backend.poll_close_write(cx))).await;
     lease.end();
+
+    // Deliver the remaining bytes to the client.
     let rest = timeout(LINGER_MAX, poll_fn(|cx| down.poll(cx, backend, client, false))).await;
     *is_finished = matches!(rest, Ok(Ok(())));
     if *is_finished {
-        // A relay that has finished by itself has left the FIN to the close.
+        // Send the FIN explicitly: a direction that finishes last leaves it to the socket's close, which comes only
+        // after the linger.
         let _ = poll_fn(|cx| Poll::Ready(client.poll_close_write(cx))).await;
         let _ = timeout(LINGER, async { tokio::join!(discard_input(client), discard_input(backend)) }).await;
     }
 }
 
-/// Reads and drops input until it ends. Holds no buffer while it waits, because a drain ends thousands of connections at once.
+/// Reads and discards input until EOF, for at most [`LINGER`]. Holds no buffer while it waits, because a drain closes
+/// thousands of connections at once.
 async fn discard_input(side: &mut StreamRef<'_>) {
     discard(LINGER, |cx| side.poll_read(cx, &mut [0; 2048]).map(Result::unwrap_or_default)).await;
 }

@@ -35,6 +35,7 @@ async fn after_five_bytes(before_close: fn(&TcpStream)) -> (Vec<u8>, Option<Resu
     backend.write_all(b"hello").await.unwrap();
     before_close(&backend);
     drop(backend);
+
     // Wait until the bytes and the close have arrived.
     from.ready(Interest::READABLE).await.unwrap();
     while !from.ready(Interest::READABLE | Interest::ERROR).await.unwrap().is_read_closed() {
@@ -46,6 +47,7 @@ async fn after_five_bytes(before_close: fn(&TcpStream)) -> (Vec<u8>, Option<Resu
     let mut direction = Direction::new(Bytes::new(), None);
     let polled = poll_fn(|cx| Poll::Ready(direction.poll(cx, &mut from_side, &mut to_side, false))).await;
     assert!(direction.buffer.is_none() || !direction.is_done);
+
     let mut got = vec![0; 5];
     client.read_exact(&mut got).await.unwrap();
     let is_ended = client.try_read(&mut [0]).is_ok_and(|count| count == 0);
@@ -75,9 +77,11 @@ async fn bytes_that_waited_are_no_sign_of_life() {
     let (to, client) = pair().await;
     let reading = tokio::spawn(async move { tokio::io::copy(&mut { client }, &mut tokio::io::sink()).await });
     let mut direction = Direction::new(Bytes::new(), None);
-    // Enough for a bulk transfer, so that the rest is spliced.
+
+    // Send enough to count as a bulk transfer, so that the later bytes are spliced.
     let bytes = 4 * BUFFER_BYTES;
     backend.write_all(&vec![7; bytes]).await.unwrap();
+
     // Wait until all bytes have arrived, before the first read.
     let mut peeked = vec![0; bytes];
     while from.peek(&mut peeked).await.unwrap() < bytes {
@@ -85,6 +89,7 @@ async fn bytes_that_waited_are_no_sign_of_life() {
     }
     assert_eq!(signs_of_life(&mut direction, &from, &to, bytes).await, 1);
     assert!(direction.bulk.is_active());
+
     // After all input was read, new bytes are a sign of life.
     let mut from_side = StreamRef::Plain(&from);
     let mut to_side = StreamRef::Plain(&to);
@@ -92,6 +97,7 @@ async fn bytes_that_waited_are_no_sign_of_life() {
     assert!(step.is_pending() && direction.pipe.is_none() && direction.buffer.is_none());
     backend.write_all(b"more").await.unwrap();
     assert_eq!(signs_of_life(&mut direction, &from, &to, 4).await, 1);
+
     drop((direction, to));
     reading.await.unwrap().unwrap();
 }
@@ -108,9 +114,12 @@ async fn bytes_behind_a_waiting_piece_are_no_sign_of_life() {
         assert!(direction.poll(cx, &mut from_side, &mut to_side, false).is_pending());
         Poll::Ready(())
     };
+
     poll_fn(|cx| turn(cx, &mut direction)).await;
     assert!(direction.awaits_data());
-    // The client reads nothing for now. The kernel may still accept a few pieces for it.
+
+    // The client reads nothing for now. Keep sending until the kernel's buffers are full and a piece stays in the
+    // direction.
     while direction.waiting().is_empty() {
         while to.try_write(&[7; BUFFER_BYTES]).is_ok() {}
         backend.write_all(b"piece").await.unwrap();
@@ -118,6 +127,7 @@ async fn bytes_behind_a_waiting_piece_are_no_sign_of_life() {
         poll_fn(|cx| turn(cx, &mut direction)).await;
         assert!(std::mem::take(&mut direction.has_arrived));
     }
+
     let count = counter.get();
     backend.write_all(b"more").await.unwrap();
     from.readable().await.unwrap();
@@ -128,6 +138,7 @@ async fn bytes_behind_a_waiting_piece_are_no_sign_of_life() {
     })
     .await;
     assert!(!direction.has_arrived);
+
     drop((direction, to));
     reading.await.unwrap().unwrap();
 }
