@@ -364,10 +364,11 @@ impl Offer {
     /// # Errors
     /// Returns the first limit or rule that the offer breaks.
     pub fn check(&self) -> Result<(), OfferError> {
-        let domains = self.apps.iter().map(|(app, _)| app.domains.len() * app.paths.len()).sum();
         if self.apps.len() > APPS_MAX {
             return Err(OfferError::Apps(self.apps.len()));
         }
+
+        let domains = self.apps.iter().map(|(app, _)| app.domains.len() * app.paths.len()).sum();
         if domains > DOMAINS_MAX {
             return Err(OfferError::Domains(domains));
         }
@@ -408,7 +409,9 @@ impl App {
         settings.stays_drained = true;
         settings.has_wrong_status = true;
         settings.promotion = if self.is_internal() { Promotion::Forced } else { Promotion::None };
-        settings.release = "x".repeat(crate::name::RELEASE_BYTES_MAX).parse().ok().filter(|_| has_program);
+
+        let longest_release = || "x".repeat(crate::name::RELEASE_BYTES_MAX).parse().ok();
+        settings.release = if has_program { longest_release() } else { None };
         app
     }
 
@@ -464,7 +467,8 @@ impl App {
     /// and so is all that has a domain. Other TCP and UDP ports, such as those of databases, are internal.
     #[must_use]
     pub fn clients(&self) -> Clients {
-        let is_public = self.protocol.transport() == Transport::Http || self.has_domains() && !self.domains.is_empty();
+        let is_public =
+            self.protocol.transport() == Transport::Http || (self.has_domains() && !self.domains.is_empty());
         self.settings.root.clients.clone().unwrap_or_else(if is_public { Clients::any } else { Clients::internal })
     }
 

@@ -46,8 +46,10 @@ pub struct RequestPath<'t> {
 struct Readings {
     decoded: String,
     loose: String,
-    /// The position of each written segment behind the first one, as far as a prefix can reach. Empty segments do not count.
-    starts: Vec<usize>,
+    /// The byte offsets at which the second, third and later segments of the undecoded path begin: `[3, 6]` for
+    /// `/a/b//c`. Empty segments are skipped. The list has no more segments than the longest [`PathPrefix`] can have.
+    segment_starts: Vec<usize>,
+    /// See [`RequestPath::has_slash_in_parameter`].
     has_slash_in_parameter: bool,
 }
 
@@ -109,15 +111,20 @@ impl<'t> RequestPath<'t> {
         self.readings.get_or_init(|| {
             let decoded = decode_fully(self.resolved().as_bytes());
             let decoded = String::from_utf8_lossy(&decoded);
-            let names = decoded.split(['/', '\\']).filter_map(|segment| segment.split(';').next());
-            let bytes = self.written().as_bytes();
+            let segments = decoded.split(['/', '\\']).map(without_parameters);
+            let loose = segments.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect();
+
+            // Each segment of a prefix takes at least two bytes, so no prefix reaches further segments.
+            let written = self.written().as_bytes();
+            let segment_starts = (2..written.len())
+                .filter(|at| written[at - 1] == b'/' && written[*at] != b'/')
+                .take(PATH_BYTES_MAX / 2)
+                .collect();
+
             Box::new(Readings {
                 decoded: fully_decoded(self.written()),
-                loose: names.filter(|name| !matches!(*name, "" | ".")).flat_map(|name| ["/", name]).collect(),
-                starts: (2..bytes.len())
-                    .filter(|at| bytes[at - 1] == b'/' && bytes[*at] != b'/')
-                    .take(PATH_BYTES_MAX / 2)
-                    .collect(),
+                loose,
+                segment_starts,
                 has_slash_in_parameter: self.written().split('/').any(has_slash_in_parameter),
             })
         })
@@ -150,8 +157,8 @@ impl<'t> RequestPath<'t> {
         if self.is_plain() {
             return self.written().ends_with('/');
         }
-        let decoded = self.fully_decoded();
-        let last = decoded.rsplit(['/', '\\']).next().and_then(|last| last.split(';').next());
+
+        let last = self.fully_decoded().rsplit(['/', '\\']).next().map(without_parameters);
         matches!(last, Some("" | "." | ".."))
     }
 
@@ -165,18 +172,19 @@ impl<'t> RequestPath<'t> {
     /// `@scope%2fname`.
     #[must_use]
     pub fn is_unclear(&self, depth: usize) -> bool {
-        let is_joined = self.written().contains("//") || self.written().contains(['%', ';']);
+        let has_unclear_separator = self.written().contains("//") || self.written().contains(['%', ';']);
+
         self.resolved().is_empty()
-            // See [`merge_first_slashes`].
-            || self.written().starts_with("//")
-            // A backslash is a slash for some servers, and may not stand in a URL.
-            || self.written().contains('\\')
-            // `/a%2fb/..` is `/a` or `/`, and so is `/a//..`.
-            || (self.climbs && is_joined)
-            // `%252e%252e`, `..;x`, `..%5c`: `..` for a server that decodes once more, or cuts parameters away.
-            || has_hidden_dot_dot(self.resolved().as_bytes())
-            // `%2561dmin`: `admin` for a server that decodes once more.
-            || self.resolved().split('/').skip(1).take(depth).any(has_escaped_word_byte)
+    // Some servers take `x` in `//x/admin` for a host name.
+    || self.written().starts_with("//")
+    // A backslash is not valid in a URL, and some servers treat it as a slash.
+    || self.written().contains('\\')
+    // Servers disagree on which segment `..` removes: `/a%2fb/..` and `/a//..` can each be `/a` or `/`.
+    || (self.climbs && has_unclear_separator)
+    // `%252e%252e`, `..;x` and `..%5c` become `..` on a server that decodes twice or cuts off parameters.
+    || has_hidden_dot_dot(self.resolved().as_bytes())
+    // `%2561dmin` becomes `admin` on a server that decodes twice.
+    || self.resolved().split('/').skip(1).take(depth).any(has_escaped_word_byte)
     }
 
     /// Whether the undecoded path begins with `prefix`, also for servers that cut off the part behind a `;`. So does a
@@ -184,17 +192,18 @@ impl<'t> RequestPath<'t> {
     #[must_use]
     pub fn names(&self, prefix: &PathPrefix) -> bool {
         let rest = self.resolved().strip_prefix(prefix.as_str().trim_end_matches('/'));
-        rest.is_some_and(|rest| rest.starts_with('\n')) || self.behind(prefix, str::eq).is_some()
+        rest.is_some_and(|rest| rest.starts_with('\n')) || self.strip_prefix(prefix, str::eq).is_some()
     }
 
     /// Returns what follows `prefix` in the undecoded path, without the query. Matches in any case, and skips the part of a
     /// segment behind a `;`. The result is empty or begins with `/`, `;` or an escape.
     #[must_use]
     pub fn rest(&self, prefix: &PathPrefix) -> Option<&str> {
-        self.behind(prefix, str::eq_ignore_ascii_case)
+        self.strip_prefix(prefix, str::eq_ignore_ascii_case)
     }
 
-    fn behind<'s>(&'s self, prefix: &PathPrefix, is_same: fn(&str, &str) -> bool) -> Option<&'s str> {
+    /// Like [`Self::rest`], but compares the segments with `is_same`.
+    fn strip_prefix<'s>(&'s self, prefix: &PathPrefix, is_same: fn(&str, &str) -> bool) -> Option<&'s str> {
         let strip = |text: &'s str, segment: &str| {
             text.split_at_checked(segment.len()).filter(|(head, _)| is_same(head, segment)).map(|(_, rest)| rest)
         };
@@ -204,11 +213,13 @@ impl<'t> RequestPath<'t> {
         for (index, segment) in segments.enumerate() {
             // Parameters end at the next slash.
             rest.strip_prefix(['/', ';'])?;
-            rest = strip(&self.written()[*self.readings().starts.get(index)?..], segment)?;
+            let start = *self.readings().segment_starts.get(index)?;
+            rest = strip(&self.written()[start..], segment)?;
         }
-        let is_whole = matches!(rest.as_bytes(), [] | [b'/' | b';', ..])
+
+        let is_at_segment_end = matches!(rest.as_bytes(), [] | [b'/' | b';', ..])
             || matches!(escape(rest.as_bytes()), Some((b'/' | b';' | b'\\', _)));
-        is_whole.then_some(rest)
+        is_at_segment_end.then_some(rest)
     }
 
     /// Returns the path for servers that decode it any number of times, take `\` for a slash and then cut off parameters:
@@ -224,11 +235,18 @@ impl<'t> RequestPath<'t> {
     }
 }
 
+/// Returns a path segment up to its first `;`.
+fn without_parameters(segment: &str) -> &str {
+    segment.split_once(';').map_or(segment, |(name, _)| name)
+}
+
 fn has_slash_in_parameter(segment: &str) -> bool {
-    segment.contains(['%', '\\']) && {
-        let decoded = decode_fully(decode(segment.as_bytes()).as_deref().unwrap_or_default());
-        decoded.iter().skip_while(|byte| **byte != b';').any(|byte| matches!(byte, b'/' | b'\\'))
+    if !segment.contains(['%', '\\']) {
+        return false;
     }
+
+    let decoded = decode_fully(decode(segment.as_bytes()).as_deref().unwrap_or_default());
+    decoded.iter().skip_while(|byte| **byte != b';').any(|byte| matches!(byte, b'/' | b'\\'))
 }
 
 /// Decodes a path and resolves its dot segments. Also returns whether there was a `..`. Returns `None` if the path is
@@ -254,15 +272,15 @@ fn resolve(path: &str) -> Option<(String, bool)> {
 /// Whether nothing in a path can be read in two ways: no escape, parameter, backslash, doubled slash or dot segment, and
 /// only ASCII.
 fn is_plain(path: &str) -> bool {
-    let mut last = 0;
-    let mut has_dot = false;
-    let is_odd = path.bytes().any(|byte| {
-        let before = std::mem::replace(&mut last, byte);
-        has_dot |= before == b'/' && byte == b'.';
-        matches!(byte, b'%' | b';' | b'\\' | 0x80..) || (before == b'/' && byte == b'/')
+    let mut previous = 0;
+    let mut has_leading_dot = false;
+    let has_special_byte = path.bytes().any(|byte| {
+        let follows_slash = std::mem::replace(&mut previous, byte) == b'/';
+        has_leading_dot |= follows_slash && byte == b'.';
+        matches!(byte, b'%' | b';' | b'\\' | 0x80..) || (follows_slash && byte == b'/')
     });
     let has_dot_segment = || path.split('/').any(|segment| matches!(segment, "." | ".."));
-    !(is_odd || (has_dot && has_dot_segment()))
+    !(has_special_byte || (has_leading_dot && has_dot_segment()))
 }
 
 /// Undoes percent-encoding once. Returns `None` if a `%` begins no escape, or if there is a zero byte.
@@ -271,7 +289,7 @@ fn decode(text: &[u8]) -> Option<Vec<u8>> {
     let mut rest = text;
     while let [first, after @ ..] = rest {
         let (byte, after) = match (first, after) {
-            (b'%', [high, low, after @ ..]) => ((hex(*high)? << 4) | hex(*low)?, after),
+            (b'%', [high, low, after @ ..]) => (hex_byte(*high, *low)?, after),
             (b'%', _) => return None,
             (byte, after) => (*byte, after),
         };
@@ -284,8 +302,10 @@ fn decode(text: &[u8]) -> Option<Vec<u8>> {
     Some(decoded)
 }
 
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+/// Returns the byte that two hex digits encode, or `None` if one of them is not a hex digit.
+fn hex_byte(high: u8, low: u8) -> Option<u8> {
+    let value = |digit: u8| char::from(digit).to_digit(16);
+    u8::try_from((value(high)? << 4) | value(low)?).ok()
 }
 
 /// Reads an escape at the beginning of `text`, even if its `%` is escaped itself, any number of times (`%2e`, `%252e`).
@@ -293,7 +313,7 @@ fn hex(digit: u8) -> Option<u8> {
 fn escape(text: &[u8]) -> Option<(u8, usize)> {
     let [b'%', rest @ ..] = text else { return None };
     let value = |at: usize| match rest.get(at..at + 2)? {
-        [high, low] => Some((hex(*high)? << 4) | hex(*low)?),
+        [high, low] => hex_byte(*high, *low),
         _ => None,
     };
     let mut at = 0;

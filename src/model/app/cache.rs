@@ -43,9 +43,9 @@ impl TryFrom<String> for IgnoredName {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'+-.^_`|~".contains(&byte);
-        if !(1..=NAME_BYTES_MAX).contains(&text.len()) || !text.strip_suffix('*').unwrap_or(&text).bytes().all(is_valid)
-        {
+        let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'+-.^_`|~".contains(&byte);
+        let has_valid_bytes = text.strip_suffix('*').unwrap_or(&text).bytes().all(is_name_byte);
+        if !(1..=NAME_BYTES_MAX).contains(&text.len()) || !has_valid_bytes {
             return Err(format!(
                 "expected a name like \"CF-Ray\" or \"_ga*\", with at most {NAME_BYTES_MAX} characters"
             ));

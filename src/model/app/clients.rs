@@ -96,8 +96,8 @@ impl TryFrom<Vec<ClientRange>> for Clients {
             [word @ (ClientRange::Any | ClientRange::None), _, ..] => {
                 Err(format!("\"{word}\" cannot be combined with other entries: remove it, or the others"))
             }
-            all if all.len() > ENTRIES_MAX => {
-                Err(format!("the list has {} entries, more than {ENTRIES_MAX}: use larger networks", all.len()))
+            entries if entries.len() > ENTRIES_MAX => {
+                Err(format!("the list has {} entries, more than {ENTRIES_MAX}: use larger networks", entries.len()))
             }
             _ => Ok(Self(ranges)),
         }

@@ -22,7 +22,10 @@ use crate::wire::{self, Variant};
 /// The tag of the field with an application's paths behind the first.
 const MORE_PATHS: u16 = 20;
 
-/// The protocols that can have the settings of websites.
+/// The tag of the placeholder field that a receiver records for a protocol that it does not know.
+const UNKNOWN_PROTOCOL: u16 = 0;
+
+/// The protocols that can have HTTP settings.
 pub(super) const HTTP: &[Protocol] = &[Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::H2];
 
 /// One setting as gossip carries it.
@@ -89,13 +92,12 @@ impl<'a> Field<'a> {
         rules: &'a mut Vec<Rule>,
         protocols: &'static [Protocol],
     ) -> Self {
-        let is_on = !rules.is_empty();
-        // The keys inside the rules count for templates.
+        // A template need not support the list as such: the keys inside the rules are checked one by one.
         Self {
             tag,
             name,
             is_required: true,
-            is_on,
+            is_on: !rules.is_empty(),
             is_for_templates: false,
             is_only_in_rules: false,
             protocols,
@@ -151,7 +153,8 @@ struct RuleList<'a>(&'a mut Vec<Rule>);
 impl Value for RuleList<'_> {
     fn encode(&mut self) -> Option<Vec<u8>> {
         let encode = |rule: &mut Rule| {
-            let (path, unknown) = (rule.path.clone(), rule.unknown.clone());
+            let path = rule.path.clone();
+            let unknown = rule.unknown.clone();
             (path, encode_fields(rule.fields(), unknown))
         };
         let rules: Vec<(PathPrefix, Vec<RawField>)> = self.0.iter_mut().map(encode).collect();
@@ -159,10 +162,11 @@ impl Value for RuleList<'_> {
     }
 
     fn decode(&mut self, bytes: &[u8]) -> bool {
-        let received: Option<Vec<(PathPrefix, Vec<RawField>)>> = from_bytes(bytes);
-        let Some(received) = received.filter(|rules| rules.iter().all(|(_, fields)| is_ascending(fields))) else {
+        let Some(received) = from_bytes::<Vec<(PathPrefix, Vec<RawField>)>>(bytes) else { return false };
+        if !received.iter().all(|(_, fields)| is_ascending(fields)) {
             return false;
-        };
+        }
+
         let decode = |(path, fields): (PathPrefix, Vec<RawField>)| {
             let mut rule = Rule::new(path);
             let unknown = decode_fields(rule.fields(), fields, Protocol::Http);
@@ -178,7 +182,8 @@ impl Value for RuleList<'_> {
 }
 
 fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    postcard::take_from_bytes(bytes).ok().and_then(|(value, rest)| rest.is_empty().then_some(value))
+    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
+    rest.is_empty().then_some(value)
 }
 
 fn is_ascending(fields: &[RawField]) -> bool {
@@ -188,7 +193,9 @@ fn is_ascending(fields: &[RawField]) -> bool {
 /// Adds the known fields that are set to `encoded`, and sorts all.
 fn encode_fields(known: Vec<Field<'_>>, mut encoded: Vec<RawField>) -> Vec<RawField> {
     for Field { tag, is_required, mut value, .. } in known {
-        encoded.extend(value.encode().map(|value| RawField { tag, is_required, value }));
+        if let Some(value) = value.encode() {
+            encoded.push(RawField { tag, is_required, value });
+        }
     }
     encoded.sort();
     encoded
@@ -217,8 +224,9 @@ impl AppSettings {
     /// Returns the tags of the received fields that this version does not understand, also in rules: the required ones, or
     /// the optional ones.
     pub fn unknown_tags(&self, is_required: bool) -> impl Iterator<Item = u16> {
-        let all = self.unknown.iter().chain(&self.ignored).chain(self.rules.iter().flat_map(|rule| &rule.unknown));
-        all.filter(move |field| field.is_required == is_required).map(|field| field.tag)
+        let in_rules = self.rules.iter().flat_map(|rule| &rule.unknown);
+        let fields = self.unknown.iter().chain(&self.ignored).chain(in_rules);
+        fields.filter(move |field| field.is_required == is_required).map(|field| field.tag)
     }
 }
 
@@ -240,7 +248,10 @@ impl From<App> for EncodedApp {
         let App { name, protocol, port, listen, domains, paths, weight, settings } = app;
         let mut paths = paths.into_iter();
         let path = paths.next().unwrap_or_default();
-        let (mut more_paths, mut settings): (Vec<PathPrefix>, _) = (paths.collect(), Arc::unwrap_or_clone(settings));
+        let mut more_paths: Vec<PathPrefix> = paths.collect();
+
+        // Keep the fields that this version does not understand, so that they survive decoding and encoding again.
+        let mut settings = Arc::unwrap_or_clone(settings);
         let unknown = settings.unknown.take().into_iter().chain(settings.ignored.drain(..)).collect();
         let fields = encode_fields(all_fields(&mut settings, &mut more_paths), unknown);
         Self { name, protocol: Variant(Some(protocol)), port, listen, domains, path, weight, fields }
@@ -255,17 +266,23 @@ impl TryFrom<EncodedApp> for App {
         if !is_ascending(&fields) {
             return Err("the tags of the settings are not in ascending order");
         }
-        if fields.first().is_some_and(|field| field.tag == 0 && !field.is_required) {
+        if fields.first().is_some_and(|field| field.tag == UNKNOWN_PROTOCOL && !field.is_required) {
             return Err("the tag 0 is reserved for a new protocol");
         }
-        let (mut settings, mut paths) = (AppSettings::default(), Vec::new());
-        let new_protocol = protocol.0.is_none().then(|| RawField { tag: 0, is_required: true, value: Vec::new() });
+
+        // An unknown protocol becomes an unknown required field, so that balancers reject only this application.
+        let placeholder = || RawField { tag: UNKNOWN_PROTOCOL, is_required: true, value: Vec::new() };
+        let unknown_protocol = protocol.0.is_none().then(placeholder);
         let protocol = protocol.0.unwrap_or(Protocol::Http);
+
+        let mut settings = AppSettings::default();
+        let mut paths = Vec::new();
         let unknown = decode_fields(all_fields(&mut settings, &mut paths), fields, protocol);
-        let (required, ignored): (Vec<_>, Vec<_>) = unknown.into_iter().partition(|field| field.is_required);
-        let settings =
-            Arc::new(AppSettings { unknown: required.into_iter().next().or(new_protocol), ignored, ..settings });
         paths.insert(0, path);
+
+        let (required, ignored): (Vec<_>, Vec<_>) = unknown.into_iter().partition(|field| field.is_required);
+        let unknown = required.into_iter().next().or(unknown_protocol);
+        let settings = Arc::new(AppSettings { unknown, ignored, ..settings });
         Ok(Self { name, protocol, port, listen, domains, paths, weight, settings })
     }
 }

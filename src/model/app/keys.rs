@@ -22,7 +22,8 @@ impl AppKey {
     /// Returns all keys.
     #[must_use]
     pub fn all() -> BTreeSet<Self> {
-        let (mut settings, mut rule) = (AppSettings::default(), Rule::default());
+        let mut settings = AppSettings::default();
+        let mut rule = Rule::default();
         settings.fields().iter().chain(&rule.fields()).filter_map(Self::of).chain([Self::ADDED_HEADERS]).collect()
     }
 
@@ -47,7 +48,9 @@ impl AppSettings {
             keys.extend(own.map(|key| AppKey { is_required: key.is_required && is_essential, ..key }));
         }
         let mut headers = self.all_rules().flat_map(|rule| rule.headers.as_slice());
-        keys.extend(headers.any(FixedHeader::is_added).then_some(AppKey::ADDED_HEADERS));
+        if headers.any(FixedHeader::is_added) {
+            keys.insert(AppKey::ADDED_HEADERS);
+        }
         keys
     }
 

@@ -26,11 +26,12 @@ impl AppLimits {
     #[must_use]
     pub fn share(&self, balancers: usize) -> Self {
         let count = u64::try_from(balancers).unwrap_or(u64::MAX).max(1);
-        let connections = self.connections.and_then(|all| {
-            let share = u64::from(all.get()).div_ceil(count);
+        let connections = self.connections.and_then(|total| {
+            let share = u64::from(total.get()).div_ceil(count);
             NonZeroU32::new(u32::try_from(share).unwrap_or(u32::MAX))
         });
-        let bandwidth = self.bandwidth.and_then(|all| NonZeroU64::new(all.get().div_ceil(count)));
+        let bandwidth = self.bandwidth.and_then(|total| NonZeroU64::new(total.get().div_ceil(count)));
+
         Self { connections, bandwidth, ..*self }
     }
 

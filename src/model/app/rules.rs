@@ -184,8 +184,12 @@ impl Rule {
     /// Returns a rule for the same requests that sets nothing.
     #[must_use]
     pub fn selector(&self) -> Self {
-        let (extensions, methods) = (self.extensions.clone(), self.methods.clone());
-        Self { exact: self.exact, extensions, methods, ..Self::new(self.path.clone()) }
+        Self {
+            exact: self.exact,
+            extensions: self.extensions.clone(),
+            methods: self.methods.clone(),
+            ..Self::new(self.path.clone())
+        }
     }
 
     /// Lists each key with its tag in gossip, like `AppSettings::fields`.
@@ -211,9 +215,13 @@ impl Rule {
             unknown: _,
         } = self;
         let is_open = clients.as_ref().is_some_and(Clients::is_any);
-        let (has_no_limit, has_no_rate) = (*max_body == Some(Switch::Off), *rate == Some(Switch::Off));
-        let (has_no_users, has_no_auth) = (*users == Some(Switch::Off), *auth == Some(Switch::Off));
-        let (has_no_challenge, has_no_cache) = (*challenge == Some(false), *cache_ms == Some(Switch::Off));
+        let has_no_limit = *max_body == Some(Switch::Off);
+        let has_no_rate = *rate == Some(Switch::Off);
+        let has_no_users = *users == Some(Switch::Off);
+        let has_no_auth = *auth == Some(Switch::Off);
+        let has_no_challenge = *challenge == Some(false);
+        let has_no_cache = *cache_ms == Some(Switch::Off);
+
         vec![
             Field::required(8, "clients", clients, &Protocol::ALL).off_if(is_open),
             Field::optional(13, "max-body", max_body, HTTP).off_if(has_no_limit),
@@ -239,9 +247,10 @@ impl AppSettings {
     /// Whether a key is set that a [`RuleTable`] holds.
     #[must_use]
     pub fn needs_rule_table(&self) -> bool {
-        // Only the queue reads `challenge`, so it costs other requests nothing.
-        let (clients, challenge) = (self.root.clients.clone().filter(Clients::is_any), self.root.challenge);
-        let unrestricted = Rule { clients, challenge, ..Rule::default() };
+        // `clients = "any"` needs no table, and neither does `challenge`: only requests that have to queue look it up.
+        let clients = self.root.clients.clone().filter(Clients::is_any);
+        let unrestricted = Rule { clients, challenge: self.root.challenge, ..Rule::default() };
+
         self.root != unrestricted
             || self.canonical.is_some()
             || self.strip_path
@@ -283,12 +292,16 @@ impl AppSettings {
         fn lacks<T: PartialEq>(own: Option<&T>, other: Option<&T>) -> bool {
             other.is_some() && other != own
         }
-        let (path, other) = (RuleInput::get(path), RuleInput::get(other));
-        let (own, others) = (self.chain(&path), self.chain_of_rules(&other));
-        lacks(own.clients(), others.clients())
-            || lacks(own.users(), others.users())
-            || lacks(own.auth(), others.auth())
-            || others.respond(&other).is_some_and(FixedResponse::is_refusal)
+
+        let path = RuleInput::get(path);
+        let other = RuleInput::get(other);
+        let path_rules = self.chain(&path);
+        let other_rules = self.chain_of_rules(&other);
+
+        lacks(path_rules.clients(), other_rules.clients())
+            || lacks(path_rules.users(), other_rules.users())
+            || lacks(path_rules.auth(), other_rules.auth())
+            || other_rules.respond(&other).is_some_and(FixedResponse::is_refusal)
     }
 
     /// Whether a rule answers a GET of this decoded path, or refuses all clients. No backend gets the request then.
@@ -296,7 +309,7 @@ impl AppSettings {
     pub fn answers(&self, path: &str) -> bool {
         let request = RuleInput::get(path);
         let chain = self.chain(&request);
-        chain.answering(&request).is_some_and(|rule| rule.respond != Some(Switch::Off))
+        chain.responding_rule(&request).is_some_and(|rule| rule.respond != Some(Switch::Off))
             || chain.clients() == Some(&Clients::none())
     }
 

@@ -231,7 +231,7 @@ impl AppSettings {
             cache_ignore: offered
                 .iter()
                 .map(|settings| settings.cache_ignore.clone())
-                .reduce(|all, one| &all & &one)
+                .reduce(|common, names| &common & &names)
                 .unwrap_or_default(),
             // The pool's `RuleTable` has these, and the other keys of `root`.
             canonical: None,
@@ -264,7 +264,8 @@ impl AppSettings {
         /// A body of this size needs no file: see `proxy/forward/upload.rs`.
         const MEMORY_BYTES: u64 = 64 << 10;
         let largest = self.all_rules().filter_map(|rule| rule.max_body?.on().copied()).max()?.get();
-        (largest > buffered_bytes_max.max(MEMORY_BYTES) && !self.streams_requests()).then(|| {
+        let is_too_large = largest > buffered_bytes_max.max(MEMORY_BYTES) && !self.streams_requests();
+        is_too_large.then(|| {
             format!(
                 "max-body allows {largest} bytes, but uploads above {buffered_bytes_max} bytes get 413: raise \
                  lb.temporary-files.max-size, or set buffer-requests = false"

@@ -74,19 +74,28 @@ impl<'a> Cases<'a> {
     }
 
     fn new(path: PathPrefix, rules: &[&'a Rule]) -> Self {
-        let around = || rules.iter().copied().filter(|rule| rule.path.covers_any_case(path.as_str()));
+        let covering_rules = || rules.iter().copied().filter(|rule| rule.path.covers_any_case(path.as_str()));
+
         let mut places = vec![Place::Any];
-        for rule in around().filter(|rule| rule.path.is_any_case(path.as_str())) {
-            let is_for_itself = rule.exact || rule.redirect.as_ref().is_some_and(|to| !to.keeps_rest());
-            places.extend(is_for_itself.then_some(Place::Slash));
-            places.extend((!path.is_root() && (is_for_itself || rule.has_slash())).then_some(Place::Bare));
-            places.extend(rule.exact.then(|| Place::Written(rule.path.clone())));
+        for rule in covering_rules().filter(|rule| rule.path.is_any_case(path.as_str())) {
+            let is_only_for_own_path = rule.exact || rule.redirect.as_ref().is_some_and(|to| !to.keeps_rest());
+            if is_only_for_own_path {
+                places.push(Place::Slash);
+            }
+            if !path.is_root() && (is_only_for_own_path || rule.has_slash()) {
+                places.push(Place::Bare);
+            }
+            if rule.exact {
+                places.push(Place::Written(rule.path.clone()));
+            }
         }
         places.sort_unstable();
         places.dedup();
-        let (extensions, methods) =
-            (groups(around().map(Rule::extension_names)), groups(around().map(Rule::method_names)));
-        Self { below: format!("{}/\0", path.as_str().trim_end_matches('/')), path, places, extensions, methods }
+
+        let extensions = groups(covering_rules().map(Rule::extension_names));
+        let methods = groups(covering_rules().map(Rule::method_names));
+        let below = format!("{}/\0", path.as_str().trim_end_matches('/'));
+        Self { path, below, places, extensions, methods }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -104,7 +113,8 @@ impl<'a> Cases<'a> {
             };
             for extensions in &self.extensions {
                 for methods in &self.methods {
-                    let [extension, method] = [extensions, methods].map(|all| all.first().copied().unwrap_or_default());
+                    let extension = extensions.first().copied().unwrap_or_default();
+                    let method = methods.first().copied().unwrap_or_default();
                     let case = Case { place: place.clone(), extensions: owned(extensions), methods: owned(methods) };
                     visit(case, &RuleInput { path, has_slash, written, extension, method });
                 }
@@ -115,12 +125,14 @@ impl<'a> Cases<'a> {
 
 /// Groups the words that are in the same lists. The first group is empty.
 fn groups<'a>(lists: impl Iterator<Item = impl Iterator<Item = &'a str>>) -> Vec<Vec<&'a str>> {
-    let mut places: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    let mut lists_by_word: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (at, list) in lists.enumerate() {
-        list.for_each(|word| places.entry(word).or_default().push(at));
+        for word in list {
+            lists_by_word.entry(word).or_default().push(at);
+        }
     }
     let mut groups: BTreeMap<Vec<usize>, Vec<&str>> = BTreeMap::from([(Vec::new(), Vec::new())]);
-    for (word, lists) in places {
+    for (word, lists) in lists_by_word {
         groups.entry(lists).or_default().push(word);
     }
     groups.into_values().collect()

@@ -45,21 +45,62 @@ impl App {
     /// cannot have, and keeps the order of the rules.
     #[must_use]
     pub fn check(&self) -> Vec<RuleError> {
-        let (settings, mut errors) = (&*self.settings, Vec::new());
+        let settings = &*self.settings;
+        let mut errors = Vec::new();
         let mut note = |rule, key, message| errors.push(RuleError { rule, key, message });
+
+        self.check_routing(|key, message| note(None, key, message));
+        for message in self.check_smoke_test() {
+            note(None, "smoke-test", message);
+        }
+        self.check_limits(&mut note);
+
+        if settings.keeps_location && !settings.strip_path {
+            note(None, "rewrite-location", "only strip-path rewrites Location: remove rewrite-location".to_owned());
+        }
+        if let Some(message) = self.check_auth_path() {
+            note(None, "auth-path", message.to_owned());
+        }
+        self.check_values(&settings.root, |key, message| note(None, key, message));
+
+        // Stop here if there are too many rules, because the remaining checks compare each rule with all others.
+        if settings.rules.len() > RULES_MAX {
+            let count = settings.rules.len();
+            note(None, "rule", format!("{count} rules are more than {RULES_MAX}: use common prefixes"));
+            return errors;
+        }
+
+        for (at, rule) in settings.rules.iter().enumerate() {
+            self.check_rule(rule, &settings.rules[..at], |key, message| note(Some(at), key, message));
+        }
+        if settings.needs_rule_table() {
+            self.check_cases(&mut errors);
+        }
+        errors
+    }
+
+    /// Checks `path`, `strip-path` and `canonical`.
+    fn check_routing(&self, mut note: impl FnMut(&'static str, String)) {
         if self.paths.len() > PATHS_MAX {
             let count = self.paths.len();
-            note(None, "path", format!("{count} paths are more than {PATHS_MAX}: use a common prefix"));
+            note("path", format!("{count} paths are more than {PATHS_MAX}: use a common prefix"));
         }
-        if settings.strip_path && self.paths.iter().any(PathPrefix::is_root) {
-            note(None, "strip-path", "the path / has nothing to strip: set path, or remove strip-path".to_owned());
+
+        if self.settings.strip_path && self.paths.iter().any(PathPrefix::is_root) {
+            note("strip-path", "the path / has nothing to strip: set path, or remove strip-path".to_owned());
         }
-        if let Some(host) = &settings.canonical
+
+        if let Some(host) = &self.settings.canonical
             && !self.domains.contains(&DomainPattern::Exact(host.clone()))
         {
-            note(None, "canonical", format!("{host} is not an exact entry of domains: add it there"));
+            note("canonical", format!("{host} is not an exact entry of domains: add it there"));
         }
-        self.check_smoke_test().into_iter().for_each(|message| note(None, "smoke-test", message));
+    }
+
+    /// Checks the connection and bandwidth limits, that `challenge` has a connection limit, and the size of
+    /// `cache-ignore`. The first argument of `note` is [`RuleError::rule`].
+    fn check_limits(&self, mut note: impl FnMut(Option<usize>, &'static str, String)) {
+        let settings = &*self.settings;
         let AppLimits { connections, connection_bandwidth, bandwidth } = settings.limits;
         for (key, value, most) in [
             ("connections", connections.map(NonZeroU64::from), AppLimits::CONNECTIONS_MAX.into()),
@@ -71,60 +112,56 @@ impl App {
             }
         }
         if settings.has_challenge() && connections.is_none() {
-            let rule = settings.rules.iter().position(|rule| rule.challenge == Some(true));
+            let challenges = |rule: &Rule| rule.challenge == Some(true);
+            let rule = if challenges(&settings.root) { None } else { settings.rules.iter().position(challenges) };
             let message =
                 "it needs a limit at which requests wait: set connections to about twice the application's threads";
-            note(rule.filter(|_| settings.root.challenge != Some(true)), "challenge", message.to_owned());
+            note(rule, "challenge", message.to_owned());
         }
         if settings.cache_ignore.len() > IgnoredName::COUNT_MAX {
-            note(
-                None,
-                "cache-ignore",
-                format!("it has more than {} names: use prefixes like \"_ga*\"", IgnoredName::COUNT_MAX),
-            );
+            let message = format!("it has more than {} names: use prefixes like \"_ga*\"", IgnoredName::COUNT_MAX);
+            note(None, "cache-ignore", message);
         }
-        if settings.keeps_location && !settings.strip_path {
-            note(None, "rewrite-location", "only strip-path rewrites Location: remove rewrite-location".to_owned());
+    }
+
+    /// Checks one rule, and that it conflicts with none of the `earlier` rules.
+    fn check_rule(&self, rule: &Rule, earlier: &[Rule], mut note: impl FnMut(&'static str, String)) {
+        self.check_values(rule, &mut note);
+        self.check_conditions(rule, &mut note);
+
+        let path = &rule.path;
+        if !self.paths.iter().any(|own| own.covers_any_case(path.as_str())) {
+            let own = self.paths_text();
+            note("path", format!("{path} is outside the application's path {own}: write the client's whole path"));
         }
-        self.check_auth_path().into_iter().for_each(|message| note(None, "auth-path", message.to_owned()));
-        self.check_values(&settings.root, |key, message| note(None, key, message));
-        if settings.rules.len() > RULES_MAX {
-            let count = settings.rules.len();
-            note(None, "rule", format!("{count} rules are more than {RULES_MAX}: use common prefixes"));
-            return errors;
+
+        if let Some(key) = earlier.iter().find_map(|other| rule.contested_key(other)) {
+            let hint = "join them, or give them other extensions or methods";
+            note("path", format!("two rules for {path} set {key} for the same requests: {hint}"));
         }
-        for (at, rule) in settings.rules.iter().enumerate() {
-            let mut note = |key, message| note(Some(at), key, message);
-            let path = &rule.path;
-            self.check_values(rule, &mut note);
-            self.check_conditions(rule, &mut note);
-            if !self.paths.iter().any(|own| own.covers_any_case(path.as_str())) {
-                let own = self.paths_text();
-                note("path", format!("{path} is outside the application's path {own}: write the client's whole path"));
-            }
-            if let Some(key) = settings.rules[..at].iter().find_map(|other| rule.contested_key(other)) {
-                let remedy = "join them, or give them other extensions or methods";
-                note("path", format!("two rules for {path} set {key} for the same requests: {remedy}"));
-            }
-            if rule.redirect.is_some() && rule.respond.is_some() {
+
+        if let Some(redirect) = &rule.redirect {
+            if rule.respond.is_some() {
                 note("respond", "a rule has either redirect or respond: remove one".to_owned());
-            } else if let Some(redirect) = rule.redirect.as_ref().filter(|_| self.loops(rule)) {
+            } else if self.redirect_loops(rule) {
                 note("redirect", format!("{redirect} leads into its own rule {path}, a loop: choose another address"));
             }
-            if let Some(twin) = self.twin_without_rule(rule) {
-                let remedy = "add a rule for it that sets clients, users or auth";
-                note("path", format!("with strip-path, {twin} leads to the same pages as {path}: {remedy}"));
-            }
         }
-        if settings.needs_rule_table() {
-            self.check_cases(&mut errors);
+
+        if let Some(bypass) = self.unprotected_alias(rule) {
+            let hint = "add a rule for it that sets clients, users or auth";
+            note("path", format!("with strip-path, {bypass} leads to the same pages as {path}: {hint}"));
         }
-        errors
     }
 
     /// Checks the values that one request gets from several rules.
     fn check_cases(&self, errors: &mut Vec<RuleError>) {
-        let (settings, root) = (&*self.settings, PathPrefix::root());
+        type HeadersOf = fn(&Rule) -> &FixedHeaders;
+        const HEADER_KEYS: [(&str, HeadersOf); 2] =
+            [("headers", |rule| &rule.headers), ("request-headers", |rule| &rule.request_headers)];
+
+        let settings = &*self.settings;
+        let root = PathPrefix::root();
         let rules: Vec<&Rule> = settings.rules.iter().collect();
         let count = count_cases(&root, &rules, usize::MAX).unwrap_or(usize::MAX);
         if count > CASES_MAX {
@@ -132,7 +169,8 @@ impl App {
                 "the rules tell {count} kinds of requests apart, more than {CASES_MAX}: give the rules with extensions \
                  or methods longer paths, or join them"
             );
-            return errors.push(RuleError { rule: None, key: "rule", message });
+            errors.push(RuleError { rule: None, key: "rule", message });
+            return;
         }
         let mut note = |rule: Option<&Rule>, key, message| {
             let rule = settings.rules.iter().position(|other| rule.is_some_and(|rule| std::ptr::eq(rule, other)));
@@ -140,28 +178,23 @@ impl App {
                 errors.push(RuleError { rule, key, message });
             }
         };
-        type List = fn(&Rule) -> &FixedHeaders;
-        let lists: [(&str, List); 2] =
-            [("headers", |rule| &rule.headers), ("request-headers", |rule| &rule.request_headers)];
+
         for cases in Cases::of_paths(&root, &rules) {
             cases.for_each(|_, request| {
                 let chain = settings.chain(request);
-                for (key, list) in lists {
-                    let setting = || chain.rules().filter(|rule| !list(rule).is_empty());
-                    if let Some(Err(message)) =
-                        (setting().count() > 1).then(|| FixedHeaders::merge(setting().map(list)))
+                for (key, headers_of) in HEADER_KEYS {
+                    let rules_with_headers = || chain.rules().filter(|rule| !headers_of(rule).is_empty());
+                    if rules_with_headers().count() > 1
+                        && let Err(message) = FixedHeaders::merge(rules_with_headers().map(headers_of))
                     {
-                        note(setting().next(), key, format!("with the inherited ones, {message}"));
+                        note(rules_with_headers().next(), key, format!("with the inherited ones, {message}"));
                     }
                 }
                 if chain.users().is_some() && chain.auth().is_some() {
                     let rule = chain.rules().find(|rule| rule.needs_login());
                     let key = if rule.is_some_and(|rule| rule.auth.is_some()) { "auth" } else { "users" };
-                    note(
-                        rule,
-                        key,
-                        format!("{} has both auth and users: remove one, or set it to \"off\"", cases.path),
-                    );
+                    let message = format!("{} has both auth and users: remove one, or set it to \"off\"", cases.path);
+                    note(rule, key, message);
                 }
             });
         }
@@ -169,16 +202,19 @@ impl App {
 
     /// Returns why the application cannot be a login server, if it has `auth-path`.
     fn check_auth_path(&self) -> Option<&'static str> {
-        let settings = Some(&*self.settings).filter(|settings| settings.auth_path.is_some())?;
+        let settings = &*self.settings;
+        settings.auth_path.as_ref()?;
+
         if !matches!(self.domains[..], [DomainPattern::Exact(_)]) {
             Some("`auth` names a login server by its domain: give this application exactly one, without *")
         } else if self.protocol != Protocol::Http || settings.serves_files {
             Some(
                 "a login server is a program that speaks the protocol http: change the application, or remove auth-path",
             )
+        } else if settings.has_auth() || settings.has_users() || settings.strip_path {
+            Some("a login server cannot have auth, users or strip-path: remove them, or auth-path")
         } else {
-            (settings.has_auth() || settings.has_users() || settings.strip_path)
-                .then_some("a login server cannot have auth, users or strip-path: remove them, or auth-path")
+            None
         }
     }
 
@@ -202,7 +238,7 @@ impl App {
         }
         let is_overridden = |other: &&Rule| {
             other.path.covers_any_case(rule.path.as_str())
-                && other.shares_words(rule)
+                && other.conditions_overlap(rule)
                 && other.specificity(true) < rule.specificity(true)
         };
         let overridden = || self.settings.rules.iter().filter(is_overridden).chain([&self.settings.root]);
@@ -217,26 +253,37 @@ impl App {
         }
     }
 
-    /// Returns a path that bypasses a protecting rule: `strip-path` turns it into the rule's path, and it has no access
-    /// rule of its own.
-    /// The server of `files` refuses such requests itself.
-    fn twin_without_rule(&self, rule: &Rule) -> Option<String> {
+    /// Returns an unprotected path that leads to the pages that `rule` protects, if there is one.
+    ///
+    /// With `strip-path` and the paths `/a` and `/b`, both `/a/x` and `/b/x` reach the backend as `/x`. A rule that
+    /// protects `/a/x` is then useless unless `/b/x` has an access rule too. Applications with `files` are exempt,
+    /// because the static file server rejects such requests itself.
+    fn unprotected_alias(&self, rule: &Rule) -> Option<String> {
         if !self.settings.strip_path || self.settings.serves_files || !rule.protects() {
             return None;
         }
-        let (path, prefixes) = (rule.path.as_str(), || self.paths.iter().take(PATHS_MAX));
-        let own = prefixes().filter(|own| own.covers_any_case(path)).map(|own| own.as_str().trim_end_matches('/'));
-        let rest = path.get(own.map(str::len).max()?..)?;
-        let decides = |other: &&Rule| {
+
+        // The backend gets the rule's path without the longest prefix that covers it.
+        let path = rule.path.as_str();
+        let prefixes = || self.paths.iter().take(PATHS_MAX);
+        let covering = prefixes().filter(|prefix| prefix.covers_any_case(path));
+        let stripped_bytes = covering.map(|prefix| prefix.as_str().trim_end_matches('/').len()).max()?;
+        let rest = path.get(stripped_bytes..)?;
+
+        // A rule for the alias counts only if it has no conditions, or the same ones as `rule`.
+        let decides_access = |other: &&Rule| {
             (other.clients.is_some() || other.users.is_some() || other.auth.is_some())
                 && (!other.has_conditions() || Rule { path: rule.path.clone(), ..other.selector() } == rule.selector())
         };
-        let has_rule = |twin: &str| self.settings.rules.iter().filter(decides).any(|rule| rule.path.is_any_case(twin));
-        prefixes().map(|prefix| [prefix.as_str().trim_end_matches('/'), rest].concat()).find(|twin| !has_rule(twin))
+        let has_access_rule =
+            |alias: &str| self.settings.rules.iter().filter(decides_access).any(|rule| rule.path.is_any_case(alias));
+
+        let mut aliases = prefixes().map(|prefix| [prefix.as_str().trim_end_matches('/'), rest].concat());
+        aliases.find(|alias| !has_access_rule(alias))
     }
 
-    /// Whether a rule would redirect the client again at its address.
-    fn loops(&self, rule: &Rule) -> bool {
+    /// Whether the target of a rule's `redirect` matches the same rule again, so that clients would loop forever.
+    fn redirect_loops(&self, rule: &Rule) -> bool {
         let Some(redirect) = &rule.redirect else { return false };
         let (authority, to) = redirect.split();
         let is_own_host = authority.and_then(host_and_port).is_none_or(|(host, port)| {
@@ -247,14 +294,16 @@ impl App {
         let extension = rule.extension_names().next().unwrap_or_default();
         let to = if redirect.keeps_rest() && !rule.exact { format!("{to}\0.{extension}") } else { to.to_owned() };
         let request = RuleInput { method: rule.method_names().next().unwrap_or("GET"), ..RuleInput::get(&to) };
-        is_own_host && self.settings.chain(&request).answering(&request).is_some_and(|other| std::ptr::eq(rule, other))
+
+        let is_same_rule = |other: &Rule| std::ptr::eq(rule, other);
+        is_own_host && self.settings.chain(&request).responding_rule(&request).is_some_and(is_same_rule)
     }
 
     /// Checks the keys that both the application and a rule can have.
     fn check_values(&self, rule: &Rule, mut note: impl FnMut(&'static str, String)) {
         match (rule.burst, rule.rate) {
             (Some(_), None | Some(Switch::Off)) => {
-                note("burst", "burst needs a rate beside it: add rate, or remove burst".to_owned());
+                note("burst", "burst needs a rate next to it: add rate, or remove burst".to_owned());
             }
             (Some(burst), _) if burst.get() > Rate::COUNT_MAX => {
                 note("burst", format!("{burst} is too large: use at most {}", Rate::COUNT_MAX));
@@ -270,27 +319,30 @@ impl App {
             note("users", message);
         }
         for header in rule.request_headers.as_slice() {
-            let writer = match &*self.settings {
-                _ if header.is_added() => "it replaces the client's value, so its names have no +",
-                _ if !header.fits_requests() => "scrimp writes this header itself",
-                own if own.strip_path && header.is_like(&["x-forwarded-prefix"]) => "strip-path writes this header",
-                own if header.is_like(&["x-forwarded-user"]) && own.has_users() => "users writes this header",
-                own if is_identity_header(header.name().as_bytes()) && own.has_auth() => {
-                    "only the login server names the user"
-                }
-                _ => continue,
+            let settings = &*self.settings;
+            let reason = if header.is_added() {
+                "it replaces the client's value, so its names have no +"
+            } else if !header.fits_requests() {
+                "scrimp writes this header itself"
+            } else if settings.strip_path && header.is_like(&["x-forwarded-prefix"]) {
+                "strip-path writes this header"
+            } else if header.is_like(&["x-forwarded-user"]) && settings.has_users() {
+                "users writes this header"
+            } else if is_identity_header(header.name().as_bytes()) && settings.has_auth() {
+                "only the login server may identify the user"
+            } else {
+                continue;
             };
-            note(
-                "request-headers",
-                format!("request-headers cannot have {}, because {writer}: remove it", header.key()),
-            );
+
+            let message = format!("request-headers cannot have {}, because {reason}: remove it", header.key());
+            note("request-headers", message);
         }
     }
 }
 
 impl Rule {
-    /// Whether one request can have the extensions and the methods of both rules.
-    fn shares_words(&self, other: &Self) -> bool {
+    /// Whether one request can match the `extensions` and `methods` of both rules.
+    fn conditions_overlap(&self, other: &Self) -> bool {
         (self.extensions.is_empty() || self.extension_names().any(|name| is_among(other.extension_names(), name)))
             && (self.methods.is_empty() || self.method_names().any(|name| is_among(other.method_names(), name)))
     }
@@ -298,21 +350,21 @@ impl Rule {
     /// Returns a key that both rules set, if they are equally specific and one request can match both.
     fn contested_key(&self, other: &Self) -> Option<&'static str> {
         let is_tie = self.path.is_any_case(other.path.as_str()) && self.specificity(true) == other.specificity(true);
+        if !is_tie || !self.conditions_overlap(other) {
+            return None;
+        }
+
+        let both = |is_set: fn(&Self) -> bool| is_set(self) && is_set(other);
         let has_same_name = |own: &FixedHeaders, others: &FixedHeaders| {
             own.as_slice().iter().any(|header| others.as_slice().iter().any(|one| one.is_like(&[header.name()])))
         };
-        if !is_tie || !self.shares_words(other) {
-            return None;
-        }
-        // Two exact rules for `/a` and `/A` share only their protections.
-        let is_same_path = !self.exact || self.path == other.path;
-        let both = |is_set: fn(&Self) -> bool| is_set(self) && is_set(other);
+
         let protections = [
             ("clients", both(|rule| rule.clients.is_some())),
             ("users", both(|rule| rule.users.is_some())),
             ("auth", both(|rule| rule.auth.is_some())),
         ];
-        let others = [
+        let other_keys = [
             ("rate", both(|rule| rule.rate.is_some())),
             ("challenge", both(|rule| rule.challenge.is_some())),
             ("cache", both(|rule| rule.cache_ms.is_some())),
@@ -322,7 +374,10 @@ impl Rule {
             ("headers", has_same_name(&self.headers, &other.headers)),
             ("request-headers", has_same_name(&self.request_headers, &other.request_headers)),
         ];
-        let mut keys = protections.into_iter().chain(others.into_iter().filter(|_| is_same_path));
-        keys.find_map(|(key, is_contested)| is_contested.then_some(key))
+
+        // Two exact rules for `/a` and `/A` can conflict only in their protections, because only those ignore case.
+        let is_same_path = !self.exact || self.path == other.path;
+        let other_keys: &[_] = if is_same_path { &other_keys } else { &[] };
+        protections.iter().chain(other_keys).find(|(_, is_contested)| *is_contested).map(|(key, _)| *key)
     }
 }

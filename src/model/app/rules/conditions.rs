@@ -137,16 +137,18 @@ impl Rule {
     }
 
     fn fit(&self, request: &RuleInput<'_>) -> Option<Fit> {
-        let is_here = self.path.is_any_case(request.path);
-        let is_inside = if self.exact { is_here } else { self.path.covers_any_case(request.path) };
-        let is_full = match self.exact {
-            true => self.path.as_str() == request.written,
-            false => !is_here || request.has_slash || !self.has_slash(),
-        };
-        let holds = is_inside
+        let is_own_path = self.path.is_any_case(request.path);
+        let matches_path = if self.exact { is_own_path } else { self.path.covers_any_case(request.path) };
+        let matches = matches_path
             && is_among(self.extension_names(), request.extension)
             && is_among(self.method_names(), request.method);
-        holds.then_some(if is_full { Fit::Full } else { Fit::Loose })
+        if !matches {
+            return None;
+        }
+
+        let lacks_slash = is_own_path && self.has_slash() && !request.has_slash;
+        let is_full = if self.exact { self.path.as_str() == request.written } else { !lacks_slash };
+        Some(if is_full { Fit::Full } else { Fit::Loose })
     }
 
     /// Whether its `redirect` is for a request that the rule matches. One that only adds the last slash is not for the
@@ -154,7 +156,7 @@ impl Rule {
     fn redirects(&self, request: &RuleInput<'_>) -> bool {
         self.redirect.as_ref().is_some_and(|to| {
             let has_arrived = request.has_slash && !self.has_slash() && to.base() == format!("{}/", self.path);
-            to.keeps_rest() || self.path.is_any_case(request.path) && !has_arrived
+            to.keeps_rest() || (self.path.is_any_case(request.path) && !has_arrived)
         })
     }
 }
@@ -166,10 +168,12 @@ impl AppSettings {
     /// Returns the value of `challenge` for a request.
     #[must_use]
     pub fn challenges(&self, method: &str, path: &RequestPath<'_>) -> bool {
-        self.has_challenge() && {
-            let request = RuleInput { method, written: path.written(), ..RuleInput::get(path.resolved()) };
-            self.chain(&request).rules().find_map(|rule| rule.challenge) == Some(true)
+        if !self.has_challenge() {
+            return false;
         }
+
+        let request = RuleInput { method, written: path.written(), ..RuleInput::get(path.resolved()) };
+        self.chain(&request).rules().find_map(|rule| rule.challenge) == Some(true)
     }
 
     /// Returns the rules for a request. The application's own values come last.
@@ -214,12 +218,13 @@ impl<'a> Chain<'a> {
         self.with_loose(|rule| matches!(rule.rate, Some(Switch::On(_)))).find(|rule| rule.rate.is_some())
     }
 
-    /// Returns the rule that decides about `redirect` and `respond`, which count as one key.
-    pub(super) fn answering(&self, request: &RuleInput<'_>) -> Option<&'a Rule> {
+    /// Returns the most specific rule that sets `redirect` or `respond` for the request. The two keys override each
+    /// other.
+    pub(super) fn responding_rule(&self, request: &RuleInput<'_>) -> Option<&'a Rule> {
         self.rules().find(|rule| rule.respond.is_some() || rule.redirects(request))
     }
 
     pub(super) fn respond(&self, request: &RuleInput<'_>) -> Option<&'a FixedResponse> {
-        self.answering(request)?.respond.as_ref()?.on()
+        self.responding_rule(request)?.respond.as_ref()?.on()
     }
 }

@@ -16,8 +16,8 @@ const HEADERS_MAX: usize = 64;
 const RESERVED: [&str; 8] =
     ["connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"];
 
-/// The headers of a request that only scrimp writes.
-const OWN: [&str; 8] = [
+/// The request headers that only scrimp writes, so that `request-headers` may not set them.
+const WRITTEN_BY_PROXY: [&str; 8] = [
     "cdn-loop",
     "expect",
     "host",
@@ -101,7 +101,7 @@ impl FixedHeader {
     /// Whether `request-headers` can have it.
     #[must_use]
     pub fn fits_requests(&self) -> bool {
-        !self.is_added && !self.is_like(&OWN) && !self.is_like(&RESERVED)
+        !self.is_added && !self.is_like(&WRITTEN_BY_PROXY) && !self.is_like(&RESERVED)
     }
 
     /// Returns the name as it was written, without `+`: letters, digits, `-` and `_`.
@@ -127,7 +127,7 @@ impl FixedHeader {
     /// get no cookie.
     #[must_use]
     pub fn is_only_for_success(&self) -> bool {
-        &*self.lower_name == "cache-control" || &*self.lower_name == "set-cookie" && !self.value().is_empty()
+        &*self.lower_name == "cache-control" || (&*self.lower_name == "set-cookie" && !self.value().is_empty())
     }
 }
 
@@ -189,9 +189,11 @@ impl FixedHeaders {
 
     /// Merges lists by name. The first list that has a name decides. Fails if the result is too large.
     pub(super) fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Result<Self, String> {
-        let mut all: Vec<&FixedHeader> = lists.flat_map(|list| &list.0).collect();
-        all.sort_by(|a, b| a.lower_name.cmp(&b.lower_name));
-        all.dedup_by(|a, b| a.lower_name == b.lower_name);
-        all.into_iter().cloned().collect::<Vec<_>>().try_into()
+        // The sort is stable, so `dedup_by` keeps the header of the first list.
+        let mut headers: Vec<&FixedHeader> = lists.flat_map(|list| &list.0).collect();
+        headers.sort_by(|a, b| a.lower_name.cmp(&b.lower_name));
+        headers.dedup_by(|a, b| a.lower_name == b.lower_name);
+
+        headers.into_iter().cloned().collect::<Vec<_>>().try_into()
     }
 }

@@ -78,7 +78,12 @@ impl FromStr for Rate {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let read = || {
-            let (count, unit) = text.split_once('/').filter(|_| !text.starts_with('+'))?;
+            // The parser of integers would accept a leading `+`.
+            if text.starts_with('+') {
+                return None;
+            }
+
+            let (count, unit) = text.split_once('/')?;
             let count = count.parse().ok().filter(|count: &NonZeroU32| count.get() <= Self::COUNT_MAX)?;
             let period = [Period::Second, Period::Minute, Period::Hour].into_iter().find(|one| one.as_str() == unit)?;
             Some(Self { count, period })

@@ -48,10 +48,11 @@ impl Redirect {
     pub(super) fn location(&self, rest: &str, query: &str) -> String {
         // Behind `/*`, a second slash would begin the name of another host.
         let rest = if self.keeps_rest() { rest.trim_start_matches(['/', '\\']) } else { "" };
-        let own = self.query();
-        let mark = if own.is_empty() && query.is_empty() { "" } else { "?" };
-        let and = if own.is_empty() || query.is_empty() { "" } else { "&" };
-        [self.base(), rest, mark, own, and, query, self.fragment()].concat()
+
+        let own_query = self.query();
+        let question_mark = if own_query.is_empty() && query.is_empty() { "" } else { "?" };
+        let ampersand = if own_query.is_empty() || query.is_empty() { "" } else { "&" };
+        [self.base(), rest, question_mark, own_query, ampersand, query, self.fragment()].concat()
     }
 
     /// Returns the host with its port, if it is a URL, and the path.
@@ -77,10 +78,11 @@ impl FromStr for Redirect {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong =
-            |remedy: &str| Err(format!("redirect {:?} is not valid: {remedy}", shorten(&crate::redact::url(text))));
+        let wrong = |hint: &str| Err(format!("redirect {:?} is not valid: {hint}", shorten(&crate::redact::url(text))));
+
         let address = text.strip_suffix('*').unwrap_or(text);
-        if address.contains('*') || address != text && (!address.ends_with('/') || address.contains(['?', '#'])) {
+        let may_end_with_star = address.ends_with('/') && !address.contains(['?', '#']);
+        if address.contains('*') || (text.ends_with('*') && !may_end_with_star) {
             return wrong("a * can only end the path, as in \"/new/*\", without a query");
         }
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/:?#&=%+,@!()".contains(&byte);

@@ -180,26 +180,18 @@ impl RuleTable {
         if !offered.iter().any(|settings| settings.needs_rule_table()) {
             return None;
         }
-        let mut votes: BTreeMap<&Arc<AppSettings>, usize> = offered.iter().map(|settings| (settings, 0)).collect();
-        for settings in if ready.is_empty() { offered } else { ready } {
-            *votes.entry(settings).or_default() += 1;
-        }
-        let variants: Vec<Variant<'_>> =
-            votes.into_iter().map(|(settings, votes)| Variant { settings, votes }).collect();
+
+        let variants = Variant::group(offered, ready);
         let rules: Vec<&Rule> = variants.iter().flat_map(|variant| &variant.settings.rules).collect();
-        let mut merger = Merger { variants: &variants, differences: BTreeSet::new() };
         let keys = variants.iter().flat_map(|variant| variant.settings.keys());
         let mut required_keys: BTreeSet<&str> = keys.filter(|key| key.is_required).map(|key| key.name).collect();
         let root = prefix.folded();
         let paths: BTreeSet<PathPrefix> =
             rules.iter().map(|rule| rule.path.folded()).filter(|path| root.covers(path.as_str())).collect();
         let is_too_large = paths.len() > PATHS_MAX || count_cases(prefix, &rules, ENTRIES_MAX).is_none();
-        let mut below = Vec::new();
-        for cases in Cases::of_paths(&root, if is_too_large { &[] } else { &rules }) {
-            below.append(&mut merger.entries(&cases));
-        }
-        below.reverse();
-        below.sort_by_key(|values| Reverse(values.path.as_str().len()));
+
+        let mut merger = Merger { variants: &variants, differences: BTreeSet::new() };
+        let mut below = merger.sorted_entries(&root, if is_too_large { &[] } else { &rules });
         let mut base = below.pop()?;
         if is_too_large {
             required_keys.insert("clients");
@@ -207,10 +199,12 @@ impl RuleTable {
             merger.differences.insert("rule");
         }
         let dotfiles = merger.column("dotfiles", variants.iter().map(|variant| variant.settings.denies_dotfiles));
-        merger.column("rewrite-location", variants.iter().map(|variant| variant.settings.keeps_location));
-        let has_auth = variants.iter().any(|variant| variant.settings.has_auth());
         let canonical = merger.column("canonical", variants.iter().map(|variant| variant.settings.canonical.clone()));
         let strip_path = merger.column("strip-path", variants.iter().map(|variant| variant.settings.strip_path));
+        // Each backend keeps its own `rewrite-location`, so only record whether they differ.
+        merger.column("rewrite-location", variants.iter().map(|variant| variant.settings.keeps_location));
+
+        let has_auth = variants.iter().any(|variant| variant.settings.has_auth());
         let deepest = below.iter().map(|values| values.path.segments().count()).max();
         Some(Self {
             prefix: prefix.trimmed(),
@@ -240,17 +234,25 @@ impl RuleTable {
             let values = self.entry(path, "", Some(""));
             return Found { guard: values, values };
         }
-        let is_certain =
-            !has_override && !method.contains(char::is_lowercase) && !path.query().is_some_and(names_method);
-        let guard = self.entry(path, if is_certain { method } else { "" }, None);
-        // An extension ends a refusal only at the very end of the path. Most servers find none in `/a.css;x`.
-        let end = || path.resolved().rsplit_once('.').map_or("", |(_, end)| end);
-        let literal = (!path.is_plain()).then(|| self.entry(path, method, Some(end())));
-        let refusal = literal.filter(|values| values.refuses());
-        Found {
-            guard,
-            values: refusal.unwrap_or_else(|| self.entry(path, method, path.has_last_slash().then_some(""))),
+
+        // If the application may see another method, no rule with `methods` may lift a protection.
+        let is_method_certain =
+            !has_override && !method.contains(char::is_lowercase) && !path.query().is_some_and(overrides_method);
+        let guard = self.entry(path, if is_method_certain { method } else { "" }, None);
+
+        // A rule with `extensions` may lift an error response only if the extension is at the very end of the path.
+        // Most servers find no extension in `/a.css;x`.
+        if !path.is_plain() {
+            let literal_extension = path.resolved().rsplit_once('.').map_or("", |(_, end)| end);
+            let literal = self.entry(path, method, Some(literal_extension));
+            if literal.refuses() {
+                return Found { guard, values: literal };
+            }
         }
+
+        // A path with a trailing slash is a directory, and so has no extension.
+        let fixed_extension = if path.has_last_slash() { Some("") } else { None };
+        Found { guard, values: self.entry(path, method, fixed_extension) }
     }
 
     /// Returns the values for a request that gets an HTML file, as `/a` does for `a.html`.
@@ -261,23 +263,26 @@ impl RuleTable {
 
     /// Returns the first entry for a request. Without `fixed_extension`, that of the path's loose reading counts.
     fn entry(&self, path: &RequestPath<'_>, method: &str, fixed_extension: Option<&str>) -> &PathValues {
-        let read = if path.is_plain() { path.resolved() } else { path.loose_reading() };
-        let extension = fixed_extension.unwrap_or_else(|| extension(read));
+        let reading = if path.is_plain() { path.resolved() } else { path.loose_reading() };
+        let extension = fixed_extension.unwrap_or_else(|| extension(reading));
         let request =
-            RuleInput { path: read, has_slash: path.has_last_slash(), written: path.written(), extension, method };
-        let has_it = |one: &&PathValues| one.path.covers_any_case(path.resolved()) && one.case.has(&one.path, &request);
-        self.below.iter().find(has_it).unwrap_or(&self.base)
+            RuleInput { path: reading, has_slash: path.has_last_slash(), written: path.written(), extension, method };
+
+        let matches =
+            |entry: &&PathValues| entry.path.covers_any_case(path.resolved()) && entry.case.has(&entry.path, &request);
+        self.below.iter().find(matches).unwrap_or(&self.base)
     }
 
     /// Whether `dotfiles` refuses a target: one of its segments begins with a dot for some server. A first segment
     /// `.well-known` does not count (RFC 8615).
     #[must_use]
     pub fn hides(&self, path: &RequestPath<'_>) -> bool {
-        self.denies_dotfiles && {
-            let mut names =
-                path.fully_decoded().split(['/', '\\']).filter(|name| !matches!(*name, "" | "." | "..")).enumerate();
-            names.any(|(at, name)| name.starts_with('.') && (at, name) != (0, ".well-known"))
+        if !self.denies_dotfiles {
+            return false;
         }
+
+        let names = path.fully_decoded().split(['/', '\\']).filter(|name| !matches!(*name, "" | "." | ".."));
+        names.enumerate().any(|(at, name)| name.starts_with('.') && (at, name) != (0, ".well-known"))
     }
 
     /// Returns the values for all paths, in the order in which they are tried. The last is `base`.
@@ -295,22 +300,29 @@ impl RuleTable {
         if self.below.is_empty() {
             return false;
         }
-        let resolved = &self.first(|rule| rule.covers_any_case(path.resolved())).path;
+
         let loose = path.loose_reading();
         let folded = fold_letters(loose);
         let line = first_line(&folded);
+
+        let rule_path = self.first_rule_path(|rule| rule.covers_any_case(path.resolved()));
+        let readings_disagree = rule_path != self.first_rule_path(|rule| rule.covers_any_case(path.written()))
+            || rule_path != self.first_rule_path(|rule| path.rest(rule).is_some())
+            || rule_path != self.first_rule_path(|rule| rule.covers_any_case(loose))
+            || rule_path != self.first_rule_path(|rule| rule.covers_any_case(line));
+
         let ends_with_dots = matches!(path.fully_decoded().rsplit('/').next(), Some("." | ".."));
-        *resolved != self.first(|rule| rule.covers_any_case(path.written())).path
-            || *resolved != self.first(|rule| path.rest(rule).is_some()).path
-            || *resolved != self.first(|rule| rule.covers_any_case(loose)).path
-            || *resolved != self.first(|rule| rule.covers_any_case(line)).path
-            || (path.has_slash_in_parameter() && self.may_reach_other(path, &folded))
+        readings_disagree
+            || (path.has_slash_in_parameter() && self.may_reach_other_rule(path, &folded))
             || self.may_hide_case(path, loose, &folded)
             || (!path.is_plain() && self.below.iter().any(|values| values.has_unclear_end(path, ends_with_dots)))
     }
 
-    /// If it is unknown which segments a server drops, any of them may be the last of a rule's path.
-    fn may_reach_other(&self, path: &RequestPath<'_>, folded: &str) -> bool {
+    /// Whether a path with a slash inside a `;` parameter could match a rule that its resolved form does not match.
+    ///
+    /// It is unknown which segments a server drops with the parameter. So it is enough that any segment of `folded`,
+    /// the loose reading after [`fold_letters`], equals the last segment of such a rule.
+    fn may_reach_other_rule(&self, path: &RequestPath<'_>, folded: &str) -> bool {
         let lower = folded.to_ascii_lowercase();
         let names: HashSet<&str> = lower.split('/').map(first_line).collect();
         let mut others =
@@ -329,23 +341,26 @@ impl RuleTable {
         } else {
             return false;
         };
-        let found: HashSet<String> =
+        let possible_extensions: HashSet<String> =
             readings.into_iter().map(extension).filter(|one| !one.is_empty()).map(str::to_ascii_lowercase).collect();
         let own = self.entry(path, "", None);
         let may_be_exact = path.has_slash_in_parameter()
             || folded.split_once('\n').is_some_and(|(line, _)| own.path.is_any_case(line));
-        let may_be_meant = |other: &&PathValues| {
+
+        let may_match = |other: &&PathValues| {
             let Case { place, extensions, methods } = &other.case;
-            let is_named = || extensions.is_empty() || extensions.iter().any(|one| found.contains(one));
-            let has_place = *place == Place::Any && !extensions.is_empty() || may_be_exact;
-            other.path == own.path && methods.is_empty() && has_place && is_named()
+            let has_extension =
+                || extensions.is_empty() || extensions.iter().any(|one| possible_extensions.contains(one));
+            let has_place = (*place == Place::Any && !extensions.is_empty()) || may_be_exact;
+            other.path == own.path && methods.is_empty() && has_place && has_extension()
         };
-        self.entries().filter(may_be_meant).any(|other| other.is_stricter_than(own))
+        self.entries().filter(may_match).any(|other| other.is_stricter_than(own))
     }
 
-    fn first(&self, is_for: impl Fn(&PathPrefix) -> bool) -> &PathValues {
-        let mut firsts = self.below.chunk_by(|one, next| one.path == next.path).filter_map(<[_]>::first);
-        firsts.find(|values| is_for(&values.path)).unwrap_or(&self.base)
+    /// Returns the most specific rule path that `matches` accepts, or else the path of the route.
+    fn first_rule_path(&self, matches: impl Fn(&PathPrefix) -> bool) -> &PathPrefix {
+        let mut one_per_path = self.below.chunk_by(|one, next| one.path == next.path).filter_map(<[_]>::first);
+        &one_per_path.find(|values| matches(&values.path)).unwrap_or(&self.base).path
     }
 }
 
@@ -361,7 +376,7 @@ fn first_line(text: &str) -> &str {
 }
 
 /// Whether a query has a key such as `_method`, with which Rails, Laravel and others change the method.
-fn names_method(query: &str) -> bool {
+fn overrides_method(query: &str) -> bool {
     let is_override = |key: &str| {
         let key = crate::path::fully_decoded(key).to_ascii_lowercase();
         key.match_indices("method").any(|(at, _)| key[..at].ends_with(|last: char| !last.is_ascii_alphanumeric()))
@@ -380,17 +395,17 @@ impl PathValues {
     /// Whether the end of a path that is not plain decides if these values are for it. nginx reads `/a/.` as `/a/`, and Caddy
     /// as `/a`.
     fn has_unclear_end(&self, path: &RequestPath<'_>, ends_with_dots: bool) -> bool {
-        self.case.place != Place::Any && self.path.is_any_case(path.resolved())
-            || !self.case.extensions.is_empty() && self.path.covers_any_case(path.resolved()) && ends_with_dots
+        (self.case.place != Place::Any && self.path.is_any_case(path.resolved()))
+            || (!self.case.extensions.is_empty() && self.path.covers_any_case(path.resolved()) && ends_with_dots)
     }
 
     /// Whether it has a protection, a rate limit or a refusal that `other` lacks.
     fn is_stricter_than(&self, other: &Self) -> bool {
-        self.clients.is_some() && self.clients != other.clients
-            || self.users.is_some() && self.users != other.users
-            || self.auth.is_some() && self.auth != other.auth
-            || self.rate.is_some() && self.rate != other.rate
-            || self.refuses() && !other.refuses()
+        (self.clients.is_some() && self.clients != other.clients)
+            || (self.users.is_some() && self.users != other.users)
+            || (self.auth.is_some() && self.auth != other.auth)
+            || (self.rate.is_some() && self.rate != other.rate)
+            || (self.refuses() && !other.refuses())
     }
 
     fn refuses(&self) -> bool {
@@ -413,15 +428,42 @@ struct Variant<'a> {
     votes: usize,
 }
 
-/// Merges the values of the variants, and notes the keys in which they differ.
+impl<'a> Variant<'a> {
+    /// Groups the backends of a route by their settings. The result is sorted, so the order of the backends does not
+    /// matter.
+    fn group(offered: &'a [Arc<AppSettings>], ready: &'a [Arc<AppSettings>]) -> Vec<Self> {
+        let mut votes: BTreeMap<&Arc<AppSettings>, usize> = offered.iter().map(|settings| (settings, 0)).collect();
+        let voters = if ready.is_empty() { offered } else { ready };
+        for settings in voters {
+            *votes.entry(settings).or_default() += 1;
+        }
+
+        votes.into_iter().map(|(settings, votes)| Self { settings, votes }).collect()
+    }
+}
+
+/// Merges the values of the variants, and records the keys in which they differ.
 struct Merger<'a> {
     variants: &'a [Variant<'a>],
     differences: BTreeSet<&'static str>,
 }
 
 impl Merger<'_> {
-    /// Returns the entries for the cases of one path, the most general first. Leaves out a case that has the values of the
-    /// entry which it would get otherwise.
+    /// Returns the entries for `root` and the paths of all `rules` below it, the most specific first.
+    fn sorted_entries(&mut self, root: &PathPrefix, rules: &[&Rule]) -> Vec<PathValues> {
+        let mut entries = Vec::new();
+        for cases in Cases::of_paths(root, rules) {
+            entries.append(&mut self.entries(&cases));
+        }
+
+        // The sort is stable, so reversing first puts the most specific case of each path first.
+        entries.reverse();
+        entries.sort_by_key(|values| Reverse(values.path.as_str().len()));
+        entries
+    }
+
+    /// Returns the entries for the cases of one path, the most general first. A case gets no entry if a more general
+    /// entry that matches its requests has the same values.
     fn entries(&mut self, cases: &Cases<'_>) -> Vec<PathValues> {
         let mut entries: Vec<PathValues> = Vec::new();
         cases.for_each(|case, request| {
@@ -449,7 +491,9 @@ impl Merger<'_> {
         let caches = self.column("cache", each().map(cache)).into_iter().zip(variants);
         let redirects = self.column("redirect", each().map(|chain| redirect(chain, request)));
         let fixed = self.column("respond", each().map(|chain| chain.respond(request)));
-        let responses: Vec<BackendValues> = each().map(response).collect();
+
+        // The chosen backend decides these three keys, so only record whether they differ.
+        let responses: Vec<BackendValues> = each().map(backend_values).collect();
         self.column("headers", responses.iter().map(|response| &response.headers));
         self.column("request-headers", responses.iter().map(|response| &response.request_headers));
         self.column("response-timeout", responses.iter().map(|response| response.timeout));
@@ -490,14 +534,16 @@ impl Merger<'_> {
     fn agreed<T: Clone + PartialEq>(&self, column: &[Option<T>]) -> Option<T> {
         let mut ready = column.iter().zip(self.variants).filter(|(_, variant)| variant.votes > 0);
         let (first, _) = ready.next()?;
-        first.clone().filter(|_| ready.all(|(value, _)| value == first))
+        if ready.all(|(value, _)| value == first) { first.clone() } else { None }
     }
 
     /// Returns the values that most ready backends have, of those that have one. They are sorted.
     fn leaders<'v, T: Ord>(&self, column: &[Option<&'v T>]) -> Vec<&'v T> {
         let mut votes: BTreeMap<&T, usize> = BTreeMap::new();
         for (value, variant) in column.iter().zip(self.variants) {
-            value.iter().for_each(|value| *votes.entry(value).or_default() += variant.votes);
+            if let Some(value) = value {
+                *votes.entry(value).or_default() += variant.votes;
+            }
         }
         let most = votes.values().max().copied();
         votes.into_iter().filter(|(_, votes)| Some(*votes) == most).map(|(value, _)| value).collect()
@@ -529,11 +575,11 @@ fn rate(chain: &Chain<'_>) -> Option<RateLimit> {
 }
 
 fn redirect(chain: &Chain<'_>, request: &RuleInput<'_>) -> Option<RuleRedirect> {
-    let rule = chain.answering(request)?;
+    let rule = chain.responding_rule(request)?;
     Some(RuleRedirect { rule: rule.path.folded(), to: rule.redirect.clone()? })
 }
 
-fn response(chain: &Chain<'_>) -> BackendValues {
+fn backend_values(chain: &Chain<'_>) -> BackendValues {
     let timeout_ms = chain.rules().find_map(|rule| rule.response_timeout_ms);
     BackendValues {
         // `App::check` has refused headers that are too large together.

@@ -17,7 +17,9 @@ fn hash(letter: &str) -> String {
 fn app(words: &str) -> App {
     let port = Port::new(80).unwrap();
     let mut app = App::new("shop".parse().unwrap(), Protocol::Http, port, port);
-    (app.domains, app.paths) = (vec!["example.com".parse().unwrap()], Vec::new());
+    app.domains = vec!["example.com".parse().unwrap()];
+    app.paths = Vec::new();
+
     let mut rules = vec![Rule::new(PathPrefix::root())];
     for (key, value) in words.split_whitespace().map(|word| word.split_once('=').unwrap()) {
         let rule = rules.last_mut().unwrap();
@@ -37,8 +39,12 @@ fn app(words: &str) -> App {
             "users" => rule.users = format!("{value}:{}", hash(&value[..1])).parse().ok(),
             "redirect" => rule.redirect = Some(value.parse().unwrap()),
             "exact" => rule.exact = true,
-            "extension" => drop(rule.extensions.insert(value.parse().unwrap())),
-            "method" => drop(rule.methods.insert(value.parse().unwrap())),
+            "extension" => {
+                rule.extensions.insert(value.parse().unwrap());
+            }
+            "method" => {
+                rule.methods.insert(value.parse().unwrap());
+            }
             "auth" => rule.auth = value.parse().ok(),
             "respond" => rule.respond = Some(Switch::On((value.parse().unwrap(), String::new()).try_into().unwrap())),
             "request-header" => rule.request_headers = vec![value.parse().unwrap()].try_into().unwrap(),

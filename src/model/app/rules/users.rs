@@ -78,7 +78,7 @@ impl FromStr for PasswordHash {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        const REMEDY: &str = "make the line with `scrimp password NAME`";
+        const HINT: &str = "make the line with `scrimp password NAME`";
         let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'/');
         match text.as_bytes() {
             [b'$', b'2', b'a' | b'b' | b'y', b'$', b'0'..=b'9', b'0'..=b'9', b'$', rest @ ..]
@@ -87,10 +87,10 @@ impl FromStr for PasswordHash {
                 let hash = Self(text.into());
                 match hash.cost() {
                     4..=Self::COST_MAX => Ok(hash),
-                    cost => Err(format!("the bcrypt cost is {cost}, but must be 4 to {}: {REMEDY}", Self::COST_MAX)),
+                    cost => Err(format!("the bcrypt cost is {cost}, but must be 4 to {}: {HINT}", Self::COST_MAX)),
                 }
             }
-            _ => Err(format!("the hash is not bcrypt: {REMEDY}")),
+            _ => Err(format!("the hash is not bcrypt: {HINT}")),
         }
     }
 }
@@ -139,8 +139,8 @@ impl Users {
 
     /// Returns the union of lists, or `None` if there is no list. A union that is too large is cut.
     pub(super) fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Option<Self> {
-        let all: Vec<&User> = lists.flat_map(|list| &list.0).collect::<BTreeSet<_>>().into_iter().collect();
-        let kept = all.chunk_by(|a, b| a.name == b.name).flat_map(|same| same.iter().take(HASHES_MAX));
+        let sorted: Vec<&User> = lists.flat_map(|list| &list.0).collect::<BTreeSet<_>>().into_iter().collect();
+        let kept = sorted.chunk_by(|a, b| a.name == b.name).flat_map(|same| same.iter().take(HASHES_MAX));
         let users: Vec<User> = kept.take(MERGED_MAX).map(|user| User::clone(user)).collect();
         (!users.is_empty()).then_some(Self(users))
     }
@@ -185,7 +185,8 @@ impl FromStr for Users {
             .filter(|(line, _)| !line.is_empty() && !line.starts_with('#'))
             .map(|(line, number)| read(line).map_err(|error| format!("line {number}: {error}")));
         let users = Self::try_from(users.collect::<Result<Vec<User>, String>>()?)?;
-        users.check().map(|()| users)
+        users.check()?;
+        Ok(users)
     }
 }
 
