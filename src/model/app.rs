@@ -34,16 +34,20 @@ use crate::worker::Worker;
 
 /// Maximum number of applications that one node may offer.
 pub const APPS_MAX: usize = 256;
-/// Maximum number of domains that one node may name, over all its applications. A domain counts once for each path.
+
+/// Maximum number of domains that one node may claim, over all its applications. A domain counts once for each path.
 pub const DOMAINS_MAX: usize = 1024;
-/// The header with which the server of `files` tells balancers that it sends an HTML file, so that rules for that extension
-/// apply. Clients do not get it.
+
+/// The header with which the static file server (`files`) marks a response as an HTML file, so that balancers apply the
+/// rules for the extension `html`. It is not passed on to clients.
 pub const HTML_FILE_HEADER: &str = "x-scrimp-html-file";
-/// Maximum size of an encoded offer.
+
+/// Maximum size of an encoded offer, in bytes.
 pub const OFFER_BYTES_MAX: usize = 64 * 1024;
 
 /// The protocol that balancers speak to a backend.
-// Gossip encodes the position in this list, and older nodes know no further one: see `encoding`.
+// Gossip encodes a variant by its index, so never reorder them. Older balancers reject an application with a new
+// variant: see `encoding.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Protocol {
@@ -86,7 +90,7 @@ pub enum IpProtocol {
 }
 
 impl Transport {
-    /// Returns the protocol of its sockets.
+    /// Returns the IP protocol of this transport's sockets.
     #[must_use]
     pub fn ip_protocol(self) -> IpProtocol {
         match self {
@@ -164,6 +168,7 @@ impl FromStr for Protocol {
 }
 
 /// How a balancer chooses among the backends of a pool.
+// Gossip encodes a variant by its index, so add new ones at the end. `balance.rs` lists the steps.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PolicyName {
@@ -179,9 +184,9 @@ pub enum PolicyName {
     TwoChoices,
     /// Sticky sessions: always the same machine for a client address, as long as that machine is available.
     Hash,
-    /// Sticky sessions: always the machine that a cookie names, as long as that machine is available.
+    /// Sticky sessions: always the machine that the client's cookie identifies, as long as that machine is available.
     Cookie,
-    /// Like `RoundRobin`, but the backends that are far from the balancer get only 2 % together: see
+    /// Like `RoundRobin`, but the backends that are far from the balancer together get only 2 % of the requests: see
     /// [`distance`](crate::distance).
     Nearest,
 }
@@ -208,8 +213,8 @@ impl PolicyName {
     }
 }
 
-/// Version of the PROXY protocol header with which a balancer tells a backend the client's address. The header comes
-/// before the client's first byte.
+/// Version of the PROXY protocol header, with which a balancer passes the client's address to a backend. The header
+/// comes before the client's first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ProxyProtocol {
@@ -236,7 +241,7 @@ impl ProxyProtocol {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "EncodedApp", into = "EncodedApp")]
 pub struct App {
-    /// The name. A node offers an application twice while its old program drains, at two ports.
+    /// The name. While an old program drains, its node offers two applications of this name, at different ports.
     pub name: AppName,
     /// The protocol that balancers speak to the backend.
     pub protocol: Protocol,
@@ -252,7 +257,8 @@ pub struct App {
     pub paths: Vec<PathPrefix>,
     /// The backend's share of requests, relative to the other backends of the pool.
     pub weight: Weight,
-    /// How balancers treat its traffic. Copies of the application and its backends in pools share this value.
+    /// How balancers treat the application's traffic. Clones of the application and its backends in pools share this
+    /// value.
     pub settings: Arc<AppSettings>,
 }
 
@@ -260,13 +266,13 @@ pub struct App {
 ///
 /// A drain begins with `Finishing` and goes on to `Pausing` or `Draining`, or to `Closing` at its deadline. Users see all
 /// four as `draining`.
-// Gossip encodes the position in this list.
+// Gossip encodes a variant by its index, so never reorder them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AppState {
-    /// The application does not answer yet. It gets no requests.
+    /// The application does not respond yet. It gets no requests.
     Starting,
-    /// The application answers and gets requests.
+    /// The application responds and gets requests.
     Ready,
     /// Open requests and connections may finish. New ones go to other backends.
     Draining,
@@ -280,7 +286,7 @@ pub enum AppState {
     /// of a route.
     #[serde(rename(serialize = "draining"))]
     Pausing,
-    /// Like `Pausing`, at the deadline of the drain: balancers also end the TCP connections that are in use.
+    /// Like `Pausing`, at the deadline of the drain: balancers also close the TCP connections that are still in use.
     #[serde(rename(serialize = "draining"))]
     Closing,
 }
@@ -314,15 +320,15 @@ impl AppState {
 }
 
 /// The request of `scrimp undrain NAME` to make its machine the primary of a database.
-// Gossip encodes the position in this list.
+// Gossip encodes a variant by its index, so never reorder them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Promotion {
-    /// No such command runs.
+    /// No `scrimp undrain` is in progress.
     #[default]
     None,
     /// The machine may replace a primary that runs, but no longer offers the database.
     Asked,
-    /// With `--force`, it may also replace a primary that is down.
+    /// The command has `--force`: the machine may also replace a primary that is down.
     Forced,
 }
 
@@ -331,7 +337,7 @@ pub enum Promotion {
 pub struct Offer {
     /// The applications and their states, sorted by application.
     pub apps: Vec<(App, AppState)>,
-    /// The workers, sorted by name. Only balancers learn those of other nodes.
+    /// The workers, sorted by name. Only balancers receive the workers of other nodes.
     pub workers: Vec<Worker>,
 }
 
@@ -372,10 +378,12 @@ impl Offer {
         if domains > DOMAINS_MAX {
             return Err(OfferError::Domains(domains));
         }
+
         let bytes = self.encode().len();
         if bytes > OFFER_BYTES_MAX {
             return Err(OfferError::Bytes(bytes));
         }
+
         let mut names: Vec<(&AppName, Port)> = self.apps.iter().map(|(app, _)| (&app.name, app.port)).collect();
         names.sort_unstable();
         match names.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -392,7 +400,8 @@ impl Offer {
 }
 
 impl App {
-    /// Returns the application as balancers see it. They never read the requests of an internal one.
+    /// Returns the application as balancers treat it. An internal application becomes plain TCP without domains,
+    /// because balancers never parse its requests.
     pub(crate) fn as_balanced(&self) -> Cow<'_, Self> {
         match self.is_internal() {
             true => Cow::Owned(Self { protocol: Protocol::Tcp, domains: Vec::new(), ..self.clone() }),
@@ -400,7 +409,8 @@ impl App {
         }
     }
 
-    /// Returns the application with all that its node may add to the offer later. Only a program has a release.
+    /// Returns the application with each field set that its node may add to the offer at run time, so that callers can
+    /// check the offer's largest possible size. The release is set only with `has_program`.
     #[must_use]
     pub fn with_all_labels(&self, has_program: bool) -> Self {
         let mut app = self.clone();
@@ -423,24 +433,28 @@ impl App {
         } else {
             self.domains.clear();
         }
+
         if self.protocol.transport() != Transport::Http || self.paths.is_empty() {
             self.paths = vec![PathPrefix::root()];
         }
         self.paths.sort_by_cached_key(|path| (path.trimmed(), path.clone()));
         self.paths.dedup_by_key(|path| path.trimmed());
+
         let settings = AppSettings::clone(&self.settings).for_protocol(self.protocol);
         if settings != *self.settings {
             self.settings = Arc::new(settings);
         }
     }
 
-    /// Whether only nodes with the right to use it reach the application, and no balancer opens a port for it.
+    /// Whether the application is internal: only nodes with permission to use it reach it, and no balancer opens a port
+    /// for it.
     #[must_use]
     pub fn is_internal(&self) -> bool {
         self.listen == INTERNAL_LISTEN
     }
 
-    /// Whether only one machine may get its connections: it is internal, has the protocol `tcp`, and names no `policy`.
+    /// Whether the application is a database, whose connections all go to one machine. That is an internal `tcp`
+    /// application without a `policy`.
     #[must_use]
     pub fn is_database(&self) -> bool {
         self.is_internal() && self.protocol == Protocol::Tcp && self.settings.policy.is_none()
@@ -452,7 +466,7 @@ impl App {
         self.paths.iter().map(PathPrefix::as_str).collect::<Vec<_>>().join(", ")
     }
 
-    /// Returns the settings for a change. Copies of the application keep the old ones.
+    /// Returns the settings for modification. They are copied on write, so clones of the application keep the old ones.
     pub fn settings_mut(&mut self) -> &mut AppSettings {
         Arc::make_mut(&mut self.settings)
     }
@@ -463,8 +477,9 @@ impl App {
         self.protocol == Protocol::Tcp || self.protocol.transport() == Transport::Http
     }
 
-    /// Returns the clients that may use the application: its setting `clients`, or else the default. Websites are public,
-    /// and so is all that has a domain. Other TCP and UDP ports, such as those of databases, are internal.
+    /// Returns the clients that may use the application: its setting `clients`, or else the default. By default, HTTP
+    /// applications and those with a domain are public. Other TCP and UDP ports, such as those of databases, admit only
+    /// private networks and members.
     #[must_use]
     pub fn clients(&self) -> Clients {
         let is_public =
@@ -472,7 +487,7 @@ impl App {
         self.settings.root.clients.clone().unwrap_or_else(if is_public { Clients::any } else { Clients::internal })
     }
 
-    /// Creates an application for all hosts and paths, with the usual settings.
+    /// Creates an application for all hosts and paths, with the default settings.
     #[must_use]
     pub fn new(name: AppName, protocol: Protocol, port: Port, listen: Port) -> Self {
         Self {
@@ -487,7 +502,8 @@ impl App {
         }
     }
 
-    /// Returns a note if the application has domains that only TLS clients can name. Other clients are disconnected.
+    /// Returns a warning for a `tcp` application with domains. It is routed by SNI, so clients without TLS are
+    /// disconnected.
     #[must_use]
     pub fn tls_note(&self) -> Option<String> {
         let is_only_for_tls = self.protocol == Protocol::Tcp && !self.domains.is_empty();
@@ -499,7 +515,8 @@ impl App {
     }
 }
 
-/// The extensions that Debian's Apache, or older ones, pass to PHP. `files` never sends such a file.
+/// The file extensions that current or older versions of Debian's Apache pass to PHP. The static file server (`files`)
+/// never serves them, because that would expose source code.
 pub const PHP_EXTENSIONS: [&str; 6] = ["php", "phtml", "phar", "php3", "php5", "php7"];
 
 #[cfg(test)]
@@ -522,6 +539,7 @@ mod tests {
             assert_eq!(app.settings.compress, protocol == Protocol::Https);
             (app.domains.len(), app.paths_text())
         };
+
         assert_eq!(normal(Protocol::Https), (1, "/x".to_owned()));
         assert_eq!(normal(Protocol::Tcp), (1, "/".to_owned()));
         assert_eq!(normal(Protocol::Tls), (0, "/".to_owned()));
@@ -542,6 +560,7 @@ mod tests {
         let many = |count: usize| Offer::new((0..count).map(|i| (app(&format!("a{i}")), AppState::Ready)).collect());
         assert_eq!(many(APPS_MAX).check(), Ok(()));
         assert_eq!(many(APPS_MAX + 1).check(), Err(OfferError::Apps(APPS_MAX + 1)));
+
         let mut wide = app("wide");
         wide.domains = (0..=DOMAINS_MAX).map(|i| format!("d{i}.example.com").parse().unwrap()).collect();
         let offer = Offer::new(vec![(wide, AppState::Ready)]);

@@ -5,17 +5,17 @@
 //! - [`pool`]: turns the roster into routes and backend pools, and finds the pool for a request.
 //! - [`backend`]: one backend, with its health, load counters, retry budget and bandwidth limits.
 //! - [`balance`]: the load balancing policies, which pick one backend of a pool.
-//! - [`deploy`]: what a backend tells the cluster about `scrimp restart`.
-//! - [`outlier`]: the findings about backends that answer with errors.
+//! - [`deploy`]: the reports that a backend sends to the cluster about `scrimp restart`.
+//! - [`outlier`]: the findings of outlier detection, about backends that respond with errors.
 //! - [`smoke`]: the requests of a smoke test.
 //! - [`name`] and [`mod@path`]: validated names, and the normalization of request paths.
 //! - [`certificate`] and [`document`]: TLS certificates, and the documents in which balancers exchange them.
 //! - [`alert`]: the record of alerts that balancers share.
 //! - [`proxy_settings`]: the settings of the built-in proxy.
-//! - [`ready_path`]: the HTTP response with which a balancer tells whether it is ready.
+//! - [`ready_path`]: the HTTP response with which a balancer reports whether it is ready.
 //! - [`fair_table`]: shares a limit between clients or nodes.
-//! - [`wire`] and [`version`]: formats that can grow, and the words for a mismatch of versions.
-//! - [`redact`]: hides the secrets in a URL that is shown.
+//! - [`wire`] and [`version`]: extensible wire formats, and the error messages for a mismatch of versions.
+//! - [`redact`]: hides the secrets in a URL before it is logged or displayed.
 //!
 //! This crate does no I/O. The current time is an argument.
 

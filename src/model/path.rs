@@ -1,9 +1,11 @@
 //! Normalizes the path of a request for routing, and detects ambiguous paths that could bypass a path rule.
 //!
 //! Servers do not agree on where a path leads: `/public/..%2fadmin` is `/admin` for one that decodes first, and a file
-//! below `/public` for another. Where path rules tell the applications of a host apart, a request is routed by the path
-//! as most servers read it: percent-decoded, `//` as one slash, dot segments resolved. It is refused if another server
-//! could find another application's path in it ([`RequestPath::is_unclear`], [`RequestPath::names`]).
+//! below `/public` for another. If the path selects among the applications of a host, a request is routed by the path
+//! as most servers read it: percent-decoded, `//` as one slash, dot segments resolved. The request is rejected if
+//! another server could find another application's path in it ([`RequestPath::is_unclear`], [`RequestPath::names`]).
+//!
+//! A *reading* is one server's interpretation of a path. A *parameter* is the part of a segment after a `;`.
 //!
 //! `generate/paths.rs` implements the same rules in nginx's configuration. Change both together: `tests/parts/paths.rs`
 //! compares them.
@@ -16,35 +18,39 @@ use crate::name::{PATH_BYTES_MAX, PathPrefix};
 /// The letters that Go, Java or Python turn into ASCII when they ignore case, each with its ASCII letter.
 pub const FOLDED_LETTERS: [(char, char); 4] = [('\u{130}', 'i'), ('\u{131}', 'i'), ('\u{17f}', 's'), ('\u{212a}', 'k')];
 
-/// Returns a target that begins with several slashes with only one of them. For some servers, the first name behind
-/// `//` is a host, so that they read `//x/admin` as `/admin`.
+/// Merges the leading slashes of a request target into one. Some servers take the first segment after `//` for a host
+/// name, so they would read `//x/admin` as `/admin`.
 #[must_use]
 pub fn merge_first_slashes(target: &str) -> &str {
     let rest = target.trim_start_matches('/');
     &target[(target.len() - rest.len()).saturating_sub(1)..]
 }
 
-/// The path of a request's target, with all its readings. Read it once for each request: routes and rules take only this type.
+/// The path of a request target, with the ways in which different servers interpret it. Create it once for each
+/// request: routes and rules accept only this type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestPath<'t> {
     /// The path and the query, as the client wrote them.
     target: Cow<'t, str>,
     /// The position of the `?`, or else the length of `target`.
     end: usize,
-    /// The path that the request is routed by, unless it is plain. Empty if the path is malformed: a `%` begins no escape, or
-    /// `..` leads above the root.
+    /// The decoded and normalized path that the request is routed by. `None` if the path is plain, and so needs no
+    /// normalization. Empty if the path is malformed: it has an invalid escape or a zero byte, or `..` leads above the
+    /// root.
     resolved: Option<Box<str>>,
     /// Whether a `..` segment was resolved.
     climbs: bool,
-    /// Made at the first use, which a plain path seldom has.
+    /// Computed at the first use. Most requests with a plain path never need them.
     readings: OnceCell<Box<Readings>>,
 }
 
-/// The other ways in which servers read a path. They are made once, so that no work is the product of the path's length and
-/// the number of rules.
+/// The ways in which other servers may interpret a path. They are computed once for each request and not for each rule,
+/// so that the work does not grow with the path's length times the number of rules.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Readings {
+    /// See [`RequestPath::fully_decoded`].
     decoded: String,
+    /// See [`RequestPath::loose_reading`].
     loose: String,
     /// The byte offsets at which the second, third and later segments of the undecoded path begin: `[3, 6]` for
     /// `/a/b//c`. Empty segments are skipped. The list has no more segments than the longest [`PathPrefix`] can have.
@@ -73,23 +79,25 @@ impl<'t> RequestPath<'t> {
         let target = target.into();
         // For short paths, a simple loop is faster than `split`.
         let end = target.bytes().position(|byte| byte == b'?').unwrap_or(target.len());
+
         let mut path = Self { target, end, resolved: None, climbs: false, readings: OnceCell::new() };
         if !is_plain(path.written()) {
             let (resolved, climbs) = resolve(path.written()).unwrap_or_default();
             path.resolved = Some(resolved.into());
             path.climbs = climbs;
         }
+
         path
     }
 
-    /// Copies the target, and keeps the readings.
+    /// Returns a path that owns its target. The readings that were already computed are kept.
     #[must_use]
     pub fn into_owned(self) -> RequestPath<'static> {
         let Self { target, end, resolved, climbs, readings } = self;
         RequestPath { target: target.into_owned().into(), end, resolved, climbs, readings }
     }
 
-    /// Returns about how many bytes the target and its three readings take.
+    /// Estimates the memory in bytes: the target, plus the resolved, decoded and loose forms of its path.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.target.len() + 3 * self.end
@@ -147,12 +155,13 @@ impl<'t> RequestPath<'t> {
         self.resolved.is_none()
     }
 
-    /// Whether it has a `..` segment.
+    /// Whether the decoded path has a `..` segment.
     pub(crate) fn climbs(&self) -> bool {
         self.climbs
     }
 
-    /// Whether it ends with a slash after parameters are cut off and dot segments are resolved: `/a/.` does.
+    /// Whether the path ends with a slash after parameters are cut off and dot segments are resolved. This is true for
+    /// `/a/.`, which resolves to `/a/`.
     pub(crate) fn has_last_slash(&self) -> bool {
         if self.is_plain() {
             return self.written().ends_with('/');
@@ -162,13 +171,16 @@ impl<'t> RequestPath<'t> {
         matches!(last, Some("" | "." | ".."))
     }
 
-    /// Returns the written path without any escapes.
+    /// Returns the client's path with all percent escapes decoded, including nested ones. Dot segments are not
+    /// resolved.
     pub(crate) fn fully_decoded(&self) -> &str {
         if self.is_plain() { self.written() } else { &self.readings().decoded }
     }
 
-    /// Whether other servers may find other segments in the path, where its first `depth` segments choose the
-    /// application. The query does not matter, nor do parts that no server takes for a segment: `a..b`, `%20`,
+    /// Whether the path is malformed, or other servers may split it into other segments than the router does. `depth`
+    /// is the number of leading segments that select the application.
+    ///
+    /// The query does not matter. Text that cannot change those segments is harmless too, such as `a..b`, `%20` or
     /// `@scope%2fname`.
     #[must_use]
     pub fn is_unclear(&self, depth: usize) -> bool {
@@ -187,16 +199,19 @@ impl<'t> RequestPath<'t> {
     || self.resolved().split('/').skip(1).take(depth).any(has_escaped_word_byte)
     }
 
-    /// Whether the undecoded path begins with `prefix`, also for servers that cut off the part behind a `;`. So does a
-    /// decoded path with a line feed behind `prefix`: in a regular expression, `$` can match there.
+    /// Whether a server could match `prefix` against this path, in one of two ways:
+    ///
+    /// - The undecoded path begins with `prefix` once parameters are cut off, as `/a;x/b` does for `/a/b`.
+    /// - The decoded path is `prefix` followed by a line feed, as in `/a%0a`. The regular expression `^/a$` can match
+    ///   that.
     #[must_use]
     pub fn names(&self, prefix: &PathPrefix) -> bool {
         let rest = self.resolved().strip_prefix(prefix.as_str().trim_end_matches('/'));
         rest.is_some_and(|rest| rest.starts_with('\n')) || self.strip_prefix(prefix, str::eq).is_some()
     }
 
-    /// Returns what follows `prefix` in the undecoded path, without the query. Matches in any case, and skips the part of a
-    /// segment behind a `;`. The result is empty or begins with `/`, `;` or an escape.
+    /// Returns what follows `prefix` in the undecoded path, without the query, or `None` if `prefix` does not match.
+    /// The match ignores case and `;` parameters. The result is empty or begins with `/`, `;` or an escape.
     #[must_use]
     pub fn rest(&self, prefix: &PathPrefix) -> Option<&str> {
         self.strip_prefix(prefix, str::eq_ignore_ascii_case)
@@ -207,11 +222,13 @@ impl<'t> RequestPath<'t> {
         let strip = |text: &'s str, segment: &str| {
             text.split_at_checked(segment.len()).filter(|(head, _)| is_same(head, segment)).map(|(_, rest)| rest)
         };
+
         let mut segments = prefix.segments();
         let Some(first) = segments.next() else { return Some(self.written()) };
         let mut rest = strip(self.written().get(1..)?, first)?;
         for (index, segment) in segments.enumerate() {
-            // Parameters end at the next slash.
+            // The previous segment must end here, at a slash or a parameter. Jump over the parameter to the next
+            // segment.
             rest.strip_prefix(['/', ';'])?;
             let start = *self.readings().segment_starts.get(index)?;
             rest = strip(&self.written()[start..], segment)?;
@@ -222,14 +239,14 @@ impl<'t> RequestPath<'t> {
         is_at_segment_end.then_some(rest)
     }
 
-    /// Returns the path for servers that decode it any number of times, take `\` for a slash and then cut off parameters:
-    /// `/admin` for `/;x/%61dmin;y`.
+    /// Returns the path as the most lenient servers read it: they decode it repeatedly, treat `\` as a slash, and then
+    /// cut off `;` parameters. For `/;x/%61dmin;y`, this is `/admin`.
     pub(crate) fn loose_reading(&self) -> &str {
         &self.readings().loose
     }
 
-    /// Whether a parameter has an escaped slash. Servers then disagree on where it ends: `/;%2fx/admin` is `/admin` or
-    /// `/x/admin`.
+    /// Whether a `;` parameter contains an escaped slash or a backslash. Servers then disagree on where the parameter
+    /// ends: `/;%2fx/admin` is `/admin` or `/x/admin`.
     pub(crate) fn has_slash_in_parameter(&self) -> bool {
         self.readings().has_slash_in_parameter
     }
@@ -253,6 +270,7 @@ fn has_slash_in_parameter(segment: &str) -> bool {
 /// malformed.
 fn resolve(path: &str) -> Option<(String, bool)> {
     let decoded = decode(path.as_bytes())?;
+
     let mut segments: Vec<&[u8]> = Vec::new();
     let mut climbs = false;
     for segment in decoded.split(|byte| *byte == b'/') {
@@ -265,6 +283,7 @@ fn resolve(path: &str) -> Option<(String, bool)> {
             _ => segments.push(segment),
         }
     }
+
     let resolved = [&b"/"[..], &segments.join(&b'/')].concat();
     Some((String::from_utf8_lossy(&resolved).into_owned(), climbs))
 }
@@ -279,11 +298,14 @@ fn is_plain(path: &str) -> bool {
         has_leading_dot |= follows_slash && byte == b'.';
         matches!(byte, b'%' | b';' | b'\\' | 0x80..) || (follows_slash && byte == b'/')
     });
+
+    // Most paths have no segment that begins with a dot, and so need no second pass.
     let has_dot_segment = || path.split('/').any(|segment| matches!(segment, "." | ".."));
     !(has_special_byte || (has_leading_dot && has_dot_segment()))
 }
 
-/// Undoes percent-encoding once. Returns `None` if a `%` begins no escape, or if there is a zero byte.
+/// Undoes percent-encoding once. Returns `None` if a `%` is not followed by two hex digits, or if the result has a zero
+/// byte.
 fn decode(text: &[u8]) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(text.len());
     let mut rest = text;
@@ -296,9 +318,11 @@ fn decode(text: &[u8]) -> Option<Vec<u8>> {
         if byte == 0 {
             return None;
         }
+
         decoded.push(byte);
         rest = after;
     }
+
     Some(decoded)
 }
 
@@ -316,6 +340,8 @@ fn escape(text: &[u8]) -> Option<(u8, usize)> {
         [high, low] => hex_byte(*high, *low),
         _ => None,
     };
+
+    // Skip each `25` that is followed by further hex digits: it only encodes the `%` again.
     let mut at = 0;
     while value(at) == Some(b'%') && value(at + 2).is_some() {
         at += 2;
@@ -330,12 +356,14 @@ fn has_hidden_dot_dot(path: &[u8]) -> bool {
     plain.split(|byte| matches!(byte, b'/' | b'\\')).any(|segment| segment == b".." || segment.starts_with(b"..;"))
 }
 
-/// Undoes the escapes of a text twice or more often, as [`RequestPath::loose_reading`] does.
+/// Decodes all percent escapes of `text`, including those that only appear after a first pass, such as `%25%32%65` for
+/// `.`.
 pub(crate) fn fully_decoded(text: &str) -> String {
     String::from_utf8_lossy(&decode_fully(&decode_fully(text.as_bytes()))).into_owned()
 }
 
-/// Undoes all escapes, also nested ones.
+/// Decodes all percent escapes in one pass, including those whose `%` is encoded itself (`%252e`). Invalid escapes stay
+/// as they are.
 fn decode_fully(path: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(path.len());
     let mut rest = path;
@@ -347,7 +375,8 @@ fn decode_fully(path: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// Whether a decoded segment still has an escape of a byte that path rules are made of.
+/// Whether a segment that was decoded once still has an escape of a letter, a digit or one of `-._~`. Path prefixes
+/// consist of these, so a server that decodes twice could match another prefix.
 fn has_escaped_word_byte(segment: &str) -> bool {
     let is_word_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~');
     segment
@@ -395,6 +424,7 @@ mod tests {
             let path = RequestPath::read(target);
             assert!(path.is_plain() && matches!(path.target, Cow::Borrowed(_)), "{target}");
         }
+
         for target in ["/a%20b", "/a;b", "/a\\b", "/a//b", "//", "/.", "/a/../b", "/a/.."] {
             assert!(!RequestPath::read(target).is_plain(), "{target}");
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The largest value of `cache`, and the age at which a stale copy is no longer used.
+/// The largest value of `cache`, and the age at which a stale cached response is no longer used.
 pub const CACHE_TIME_MAX: Duration = Duration::from_hours(24);
 
 const NAME_BYTES_MAX: usize = 64;
@@ -19,13 +19,13 @@ impl IgnoredName {
     /// Maximum number of entries.
     pub const COUNT_MAX: usize = 32;
 
-    /// Whether it stands for this header, in any case.
+    /// Whether this entry matches a header name, ignoring case.
     #[must_use]
     pub fn covers_header(&self, name: &[u8]) -> bool {
         self.covers(name, <[u8]>::eq_ignore_ascii_case)
     }
 
-    /// Whether it stands for this cookie, in the same case.
+    /// Whether this entry matches a cookie name. Cookie names are case-sensitive.
     #[must_use]
     pub fn covers_cookie(&self, name: &[u8]) -> bool {
         self.covers(name, <[u8]>::eq)
@@ -50,6 +50,7 @@ impl TryFrom<String> for IgnoredName {
                 "expected a name like \"CF-Ray\" or \"_ga*\", with at most {NAME_BYTES_MAX} characters"
             ));
         }
+
         let name = Self(text);
         match ["Authorization", "Cookie"].into_iter().find(|secret| name.covers_header(secret.as_bytes())) {
             Some(secret) => Err(format!(

@@ -43,6 +43,7 @@ impl FromStr for ClientRange {
     fn from_str(text: &str) -> Result<Self, String> {
         const EXPECTED: &str =
             "an address, a network like \"10.0.0.0/8\", \"private\", \"members\", \"any\" or \"none\"";
+
         match text {
             "any" => Ok(Self::Any),
             "none" => Ok(Self::None),
@@ -80,7 +81,8 @@ impl fmt::Display for ClientRange {
 
 string_conversions!(ClientRange);
 
-/// The clients that may use an application: sorted entries, at least one. `any` and `none` stand alone.
+/// The clients that may use an application: sorted entries, at least one. `any` and `none` cannot be combined with
+/// other entries.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "Vec<ClientRange>")]
 pub struct Clients(Vec<ClientRange>);
@@ -107,9 +109,11 @@ impl TryFrom<Vec<ClientRange>> for Clients {
 /// How much of the internet a list admits.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Width {
+    /// At most as many public addresses as a /8 of IPv4 or a /16 of IPv6.
     Narrow,
     /// More public addresses than a /8 of IPv4 or a /16 of IPv6.
     Wide,
+    /// The list `any`.
     Any,
 }
 
@@ -174,12 +178,13 @@ impl Clients {
     ///
     /// One backend with a list protects the route for all. If several have one, a client needs to be in only one of
     /// them, so that old and new clients work during a change. But a wide list, such as `0.0.0.0/0`, never extends a
-    /// narrow one: a single backend cannot open what the others protect. A union of more than 256 entries is cut.
+    /// narrow one: a single backend cannot open what the others protect. The union is truncated to 256 entries.
     pub fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Option<Self> {
         let lists: BTreeSet<&Self> = lists.collect();
         let narrowest = lists.iter().map(|list| list.width()).min().filter(|width| *width != Width::Any)?;
         let ranges = lists.iter().filter(|list| list.width() == narrowest).flat_map(|list| &list.0);
         let mut ranges: BTreeSet<ClientRange> = ranges.copied().collect();
+
         if ranges.len() > 1 {
             ranges.remove(&ClientRange::None);
         }
@@ -187,7 +192,8 @@ impl Clients {
     }
 
     fn width(&self) -> Width {
-        // The sizes are in units of the widest narrow list. Both families count together.
+        // Measure each public network in units of an IPv4 /8 or an IPv6 /16, and add up both families. A list is narrow
+        // up to a total of 1.
         let size = |range: &ClientRange| match range {
             ClientRange::Network(network) if !PRIVATE_NETWORKS.iter().any(|private| private.contains(network)) => {
                 let widest = if network.addr().is_ipv4() { 8 } else { 16 };
@@ -195,6 +201,7 @@ impl Clients {
             }
             _ => 0.0,
         };
+
         match self.0.iter().map(size).sum::<f64>() {
             _ if self.is_any() => Width::Any,
             ..=1.0 => Width::Narrow,

@@ -3,11 +3,12 @@
 //! An application is encoded with postcard: name, protocol, ports, domains, path and weight, then a list of tagged fields
 //! in ascending order of their tags. Each setting that differs from its default is one field.
 //!
-//! A node may not understand a field: the tag is new, the value is new, or the setting does not exist for that protocol.
-//! The node then skips the field, unless the sender has marked it as required. In that case a balancer refuses this one
-//! application. The mark works like the critical bit of an X.509 extension (RFC 5280, 4.2).
+//! A node may not understand a field: the tag is new, the value is new, or the setting does not exist for that
+//! protocol. The node then skips the field, unless the sender has marked it as required. In that case a balancer
+//! rejects this one application. The mark works like the critical bit of an X.509 extension (RFC 5280, 4.2).
 //!
-//! The part before the fields cannot grow. An unknown protocol counts as a required field that is not understood.
+//! The fixed part before the tagged fields cannot be extended. An unknown protocol is treated like an unknown required
+//! field.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use super::{App, AppSettings, Protocol, Rule};
 use crate::name::{AppName, DomainPattern, PathPrefix, Port, Weight};
 use crate::wire::{self, Variant};
 
-/// The tag of the field with an application's paths behind the first.
+/// The tag of the field that holds an application's second and later paths. The first is in [`EncodedApp::path`].
 const MORE_PATHS: u16 = 20;
 
 /// The tag of the placeholder field that a receiver records for a protocol that it does not know.
@@ -33,7 +34,7 @@ pub(super) const HTTP: &[Protocol] = &[Protocol::Http, Protocol::Https, Protocol
 pub struct RawField {
     /// Identifies the setting.
     pub tag: u16,
-    /// Whether a balancer that does not understand the field must refuse the application.
+    /// Whether a balancer that does not understand the field must reject the application.
     pub is_required: bool,
     /// The value, encoded with postcard.
     pub value: Vec<u8>,
@@ -55,7 +56,7 @@ pub(super) struct Field<'a> {
     /// The key as it is written in a file.
     pub(super) name: &'static str,
     pub(super) is_required: bool,
-    /// Whether the value asks a balancer to do anything. The default does not, and neither does `"off"`.
+    /// Whether the value requires any action from a balancer. The default does not, and neither does `"off"`.
     pub(super) is_on: bool,
     /// Whether the setting has an effect in generate mode only if the template applies it.
     pub(super) is_for_templates: bool,
@@ -105,17 +106,17 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// Marks a value such as `"off"`, which gossip carries but which asks for nothing.
+    /// If `is_off`, marks the value as one like `"off"`: gossip carries it, but it requires no action from a balancer.
     pub(super) fn off_if(self, is_off: bool) -> Self {
         Self { is_on: self.is_on && !is_off, ..self }
     }
 
-    /// Marks a setting that the application itself cannot have.
+    /// Marks a setting that only a rule can have, and not the application itself.
     pub(super) fn only_in_rules(self) -> Self {
         Self { is_only_in_rules: true, ..self }
     }
 
-    /// Marks a setting that works with every template.
+    /// Marks a setting that needs no support from templates, so that generate mode never reports it as missing.
     pub(super) fn not_for_templates(self) -> Self {
         Self { is_for_templates: false, ..self }
     }
@@ -157,6 +158,7 @@ impl Value for RuleList<'_> {
             let unknown = rule.unknown.clone();
             (path, encode_fields(rule.fields(), unknown))
         };
+
         let rules: Vec<(PathPrefix, Vec<RawField>)> = self.0.iter_mut().map(encode).collect();
         (!rules.is_empty()).then(|| wire::encode(&rules))
     }
@@ -181,6 +183,7 @@ impl Value for RuleList<'_> {
     }
 }
 
+/// Decodes a value. Returns `None` if it is malformed or followed by further bytes.
 fn from_bytes<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
     rest.is_empty().then_some(value)
@@ -190,18 +193,19 @@ fn is_ascending(fields: &[RawField]) -> bool {
     fields.is_sorted_by(|a, b| a.tag < b.tag)
 }
 
-/// Adds the known fields that are set to `encoded`, and sorts all.
+/// Appends the `known` fields that differ from their default to `encoded`, and returns the list sorted by tag.
 fn encode_fields(known: Vec<Field<'_>>, mut encoded: Vec<RawField>) -> Vec<RawField> {
     for Field { tag, is_required, mut value, .. } in known {
         if let Some(value) = value.encode() {
             encoded.push(RawField { tag, is_required, value });
         }
     }
+
     encoded.sort();
     encoded
 }
 
-/// Fills the known fields, and returns the received ones that are not understood.
+/// Decodes the `received` fields into the `known` ones, and returns those that this version does not understand.
 fn decode_fields(mut known: Vec<Field<'_>>, mut received: Vec<RawField>, protocol: Protocol) -> Vec<RawField> {
     received.retain(|raw| {
         let field = known.iter_mut().find(|field| field.tag == raw.tag && field.protocols.contains(&protocol));
@@ -221,8 +225,8 @@ impl AppSettings {
         self
     }
 
-    /// Returns the tags of the received fields that this version does not understand, also in rules: the required ones, or
-    /// the optional ones.
+    /// Returns the tags of the received fields that this version does not understand, including those of rules.
+    /// `is_required` selects the required or the optional ones.
     pub fn unknown_tags(&self, is_required: bool) -> impl Iterator<Item = u16> {
         let in_rules = self.rules.iter().flat_map(|rule| &rule.unknown);
         let fields = self.unknown.iter().chain(&self.ignored).chain(in_rules);
@@ -254,6 +258,7 @@ impl From<App> for EncodedApp {
         let mut settings = Arc::unwrap_or_clone(settings);
         let unknown = settings.unknown.take().into_iter().chain(settings.ignored.drain(..)).collect();
         let fields = encode_fields(all_fields(&mut settings, &mut more_paths), unknown);
+
         Self { name, protocol: Variant(Some(protocol)), port, listen, domains, path, weight, fields }
     }
 }
@@ -323,6 +328,7 @@ mod tests {
         let all = [Protocol::Http, Protocol::Https, Protocol::H2c, Protocol::Tcp, Protocol::Udp, Protocol::Tls];
         assert_eq!(all.map(numbers), [[0], [1], [2], [3], [4], [5]]);
         assert_eq!(numbers(Protocol::H2), [6]);
+
         let check = |protocol, change: fn(&mut AppSettings), fields: &[u8]| {
             let mut app = App { domains: vec!["example.com".parse().unwrap()], ..app(protocol) };
             change(app.settings_mut());
@@ -331,14 +337,16 @@ mod tests {
             assert_eq!(postcard::to_allocvec(&app).unwrap(), golden);
             assert_eq!(postcard::from_bytes::<App>(&golden).unwrap(), app);
         };
-        // The number of fields, then for each: tag, mark, length, value.
+        // The expected bytes are the number of fields, then for each field: tag, `is_required`, length and value.
         check(Protocol::Http, |_| {}, &[0]);
         check(Protocol::Http, |settings| settings.policy = Some(PolicyName::Hash), &[1, 1, 0, 2, 1, 4]);
         check(Protocol::Tcp, |settings| settings.proxy_protocol = Some(ProxyProtocol::V1), &[1, 2, 1, 2, 1, 0]);
         check(Protocol::Tcp, |settings| settings.proxy_protocol = Some(ProxyProtocol::V2), &[1, 2, 1, 2, 1, 1]);
         check(Protocol::Http, |settings| settings.compress = true, &[1, 3, 0, 1, 1]);
+
         let any = |settings: &mut AppSettings| settings.root.clients = Some(Clients::any());
         check(Protocol::Tcp, any, b"\x01\x08\x01\x06\x01\x01\x03any");
+
         let limit = |settings: &mut AppSettings| {
             settings.limits = AppLimits {
                 connections: NonZeroU32::new(7),
@@ -356,6 +364,7 @@ mod tests {
         let new_policy = (1, &[1, 99][..]);
         let longer_value = (4, &[1, 7, 0][..]);
         let other_protocol = (2, &[1, 0][..]);
+
         for (tag, value) in [new_tag, new_policy, longer_value, other_protocol] {
             for is_required in [false, true] {
                 let new = field(tag, is_required, value);
@@ -383,6 +392,7 @@ mod tests {
             .iter()
             .map(|field| format!("{} {} {}\n", field.tag, field.name, field.is_required))
             .collect();
+
         assert!(check_text("application-tags", Growth::Never, &tags, |old| Some(
             old.lines().all(|line| tags.lines().any(|new| new == line))
         )));

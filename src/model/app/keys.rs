@@ -1,4 +1,4 @@
-//! The keys of applications by name, for code that does not know their values. All of it comes from the lists in
+//! Lists the keys of applications by name, for code that does not need their values. The lists are derived from
 //! `AppSettings::fields` and `Rule::fields`, which the compiler keeps complete.
 
 use std::collections::BTreeSet;
@@ -11,12 +11,12 @@ use super::{AppSettings, FixedHeader, Rule};
 pub struct AppKey {
     /// The key as it is written in a file, such as `max-body`.
     pub name: &'static str,
-    /// Whether the application must not be served without it, such as `users`.
+    /// Whether the application must not be served unless the key is applied. This is true for `users`, for example.
     pub is_required: bool,
 }
 
 impl AppKey {
-    /// The entries of `headers` whose names begin with `+`.
+    /// A pseudo key for the entries of `headers` that begin with `+`, which add a value instead of replacing it.
     const ADDED_HEADERS: Self = Self { name: "+headers", is_required: false };
 
     /// Returns all keys.
@@ -33,13 +33,14 @@ impl AppKey {
 }
 
 impl AppSettings {
-    /// Returns the keys that the application or one of its rules sets, except those that are `"off"`. A condition is
-    /// required only if its rule cannot be left out.
+    /// Returns the keys that the application or one of its rules sets, except those that are `"off"`. The key of a
+    /// rule, such as `exact`, counts as required only if leaving out the whole rule would do harm.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<AppKey> {
         let keys_of = |fields: Vec<Field<'_>>| -> BTreeSet<AppKey> {
             fields.iter().filter(|field| field.is_on).filter_map(AppKey::of).collect()
         };
+
         let mut copy = self.clone();
         let mut keys = keys_of(copy.fields());
         for rule in &mut copy.rules {
@@ -47,6 +48,7 @@ impl AppSettings {
             let own = keys_of(rule.fields()).into_iter();
             keys.extend(own.map(|key| AppKey { is_required: key.is_required && is_essential, ..key }));
         }
+
         let mut headers = self.all_rules().flat_map(|rule| rule.headers.as_slice());
         if headers.any(FixedHeader::is_added) {
             keys.insert(AppKey::ADDED_HEADERS);

@@ -1,4 +1,4 @@
-//! Limits of an application: how much its backends have open at once, and how fast its clients are served.
+//! Limits of an application: the concurrent requests and connections of each backend, and the bandwidth of clients.
 
 use std::num::{NonZeroU32, NonZeroU64};
 
@@ -19,10 +19,11 @@ pub struct AppLimits {
 impl AppLimits {
     /// The largest value of `connections`.
     pub const CONNECTIONS_MAX: u32 = 1_000_000;
-    /// The largest bandwidth, in bytes per second. nginx and HAProxy refuse a file with a number that is too large.
+    /// The largest bandwidth, in bytes per second. It is capped because nginx and HAProxy reject a configuration with
+    /// too large a number.
     pub const BANDWIDTH_MAX: u64 = 1_000_000_000_000;
 
-    /// Returns the limits that one of `balancers` balancers has to keep, so that all together keep these.
+    /// Returns one balancer's share of these cluster-wide limits, rounded up, in a cluster with `balancers` balancers.
     #[must_use]
     pub fn share(&self, balancers: usize) -> Self {
         let count = u64::try_from(balancers).unwrap_or(u64::MAX).max(1);
@@ -64,6 +65,7 @@ mod tests {
             assert_eq!(share.connection_bandwidth, limits.connection_bandwidth);
             (share.connections.unwrap().get(), share.bandwidth.unwrap().get())
         };
+
         assert_eq!([0, 1, 3, 1000].map(share), [(100, 10), (100, 10), (34, 4), (1, 1)]);
         assert_eq!(AppLimits::default().share(3), AppLimits::default());
     }

@@ -1,4 +1,4 @@
-//! Rules: other values of an application's keys for a path inside it (`[[app.rule]]`).
+//! Rules (`[[app.rule]]`), which override an application's keys for some of its paths.
 //!
 //! The configuration fills the fields of [`AppSettings`] and its [`Rule`]s. Each value checks itself when it is parsed, and
 //! [`App::check`](super::App::check) checks how they fit together. A balancer merges the settings of all backends of a route
@@ -12,7 +12,7 @@
 //! app.normalize();
 //! for RuleError { rule, key, message } in app.check() { ... }
 //!
-//! // A request. `HttpRoutes::route` has refused unclear paths already.
+//! // A request. `HttpRoutes::route` has already rejected ambiguous paths.
 //! let Some(table) = &pool.rules else { return };
 //! table.canonical;
 //! let found = table.find(method, &path, has_override_header);
@@ -97,17 +97,18 @@ impl<T: fmt::Display> fmt::Display for Switch<T> {
 /// The default is a rule for `/` that sets nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Rule {
-    /// The client's path, before `strip-path`. It matches whole segments, in any case. With a last slash, only
-    /// its protections are for the path without that slash.
+    /// The path prefix as the client sends it, before `strip-path`. It matches whole segments, ignoring case. If it
+    /// ends with a slash, the path without that slash gets only the rule's protections.
     #[serde(skip_serializing, default = "PathPrefix::root")]
     pub path: PathPrefix,
-    /// Whether it is only for `path` as it is written. Its protections are also for other cases and a last slash.
+    /// Whether the rule applies only to `path` exactly as it is written. Its protections still cover variants of `path`
+    /// in another case or with a trailing slash.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exact: bool,
-    /// The extensions of the last segment that it is for. Empty for all.
+    /// The file extensions that the rule applies to. Empty means all.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub extensions: BTreeSet<Extension>,
-    /// The methods that it is for. Empty for all.
+    /// The methods that the rule applies to. Empty means all.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub methods: BTreeSet<Method>,
     /// The largest body of a request, in bytes.
@@ -116,20 +117,21 @@ pub struct Rule {
     /// The key `response-timeout`, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub response_timeout_ms: Option<NonZeroU32>,
-    /// Headers of responses. They merge by name with those of shorter rules.
+    /// Response headers to set or remove. They merge by name with those of less specific rules.
     #[serde(default, skip_serializing_if = "FixedHeaders::is_empty")]
     pub headers: FixedHeaders,
-    /// Headers of requests. They merge like `headers`.
+    /// Request headers to set or remove. They merge by name with those of less specific rules.
     #[serde(default, skip_serializing_if = "FixedHeaders::is_empty")]
     pub request_headers: FixedHeaders,
     /// The rate limit for each client.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rate: Option<Switch<Rate>>,
-    /// The number of requests that a client may send at once. It belongs to the `rate` beside it, and is not inherited
-    /// without that. The default is [`Rate::count`].
+    /// The number of requests that a client may send at once. It belongs to the `rate` of the same rule, and is
+    /// inherited only together with it. The default is [`Rate::count`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub burst: Option<NonZeroU32>,
-    /// The clients that may use the path. Templates read `settings.root.clients` also if it is not set.
+    /// The clients that may use the path. It is serialized even if it is `None`, because templates read
+    /// `settings.root.clients`.
     #[serde(default)]
     pub clients: Option<Clients>,
     /// The users who may log in.
@@ -138,16 +140,17 @@ pub struct Rule {
     /// The domain of the login server that admits requests (forward authentication).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<Switch<Hostname>>,
-    /// Whether clients without a visitor's cookie wait behind the others while all backends are full.
+    /// Whether clients without a visitor cookie queue behind those that have one while all backends are full.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub challenge: Option<bool>,
     /// The key `cache`, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_ms: Option<Switch<u32>>,
-    /// The response that clients get instead. `Off` also ends the `redirect` of a less specific rule.
+    /// A fixed response that the balancer sends instead of forwarding the request. `Off` also cancels the `redirect` of
+    /// a less specific rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub respond: Option<Switch<FixedResponse>>,
-    /// Where clients are sent instead.
+    /// The address to which the balancer redirects clients instead of forwarding the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redirect: Option<Redirect>,
     /// The fields of a received rule that this version does not understand: see [`AppSettings::unknown_tags`].
@@ -176,7 +179,7 @@ impl Rule {
         matches!(self.users, Some(Switch::On(_))) || matches!(self.auth, Some(Switch::On(_)))
     }
 
-    /// Whether a balancer that leaves this rule out would open something, or send a wrong answer.
+    /// Whether a balancer that ignores this rule would expose something protected, or send a wrong response.
     pub(super) fn is_essential(&self) -> bool {
         self.protects() || self.redirect.is_some() || self.respond.is_some() || !self.request_headers.is_empty()
     }
@@ -214,6 +217,7 @@ impl Rule {
             redirect,
             unknown: _,
         } = self;
+
         let is_open = clients.as_ref().is_some_and(Clients::is_any);
         let has_no_limit = *max_body == Some(Switch::Off);
         let has_no_rate = *rate == Some(Switch::Off);
@@ -258,13 +262,13 @@ impl AppSettings {
             || !self.rules.is_empty()
     }
 
-    /// Whether the application or one of its rules asks for a password.
+    /// Whether the application or one of its rules requires a password (`users`).
     #[must_use]
     pub fn has_users(&self) -> bool {
         self.user_lists().next().is_some()
     }
 
-    /// Whether the application or one of its rules asks a login server.
+    /// Whether the application or one of its rules requires a login server's approval (`auth`).
     #[must_use]
     pub fn has_auth(&self) -> bool {
         self.all_rules().any(|rule| matches!(rule.auth, Some(Switch::On(_))))
@@ -285,8 +289,8 @@ impl AppSettings {
         self.all_rules().filter_map(|rule| rule.users.as_ref()?.on())
     }
 
-    /// Whether a rule gives the decoded path `other` a protection or a refusal that `path` does not have. A request for
-    /// `path` must then not get the content of `other`.
+    /// Whether a rule protects or rejects the decoded path `other` in a way that does not apply to `path`. A request
+    /// for `path` must then not get the content of `other`, for example through a symlink.
     #[must_use]
     pub fn bypasses(&self, path: &str, other: &str) -> bool {
         fn lacks<T: PartialEq>(own: Option<&T>, other: Option<&T>) -> bool {
@@ -304,7 +308,8 @@ impl AppSettings {
             || other_rules.respond(&other).is_some_and(FixedResponse::is_refusal)
     }
 
-    /// Whether a rule answers a GET of this decoded path, or refuses all clients. No backend gets the request then.
+    /// Whether no backend gets a GET of this decoded path, because a rule redirects it, sends a fixed response or
+    /// rejects all clients.
     #[must_use]
     pub fn answers(&self, path: &str) -> bool {
         let request = RuleInput::get(path);
@@ -313,25 +318,29 @@ impl AppSettings {
             || chain.clients() == Some(&Clients::none())
     }
 
-    /// Returns only `clients`, `users` and `auth`, also of the rules. Settings with too many rules or users refuse all
-    /// clients instead: merging them could keep a balancer busy for seconds.
+    /// Returns settings that keep only `clients`, `users` and `auth`, of the application and of its rules. If there are
+    /// too many rules or users, the result rejects all clients instead: merging them could keep a balancer busy for
+    /// seconds.
     pub(crate) fn protections(&self) -> Self {
         if self.rules.len() > RULES_MAX || self.user_lists().any(|users| users.check().is_err()) {
             return Self { root: Rule { clients: Some(Clients::none()), ..Rule::default() }, ..Self::default() };
         }
+
         let protections = |rule: &Rule| Rule {
             clients: rule.clients.clone(),
             users: rule.users.clone(),
             auth: rule.auth.clone(),
             ..rule.selector()
         };
-        // A field that this version does not know may be a condition, without which the rule would lift too much.
+
+        // Drop a rule with unknown fields unless it protects. Such a field may be a condition, and without it the rule
+        // would lift a protection for too many requests.
         let rules = self.rules.iter().filter(|rule| rule.protects() || rule.unknown.is_empty());
         Self { root: protections(&self.root), rules: rules.map(protections).collect(), ..Self::default() }
     }
 }
 
-/// Returns the beginning of a text for an error message.
+/// Truncates user input to 80 bytes, for quoting it in an error message.
 fn shorten(text: &str) -> &str {
     &text[..text.floor_char_boundary(80)]
 }

@@ -3,19 +3,38 @@
 //! The configuration is parsed into one [`AppSettings`]. The offer, the pools, the JSON of the admin API and the variables
 //! of templates all carry that value as a whole.
 //!
-//! To add a key:
+//! # Adding a setting
 //!
-//! 1. Add its field here, or to [`Rule`] if it can differ by path. Its default must mean "not set".
-//! 2. The compiler then asks for its line in `fields`: its tag, its name, and whether it is required. That line is all that
-//!    gossip and generate mode need. The templates are frozen: `scrimp status` names the key there, and a required key
-//!    closes its application.
-//! 3. Merge the values of several backends in [`AppSettings::of_pool`], or for a rule in `rules/table.rs`. Give a value of
-//!    variable size a price in `pool/budget.rs`. Add a key that guards access to `protections` and [`Rule::protects`].
-//!    If it must fit other keys or rules, check that in `rules/check.rs`.
-//! 4. Parse it in `config/app.rs`, or for a rule in `config/app/rules.rs`. List it for `--app` in `config/app/spec.rs`, and
-//!    in the help of `config/args.rs`.
-//! 5. Act on it in the proxy: see `proxy/rules.rs`.
-//! 6. Describe it in `deploy/docs/settings.md`, and give it a sample in `tests/parts/generate/keys.rs`.
+//! Paths are relative to the repository. To see an example of each step, grep for `strip.path`, or for `max.body` if
+//! rules can have the key.
+//!
+//! 1. **Field.** Add it to [`AppSettings`], or to [`Rule`] in `src/model/app/rules.rs` if it can differ by path. Its
+//!    default must mean "not set", and should be left out of JSON with `skip_serializing_if`.
+//! 2. **Gossip.** The compiler now demands an entry in that type's `fields`: an unused tag, the key, the protocols, and
+//!    whether it is required. The tags of `Rule::fields` must ascend. Generate mode needs nothing more: the templates
+//!    are frozen, so `scrimp status` reports the key as not applied, and a required key closes its application.
+//! 3. **Merging.** Decide which value wins while backends disagree: in [`AppSettings::of_pool`], or for a rule in
+//!    `src/model/app/rules/table.rs`. If the `RuleTable` holds a field of `AppSettings`, also add it to
+//!    [`AppSettings::needs_rule_table`].
+//! 4. **Checks.** In `src/model/app/rules/check.rs`, check how it fits other keys, and add a key of rules to
+//!    `contested_key`. Count a value of variable size in `src/model/pool/budget.rs`. Add a key that guards access to
+//!    [`Rule::protects`] and `AppSettings::protections`, both in `src/model/app/rules.rs`.
+//! 5. **Configuration reader.** Parse it in `src/config/app.rs`, or for a rule in `src/config/app/rules.rs`. A key that
+//!    is only for HTTP is rejected for other protocols automatically; any other restriction needs an entry in
+//!    `unsupported_keys` in `src/config/app.rs`. For `--app`, add it to `APP_KEYS` or `RULE_KEYS` in
+//!    `src/config/app/spec.rs`. There, a boolean also goes into `BOOLEAN_KEYS`, a number into `INTEGER_KEYS`, and a
+//!    list into `Table::add`.
+//! 6. **Help.** Describe it in `src/config/args.rs`, and update the snapshot
+//!    `tests/e2e/cli/snapshots/e2e__cli__commands__help_backend.snap`.
+//! 7. **JSON Schemas.** Add it to both `deploy/schema/main.json` and `deploy/schema/site.json`.
+//!    `tests/parts/docs/schema.rs` compares them with the reader.
+//! 8. **Proxy.** Apply it: `src/proxy/rules.rs` says where. If it can reject, redirect or change a request, also show
+//!    it in `scrimp explain`, in `src/admin/explain/rules.rs`.
+//! 9. **Manual.** Add it to `deploy/docs/settings.md`, which `tests/parts/docs/reference.rs` checks. Mention in
+//!    `deploy/docs/nginx.md` and `deploy/docs/haproxy.md` that generate mode does not apply it. `deploy/docs/sites.md`
+//!    lists how the keys of websites merge.
+//! 10. **Tests.** Unless the field is `not_for_templates`, add a sample to `tests/parts/generate/keys.rs`. Leave
+//!     `tests/fixtures/formats` as it is. `tests/fixtures/names.txt` is regenerated before each release.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,7 +46,8 @@ use super::encoding::{Field, HTTP, RawField};
 use super::{AppLimits, Clients, IgnoredName, PolicyName, Promotion, Protocol, ProxyProtocol, Rule};
 use crate::name::{Hostname, PathPrefix, Release, SmokePath};
 
-/// Default of `drain-grace`. A stopping balancer gives its last clients 5 s, and their streams must end before that.
+/// Default of `drain-grace`. It must stay below the 5 s that a stopping balancer gives its last clients, so that their
+/// streams are closed gracefully first.
 const DRAIN_GRACE: Duration = Duration::from_secs(3);
 
 /// The settings of an application. The default has nothing set.
@@ -43,14 +63,15 @@ pub struct AppSettings {
     pub priority: u16,
     /// Which PROXY protocol header the backend expects, if any. Only for `tcp`.
     pub proxy_protocol: Option<ProxyProtocol>,
-    /// Whether balancers compress its text for clients that accept it. Only for HTTP.
+    /// Whether balancers compress text responses for clients that accept it. Only for HTTP.
     pub compress: bool,
     /// The limits for the whole cluster. Not for `udp`.
     pub limits: AppLimits,
-    /// Whether balancers receive the whole body of a request before a backend gets it. With `None` they do, unless
-    /// their program cannot. Only for HTTP.
+    /// Whether balancers receive the whole body of a request before a backend gets it. With `None` they do, unless the
+    /// proxy program in use cannot buffer. Only for HTTP.
     pub buffer_requests: Option<bool>,
-    /// The application's own values of the keys that rules can have, as a rule for `/` without conditions and answers.
+    /// The application's own values of the keys that rules can override. They are stored as a rule for `/` that has no
+    /// conditions, `redirect` or `respond`.
     ///
     /// Without `clients`, the default of [`App::clients`](super::App::clients) applies. In the settings of a pool, only
     /// `clients` can be set, and `None` means all clients.
@@ -62,7 +83,7 @@ pub struct AppSettings {
     /// The domain to which the other domains redirect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub canonical: Option<Hostname>,
-    /// Whether the backend gets the client's path without that of the route.
+    /// Whether the route's path prefix is removed from a request before the backend gets it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub strip_path: bool,
     /// Whether `strip-path` leaves the `Location` of responses as it is: `rewrite-location = false`.
@@ -71,44 +92,49 @@ pub struct AppSettings {
     /// Whether paths with a segment that begins with a dot get 404: `dotfiles = "deny"`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub denies_dotfiles: bool,
-    /// The path at which the application answers the checks of `auth`, as a login server.
+    /// The path at which the application, as a login server, responds to the checks of `auth` (forward authentication).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth_path: Option<SmokePath>,
-    /// The cookies and request headers that make no page personal.
+    /// The cookies and request headers that do not personalize a page, so that requests with them may get cached
+    /// responses.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub cache_ignore: BTreeSet<IgnoredName>,
-    /// Other values for paths inside the application, in the order of the configuration.
+    /// The rules, which override values for some paths of the application, in the order of the configuration.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "with_paths")]
     pub rules: Vec<Rule>,
-    /// Whether the backend serves a directory (`files`), so that another backend may have a file that it lacks.
+    /// Whether the backend serves a directory (`files`). A 404 is then retried, because another backend may have the
+    /// file.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub serves_files: bool,
-    /// The paths of the smoke test. With `None`, it asks for the application's first path. An empty list turns it off.
+    /// The paths of the smoke test. With `None`, it requests the application's first path. An empty list turns it off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub smoke_test: Option<Vec<SmokePath>>,
-    /// The first exact domain as it was written, if sorting has moved it: see [`App::check_host`](super::App::check_host).
+    /// The first exact domain in the order of the configuration. Set only if sorting the domains has put another one
+    /// first: see [`App::check_host`](super::App::check_host).
     #[serde(skip)]
     pub first_domain: Option<Hostname>,
-    /// The release that serves the application: the last part of `program.directory`, after its links are followed.
+    /// The release that serves the application: the last component of `program.directory`, after symlinks are resolved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub release: Option<Release>,
     /// Whether the application is drained until `scrimp undrain`. The backend sets this; it is not a key.
     #[serde(skip)]
     pub stays_drained: bool,
-    /// Whether its health check answers with a wrong status, as that of a former primary does. The backend sets this.
+    /// Whether the health check responds with an unexpected status, as it does on a database's former primary. The
+    /// backend sets this.
     #[serde(skip)]
     pub has_wrong_status: bool,
-    /// Whether it is a database whose health check has a port of its own, and so says which machine is the primary.
+    /// Whether the application is a database whose health check has its own port. Such a check reports which machine is
+    /// the primary.
     #[serde(skip)]
     pub has_health_port: bool,
-    /// Whether `scrimp undrain` asks for this machine as the primary. The backend sets this.
+    /// Whether `scrimp undrain` requests that this machine become the database's primary. The backend sets this.
     #[serde(skip)]
     pub promotion: Promotion,
     /// Whether the application does not listen at its node's address, so that only the tunnel reaches it. The backend finds
     /// that out; it is not a key of the configuration.
     #[serde(skip)]
     pub is_local_only: bool,
-    /// The first required field of a received offer that this version does not understand. Balancers refuse the
+    /// The first required field of a received offer that this version does not understand. Balancers reject the
     /// application if there is one.
     #[serde(skip)]
     pub unknown: Option<RawField>,
@@ -120,12 +146,13 @@ pub struct AppSettings {
 impl AppSettings {
     /// Lists each setting with its tag in gossip, its key, and the protocols that can have it.
     ///
-    /// Never reuse a tag or change the type of its value. Make a field required if serving the application without it does
-    /// harm: a password, or a header that the backend expects. An older balancer then refuses the application, and
-    /// so does a template that does not apply the key.
+    /// Never reuse a tag or change the type of its value. Make a field required if serving the application without it
+    /// does harm, as with a password or a header that the backend expects. An older balancer then rejects the
+    /// application, and so does a template that does not apply the key.
     pub(super) fn fields(&mut self) -> Vec<Field<'_>> {
         use Protocol::{H2, H2c, Http, Https, Tcp, Tls};
         const STREAMS: &[Protocol] = &[Http, Https, H2c, H2, Tcp, Tls];
+
         let Self {
             policy,
             priority,
@@ -155,6 +182,7 @@ impl AppSettings {
             ignored: _,
         } = self;
         let AppLimits { connections, connection_bandwidth, bandwidth } = limits;
+
         let mut fields = vec![
             Field::optional(1, "policy", policy, &Protocol::ALL),
             Field::required(2, "proxy-protocol", proxy_protocol, &[Tcp]),
@@ -165,29 +193,30 @@ impl AppSettings {
             Field::optional(7, "buffer-requests", buffer_requests, HTTP),
             Field::required(10, "local-only", is_local_only, &Protocol::ALL).not_for_templates(),
             Field::optional(12, "drain-grace", drain_grace_ms, &Protocol::ALL),
-            // `Rule::fields` has 8, 13 to 19, 29 to 34, 38 and 43, and 20 is `MORE_PATHS`.
+            // The missing tags are taken: 8, 13 to 19, 29 to 34, 38 and 43 by `Rule::fields`, and 20 by `MORE_PATHS`.
             Field::optional(21, "canonical", canonical, HTTP),
             Field::required(22, "strip-path", strip_path, HTTP),
             Field::rules(23, "rule", rules, HTTP),
-            // Without the retry of a 404, a template still serves the files.
+            // Templates need no support for `files`: they only miss the retry after a 404, and still serve the files.
             Field::optional(24, "files", serves_files, HTTP).not_for_templates(),
-            // The backend tests a new program itself.
+            // Templates need no support for `smoke-test`: the backend tests a new program itself.
             Field::optional(25, "smoke-test", smoke_test, HTTP).not_for_templates(),
             Field::optional(26, "first-domain", first_domain, HTTP).not_for_templates(),
             Field::optional(27, "release", release, &Protocol::ALL).not_for_templates(),
             Field::optional(28, "stays-drained", stays_drained, &Protocol::ALL).not_for_templates(),
             Field::required(35, "dotfiles", denies_dotfiles, HTTP),
             Field::required(36, "rewrite-location", keeps_location, HTTP),
-            // A template serves the login server like any other application.
+            // Templates need no support for `auth-path`: they serve the login server like any other application.
             Field::optional(37, "auth-path", auth_path, HTTP).not_for_templates(),
-            // A template gets only the backends that serve, and the next backups.
+            // Templates need no support for `priority`: they get only the serving backends and the next backups.
             Field::optional(39, "priority", priority, &Protocol::ALL).not_for_templates(),
             Field::optional(40, "wrong-status", has_wrong_status, &Protocol::ALL).not_for_templates(),
             Field::optional(41, "health-port", has_health_port, &[Tcp]).not_for_templates(),
             Field::optional(42, "promotion", promotion, &[Http, Tcp]).not_for_templates(),
-            // It has no effect without `cache`.
+            // Templates need no support for `cache-ignore`: it has no effect without `cache`, which is reported itself.
             Field::optional(44, "cache-ignore", cache_ignore, HTTP).not_for_templates(),
         ];
+
         fields.extend(root.fields().into_iter().filter(|field| !field.is_only_in_rules));
         fields
     }
@@ -195,45 +224,48 @@ impl AppSettings {
     /// Decides which settings hold for a pool while its backends disagree, as during a deployment. The order of the
     /// backends does not matter, so all balancers decide alike.
     ///
-    /// `offered` are the settings of all backends that claim the route, also of those that start, drain or are down.
+    /// `offered` are the settings of all backends that claim the route, including those that start, drain or are down.
     /// `serving` are those of the backends that get requests. The result always has a policy.
     ///
-    /// A protection holds if any backend asks for it. Take one that guards access, such as a password, from `offered`: the
-    /// route is then never open while a backend restarts.
+    /// A protection applies if any backend sets it. Merge a setting that guards access, such as a password, from
+    /// `offered`, so that the route is never unprotected while a backend restarts.
     #[must_use]
     pub fn of_pool(offered: &[Arc<Self>], serving: &[&Self], default_policy: PolicyName) -> Self {
         let policy = offered.iter().filter_map(|settings| settings.policy).min();
         let clients = Clients::merge(offered.iter().filter_map(|settings| settings.root.clients.as_ref()));
         let limits = || serving.iter().map(|settings| settings.limits);
+
         Self {
             policy: Some(policy.unwrap_or(default_policy)),
-            // Each backend has its own.
+            // The priority is not merged: each backend has its own.
             priority: 0,
             compress: serving.iter().any(|settings| settings.compress),
             limits: AppLimits {
                 connection_bandwidth: limits().filter_map(|limits| limits.connection_bandwidth).min(),
                 bandwidth: limits().filter_map(|limits| limits.bandwidth).min(),
-                // Each backend keeps its own.
+                // The connection limit is not merged: it applies to each backend separately.
                 connections: None,
             },
-            // A backend that expects a length could lose a stream, so bodies are streams only if all backends agree.
+            // Stream request bodies only if all backends agree: one that expects a `Content-Length` could lose a
+            // streamed body.
             buffer_requests: offered
                 .iter()
                 .max_by_key(|settings| (!settings.streams_requests(), settings.buffer_requests))
                 .and_then(|settings| settings.buffer_requests),
             root: Rule { clients, ..Rule::default() },
-            // Each backend gets the header that it expects.
+            // Not merged: each backend gets the PROXY header that its own settings ask for.
             proxy_protocol: None,
             drain_grace_ms: serving.iter().filter_map(|settings| settings.drain_grace_ms).max(),
             serves_files: serving.iter().any(|settings| settings.serves_files),
-            // Each backend gets the checks at its own path.
+            // This value only marks the pool as a login server. Each backend gets the checks at its own `auth-path`.
             auth_path: offered.iter().filter_map(|settings| settings.auth_path.clone()).min(),
             cache_ignore: offered
                 .iter()
                 .map(|settings| settings.cache_ignore.clone())
                 .reduce(|common, names| &common & &names)
                 .unwrap_or_default(),
-            // The pool's `RuleTable` has these, and the other keys of `root`.
+            // The remaining fields are not merged here. They are in the pool's `RuleTable`, or apply to a single
+            // backend.
             canonical: None,
             strip_path: false,
             keeps_location: false,
@@ -258,11 +290,13 @@ impl AppSettings {
         self.buffer_requests == Some(false)
     }
 
-    /// Returns a sentence about the conflict, if `max-body` allows a body that a proxy cannot buffer in `buffered_bytes_max`.
+    /// Returns a warning if `max-body` allows larger uploads than the proxy can buffer, which is `buffered_bytes_max`
+    /// in temporary files.
     #[must_use]
     pub fn body_conflict(&self, buffered_bytes_max: u64) -> Option<String> {
-        /// A body of this size needs no file: see `proxy/forward/upload.rs`.
+        /// The proxy buffers a body up to this size in memory, without a temporary file: see `proxy/forward/upload.rs`.
         const MEMORY_BYTES: u64 = 64 << 10;
+
         let largest = self.all_rules().filter_map(|rule| rule.max_body?.on().copied()).max()?.get();
         let is_too_large = largest > buffered_bytes_max.max(MEMORY_BYTES) && !self.streams_requests();
         is_too_large.then(|| {
@@ -273,7 +307,8 @@ impl AppSettings {
         })
     }
 
-    /// Returns how long a drain leaves streams open, and for how long a TCP connection must be idle to be ended.
+    /// Returns how long a drain leaves streams open, which is also how long a TCP connection must be idle before the
+    /// drain closes it.
     #[must_use]
     pub fn drain_grace(&self) -> Duration {
         self.drain_grace_ms.map_or(DRAIN_GRACE, |ms| Duration::from_millis(ms.into()))
@@ -291,7 +326,8 @@ fn is_zero(number: &u16) -> bool {
     *number == 0
 }
 
-/// Serializes rules with their paths. A [`Rule`] alone leaves its path out, because [`AppSettings::root`] shows none.
+/// Serializes rules with their paths. The derived `Serialize` of [`Rule`] skips the path, because [`AppSettings::root`]
+/// is flattened into the settings and must not add one.
 fn with_paths<S: Serializer>(rules: &[Rule], serializer: S) -> Result<S::Ok, S::Error> {
     #[derive(Serialize)]
     struct WithPath<'a> {
@@ -299,6 +335,7 @@ fn with_paths<S: Serializer>(rules: &[Rule], serializer: S) -> Result<S::Ok, S::
         #[serde(flatten)]
         rule: &'a Rule,
     }
+
     serializer.collect_seq(rules.iter().map(|rule| WithPath { path: &rule.path, rule }))
 }
 
@@ -315,6 +352,7 @@ mod tests {
         let only_in_rules = rule.fields().into_iter().filter(|field| field.is_only_in_rules).collect();
         let mut all = [tags(AppSettings::default().fields()), tags(only_in_rules)].concat();
         all.sort_unstable();
+
         for tags in [all, tags(Rule::default().fields())] {
             assert!(tags.is_sorted_by(|a, b| a < b), "{tags:?}");
         }
@@ -328,6 +366,7 @@ mod tests {
             AppSettings::of_pool(&values.iter().map(settings).collect::<Vec<_>>(), &[], PolicyName::Random)
                 .buffer_requests
         };
+
         assert_eq!(of_pool(&[Some(false), Some(false)]), Some(false));
         assert_eq!([of_pool(&[]), of_pool(&[Some(false), None]), of_pool(&[None, Some(false)])], [None; 3]);
         assert_eq!(of_pool(&[Some(true), None, Some(false)]), Some(true));
@@ -342,6 +381,7 @@ mod tests {
         };
         let old = AppSettings { limits: limited(5, 0), ..AppSettings::default() };
         let new = AppSettings { compress: true, limits: limited(9, 70), ..AppSettings::default() };
+
         for serving in [[&old, &new], [&new, &old]] {
             let pool = AppSettings::of_pool(&[], &serving, PolicyName::Random);
             assert_eq!((pool.policy, pool.compress, pool.limits), (Some(PolicyName::Random), true, limited(5, 70)));

@@ -1,7 +1,8 @@
 //! Divides the requests below one path into cases, so that all requests of a case have the same rules.
 //!
-//! With the rules `/a` for `extensions = ["css", "js"]` and `/a` with `exact`, the path `/a` has four places: `/a` as
-//! written, its other spellings without and with a last slash, and all below. Each place has two kinds of extensions.
+//! Example: there are two rules for `/a`, one with `extensions = ["css", "js"]` and one with `exact`. The path `/a`
+//! then has four [`Place`]s: `/a` exactly as written, its other spellings without and with a trailing slash, and all
+//! paths below it. Each place has two cases: the extensions `css` and `js`, and all other extensions.
 
 use std::collections::BTreeMap;
 
@@ -11,33 +12,34 @@ use super::Rule;
 use super::conditions::{RuleInput, is_among};
 use crate::name::PathPrefix;
 
-/// Some of the paths that a prefix covers.
+/// A subset of the paths that a prefix covers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Place {
-    /// All of them.
+    /// All paths that the prefix covers.
     #[default]
     Any,
-    /// The prefix itself with a last slash, in any case.
+    /// The prefix itself with a trailing slash, ignoring case.
     Slash,
-    /// The prefix itself without a last slash, in any case.
+    /// The prefix itself without a trailing slash, ignoring case.
     Bare,
-    /// Only this spelling.
+    /// Only this exact spelling of the prefix.
     Written(PathPrefix),
 }
 
-/// Some of the requests below a path. The default stands for all.
+/// A subset of the requests below a path, to which the same rules apply. The default stands for all requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Case {
-    /// Their paths.
+    /// The paths of the requests.
     pub place: Place,
-    /// Their extensions. Empty for all.
+    /// The file extensions of the requests. Empty means all.
     pub extensions: Vec<String>,
-    /// Their methods. Empty for all.
+    /// The methods of the requests. Empty means all.
     pub methods: Vec<String>,
 }
 
 impl Case {
-    /// Whether it has a request that `path` covers.
+    /// Whether `request` belongs to this case of the prefix `path`. The caller has checked that `path` covers the
+    /// request.
     pub(super) fn has(&self, path: &PathPrefix, request: &RuleInput<'_>) -> bool {
         let has_place = match &self.place {
             Place::Any => true,
@@ -45,6 +47,7 @@ impl Case {
             Place::Bare => !request.has_slash && path.is_any_case(request.path),
             Place::Written(written) => written.as_str() == request.written,
         };
+
         has_place
             && is_among(self.extensions.iter().map(String::as_str), request.extension)
             && is_among(self.methods.iter().map(String::as_str), request.method)
@@ -54,22 +57,26 @@ impl Case {
 /// The cases of one path.
 pub(super) struct Cases<'a> {
     pub(super) path: PathPrefix,
-    /// A path below `path` that no rule names.
+    /// A sample path below `path` that is not the path of any rule. It represents [`Place::Any`].
     below: String,
     places: Vec<Place>,
-    /// Groups of extensions that the same rules name. The first is empty, and stands for all others.
+    /// The extensions, grouped by the set of rules that list them. The first group is empty, and stands for all
+    /// unlisted ones.
     extensions: Vec<Vec<&'a str>>,
-    /// Like `extensions`.
+    /// The methods, grouped by the set of rules that list them. The first group is empty, and stands for all unlisted
+    /// ones.
     methods: Vec<Vec<&'a str>>,
 }
 
 impl<'a> Cases<'a> {
-    /// Returns the cases of `base` and of the path of each rule below it. `base` is folded, and comes first.
+    /// Returns the cases of `base`, and then those of each rule's path below it. `base` must be
+    /// [folded](PathPrefix::folded).
     pub(super) fn of_paths(base: &PathPrefix, rules: &[&'a Rule]) -> impl Iterator<Item = Self> {
         let inside = rules.iter().map(|rule| rule.path.folded()).filter(|path| base.covers(path.as_str()));
         let mut paths: Vec<PathPrefix> = inside.chain([base.clone()]).collect();
         paths.sort_unstable();
         paths.dedup();
+
         paths.into_iter().map(|path| Self::new(path, rules))
     }
 
@@ -102,7 +109,8 @@ impl<'a> Cases<'a> {
         self.places.len().saturating_mul(self.extensions.len()).saturating_mul(self.methods.len())
     }
 
-    /// Calls `visit` with each case and a request of it, the most general case first. No later case has that request.
+    /// Calls `visit` with each case and a sample request for it, the most general case first. The sample belongs to
+    /// none of the later, more specific cases.
     pub(super) fn for_each(&self, mut visit: impl FnMut(Case, &RuleInput<'_>)) {
         let owned = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
         for place in &self.places {
@@ -111,6 +119,7 @@ impl<'a> Cases<'a> {
                 Place::Slash | Place::Bare => (self.path.as_str(), *place == Place::Slash, ""),
                 Place::Written(path) => (path.as_str(), path.as_str().ends_with('/'), path.as_str()),
             };
+
             for extensions in &self.extensions {
                 for methods in &self.methods {
                     let extension = extensions.first().copied().unwrap_or_default();
@@ -123,7 +132,8 @@ impl<'a> Cases<'a> {
     }
 }
 
-/// Groups the words that are in the same lists. The first group is empty.
+/// Groups the words that occur in exactly the same lists. The first group is empty, and stands for the words of no
+/// list.
 fn groups<'a>(lists: impl Iterator<Item = impl Iterator<Item = &'a str>>) -> Vec<Vec<&'a str>> {
     let mut lists_by_word: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
     for (at, list) in lists.enumerate() {
@@ -131,6 +141,7 @@ fn groups<'a>(lists: impl Iterator<Item = impl Iterator<Item = &'a str>>) -> Vec
             lists_by_word.entry(word).or_default().push(at);
         }
     }
+
     let mut groups: BTreeMap<Vec<usize>, Vec<&str>> = BTreeMap::from([(Vec::new(), Vec::new())]);
     for (word, lists) in lists_by_word {
         groups.entry(lists).or_default().push(word);
@@ -140,7 +151,7 @@ fn groups<'a>(lists: impl Iterator<Item = impl Iterator<Item = &'a str>>) -> Vec
 
 /// Returns how many entries the table of a route with these rules can have, or `None` if that is more than `most`.
 ///
-/// Each path is compared with all rules, so `most` also limits the time.
+/// Counting compares each path with all rules. It stops at `most`, which therefore also bounds the CPU time.
 pub(crate) fn count_cases(prefix: &PathPrefix, rules: &[&Rule], most: usize) -> Option<usize> {
     let add = |sum: usize, cases: Cases<'_>| sum.checked_add(cases.count()).filter(|sum| *sum <= most);
     Cases::of_paths(&prefix.folded(), rules).try_fold(0, add)

@@ -12,10 +12,14 @@ use crate::name::{DomainPattern, PathPrefix};
 
 /// Maximum number of paths of one application.
 pub const PATHS_MAX: usize = 32;
+
 /// Maximum number of rules of one application.
 pub const RULES_MAX: usize = 32;
-/// Maximum number of kinds of requests that the rules of one application tell apart. Each is an entry of its table.
+
+/// Maximum number of cases, which are the kinds of requests that the rules of one application distinguish. Each case is
+/// an entry of the application's `RuleTable`.
 pub(super) const CASES_MAX: usize = 512;
+
 /// Maximum number of extensions, and of methods, in one rule.
 const WORDS_MAX: usize = 64;
 
@@ -27,7 +31,7 @@ pub struct RuleError {
     pub rule: Option<usize>,
     /// The key as it is written in a file.
     pub key: &'static str,
-    /// What is wrong, and the remedy.
+    /// What is wrong, and how to fix it.
     pub message: String,
 }
 
@@ -41,8 +45,8 @@ impl fmt::Display for RuleError {
 }
 
 impl App {
-    /// Returns all keys that do not fit together. Call it after [`App::normalize`], which drops the keys that the protocol
-    /// cannot have, and keeps the order of the rules.
+    /// Returns an error for each key that does not fit the others. Call it after [`App::normalize`], which drops the
+    /// keys that the protocol cannot have, and keeps the order of the rules.
     #[must_use]
     pub fn check(&self) -> Vec<RuleError> {
         let settings = &*self.settings;
@@ -111,6 +115,7 @@ impl App {
                 note(None, key, format!("{value} is too large: use at most {most}"));
             }
         }
+
         if settings.has_challenge() && connections.is_none() {
             let challenges = |rule: &Rule| rule.challenge == Some(true);
             let rule = if challenges(&settings.root) { None } else { settings.rules.iter().position(challenges) };
@@ -118,6 +123,7 @@ impl App {
                 "it needs a limit at which requests wait: set connections to about twice the application's threads";
             note(rule, "challenge", message.to_owned());
         }
+
         if settings.cache_ignore.len() > IgnoredName::COUNT_MAX {
             let message = format!("it has more than {} names: use prefixes like \"_ga*\"", IgnoredName::COUNT_MAX);
             note(None, "cache-ignore", message);
@@ -154,7 +160,7 @@ impl App {
         }
     }
 
-    /// Checks the values that one request gets from several rules.
+    /// Checks the combined values that one request inherits from several rules, for each kind of request.
     fn check_cases(&self, errors: &mut Vec<RuleError>) {
         type HeadersOf = fn(&Rule) -> &FixedHeaders;
         const HEADER_KEYS: [(&str, HeadersOf); 2] =
@@ -163,6 +169,7 @@ impl App {
         let settings = &*self.settings;
         let root = PathPrefix::root();
         let rules: Vec<&Rule> = settings.rules.iter().collect();
+
         let count = count_cases(&root, &rules, usize::MAX).unwrap_or(usize::MAX);
         if count > CASES_MAX {
             let message = format!(
@@ -172,6 +179,8 @@ impl App {
             errors.push(RuleError { rule: None, key: "rule", message });
             return;
         }
+
+        // Many cases can have the same error, so report each key of a rule only once.
         let mut note = |rule: Option<&Rule>, key, message| {
             let rule = settings.rules.iter().position(|other| rule.is_some_and(|rule| std::ptr::eq(rule, other)));
             if !errors.iter().any(|error| (error.rule, error.key) == (rule, key)) {
@@ -190,6 +199,7 @@ impl App {
                         note(rules_with_headers().next(), key, format!("with the inherited ones, {message}"));
                     }
                 }
+
                 if chain.users().is_some() && chain.auth().is_some() {
                     let rule = chain.rules().find(|rule| rule.needs_login());
                     let key = if rule.is_some_and(|rule| rule.auth.is_some()) { "auth" } else { "users" };
@@ -218,30 +228,35 @@ impl App {
         }
     }
 
-    /// Checks that a rule's conditions fit its protections.
+    /// Checks a rule's `extensions` and `methods`. A client controls both, so they must not offer a way around a
+    /// protection.
     fn check_conditions(&self, rule: &Rule, mut note: impl FnMut(&'static str, String)) {
         for (key, count) in [("extensions", rule.extensions.len()), ("methods", rule.methods.len())] {
             if count > WORDS_MAX {
                 note(key, format!("{count} {key} are more than {WORDS_MAX}: remove some"));
             }
         }
+
         if !rule.methods.is_empty() && rule.protects() {
             let message = "a client can ask an application for another method, so a rule with methods can only lift a \
                            protection: protect all methods, and lift that with \"off\" or \"any\" for the others";
             note("methods", message.to_owned());
         }
+
         if rule.extensions.is_empty() {
             return;
         }
         if rule.redirect.as_ref().is_some_and(|to| !to.keeps_rest()) && !rule.exact {
             note("redirect", "without /* at its end, it is only for the rule's own path: remove extensions".to_owned());
         }
+
         let is_overridden = |other: &&Rule| {
             other.path.covers_any_case(rule.path.as_str())
                 && other.conditions_overlap(rule)
                 && other.specificity(true) < rule.specificity(true)
         };
         let overridden = || self.settings.rules.iter().filter(is_overridden).chain([&self.settings.root]);
+
         let changes_clients =
             rule.clients.is_some() && (!rule.limits_clients() || overridden().any(Rule::limits_clients));
         let changes_login = (rule.users.is_some() || rule.auth.is_some())
@@ -291,6 +306,9 @@ impl App {
             self.domains.iter().any(|domain| domain.covers(&host))
                 && port.is_none_or(|port| port == self.listen || port.get() == 443)
         });
+
+        // Build a sample of the request that follows the redirect. `\0` stands for the rest of the path that `/*`
+        // keeps.
         let extension = rule.extension_names().next().unwrap_or_default();
         let to = if redirect.keeps_rest() && !rule.exact { format!("{to}\0.{extension}") } else { to.to_owned() };
         let request = RuleInput { method: rule.method_names().next().unwrap_or("GET"), ..RuleInput::get(&to) };
@@ -310,14 +328,17 @@ impl App {
             }
             _ => {}
         }
+
         if matches!(rule.cache_ms, Some(Switch::On(_))) && rule.needs_login() {
             note("cache", "a path with users or auth is never cached: remove cache here".to_owned());
         }
+
         if let Some(Switch::On(users)) = &rule.users
             && let Err(message) = users.check()
         {
             note("users", message);
         }
+
         for header in rule.request_headers.as_slice() {
             let settings = &*self.settings;
             let reason = if header.is_added() {

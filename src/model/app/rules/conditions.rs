@@ -1,4 +1,4 @@
-//! The requests that a rule is for: its path, and the conditions `exact`, `extensions` and `methods`.
+//! Matches rules against requests, by a rule's path and its conditions `exact`, `extensions` and `methods`.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -76,7 +76,7 @@ pub(crate) struct RuleInput<'a> {
     pub(super) written: &'a str,
     /// The extension of the last segment, in any case. Empty if it has none.
     pub(super) extension: &'a str,
-    /// The method in any case. An empty one matches no `methods`.
+    /// The method, in upper or lower case. An empty method matches only rules without `methods`.
     pub(super) method: &'a str,
 }
 
@@ -87,14 +87,14 @@ impl<'a> RuleInput<'a> {
     }
 }
 
-/// Returns the text behind the last dot in the last segment of a path, or an empty text. Last slashes do not count.
+/// Returns the text after the last dot in the last segment of a path, or an empty string. Trailing slashes are ignored.
 pub(super) fn extension(path: &str) -> &str {
-    // In many regular expressions, `$` also matches before a last line feed.
+    // Ignore trailing line feeds too: in many regular expression engines, `\.php$` also matches `a.php\n`.
     let last = path.trim_end_matches(['/', '\n']).rsplit('/').next().unwrap_or_default();
     last.rsplit_once('.').map_or("", |(_, extension)| extension)
 }
 
-/// Whether `word` is one of `words` in any case. An empty list stands for all words.
+/// Whether `word` is one of `words`, ignoring case. An empty list matches every word.
 pub(super) fn is_among<'w>(words: impl Iterator<Item = &'w str>, word: &str) -> bool {
     let mut words = words.peekable();
     words.peek().is_none() || words.any(|one| one.eq_ignore_ascii_case(word))
@@ -103,14 +103,15 @@ pub(super) fn is_among<'w>(words: impl Iterator<Item = &'w str>, word: &str) -> 
 /// How a rule applies to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fit {
-    /// With all its keys.
+    /// All keys of the rule apply.
     Full,
-    /// Only with its protections: many servers read the request's path as that of the rule.
+    /// Only the rule's protections apply. The request's path differs from the rule's in case or a trailing slash, which
+    /// many servers ignore.
     Loose,
 }
 
 impl Rule {
-    /// Whether it sets `exact`, `extensions` or `methods`.
+    /// Whether the rule sets `exact`, `extensions` or `methods`.
     #[must_use]
     pub fn has_conditions(&self) -> bool {
         self.exact || !self.extensions.is_empty() || !self.methods.is_empty()
@@ -124,18 +125,20 @@ impl Rule {
         self.extensions.iter().map(|extension| &*extension.0)
     }
 
-    /// Returns its methods. `GET` includes `HEAD`.
+    /// Returns the rule's methods, plus `HEAD` if they include `GET`.
     pub(super) fn method_names(&self) -> impl Iterator<Item = &str> {
         let names = || self.methods.iter().map(|method| &*method.0);
         names().chain(names().any(|name| name == "GET").then_some("HEAD"))
     }
 
-    /// Returns a key by which a more specific rule is larger, among those for one request.
+    /// Returns a sort key for the rules that match one request: a more specific rule has a larger key.
+    /// `is_own_spelling` is whether the request spells the path exactly as the rule does.
     pub(super) fn specificity(&self, is_own_spelling: bool) -> impl Ord + use<> {
         let conditions = (self.has_slash(), !self.extensions.is_empty(), !self.methods.is_empty());
         (self.path.segments().count(), self.exact, self.exact && is_own_spelling, conditions)
     }
 
+    /// Returns how the rule applies to a request, or `None` if it does not match.
     fn fit(&self, request: &RuleInput<'_>) -> Option<Fit> {
         let is_own_path = self.path.is_any_case(request.path);
         let matches_path = if self.exact { is_own_path } else { self.path.covers_any_case(request.path) };
@@ -151,8 +154,8 @@ impl Rule {
         Some(if is_full { Fit::Full } else { Fit::Loose })
     }
 
-    /// Whether its `redirect` is for a request that the rule matches. One that only adds the last slash is not for the
-    /// path with that slash.
+    /// Whether the rule redirects a request that it matches. A redirect from `/a` to `/a/` does not apply to `/a/`,
+    /// because that would loop.
     fn redirects(&self, request: &RuleInput<'_>) -> bool {
         self.redirect.as_ref().is_some_and(|to| {
             let has_arrived = request.has_slash && !self.has_slash() && to.base() == format!("{}/", self.path);
@@ -197,6 +200,7 @@ impl<'a> Chain<'a> {
         self.with_loose(|_| false)
     }
 
+    /// Returns the rules that apply with all their keys, and those [`Fit::Loose`] rules for which `counts` is true.
     fn with_loose(&self, counts: fn(&Rule) -> bool) -> impl Iterator<Item = &'a Rule> {
         self.0.iter().filter(move |(rule, fit)| *fit == Fit::Full || counts(rule)).map(|(rule, _)| *rule)
     }
@@ -213,7 +217,8 @@ impl<'a> Chain<'a> {
         self.with_loose(Rule::needs_login).find_map(|rule| rule.auth.as_ref()).and_then(Switch::on)
     }
 
-    /// Returns the rule that decides about `rate`. Applications take `/login/` and `/LOGIN` for `/login`, so these count too.
+    /// Returns the rule that sets `rate` for the request. A limit for `/login` also covers `/login/` and `/LOGIN`,
+    /// because applications treat these as the same page.
     pub(super) fn rate_rule(&self) -> Option<&'a Rule> {
         self.with_loose(|rule| matches!(rule.rate, Some(Switch::On(_)))).find(|rule| rule.rate.is_some())
     }

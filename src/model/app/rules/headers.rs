@@ -7,9 +7,11 @@ use serde::{Deserialize, Serialize};
 
 use super::shorten;
 
-/// Maximum size of the names and values that hold for one path.
+/// Maximum total size in bytes of the header names and values for one path.
 const BYTES_MAX: usize = 4096;
-/// Maximum number of headers for one path. Each response compares each of them with the others.
+
+/// Maximum number of headers for one path. It bounds the cost of a response, whose own headers are compared with each
+/// of them.
 const HEADERS_MAX: usize = 64;
 
 /// The headers that frame a message or belong to one connection (RFC 9110, 7.6.1).
@@ -28,17 +30,18 @@ const WRITTEN_BY_PROXY: [&str; 8] = [
     "x-request-id",
 ];
 
-/// The beginnings of the names that login servers own: those of Authelia, oauth2-proxy and authentik.
+/// The prefixes of the headers in which login servers identify the user: those of Authelia, oauth2-proxy and authentik.
 const IDENTITY_PREFIXES: [&str; 3] = ["remote-", "x-auth-request-", "x-authentik-"];
 
-/// Whether an application may take a header for one in which a login server describes the user.
+/// Whether an application could mistake the header `name` for one in which a login server identifies the user.
 #[must_use]
 pub fn is_identity_header(name: &[u8]) -> bool {
     let has_prefix = |prefix: &&str| name.get(..prefix.len()).is_some_and(|own| is_same_header(own, prefix.as_bytes()));
     IDENTITY_PREFIXES.iter().any(has_prefix) || is_same_header(name, b"x-forwarded-user")
 }
 
-/// Whether an application may take two names for the same header. CGI, WSGI and PHP turn all punctuation into `_`.
+/// Whether an application could treat two names as the same header. CGI, WSGI and PHP ignore case, and turn all
+/// punctuation into `_`.
 #[must_use]
 pub fn is_same_header(one: &[u8], other: &[u8]) -> bool {
     let folded = |byte: &u8| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'-' };
@@ -67,20 +70,24 @@ impl FixedHeader {
         if !is_name || name.len() > 128 {
             return Err(format!("header name {:?} is not valid: use 1 to 128 letters, digits, - and _", shorten(name)));
         }
+
         let lower_name = name.to_ascii_lowercase();
         if RESERVED.contains(&lower_name.as_str()) {
             return Err(format!("header {name} frames the message, so only scrimp may set it: remove it"));
         }
+
         if value.contains(char::is_control) {
             return Err(format!("the value of header {name} has a control character: write it as one line of text"));
         }
         if value.contains('$') {
             return Err(format!("the value of header {name} has a $, but there are no variables: write a fixed text"));
         }
+
         Ok(Self { lower_name: lower_name.into(), name: name.into(), value: value.trim_matches(' ').into(), is_added })
     }
 
-    /// Whether the value is added to those of the application. An empty one then changes nothing.
+    /// Whether the header was written with `+`: its value is added to the application's values instead of replacing
+    /// them. An empty value then changes nothing.
     #[must_use]
     pub fn is_added(&self) -> bool {
         self.is_added
@@ -92,13 +99,13 @@ impl FixedHeader {
         format!("{}{}", if self.is_added { "+" } else { "" }, self.name)
     }
 
-    /// Whether an application may take this header for one of `names`.
+    /// Whether an application could mistake this header for one of `names`: see [`is_same_header`].
     #[must_use]
     pub fn is_like(&self, names: &[&str]) -> bool {
         names.iter().any(|name| is_same_header(name.as_bytes(), self.name.as_bytes()))
     }
 
-    /// Whether `request-headers` can have it.
+    /// Whether this header is allowed in `request-headers`.
     #[must_use]
     pub fn fits_requests(&self) -> bool {
         !self.is_added && !self.is_like(&WRITTEN_BY_PROXY) && !self.is_like(&RESERVED)
@@ -123,8 +130,8 @@ impl FixedHeader {
         &self.value
     }
 
-    /// Whether the header is set only below status 400. No cache should keep an error page, and a client that is refused should
-    /// get no cookie.
+    /// Whether the header is set only in responses with a status below 400. This is true for `Cache-Control` and
+    /// `Set-Cookie`: no cache should keep an error page, and a rejected client should get no cookie.
     #[must_use]
     pub fn is_only_for_success(&self) -> bool {
         &*self.lower_name == "cache-control" || (&*self.lower_name == "set-cookie" && !self.value().is_empty())
@@ -163,10 +170,12 @@ impl TryFrom<Vec<FixedHeader>> for FixedHeaders {
         if headers.len() > HEADERS_MAX {
             return Err(format!("{} headers are more than {HEADERS_MAX}: let the application set some", headers.len()));
         }
+
         headers.sort();
         if let Some(pair) = headers.windows(2).find(|pair| pair[0].lower_name == pair[1].lower_name) {
             return Err(format!("header {} is given twice: join its values with a comma", pair[0].name));
         }
+
         match headers.iter().map(|header| header.name.len() + header.value.len()).sum::<usize>() {
             ..=BYTES_MAX => Ok(Self(headers)),
             bytes => Err(format!("the headers take {bytes} bytes, more than 4 KiB: let the application set some")),

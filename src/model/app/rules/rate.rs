@@ -31,7 +31,7 @@ impl Period {
         }
     }
 
-    /// Returns the length.
+    /// Returns the length of the period.
     #[must_use]
     pub fn duration(self) -> Duration {
         match self {
@@ -88,6 +88,7 @@ impl FromStr for Rate {
             let period = [Period::Second, Period::Minute, Period::Hour].into_iter().find(|one| one.as_str() == unit)?;
             Some(Self { count, period })
         };
+
         read().ok_or_else(|| {
             format!(
                 "expected 1 to {} requests with a unit, like \"20/s\", \"5/m\" or \"100/h\", or \"off\", found {:?}",

@@ -8,19 +8,20 @@ use serde::{Deserialize, Serialize};
 use super::shorten;
 use crate::name::{Hostname, Port};
 
-/// Maximum length of the value.
+/// Maximum length of a redirect's address, in bytes.
 const BYTES_MAX: usize = 1024;
 
-/// An `http://` or `https://` URL, or a path that begins with one `/`. It ends with `/*` if it also holds for the paths
-/// below its rule. Otherwise it may have a query and a fragment.
+/// An `http://` or `https://` URL, or a path that begins with one `/`. If it ends with `/*`, the paths below its rule
+/// are redirected too, and keep the rest of their path. Otherwise it may have a query and a fragment.
 ///
-/// It has letters, digits and `-._~/:?#&=%+,@!()`. So it needs no escapes inside quotes, except for HAProxy's `%`.
+/// It consists of letters, digits and `-._~/:?#&=%+,@!()`. A template can therefore quote it without escapes, except
+/// for `%` in HAProxy.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Redirect(Box<str>);
 
 impl Redirect {
-    /// Whether it ends with `*`.
+    /// Whether the address ends with `*`, which stands for the rest of the request's path.
     #[must_use]
     pub fn keeps_rest(&self) -> bool {
         self.0.ends_with('*')
@@ -32,21 +33,23 @@ impl Redirect {
         self.0.split(['*', '?', '#']).next().unwrap_or_default()
     }
 
-    /// Returns its own query without the `?`, or an empty text. The client's query follows it.
+    /// Returns the address's query without the `?`, or an empty string. A redirect appends the client's query to it.
     #[must_use]
     pub fn query(&self) -> &str {
         self.0.split('#').next().and_then(|address| address.split_once('?')).map_or("", |(_, query)| query)
     }
 
-    /// Returns its fragment with the `#`, or an empty text.
+    /// Returns the address's fragment with the `#`, or an empty string.
     #[must_use]
     pub fn fragment(&self) -> &str {
         self.0.find('#').map_or("", |at| &self.0[at..])
     }
 
-    /// Returns the `Location` for a request. `rest` is its path behind that of the rule, and `query` has no `?`.
+    /// Returns the `Location` for a request. `rest` is the request's path after the rule's path, and `query` has no
+    /// `?`.
     pub(super) fn location(&self, rest: &str, query: &str) -> String {
-        // Behind `/*`, a second slash would begin the name of another host.
+        // Trim leading slashes to prevent an open redirect: `/*` with the rest `/evil.example` would give
+        // `//evil.example`.
         let rest = if self.keeps_rest() { rest.trim_start_matches(['/', '\\']) } else { "" };
 
         let own_query = self.query();
@@ -55,7 +58,8 @@ impl Redirect {
         [self.base(), rest, question_mark, own_query, ampersand, query, self.fragment()].concat()
     }
 
-    /// Returns the host with its port, if it is a URL, and the path.
+    /// Splits the address into its authority (`HOST` or `HOST:PORT`) and its path. The authority is `None` if the
+    /// address is only a path.
     pub(super) fn split(&self) -> (Option<&str>, &str) {
         let base = self.base();
         match base.strip_prefix("https://").or_else(|| base.strip_prefix("http://")) {
@@ -85,10 +89,12 @@ impl FromStr for Redirect {
         if address.contains('*') || (text.ends_with('*') && !may_end_with_star) {
             return wrong("a * can only end the path, as in \"/new/*\", without a query");
         }
+
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/:?#&=%+,@!()".contains(&byte);
         if text.len() > BYTES_MAX || !address.bytes().all(is_allowed) {
             return wrong("use at most 1024 bytes without variables, and percent-encode spaces and special characters");
         }
+
         let redirect = Self(text.into());
         let is_valid = match redirect.split() {
             (Some(authority), _) => host_and_port(authority).is_some(),

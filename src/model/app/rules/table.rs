@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `clients`, `users` | one backend protects a path for all; passing one of several lists is enough |
 //! | `auth` | one backend protects a path for all; the login server of most backends counts, and a tie admits no client |
-//! | `respond`, `dotfiles` | those of one backend hold for all |
+//! | `respond`, `dotfiles` | if one backend sets them, they apply to all |
 //! | `max-body`, `rate`, `burst` | the smallest |
 //! | `cache` | the shortest time of the ready backends; off if one of them has none |
 //! | `canonical`, `redirect` | apply when all ready backends agree, because browsers remember a 301 |
@@ -28,9 +28,11 @@ use crate::app::{AppSettings, CACHE_TIME_MAX, Clients};
 use crate::name::{Hostname, PathPrefix};
 use crate::path::{FOLDED_LETTERS, RequestPath};
 
-/// Maximum number of paths in a table. Backends that disagree even more close their route.
+/// Maximum number of rule paths in a table. If the backends of a route have more together, the route rejects all
+/// clients.
 const PATHS_MAX: usize = 8 * RULES_MAX;
-/// Like [`PATHS_MAX`], for the cases of all paths.
+
+/// Maximum number of entries in a table. If the rules of a route's backends need more, the route rejects all clients.
 const ENTRIES_MAX: usize = 2 * CASES_MAX;
 
 /// The final values of one route's keys.
@@ -40,11 +42,12 @@ pub struct RuleTable {
     pub prefix: PathPrefix,
     /// The host to which the application's other domains redirect.
     pub canonical: Option<Hostname>,
-    /// `strip-path` of most ready backends, for programs that cannot ask the chosen one.
+    /// The `strip-path` that most ready backends have. It is for nginx and HAProxy, which cannot use the value of the
+    /// chosen backend.
     pub strip_path: bool,
-    /// Whether the application asks for a password anywhere, also outside of this route.
+    /// Whether the application requires a password anywhere, even outside of this route.
     pub has_users: bool,
-    /// Like `has_users`, for a login server.
+    /// Whether the application uses a login server (`auth`) anywhere, even outside of this route.
     #[serde(default)]
     pub has_auth: bool,
     /// Whether an entry has `cache`.
@@ -56,23 +59,24 @@ pub struct RuleTable {
     /// The key `dotfiles`: see [`RuleTable::hides`].
     #[serde(default)]
     pub denies_dotfiles: bool,
-    /// The values for the requests that rules name, the most specific first.
+    /// The values for the requests that match a rule, the most specific entry first.
     pub below: Vec<PathValues>,
-    /// The values for all other paths of the route.
+    /// The values for the requests of the route that match no entry of `below`.
     pub base: PathValues,
     /// How many segments of a path can select a rule. At least 1 if there is a rule or `auth`, otherwise 0.
     pub depth: usize,
     /// The keys in which the backends differ, sorted.
     pub differences: Vec<String>,
-    /// The [required](crate::app::AppKey::is_required) keys of all backends, also of those that are not ready.
+    /// The [required](crate::app::AppKey::is_required) keys of all backends, including those that are not ready.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub required_keys: BTreeSet<String>,
 }
 
-/// The final values for the requests below a path that no earlier entry of the table has. `None` stands for "off".
+/// One entry of a [`RuleTable`]: the final values for the requests below a path that match no earlier entry. `None`
+/// stands for "off".
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PathValues {
-    /// The path in lower case, without a final slash unless it is `/`. It matches in any case.
+    /// The path in lower case, without a trailing slash unless it is `/`. Matching ignores case.
     pub path: PathPrefix,
     /// The requests below `path` that these values are for.
     #[serde(default)]
@@ -85,18 +89,18 @@ pub struct PathValues {
     pub users: Option<Users>,
     /// The login server. If `users` is set too, either admits a request.
     pub auth: Option<LoginServer>,
-    /// The fixed response. It comes before `redirect`.
+    /// The fixed response. It takes precedence over `redirect`.
     pub respond: Option<FixedResponse>,
     /// The redirect.
     pub redirect: Option<RuleRedirect>,
     /// The largest body of a request, in bytes.
     pub max_body: Option<NonZeroU64>,
-    /// The longest time for which a copy is fresh.
+    /// The longest time for which a cached response is fresh.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<Duration>,
-    /// The values of most ready backends.
+    /// The backend-specific values that most ready backends have.
     usual_response: BackendValues,
-    /// The values of the other backends.
+    /// The values of the backends that differ from `usual_response`.
     other_responses: Vec<OtherResponse>,
 }
 
@@ -105,31 +109,33 @@ pub struct PathValues {
 pub enum LoginServer {
     /// The application with `auth-path` and this domain.
     At(Hostname),
-    /// Two servers are named by equally many backends.
+    /// The backends disagree, and several servers have the same number of votes. No client is admitted by `auth` then.
     Disputed,
 }
 
-/// The entries of a table for one request. They differ if a server may read another extension or method in it.
+/// The entries of a table for one request. The two differ if the backend could see another extension or method in the
+/// request than the balancer does.
 #[derive(Debug, Clone, Copy)]
 pub struct Found<'t> {
     /// The entry for `clients`, `users` and `auth`.
     pub guard: &'t PathValues,
-    /// The entry for the other keys.
+    /// The entry for all keys other than `clients`, `users` and `auth`.
     pub values: &'t PathValues,
 }
 
 impl<'t> Found<'t> {
-    /// Returns the fixed response. A refusal counts in either entry.
+    /// Returns the fixed response, if any. An error response (400 or more) of `guard` takes precedence over the
+    /// response of `values`.
     #[must_use]
     pub fn respond(&self) -> Option<&'t FixedResponse> {
         self.guard.respond.as_ref().filter(|response| response.is_refusal()).or(self.values.respond.as_ref())
     }
 }
 
-/// The values of the backends that have these settings.
+/// The [`BackendValues`] of those backends that have `settings`, where they differ from the majority's.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct OtherResponse {
-    /// Shared, because they can take 64 KiB and each path of each route has them.
+    /// In an `Arc`, because settings can take 64 KiB and each entry of each route refers to them.
     settings: Arc<AppSettings>,
     values: BackendValues,
 }
@@ -137,14 +143,15 @@ struct OtherResponse {
 /// A rate limit for each client.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RateLimit {
-    /// The lasting rate.
+    /// The sustained rate.
     pub rate: Rate,
     /// The number of requests at once, at most [`Rate::COUNT_MAX`].
     pub burst: NonZeroU32,
-    /// The path of the rule that sets it, in lower case; `/` for the application. With the application's name and
-    /// `conditions`, it identifies the counters.
+    /// The path of the rule that sets the limit, in lower case, or `/` if the application sets it. Together with the
+    /// application's name and `conditions`, it is the key of the rate limiter's counters.
     pub rule: PathPrefix,
-    /// The conditions of that rule, as a text. Empty if it has none.
+    /// The exact path, extensions and methods of the rule that sets the limit, joined with spaces. Empty if it has
+    /// none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub conditions: String,
 }
@@ -152,9 +159,9 @@ pub struct RateLimit {
 /// A redirect with its rule.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RuleRedirect {
-    /// The path of the rule, in lower case. `*` stands for what follows it.
+    /// The path of the rule, in lower case. A `*` in `to` stands for the part of the request's path after it.
     pub rule: PathPrefix,
-    /// The address.
+    /// The address to redirect to.
     pub to: Redirect,
 }
 
@@ -166,12 +173,13 @@ pub struct BackendValues {
     /// The headers of requests, with the inherited ones.
     #[serde(default)]
     pub request_headers: FixedHeaders,
-    /// The key `response-timeout`. With `None`, that of the balancer applies.
+    /// The key `response-timeout`. With `None`, the balancer's default applies.
     pub timeout: Option<Duration>,
 }
 
 impl RuleTable {
-    /// Merges the settings of the backends of the route with the path `prefix`. Returns `None` if none has such a key.
+    /// Merges the settings of the backends of the route with the path `prefix`. Returns `None` if no backend sets a key
+    /// that needs a table.
     ///
     /// `offered` are the settings of all backends that claim the route, whatever their state. `ready` are those of the ready
     /// ones. All must have passed [`App::check`](crate::app::App::check).
@@ -185,6 +193,7 @@ impl RuleTable {
         let rules: Vec<&Rule> = variants.iter().flat_map(|variant| &variant.settings.rules).collect();
         let keys = variants.iter().flat_map(|variant| variant.settings.keys());
         let mut required_keys: BTreeSet<&str> = keys.filter(|key| key.is_required).map(|key| key.name).collect();
+
         let root = prefix.folded();
         let paths: BTreeSet<PathPrefix> =
             rules.iter().map(|rule| rule.path.folded()).filter(|path| root.covers(path.as_str())).collect();
@@ -193,11 +202,14 @@ impl RuleTable {
         let mut merger = Merger { variants: &variants, differences: BTreeSet::new() };
         let mut below = merger.sorted_entries(&root, if is_too_large { &[] } else { &rules });
         let mut base = below.pop()?;
+
+        // Fail closed: the rules of an oversized table were left out, and they may have protected something.
         if is_too_large {
             required_keys.insert("clients");
             base.clients = Some(Clients::none());
             merger.differences.insert("rule");
         }
+
         let dotfiles = merger.column("dotfiles", variants.iter().map(|variant| variant.settings.denies_dotfiles));
         let canonical = merger.column("canonical", variants.iter().map(|variant| variant.settings.canonical.clone()));
         let strip_path = merger.column("strip-path", variants.iter().map(|variant| variant.settings.strip_path));
@@ -223,8 +235,8 @@ impl RuleTable {
         })
     }
 
-    /// Returns the values for a request whose target [`HttpRoutes::route`](crate::pool::HttpRoutes::route) has accepted.
-    /// `has_override` tells whether a header asks the application for another method.
+    /// Returns the values for a request whose target [`HttpRoutes::route`](crate::pool::HttpRoutes::route) has
+    /// accepted. `has_override` is whether the request has a method override header, such as `X-HTTP-Method-Override`.
     #[must_use]
     pub fn find(&self, method: &str, path: &RequestPath<'_>, has_override: bool) -> Found<'_> {
         if self.below.is_empty() {
@@ -255,13 +267,15 @@ impl RuleTable {
         Found { guard, values: self.entry(path, method, fixed_extension) }
     }
 
-    /// Returns the values for a request that gets an HTML file, as `/a` does for `a.html`.
+    /// Returns the values for a request as if its path had the extension `html`. Use it when the static file server
+    /// responds to `/a` with `a.html`.
     #[must_use]
     pub fn find_for_html(&self, method: &str, path: &RequestPath<'_>) -> &PathValues {
         self.entry(path, method, Some("html"))
     }
 
-    /// Returns the first entry for a request. Without `fixed_extension`, that of the path's loose reading counts.
+    /// Returns the first entry that matches a request. If `fixed_extension` is `None`, the extension is taken from
+    /// [`RequestPath::loose_reading`].
     fn entry(&self, path: &RequestPath<'_>, method: &str, fixed_extension: Option<&str>) -> &PathValues {
         let reading = if path.is_plain() { path.resolved() } else { path.loose_reading() };
         let extension = fixed_extension.unwrap_or_else(|| extension(reading));
@@ -273,8 +287,8 @@ impl RuleTable {
         self.below.iter().find(matches).unwrap_or(&self.base)
     }
 
-    /// Whether `dotfiles` refuses a target: one of its segments begins with a dot for some server. A first segment
-    /// `.well-known` does not count (RFC 8615).
+    /// Whether `dotfiles = "deny"` rejects a path, because some server could find a segment in it that begins with a
+    /// dot. A first segment `.well-known` is allowed (RFC 8615).
     #[must_use]
     pub fn hides(&self, path: &RequestPath<'_>) -> bool {
         if !self.denies_dotfiles {
@@ -290,10 +304,14 @@ impl RuleTable {
         self.below.iter().chain([&self.base])
     }
 
-    /// Whether a backend could read the path as one of another rule. Unlike with routes, it is the same backend behind
-    /// both, so the loose reading counts too. So does the literal one, as of Express: a rule may lift a protection.
+    /// Whether a backend could interpret the path so that another rule applies than the one that the balancer finds.
+    ///
+    /// This is stricter than the check for routes, because the same backend serves the paths of both rules. The most
+    /// lenient reading must select the same rule. So must the undecoded path, which Express routes by, because a rule
+    /// may lift a protection.
     pub(crate) fn is_unclear(&self, path: &RequestPath<'_>) -> bool {
-        // A login server may admit all requests below `/public/`, and so `/public/../admin`.
+        // Reject `..` if there is a login server. It may admit all requests below `/public/`, and so also
+        // `/public/../admin`.
         if self.has_auth && path.climbs() {
             return true;
         }
@@ -325,14 +343,17 @@ impl RuleTable {
     fn may_reach_other_rule(&self, path: &RequestPath<'_>, folded: &str) -> bool {
         let lower = folded.to_ascii_lowercase();
         let names: HashSet<&str> = lower.split('/').map(first_line).collect();
+
         let mut others =
             self.below.iter().map(|values| &values.path).filter(|rule| !rule.covers_any_case(path.resolved()));
         others.any(|rule| rule.segments().last().is_some_and(|last| names.contains(last)))
     }
 
-    /// Whether a server could find another extension or exact path, with a protection that the request lacks. Tomcat
-    /// reads `/a%3b.sql;b` as `/a;.sql`. A regular expression can find `.sql` in `/a.sql%0ab` and in `/a.ſql`.
+    /// Whether a server could find another extension or exact path in the request, whose rule has a protection that the
+    /// request would bypass. For example, Tomcat reads `/a%3b.sql;b` as `/a;.sql`, and a regular expression can find
+    /// `.sql` in `/a.sql%0ab` and in `/a.ſql`.
     fn may_hide_case(&self, path: &RequestPath<'_>, loose: &str, folded: &str) -> bool {
+        // Collect each extension that some server could find.
         let decoded = fold_letters(path.fully_decoded());
         let readings: Vec<&str> = if decoded.contains([';', '\\']) {
             decoded.split(['/', '\\', ';', '\n']).collect()
@@ -343,6 +364,7 @@ impl RuleTable {
         };
         let possible_extensions: HashSet<String> =
             readings.into_iter().map(extension).filter(|one| !one.is_empty()).map(str::to_ascii_lowercase).collect();
+
         let own = self.entry(path, "", None);
         let may_be_exact = path.has_slash_in_parameter()
             || folded.split_once('\n').is_some_and(|(line, _)| own.path.is_any_case(line));
@@ -370,7 +392,8 @@ fn fold_letters(text: &str) -> String {
     if text.is_ascii() { text.to_owned() } else { text.chars().map(fold).collect() }
 }
 
-/// Returns the text before the first line feed. In an application's regular expression, `$` can match there.
+/// Returns `text` up to its first line feed. An application's regular expression may see only this part, because `$`
+/// can match before a line feed.
 fn first_line(text: &str) -> &str {
     text.split_once('\n').map_or(text, |(line, _)| line)
 }
@@ -385,21 +408,22 @@ fn overrides_method(query: &str) -> bool {
 }
 
 impl PathValues {
-    /// Returns the `Location` for a request's target, if it is redirected. The query stays, and so do the escapes.
+    /// Returns the `Location` for a request, or `None` if it is not redirected. The request's query and percent escapes
+    /// are preserved.
     #[must_use]
     pub fn redirect(&self, path: &RequestPath<'_>) -> Option<String> {
         let RuleRedirect { rule, to } = self.redirect.as_ref()?;
         Some(to.location(path.rest(rule).unwrap_or_default(), path.query().unwrap_or_default()))
     }
 
-    /// Whether the end of a path that is not plain decides if these values are for it. nginx reads `/a/.` as `/a/`, and Caddy
-    /// as `/a`.
+    /// Whether servers could disagree on whether this entry matches, because they normalize the end of the path
+    /// differently. nginx reads `/a/.` as `/a/`, and Caddy as `/a`. Call it only for a path that is not plain.
     fn has_unclear_end(&self, path: &RequestPath<'_>, ends_with_dots: bool) -> bool {
         (self.case.place != Place::Any && self.path.is_any_case(path.resolved()))
             || (!self.case.extensions.is_empty() && self.path.covers_any_case(path.resolved()) && ends_with_dots)
     }
 
-    /// Whether it has a protection, a rate limit or a refusal that `other` lacks.
+    /// Whether this entry has a protection, a rate limit or an error response that `other` lacks.
     fn is_stricter_than(&self, other: &Self) -> bool {
         (self.clients.is_some() && self.clients != other.clients)
             || (self.users.is_some() && self.users != other.users)
@@ -412,8 +436,9 @@ impl PathValues {
         self.respond.as_ref().is_some_and(FixedResponse::is_refusal)
     }
 
-    /// Returns the values of the backend with these settings. With `None`, returns those of most ready backends: they are
-    /// for the balancer's own pages, and for programs that cannot ask the chosen backend.
+    /// Returns the values for the backend that has the settings `backend`. With `None`, returns those of most ready
+    /// backends. They are for the balancer's own pages, and for nginx and HAProxy, which cannot use the values of the
+    /// chosen backend.
     #[must_use]
     pub fn of_backend(&self, backend: Option<&AppSettings>) -> &BackendValues {
         let other = self.other_responses.iter().find(|other| Some(&*other.settings) == backend);
@@ -421,10 +446,10 @@ impl PathValues {
     }
 }
 
-/// The settings that some backends of a route have.
+/// One of the distinct settings among the backends of a route.
 struct Variant<'a> {
     settings: &'a Arc<AppSettings>,
-    /// How many of these backends are ready. If none of the route is, all count.
+    /// The number of ready backends with these settings. If no backend of the route is ready, all backends count.
     votes: usize,
 }
 
@@ -476,17 +501,22 @@ impl Merger<'_> {
         entries
     }
 
+    /// Merges the values that each variant gives to `request`, which is a sample of `case`.
     fn values(&mut self, path: &PathPrefix, case: Case, request: &RuleInput<'_>) -> PathValues {
         let variants = self.variants;
         let chains: Vec<Chain<'_>> = variants.iter().map(|variant| variant.settings.chain(request)).collect();
         let each = || chains.iter();
+
         let clients = self.column("clients", each().map(Chain::clients));
         let users = self.column("users", each().map(Chain::users));
         let servers = self.column("auth", each().map(Chain::auth));
+
         let rates = self.column("rate", each().map(rate));
-        // A slower rate with a huge burst must not lift the limit of the others.
+        // Take the smallest burst separately, so that a backend with a slower rate but a huge burst cannot lift the
+        // limit of the others.
         let burst = rates.iter().flatten().map(|limit| limit.burst).min();
         let slowest = rates.into_iter().flatten().max_by_key(|limit| limit.rate.interval());
+
         let max_bodies = self.column("max-body", each().map(max_body));
         let caches = self.column("cache", each().map(cache)).into_iter().zip(variants);
         let redirects = self.column("redirect", each().map(|chain| redirect(chain, request)));
@@ -499,6 +529,7 @@ impl Merger<'_> {
         self.column("response-timeout", responses.iter().map(|response| response.timeout));
         let usual_response = self.most_common(&responses);
         let others = variants.iter().zip(responses).filter(|(_, response)| *response != usual_response);
+
         PathValues {
             clients: Clients::merge(clients.into_iter().flatten()),
             users: Users::merge(users.into_iter().flatten()),
@@ -521,7 +552,7 @@ impl Merger<'_> {
         }
     }
 
-    /// Collects the value of a key for each variant.
+    /// Collects the value of `key` for each variant, and records `key` as a difference if they are not all equal.
     fn column<T: PartialEq>(&mut self, key: &'static str, values: impl Iterator<Item = T>) -> Vec<T> {
         let values: Vec<T> = values.collect();
         if values.windows(2).any(|pair| pair[0] != pair[1]) {
@@ -530,14 +561,16 @@ impl Merger<'_> {
         values
     }
 
-    /// Returns the value that all ready backends have.
+    /// Returns the value on which all ready backends agree, or `None` if they differ or do not set it. `column` has one
+    /// value for each variant.
     fn agreed<T: Clone + PartialEq>(&self, column: &[Option<T>]) -> Option<T> {
         let mut ready = column.iter().zip(self.variants).filter(|(_, variant)| variant.votes > 0);
         let (first, _) = ready.next()?;
         if ready.all(|(value, _)| value == first) { first.clone() } else { None }
     }
 
-    /// Returns the values that most ready backends have, of those that have one. They are sorted.
+    /// Returns the value with the most votes of ready backends, or several values in ascending order if they tie.
+    /// Backends without a value do not vote.
     fn leaders<'v, T: Ord>(&self, column: &[Option<&'v T>]) -> Vec<&'v T> {
         let mut votes: BTreeMap<&T, usize> = BTreeMap::new();
         for (value, variant) in column.iter().zip(self.variants) {
@@ -545,6 +578,7 @@ impl Merger<'_> {
                 *votes.entry(value).or_default() += variant.votes;
             }
         }
+
         let most = votes.values().max().copied();
         votes.into_iter().filter(|(_, votes)| Some(*votes) == most).map(|(value, _)| value).collect()
     }
@@ -568,6 +602,7 @@ fn cache(chain: &Chain<'_>) -> Option<Duration> {
 fn rate(chain: &Chain<'_>) -> Option<RateLimit> {
     let rule = chain.rate_rule()?;
     let rate = *rule.rate?.on()?;
+
     let exact = rule.exact.then(|| rule.path.as_str());
     let conditions =
         exact.into_iter().chain(rule.extension_names()).chain(rule.method_names()).collect::<Vec<_>>().join(" ");
@@ -582,7 +617,7 @@ fn redirect(chain: &Chain<'_>, request: &RuleInput<'_>) -> Option<RuleRedirect> 
 fn backend_values(chain: &Chain<'_>) -> BackendValues {
     let timeout_ms = chain.rules().find_map(|rule| rule.response_timeout_ms);
     BackendValues {
-        // `App::check` has refused headers that are too large together.
+        // The merge cannot fail: `App::check` has rejected headers that are too large together.
         headers: FixedHeaders::merge(chain.rules().map(|rule| &rule.headers)).unwrap_or_default(),
         request_headers: FixedHeaders::merge(chain.rules().map(|rule| &rule.request_headers)).unwrap_or_default(),
         timeout: timeout_ms.map(|ms| Duration::from_millis(ms.get().into())),

@@ -13,7 +13,8 @@ fn hash(letter: &str) -> String {
     format!("$2b$10${}", letter.repeat(53))
 }
 
-/// Reads an application of `example.com` from words like those of `--app`. `users=NAME` has a hash of the first letter.
+/// Builds an application for `example.com` from `key=value` words like those of `--app`. `users=NAME` creates a user
+/// whose hash repeats the first letter of the name.
 fn app(words: &str) -> App {
     let port = Port::new(80).unwrap();
     let mut app = App::new("shop".parse().unwrap(), Protocol::Http, port, port);
@@ -51,6 +52,7 @@ fn app(words: &str) -> App {
             _ => rules.push(Rule::new(value.parse().unwrap())),
         }
     }
+
     app.settings_mut().root = rules.remove(0);
     app.settings_mut().rules = rules;
     app.normalize();
@@ -62,17 +64,20 @@ fn merge(backends: &[&str], ready: usize) -> RuleTable {
     let mut all: Vec<Arc<AppSettings>> = backends.iter().map(|words| app(words).settings).collect();
     let mut ready = all[..ready].to_vec();
     let table = RuleTable::merge(&PathPrefix::root(), &all, &ready).unwrap();
+
     all.reverse();
     ready.reverse();
     assert_eq!(RuleTable::merge(&PathPrefix::root(), &all, &ready).as_ref(), Some(&table));
     table
 }
 
-/// Returns the values for a target as words. Another method than GET stands before it: `POST:/a`.
+/// Describes the values for a request target, separated by spaces. The method is GET, unless the target has a prefix as
+/// in `POST:/a`.
 fn values(table: &RuleTable, target: &str) -> String {
     let (method, target) = target.split_once(':').unwrap_or(("GET", target));
     let found @ Found { guard, values } = table.find(method, &RequestPath::read(target), false);
     let response = values.of_backend(None);
+
     let words = [
         guard.clients.as_ref().map(ToString::to_string),
         values.rate.as_ref().map(|limit| format!("{}+{}@{}", limit.rate, limit.burst, limit.rule)),
@@ -86,6 +91,7 @@ fn values(table: &RuleTable, target: &str) -> String {
         values.max_body.map(|bytes| format!("{bytes}B")),
         response.timeout.map(|timeout| format!("{timeout:?}")),
     ];
+
     let headers = response.headers.as_slice().iter().map(ToString::to_string);
     words.into_iter().flatten().chain(headers).collect::<Vec<_>>().join(" ")
 }
@@ -96,6 +102,7 @@ fn longest_rule_decides_each_key() {
                  rule=/admin/open users=off client=any rate=off max-body=off timeout=5 \
                  rule=/Admin users=ann client=private header=a: rule=/login rate=5/m";
     let table = merge(&[words], 1);
+
     for (targets, expected) in [
         ("/ * /admin.json /adminx /x/admin /x?/admin", "20/s+99@/ 9B A:1 B:2"),
         ("/admin /ADMIN/ /admin?x /admin/opener /admin/a%20b", "private 20/s+99@/ ann 9B a: B:2"),
@@ -104,6 +111,7 @@ fn longest_rule_decides_each_key() {
     ] {
         targets.split(' ').for_each(|target| assert_eq!(values(&table, target), expected, "{target}"));
     }
+
     assert_eq!((table.depth, table.has_users, table.differences.len()), (2, true, 0));
     let plain = [app("client=any").settings];
     assert_eq!(RuleTable::merge(&PathPrefix::root(), &plain, &plain), None);
@@ -114,6 +122,7 @@ fn path_then_exact_then_extension_then_method_decides() {
     let words = "rule=/a max-body=1 rule=/a method=GET max-body=2 rule=/a extension=css max-body=3 \
                  rule=/a/b.css max-body=4 rule=/a/b.css exact=1 max-body=5 rule=/c/ max-body=6 users=ann";
     let table = merge(&[words], 1);
+
     for (targets, expected) in [
         ("POST:/a POST:/a/c.js POST:/a/c.css/", "1B"),
         ("/a HEAD:/A/css /a/c.css/d", "2B"),
@@ -125,10 +134,12 @@ fn path_then_exact_then_extension_then_method_decides() {
     ] {
         targets.split(' ').for_each(|target| assert_eq!(values(&table, target), expected, "{target}"));
     }
+
     let table = merge(&["rule=/login exact=1 rate=1/m"], 1);
     let rates = ["/login", "/login/", "/LOGIN", "/login/a"]
         .map(|path| table.find("POST", &RequestPath::read(path), false).values.rate.clone());
     assert!(rates[0].is_some() && rates[1..] == [rates[0].clone(), rates[0].clone(), None], "{rates:?}");
+
     let table = merge(&["rule=/ method=GET rate=1/s rule=/ method=PUT rate=1/s"], 1);
     assert_ne!(
         table.find("GET", &RequestPath::read("/"), false).values.rate,
@@ -152,6 +163,7 @@ fn redirect_keeps_rest_query_and_escapes() {
     let words = "rule=/ redirect=/home?a=1#top rule=/blog redirect=https://blog.example/* \
                  rule=/blog/old redirect=/gone rule=/v1 redirect=/*";
     let table = merge(&[words], 1);
+
     for (target, expected) in [
         ("/", "/home?a=1#top"),
         ("/?b=2", "/home?a=1&b=2#top"),
@@ -170,12 +182,13 @@ fn redirect_keeps_rest_query_and_escapes() {
 fn backends_that_disagree_open_nothing() {
     let old = "max-body=5 rate=60/m rule=/admin users=ann rule=/lan client=private";
     let new = "max-body=7 rate=2/s rule=/admin users=bob rule=/admin/up users=off rule=/lan client=any";
-    // Only the backend without any key is ready.
+    // Only the first backend, which sets no key, is ready. The protections of the other two must still apply.
     let table = merge(&["", old, new], 1);
     assert_eq!(values(&table, "/admin"), "60/m+2@/ ann, bob 5B");
     assert_eq!(values(&table, "/admin/up"), "60/m+2@/ ann 5B");
     assert_eq!(values(&table, "/lan"), "private 60/m+2@/ 5B");
     assert_eq!(table.differences, ["clients", "max-body", "rate", "users"]);
+
     let many: Vec<String> = (0..=256).map(|number| format!("rule=/{number} users=ann")).collect();
     assert_eq!(values(&merge(&many.iter().map(String::as_str).collect::<Vec<_>>(), 1), "/7"), "none");
 }
@@ -226,6 +239,7 @@ fn each_backend_keeps_its_own_response_values() {
     let header = |backend: Option<&AppSettings>| {
         table.find("GET", &RequestPath::read("/x"), false).values.of_backend(backend).headers.as_slice()[0].to_string()
     };
+
     assert_eq!(
         [header(None), header(Some(&app(most).settings)), header(Some(&app(other).settings))],
         ["A:1", "A:1", "A:2"]
@@ -242,9 +256,11 @@ fn path_that_a_backend_could_read_as_another_rule_is_unclear() {
     for target in unclear.split_whitespace() {
         assert!(table.is_unclear(&RequestPath::read(target)), "{target}");
     }
+
     for target in ["/x%20y", "/ADMIN/x%2fy", "/admin//x;y", "/a/b//", "/x;y/admin", "/x/../y", "/a/c%2fb", "/;id=%2f"] {
         assert!(!table.is_unclear(&RequestPath::read(target)), "{target}");
     }
+
     let table = merge(&["rule=/a/ exact=1 max-body=1 rule=/b extension=css max-body=2"], 1);
     for (targets, is_unclear) in
         [("/a/. /a// /a/x/.. /b/c.css/. /b/c.css/%2e", true), ("/a/ /a/x/. /c.css/. /b/c%20d.css", false)]
@@ -259,6 +275,7 @@ fn keys_that_do_not_fit_together_are_named() {
     let kind = |at: u8| format!("rule=/ extension={at} rule=/ method={} rule=/{at} ", char::from(b'A' + at));
     let kinds: String = (0..10).map(kind).collect();
     let large = format!("header=A:{0} rule=/x header=B:{0}", "x".repeat(3000));
+
     for (words, expected) in [
         ("path=/a path=/b strip-path=true canonical=example.com rule=/B/c rate=1/s burst=2", ""),
         ("rule=/ redirect=/app rule=/a redirect=/a/b rule=/b redirect=https://other.example/b/*", ""),
@@ -303,16 +320,20 @@ fn malformed_values_are_refused() {
     for text in ["20", "0/s", "+1/s", "1/d", "1000001/s", "1.5/s", "/s"] {
         assert!(text.parse::<Rate>().is_err(), "{text}");
     }
+
     for text in ["A", ":1", "A B:1", "A:$host", "A:1\r\nB:2", "A:\0", "Content-LENGTH:1", "upgrade:", "-A:1"] {
         assert!(text.parse::<FixedHeader>().is_err(), "{text}");
     }
+
     for text in
         ["", "a", "//a", "/a*", "/*/a", "/?a=/*", "/$a", "/a b", "/a\"", "/a;", "ftp://a/", "https://", "http://u@a"]
     {
         assert!(text.parse::<Redirect>().is_err(), "{text}");
     }
+
     let headers = |count: u8| (0..count).map(|name| FixedHeader::new(&name.to_string(), "").unwrap());
     assert_eq!([64, 65].map(|count| FixedHeaders::try_from(Vec::from_iter(headers(count))).is_ok()), [true, false]);
+
     let line = |name: &str| format!("{name}:{}\n", hash("x"));
     let long: String = (0..65).map(|number| line(&number.to_string())).collect();
     let (costly, twice) = (line("a").replace("$10$", "$15$"), line("a").repeat(2));
@@ -320,6 +341,7 @@ fn malformed_values_are_refused() {
         let error = text.parse::<Users>().unwrap_err();
         assert!(!error.contains("secret") && !error.contains("xxx"), "{error}");
     }
+
     assert_eq!(format!("# staff\r\n\n{}{}", line("b"), line("a")).parse::<Users>().unwrap().to_string(), "a, b");
 }
 
@@ -330,10 +352,13 @@ fn gossip_carries_all_keys_and_debug_shows_no_hash() {
     let sent = app(&format!(
         "path=/a path=/b canonical=example.com strip-path=true {all} rule=/a/x redirect=/y respond=404 exact=1 extension=a method=A {all}"
     ));
+
     let received: App = check_format("application", Growth::Never, crate::wire::encode(&sent), crate::wire::decode);
     assert_eq!(received, sent);
     assert!(!format!("{received:?}").contains("xxx"));
-    // The number of fields; tag, mark and length; one rule with its path and one required field.
+
+    // The expected bytes: one field, its tag, `is_required` and length, then one rule with its path and one required
+    // field.
     let bytes = postcard::to_allocvec(&app("rule=/a users=off")).unwrap();
     assert!(bytes.ends_with(&[1, 23, 1, 10, 1, 2, b'/', b'a', 1, 18, 1, 2, 1, 0]), "{bytes:?}");
 }
@@ -357,6 +382,7 @@ fn smoke_test_asks_for_the_path_that_the_application_gets() {
         app.settings_mut().smoke_test = Some(paths.map(|path| path.parse().unwrap()).into());
         app.smoke_test().unwrap().pages.into_iter().map(|page| page.target).collect::<Vec<_>>()
     };
+
     assert_eq!(targets("path=/shop"), ["/shop", "/shop?a=/b", "/shop/cart?a", "/shop/api/items"]);
     assert_eq!(targets("path=/shop path=/shop/api strip-path=true"), ["/", "/?a=/b", "/cart?a", "/items"]);
 }

@@ -10,8 +10,11 @@ use serde::{Deserialize, Serialize, Serializer};
 
 /// Maximum number of users in one file.
 const USERS_MAX: usize = 64;
-/// Maximum number of entries, and of hashes for one name, while backends disagree. Each hash costs a verification.
+
+/// Maximum number of entries after the lists of backends that disagree are merged.
 const MERGED_MAX: usize = 4 * USERS_MAX;
+
+/// Maximum number of hashes for one name in a merged list. A login may cost a bcrypt verification for each.
 const HASHES_MAX: usize = 4;
 
 /// The name of a user: `[A-Za-z0-9._@+-]{1,64}`. It needs no escapes in a header or in a generated file.
@@ -35,7 +38,7 @@ impl FromStr for UserName {
         if (1..=64).contains(&text.len()) && text.bytes().all(is_allowed) {
             Ok(Self(text.into()))
         } else {
-            // The text may be a password in the wrong place.
+            // Do not quote the input in the error: it may be a password in the wrong place.
             Err("the user's name is not valid: use 1 to 64 of A-Z, a-z, 0-9 and . _ @ + -".to_owned())
         }
     }
@@ -57,8 +60,10 @@ pub struct PasswordHash(Box<str>);
 impl PasswordHash {
     /// The highest cost. One verification then takes about a second.
     pub const COST_MAX: u32 = 14;
-    /// Stands for each hash in JSON. It is read back as a hash that no password matches.
+
+    /// The placeholder that JSON shows instead of a hash. It is read back as a hash that no password matches.
     pub const HIDDEN: &str = "hidden";
+
     const NO_PASSWORD: &str = "$2b$04$.....................................................";
 
     /// Returns the hash itself. Use it only to verify a password, or for the files of nginx and HAProxy.
@@ -67,7 +72,7 @@ impl PasswordHash {
         &self.0
     }
 
-    /// Returns the cost: a verification takes 2 to this power rounds.
+    /// Returns the bcrypt cost. A verification takes 2^cost rounds.
     #[must_use]
     pub fn cost(&self) -> u32 {
         self.0.get(4..6).and_then(|cost| cost.parse().ok()).unwrap_or(Self::COST_MAX)
@@ -80,6 +85,7 @@ impl FromStr for PasswordHash {
     fn from_str(text: &str) -> Result<Self, String> {
         const HINT: &str = "make the line with `scrimp password NAME`";
         let is_base64 = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'/');
+
         match text.as_bytes() {
             [b'$', b'2', b'a' | b'b' | b'y', b'$', b'0'..=b'9', b'0'..=b'9', b'$', rest @ ..]
                 if rest.len() == 53 && rest.iter().all(is_base64) =>
@@ -137,7 +143,8 @@ impl Users {
         &self.0
     }
 
-    /// Returns the union of lists, or `None` if there is no list. A union that is too large is cut.
+    /// Returns the union of `lists`, or `None` if there is no list. The union is truncated to [`HASHES_MAX`] hashes for
+    /// each name and [`MERGED_MAX`] entries.
     pub(super) fn merge<'a>(lists: impl Iterator<Item = &'a Self>) -> Option<Self> {
         let sorted: Vec<&User> = lists.flat_map(|list| &list.0).collect::<BTreeSet<_>>().into_iter().collect();
         let kept = sorted.chunk_by(|a, b| a.name == b.name).flat_map(|same| same.iter().take(HASHES_MAX));
@@ -150,6 +157,7 @@ impl Users {
         if self.0.len() > USERS_MAX {
             return Err(format!("the file has {} users, more than {USERS_MAX}: remove some", self.0.len()));
         }
+
         match self.0.windows(2).find(|pair| pair[0].name == pair[1].name) {
             Some(pair) => Err(format!("user {} has two lines: remove the old one", pair[0].name)),
             None => Ok(()),
@@ -164,13 +172,14 @@ impl TryFrom<Vec<User>> for Users {
         if users.is_empty() {
             return Err("the file is empty: add a line from `scrimp password NAME`, or write \"off\"".to_owned());
         }
+
         users.sort();
         Ok(Self(users))
     }
 }
 
-/// Parses the text of a file: 1 to 64 lines `NAME:HASH`. Skips empty lines and those that begin with `#`. An error names
-/// the line, and never quotes it.
+/// Parses the text of a file: 1 to 64 lines `NAME:HASH`. Skips empty lines and those that begin with `#`. An error
+/// gives the line number, but never quotes the line, which may contain a password.
 impl FromStr for Users {
     type Err = String;
 
@@ -180,10 +189,12 @@ impl FromStr for Users {
                 line.split_once(':').ok_or("expected NAME:HASH: make the line with `scrimp password NAME`")?;
             Ok(User { name: name.parse()?, hash: hash.parse()? })
         };
+
         let lines = text.lines().map(str::trim).zip(1_usize..);
         let users = lines
             .filter(|(line, _)| !line.is_empty() && !line.starts_with('#'))
             .map(|(line, number)| read(line).map_err(|error| format!("line {number}: {error}")));
+
         let users = Self::try_from(users.collect::<Result<Vec<User>, String>>()?)?;
         users.check()?;
         Ok(users)
