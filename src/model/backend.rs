@@ -39,7 +39,7 @@ use crate::pool::EndpointKey;
 use crate::tunnel::TunnelTarget;
 
 /// Interval between the connection attempts of queued requests while a backend refuses connections.
-const CONNECT_PAUSE_MS: u64 = 100;
+const CONNECT_RETRY_MS: u64 = 100;
 
 /// Load counters of one application at one address, and the part of its [`Condition`] that open requests watch. Kept
 /// while a member offers the application there, also while the backend is suspected. When its node goes down, the
@@ -155,7 +155,9 @@ impl Load {
     /// Publishes a step of the backend's drain to its open requests. `None` ends the drain.
     pub fn set_drain(&self, drain: Option<Drain>) {
         *self.drain.lock() = drain;
-        if self.is_draining.swap(drain.is_some(), Ordering::AcqRel) != drain.is_some() {
+
+        let was_draining = self.is_draining.swap(drain.is_some(), Ordering::AcqRel);
+        if was_draining != drain.is_some() {
             self.changed.notify_waiters();
         }
     }
@@ -169,7 +171,7 @@ impl Load {
     /// Returns the drain in progress, if there is one.
     #[must_use]
     pub fn drain(&self) -> Option<Drain> {
-        self.is_draining().then(|| *self.drain.lock())?
+        if self.is_draining() { *self.drain.lock() } else { None }
     }
 
     /// Whether the backend was removed: see [`Load::removed`].
@@ -236,9 +238,15 @@ impl Load {
     /// 100 ms.
     #[must_use]
     pub fn may_connect(&self, now: Instant) -> bool {
-        let (last, now) = (self.refused_ms.load(Ordering::Relaxed), clock_ms(now));
-        let claim = || self.refused_ms.compare_exchange(last, now, Ordering::Relaxed, Ordering::Relaxed).is_ok();
-        last == 0 || now >= last + CONNECT_PAUSE_MS && claim()
+        let refused_ms = self.refused_ms.load(Ordering::Relaxed);
+        let now_ms = clock_ms(now);
+        if refused_ms == 0 {
+            return true;
+        }
+
+        // The caller that advances the timestamp gets the attempt.
+        let is_due = now_ms >= refused_ms + CONNECT_RETRY_MS;
+        is_due && self.refused_ms.compare_exchange(refused_ms, now_ms, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 
     /// Records an HTTP response that began at `now`, `wait` after the request was sent.
@@ -391,8 +399,8 @@ impl Backend {
     }
 
     fn has_room_at(&self, active: u32) -> bool {
-        let limited = || active.saturating_sub(self.load.streams.load(Ordering::Relaxed));
-        self.limits.connections.is_none_or(|limit| limited() < limit.get())
+        let without_streams = || active.saturating_sub(self.load.streams.load(Ordering::Relaxed));
+        self.limits.connections.is_none_or(|limit| without_streams() < limit.get())
     }
 }
 
@@ -469,14 +477,16 @@ impl Lease {
 
     /// Ends the use before the lease is dropped, because the backend has done its part.
     pub fn end(&self) {
-        if !self.is_ended.replace(true) {
-            if self.is_stream.get() {
-                self.backend.load.streams.fetch_sub(1, Ordering::Relaxed);
-            }
-            self.backend.load.active.fetch_sub(1, Ordering::Relaxed);
-            self.backend.load.app.end();
-            self.offer_room();
+        if self.is_ended.replace(true) {
+            return;
         }
+
+        if self.is_stream.get() {
+            self.backend.load.streams.fetch_sub(1, Ordering::Relaxed);
+        }
+        self.backend.load.active.fetch_sub(1, Ordering::Relaxed);
+        self.backend.load.app.end();
+        self.offer_room();
     }
 
     /// Returns the backend in use.
@@ -503,7 +513,8 @@ mod tests {
 
     #[test]
     fn refusing_backend_is_tried_once_each_100_ms() {
-        let (load, start) = (Load::default(), Instant::now());
+        let load = Load::default();
+        let start = Instant::now();
         let after = |ms| start + Duration::from_millis(ms);
         assert!(load.may_connect(start) && load.may_connect(start));
         load.record_connect(false, start);
@@ -517,7 +528,8 @@ mod tests {
 
     #[test]
     fn recent_failures_are_those_of_the_last_minute() {
-        let (load, start) = (Load::default(), Instant::now());
+        let load = Load::default();
+        let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(load.recent_failures(start), 0);
         [0, 0, 30, 45].into_iter().for_each(|second| load.record_failure(after(second)));

@@ -29,6 +29,10 @@ use crate::backend::Backend;
 /// taken.
 const DRAWS: usize = 4;
 
+/// The total weights to which [`weights`] scales the near and the far backends. The far ones get 2 % of the sum.
+const NEAR_TOTAL: u64 = 49_000;
+const FAR_TOTAL: u64 = 1000;
+
 /// A policy with its state for one list of backends.
 #[derive(Debug)]
 pub struct Balancer {
@@ -129,12 +133,14 @@ fn shares(backends: &[Arc<Backend>]) -> Vec<u16> {
 pub fn weights(backends: &[Arc<Backend>], weight: fn(&Backend) -> u16) -> Vec<u16> {
     let sum =
         |is_far| backends.iter().filter(|one| one.is_far == is_far).map(|one| u64::from(weight(one))).sum::<u64>();
-    let (near, far) = (sum(false), sum(true));
+    let near_sum = sum(false);
+    let far_sum = sum(true);
+
     let scaled = |backend: &Arc<Backend>| {
-        let (total, sum) = if backend.is_far { (1000, far) } else { (49_000, near) };
+        let (total, sum) = if backend.is_far { (FAR_TOTAL, far_sum) } else { (NEAR_TOTAL, near_sum) };
         u16::try_from(u64::from(weight(backend)) * total / sum.max(1)).unwrap_or(u16::MAX).max(1)
     };
-    backends.iter().map(|backend| if far == 0 { weight(backend) } else { scaled(backend) }).collect()
+    backends.iter().map(|backend| if far_sum == 0 { weight(backend) } else { scaled(backend) }).collect()
 }
 
 #[cfg(test)]
@@ -250,7 +256,8 @@ pub(crate) mod tests {
 
     /// Keeps 40 requests open, ends the oldest of them and sends new ones, and returns the share of the second backend.
     fn share_of_second(balancer: &Balancer, backends: &[Arc<Backend>]) -> f64 {
-        let (mut open, mut count) = (std::collections::VecDeque::new(), 0);
+        let mut open = std::collections::VecDeque::new();
+        let mut count = 0;
         for port in 0..8000 {
             let at = balancer.pick(backends, client(port), &[]).unwrap();
             count += at;

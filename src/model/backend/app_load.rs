@@ -17,9 +17,11 @@ const RETRY_SHARE: f64 = 0.2;
 const RETRIES_PER_SECOND: f64 = 10.0;
 /// Maximum retry budget. When a backend is killed, all its open requests are retried at the same moment.
 const RETRY_BUDGET_MAX: f64 = 1000.0;
-/// The initial retry budget is the one earned in this time. It is enough for the open requests of a small site whose
-/// only backend is killed.
-const FIRST: Duration = Duration::from_secs(30);
+
+/// The retry budget starts with what it would earn in this time. That is enough for the open requests of a small site
+/// whose only backend is killed.
+const INITIAL_CREDIT: Duration = Duration::from_secs(30);
+
 /// Minimum interval between refills of the retry budget.
 const REFILL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -34,11 +36,13 @@ pub struct AppLoad {
     /// The number of tasks of the first rank that wait for room.
     first_waiting: AtomicU32,
     queue: Mutex<Queue>,
-    /// The HTTP requests that found no room, since the start and in the last minute.
-    turned_away: (AtomicU64, LastMinute),
+    /// The HTTP requests that were rejected because all backends were at their connection limit, since the start.
+    turned_away: AtomicU64,
+    /// Like `turned_away`, for the last minute.
+    recently_turned_away: LastMinute,
     uploads: SharedPace,
     downloads: SharedPace,
-    resends: Mutex<RetryBudget>,
+    retry_budget: Mutex<RetryBudget>,
     good_paths: OnceLock<GoodPaths>,
 }
 
@@ -87,10 +91,11 @@ pub enum Rank {
 /// The retry budget: a token bucket for requests that a backend has already received.
 #[derive(Debug, Default)]
 struct RetryBudget {
-    left: f64,
+    /// The retries that are currently available. Can be negative: see [`AppLoad::cancel_earning`].
+    tokens: f64,
     /// The number of requests at the last refill.
     requests: u32,
-    grew_at: Option<Instant>,
+    refilled_at: Option<Instant>,
 }
 
 impl AppLoad {
@@ -141,20 +146,20 @@ impl AppLoad {
 
     /// Counts an HTTP request that has ended without a backend, because all were full.
     pub fn record_turned_away(&self, now: Instant) {
-        self.turned_away.0.fetch_add(1, Ordering::Relaxed);
-        self.turned_away.1.add(now);
+        self.turned_away.fetch_add(1, Ordering::Relaxed);
+        self.recently_turned_away.add(now);
     }
 
     /// Returns the number of requests that were turned away since the start.
     #[must_use]
     pub fn turned_away(&self) -> u64 {
-        self.turned_away.0.load(Ordering::Relaxed)
+        self.turned_away.load(Ordering::Relaxed)
     }
 
     /// Returns the number of requests that were turned away in the last minute.
     #[must_use]
     pub fn recently_turned_away(&self, now: Instant) -> u64 {
-        self.turned_away.1.get(now)
+        self.recently_turned_away.get(now)
     }
 
     /// Returns the rate limiter that all transfers in one direction share.
@@ -179,36 +184,36 @@ impl AppLoad {
     #[must_use]
     pub fn take_retry(&self, now: Instant) -> bool {
         let requests = (self.counts.load(Ordering::Relaxed) >> 32) as u32;
-        self.resends.lock().take(requests, now)
+        self.retry_budget.lock().take(requests, now)
     }
 
     /// Takes back the share of the budget that a further attempt earns, if that attempt has taken no retry itself.
     pub fn cancel_earning(&self) {
-        let mut resends = self.resends.lock();
-        resends.left = (resends.left - RETRY_SHARE).max(-RETRY_BUDGET_MAX);
+        let mut budget = self.retry_budget.lock();
+        budget.tokens = (budget.tokens - RETRY_SHARE).max(-RETRY_BUDGET_MAX);
     }
 
     /// Refunds `count` retries to the retry budget, because the request was answered. So one broken backend among
     /// healthy ones fails no request that can be retried.
     pub fn refund_retries(&self, count: usize) {
-        let mut resends = self.resends.lock();
-        resends.left = (resends.left + count as f64).min(RETRY_BUDGET_MAX);
+        let mut budget = self.retry_budget.lock();
+        budget.tokens = (budget.tokens + count as f64).min(RETRY_BUDGET_MAX);
     }
 }
 
 impl RetryBudget {
     fn take(&mut self, requests: u32, now: Instant) -> bool {
-        let since = self.grew_at.map_or(FIRST, |at| now.saturating_duration_since(at));
-        if since >= REFILL_INTERVAL {
-            let new = f64::from(requests.wrapping_sub(self.requests));
-            let earned = (new * RETRY_SHARE).max(since.as_secs_f64() * RETRIES_PER_SECOND);
-            *self = Self { left: (self.left + earned).min(RETRY_BUDGET_MAX), requests, grew_at: Some(now) };
+        let elapsed = self.refilled_at.map_or(INITIAL_CREDIT, |at| now.saturating_duration_since(at));
+        if elapsed >= REFILL_INTERVAL {
+            let new_requests = f64::from(requests.wrapping_sub(self.requests));
+            let earned = (new_requests * RETRY_SHARE).max(elapsed.as_secs_f64() * RETRIES_PER_SECOND);
+            *self = Self { tokens: (self.tokens + earned).min(RETRY_BUDGET_MAX), requests, refilled_at: Some(now) };
         }
         // A retry is itself counted as a request, and earns its share.
         let price = 1.0 + RETRY_SHARE;
-        let is_allowed = self.left >= price;
+        let is_allowed = self.tokens >= price;
         if is_allowed {
-            self.left -= price;
+            self.tokens -= price;
         }
         is_allowed
     }
@@ -234,7 +239,8 @@ mod tests {
     #[test]
     fn overload_lasts_from_a_timeout_until_the_queue_is_empty() {
         let app = AppLoad::default();
-        let (first, second) = (app.count_queued(), app.count_queued());
+        let first = app.count_queued();
+        let second = app.count_queued();
         assert!(!second.is_overloaded());
         first.time_out();
         assert!(second.is_overloaded() && app.count_queued().is_overloaded());
@@ -244,7 +250,8 @@ mod tests {
 
     #[test]
     fn second_sends_are_limited_to_a_fifth() {
-        let (app, start) = (AppLoad::default(), Instant::now());
+        let app = AppLoad::default();
+        let start = Instant::now();
         resends(&app, 1000, start);
         let resent = resends(&app, 1000, start + Duration::from_secs(10));
         assert!((1900..=2020).contains(&resent), "{resent} of 10,000");
@@ -254,7 +261,8 @@ mod tests {
 
     #[test]
     fn all_open_requests_of_a_killed_backend_may_move() {
-        let (app, start) = (AppLoad::default(), Instant::now());
+        let app = AppLoad::default();
+        let start = Instant::now();
         (0..200).for_each(|_| app.begin());
         assert!((0..200).all(|_| app.take_retry(start)), "the first requests of a new balancer");
         let app = AppLoad::default();

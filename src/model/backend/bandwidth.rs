@@ -44,11 +44,12 @@ impl Pace {
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         let base = *BASE.get_or_init(|| now.checked_sub(LATE_MAX).unwrap_or(now));
         let earliest = nanos(now.saturating_duration_since(base)).saturating_sub(nanos(LATE_MAX));
-        let takes = nanos(Duration::from_secs_f64(bytes as f64 / rate.get() as f64));
+        let duration = nanos(Duration::from_secs_f64(bytes as f64 / rate.get() as f64));
+
         let mut begins = earliest;
         let _ = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
             begins = reserved.max(earliest);
-            Some(begins.saturating_add(takes))
+            Some(begins.saturating_add(duration))
         });
         base + Duration::from_nanos(begins)
     }
@@ -132,7 +133,8 @@ mod tests {
     /// Lets clients transfer as much as possible for `time`. Each number is the transfers of one client. Returns the bytes
     /// of each client.
     fn transferred(clients: &[u8], time: Duration) -> Vec<usize> {
-        let (app, start) = (Arc::<AppLoad>::default(), Instant::now());
+        let app = Arc::<AppLoad>::default();
+        let start = Instant::now();
         let transfer = |client: u8| Transfer::new(&app, Way::Down, Some(IpAddr::from([127, 0, 0, client])));
         let mut all: Vec<(usize, Transfer, Instant, usize)> = Vec::new();
         for (at, count) in clients.iter().enumerate() {
@@ -144,8 +146,7 @@ mod tests {
         {
             bytes[*client] += *piece;
             transfer.finish_piece();
-            let (next, size) = transfer.reserve(usize::MAX, RATE, (*due).max(start));
-            (*due, *piece) = (next, size);
+            (*due, *piece) = transfer.reserve(usize::MAX, RATE, (*due).max(start));
         }
         drop(all);
         assert!(app.pace(Way::Down).clients.lock().is_empty(), "ended transfers leave nothing");
@@ -169,7 +170,8 @@ mod tests {
 
     #[test]
     fn late_transfer_catches_up_for_a_moment_only() {
-        let (pace, start) = (Pace::default(), Instant::now());
+        let pace = Pace::default();
+        let start = Instant::now();
         let first = pace.reserve(1_000_000, RATE, start);
         assert!(first <= start);
         let late = start + Duration::from_secs(5);

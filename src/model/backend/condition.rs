@@ -133,10 +133,7 @@ impl HealthReason {
     /// Adds the observation that the application's health check times out.
     #[must_use]
     pub(crate) fn with_check_timeout(self) -> Self {
-        match self {
-            _ if self.health() == BackendHealth::Healthy => Self::CheckTimesOut,
-            other => other,
-        }
+        if self.health() == BackendHealth::Healthy { Self::CheckTimesOut } else { self }
     }
 
     /// Returns the health of a backend for which this is the reason.

@@ -68,16 +68,26 @@ impl Draining {
         now: Instant,
     ) -> (Option<Demand>, Option<Instant>) {
         let load = &backend.load;
-        // A node that is down has not asked for anything. It may only be cut off from the gossip.
-        let is_leaving = is_stopping || load.is_removed() && load.health() != BackendHealth::Down;
+
+        // A backend that was removed because its node is down does not drain. The node has not asked to leave, and may
+        // only be cut off from the gossip.
+        let is_leaving = is_stopping || (load.is_removed() && load.health() != BackendHealth::Down);
         let drain = load.drain().map(|drain| Drain { is_last: drain.is_last && !is_leaving, ..drain });
-        if drain.is_none() && !is_leaving && self.times.as_ref().is_none_or(|times| times.ending_since.is_none()) {
+
+        let is_closing = self.times.as_ref().is_some_and(|times| times.ending_since.is_some());
+        if drain.is_none() && !is_leaving && !is_closing {
             *self = Self::default();
             return (None, None);
         }
-        let plan =
-            self.times.get_or_insert_with(|| Times::new(now)).plan(drain, usage, backend.settings.drain_grace(), now);
-        self.lasting = plan.is_lasting.then(|| self.lasting.take().unwrap_or_else(|| Lasting::new(load)));
+
+        let times = self.times.get_or_insert_with(|| Times::new(now));
+        let plan = times.plan(drain, usage, backend.settings.drain_grace(), now);
+        if !plan.is_lasting {
+            self.lasting = None;
+        } else if self.lasting.is_none() {
+            self.lasting = Some(Lasting::new(load));
+        }
+
         (plan.demand, plan.changes_at)
     }
 
@@ -139,16 +149,26 @@ impl Times {
         let is_due = ends_at.is_some_and(|at| at <= now);
         if self.ending_since.is_none() && drain.is_some_and(|drain| drain.is_last) {
             let is_new = self.noticed_at > began + NOTICE_DELAY && now < self.noticed_at + YOUNG;
-            let changes_at = if is_new { Some(self.noticed_at + YOUNG) } else { ends_at.filter(|_| !is_due) };
-            return Plan { demand: None, is_lasting: !is_new && !is_due, changes_at };
+            return if is_new {
+                Plan { changes_at: Some(self.noticed_at + YOUNG), ..Plan::default() }
+            } else if is_due {
+                Plan::default()
+            } else {
+                Plan { demand: None, is_lasting: true, changes_at: ends_at }
+            };
         }
-        let Some(since) = self.ending_since.or_else(|| is_due.then_some(now)) else {
+
+        if self.ending_since.is_none() && !is_due {
             return Plan { changes_at: ends_at, ..Plan::default() };
-        };
-        self.ending_since = Some(since);
-        match since + if is_deadline { LAST_MESSAGE } else { grace.max(YOUNG) } {
-            limit if now < limit => Plan { demand: Some(Demand::End), is_lasting: false, changes_at: Some(limit) },
-            _ => Plan { demand: Some(Demand::EndNow), ..Plan::default() },
+        }
+
+        // Let the current message finish, but not for longer than `message_time`.
+        let message_time = if is_deadline { LAST_MESSAGE } else { grace.max(YOUNG) };
+        let cut_at = *self.ending_since.get_or_insert(now) + message_time;
+        if now < cut_at {
+            Plan { demand: Some(Demand::End), is_lasting: false, changes_at: Some(cut_at) }
+        } else {
+            Plan { demand: Some(Demand::EndNow), ..Plan::default() }
         }
     }
 }
@@ -177,7 +197,9 @@ mod tests {
 
     #[test]
     fn only_streams_and_idle_connections_end_before_the_deadline() {
-        let (request, stream, busy) = (|_| Usage::Request, |_| Usage::Stream, |_| Usage::Unknown { idle_since: None });
+        let request = |_| Usage::Request;
+        let stream = |_| Usage::Stream;
+        let busy = |_| Usage::Unknown { idle_since: None };
         let idle = |began| Usage::Unknown { idle_since: Some(began + Duration::from_secs(1)) };
         assert_eq!(course(AppState::Draining, false, 0, request), "........");
         assert_eq!(course(AppState::Draining, false, 0, stream), "...eeenn");

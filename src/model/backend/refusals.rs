@@ -17,9 +17,9 @@ const TRIAL: Duration = Duration::from_secs(1);
 /// The refusals of a UDP backend since it last worked.
 #[derive(Debug, Default)]
 pub struct Refusals {
-    /// Number of pauses so far; 0 while the backend works.
-    pauses: AtomicU32,
-    /// End of the pause or of the trial, as counted by [`clock_ms`].
+    /// Number of backoffs so far; 0 while the backend works.
+    backoffs: AtomicU32,
+    /// End of the current backoff or trial, as counted by [`clock_ms`].
     until_ms: AtomicU64,
     /// Whether one flow tries the backend.
     is_trial: AtomicBool,
@@ -33,8 +33,9 @@ impl Refusals {
         if self.is_paused(now) && !was_trial {
             return;
         }
-        let pauses = self.pauses.fetch_add(1, Ordering::Relaxed);
-        self.wait(now, BACKOFF.delay(pauses));
+
+        let backoffs = self.backoffs.fetch_add(1, Ordering::Relaxed);
+        self.wait(now, BACKOFF.delay(backoffs));
     }
 
     fn wait(&self, now: Instant, time: Duration) {
@@ -44,8 +45,8 @@ impl Refusals {
 
     /// Forgets all refusals, because the backend has answered.
     pub fn clear(&self) {
-        if self.pauses.load(Ordering::Relaxed) > 0 {
-            self.pauses.store(0, Ordering::Relaxed);
+        if self.backoffs.load(Ordering::Relaxed) > 0 {
+            self.backoffs.store(0, Ordering::Relaxed);
             self.is_trial.store(false, Ordering::Relaxed);
         }
     }
@@ -53,13 +54,13 @@ impl Refusals {
     /// Returns whether new flows skip the backend at `now`.
     #[must_use]
     pub fn is_paused(&self, now: Instant) -> bool {
-        self.pauses.load(Ordering::Relaxed) > 0 && clock_ms(now) < self.until_ms.load(Ordering::Relaxed)
+        self.backoffs.load(Ordering::Relaxed) > 0 && clock_ms(now) < self.until_ms.load(Ordering::Relaxed)
     }
 
     /// Returns whether a new flow may use the backend at `now`. After a pause, this is true for one flow. If that flow is
     /// not refused, it is true for all: many applications answer nothing.
     pub fn allow(&self, now: Instant) -> bool {
-        if self.pauses.load(Ordering::Relaxed) == 0 {
+        if self.backoffs.load(Ordering::Relaxed) == 0 {
             return true;
         }
         if self.is_paused(now) {
@@ -81,7 +82,8 @@ mod tests {
 
     #[test]
     fn one_flow_tries_a_refusing_backend_after_each_pause() {
-        let (refusals, start) = (Refusals::default(), Instant::now());
+        let refusals = Refusals::default();
+        let start = Instant::now();
         let at = |seconds: f64| start + Duration::from_secs_f64(seconds);
         assert!(refusals.allow(start) && refusals.allow(start));
         refusals.record(start);
@@ -99,8 +101,11 @@ mod tests {
 
     #[test]
     fn sozu_237_longest_pause_is_half_a_minute() {
-        let (refusals, mut now, mut trials) = (Refusals::default(), Instant::now(), Vec::new());
-        let start = now;
+        let refusals = Refusals::default();
+        let start = Instant::now();
+        let mut now = start;
+        let mut trials = Vec::new();
+
         while now - start < Duration::from_secs(200) {
             if refusals.allow(now) {
                 trials.push((now - start).as_secs());

@@ -92,8 +92,10 @@ impl Ring {
             // The first probe has seen the whole ring.
             nearest?;
         }
-        let untried = nearest?.1.backends.iter().copied().filter(is_untried);
-        // A single backend needs no score.
+
+        // `min_by` computes no score if the machine has a single backend, which is the common case.
+        let (_, machine) = nearest?;
+        let untried = machine.backends.iter().copied().filter(is_untried);
         untried.min_by(|one, other| score(&backends[*one], seed).total_cmp(&score(&backends[*other], seed)))
     }
 

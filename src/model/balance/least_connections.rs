@@ -30,23 +30,33 @@ pub(super) fn pick(backends: &[Arc<Backend>], turns: &RoundRobin, tried: &TriedA
     }
 }
 
+/// A backend with its load at the time of the comparison.
+#[derive(Clone, Copy)]
+struct Candidate {
+    at: usize,
+    open: u64,
+    weight: u64,
+}
+
 /// Returns the least loaded untried candidate; the first one if several are equal.
 fn least(
     candidates: impl Iterator<Item = usize>,
     backends: &[Arc<Backend>],
     tried: &TriedAddresses<'_>,
 ) -> Option<usize> {
-    let mut best: Option<(usize, u64, u64)> = None;
+    let mut best: Option<Candidate> = None;
     for at in candidates {
         let backend = &backends[at];
         let open = u64::from(backend.load.active.load(Ordering::Relaxed));
         let weight = u64::from(backend.share());
-        // Compares open / weight without dividing.
-        if best.is_none_or(|(_, least, its)| open * its < least * weight) && !tried.contains(&backend.address) {
-            best = Some((at, open, weight));
+
+        // Compare `open / weight` by cross-multiplying, which avoids a division.
+        let is_better = best.is_none_or(|best| open * best.weight < best.open * weight);
+        if is_better && !tried.contains(&backend.address) {
+            best = Some(Candidate { at, open, weight });
         }
     }
-    best.map(|(at, _, _)| at)
+    best.map(|best| best.at)
 }
 
 #[cfg(test)]

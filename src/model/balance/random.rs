@@ -24,17 +24,24 @@ impl Random {
     pub(super) fn new(weights: &[u16]) -> Self {
         let total: u64 = weights.iter().map(|weight| u64::from(*weight)).sum();
         let count = weights.len() as u64;
-        // Tickets that each backend still has to get: its weight times the number of slots.
-        let mut left: Vec<u64> = weights.iter().map(|weight| u64::from(*weight) * count).collect();
+
+        // The tickets that each backend still has to get. It starts with its weight times the number of slots.
+        let mut owed: Vec<u64> = weights.iter().map(|weight| u64::from(*weight) * count).collect();
         let mut slots: Vec<Slot> =
             (0..weights.len()).map(|at| Slot { bound: to_u32(total), alias: to_u32(at as u64) }).collect();
-        let (mut small, mut large): (Vec<usize>, Vec<usize>) = (0..left.len()).partition(|at| left[*at] < total);
-        while let (Some(few), Some(many)) = (small.pop(), large.last().copied()) {
-            slots[few] = Slot { bound: to_u32(left[few]), alias: to_u32(many as u64) };
-            left[many] -= total - left[few];
-            if left[many] < total {
-                large.pop();
-                small.push(many);
+
+        // A light backend is owed less than a whole slot. Give the rest of its slot to a heavy backend, which may then
+        // become light itself.
+        let backends = 0..owed.len();
+        let (mut light, mut heavy): (Vec<usize>, Vec<usize>) = backends.partition(|at| owed[*at] < total);
+        while let Some(owner) = light.pop()
+            && let Some(&alias) = heavy.last()
+        {
+            slots[owner] = Slot { bound: to_u32(owed[owner]), alias: to_u32(alias as u64) };
+            owed[alias] -= total - owed[owner];
+            if owed[alias] < total {
+                heavy.pop();
+                light.push(alias);
             }
         }
         Self { slots, total }

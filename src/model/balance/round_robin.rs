@@ -92,9 +92,12 @@ fn smooth_schedule(weights: &[u32]) -> Vec<u32> {
 /// turns of all backends are spread over the round by multiples of the golden ratio.
 fn sorted_schedule(weights: &[u32]) -> Vec<u32> {
     const ROUND: u64 = 1 << 32;
+    /// `ROUND` divided by the golden ratio.
+    const GOLDEN_STEP: u64 = 0x9e37_79b9;
+
     let mut turns: Vec<(u64, u32)> = Vec::new();
     for (at, weight) in weights.iter().enumerate() {
-        let first = (at as u64).wrapping_mul(0x9e37_79b9) % ROUND;
+        let first = (at as u64).wrapping_mul(GOLDEN_STEP) % ROUND;
         let position = |turn: u32| (u64::from(turn) * ROUND + first) / u64::from((*weight).max(1));
         turns.extend((0..*weight).map(|turn| (position(turn), index(at))));
     }
