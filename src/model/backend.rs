@@ -41,9 +41,10 @@ use crate::tunnel::TunnelTarget;
 /// Interval between the connection attempts of queued requests while a backend refuses connections.
 const CONNECT_RETRY_MS: u64 = 100;
 
-/// Load counters of one application at one address, and the part of its [`Condition`] that open requests watch. Kept
-/// while a member offers the application there, also while the backend is suspected. When its node goes down, the
-/// address gets a new `Load`.
+/// The load counters of one application at one address, and the part of its [`Condition`] that open requests watch.
+///
+/// A `Load` is kept while a member offers the application at that address, even while the backend is suspected. When
+/// its node goes down, the address gets a new `Load`.
 #[derive(Debug, Default)]
 pub struct Load {
     /// Open requests and connections.
@@ -58,7 +59,7 @@ pub struct Load {
     /// HTTP requests that ended with an error: see [`Lease::record_error`].
     pub errors: AtomicU64,
     recent_errors: LastMinute,
-    /// The incidents that the judge has not taken yet.
+    /// The failed or slow requests that the `judge` crate has not collected yet.
     incidents: Mutex<Vec<Incident>>,
     /// See [`Load::other_program`].
     other_program: Mutex<Option<Arc<Backend>>>,
@@ -67,7 +68,7 @@ pub struct Load {
     pub removed: CancellationToken,
     /// Copy of `removed` for frequent checks: the token takes a lock that all threads share.
     is_removed: AtomicBool,
-    /// Cancelled by [`Load::expel`]: the node is no longer trusted, so its connections must not finish.
+    /// Cancelled by [`Load::expel`]: the node is no longer trusted, so its connections must be cut instead of drained.
     pub expelled: CancellationToken,
     /// The pass of the last node that has offered the application.
     pass: Mutex<Option<Arc<Pass>>>,
@@ -79,10 +80,10 @@ pub struct Load {
     pub changed: Notify,
     /// See [`Load::remote_member`].
     remote_member: Mutex<Option<(NodeName, Instant)>>,
-    /// Whether `drain` is set, so that requests need no lock at other times.
+    /// Whether `drain` is `Some`. Requests check this first, so that they take the lock only during a drain.
     is_draining: AtomicBool,
-    /// While the last backend of a route drains and still serves: the open requests and connections that would not end
-    /// soon if it got no new ones.
+    /// The number of long-running requests and connections that a drain has to wait for. Counted only while the backend
+    /// drains but still serves, because it is the last one of a route.
     pub lasting: AtomicU32,
     /// The load of the application at all its addresses. Shared by all its `Load`s.
     app: Arc<AppLoad>,
@@ -98,16 +99,18 @@ pub struct Load {
     refused_ms: AtomicU64,
     /// Time of the last response that began within [`QUICK`], counted like `succeeded_ms`.
     quick_ms: AtomicU64,
-    /// The responses that took longer.
+    /// The number of responses that took [`QUICK`] or longer to begin.
     pub slow_responses: AtomicU64,
     /// HTTP responses by status class and latency.
     pub responses: Responses,
 }
 
-/// Latency up to which a response counts as quick: such a backend would also answer a probe in time.
+/// Latency below which a response counts as quick. A backend that responds this fast would also respond to a probe in
+/// time.
 pub const QUICK: Duration = Duration::from_secs(1);
 
-/// The stored health of an expelled backend. It is down for good: another thread may still apply older pools.
+/// The value of `Load::health` for a backend that is no longer trusted. It reads as down and is never overwritten,
+/// because another thread may still apply older pools in which the backend is healthy.
 const EXPELLED: u8 = u8::MAX;
 
 impl Load {
@@ -130,7 +133,7 @@ impl Load {
         self.is_unready.store(condition.app_state != AppState::Ready, Ordering::Relaxed);
     }
 
-    /// Lets open requests fail over if they can. A backend that is down stays so.
+    /// Marks the backend as suspected, so that open requests fail over if they can. A backend that is down stays down.
     pub(crate) fn suspect(&self) {
         self.health.fetch_max(BackendHealth::Suspected as u8, Ordering::SeqCst);
     }
@@ -183,8 +186,10 @@ impl Load {
     /// Marks the backend as removed and wakes all tasks that wait for [`Load::removed`].
     pub fn mark_removed(&self) {
         self.is_removed.store(true, Ordering::Release);
-        // Two programs that name each other would never be freed.
+
+        // Break the reference cycle: the old and the new program of a watch hold an `Arc` to each other.
         self.set_other_program(None);
+
         self.removed.cancel();
         self.changed.notify_waiters();
     }
@@ -193,7 +198,7 @@ impl Load {
         *self.remote_member.lock() = Some((name.clone(), now));
     }
 
-    /// Returns the last member that has connected from another site without TLS, and when.
+    /// Returns the last member outside of `lb.direct` that has connected to this backend without TLS, and when it did.
     #[must_use]
     pub fn remote_member(&self) -> Option<(NodeName, Instant)> {
         self.remote_member.lock().clone()
@@ -204,7 +209,8 @@ impl Load {
         *self.pass.lock() = pass;
     }
 
-    /// Returns the pass of the last node that has offered the application. A listed backend has none.
+    /// Returns the pass of the last node that has offered the application. `None` for a backend that comes from service
+    /// discovery or a static list.
     #[must_use]
     pub fn pass(&self) -> Option<Arc<Pass>> {
         self.pass.lock().clone()
@@ -224,7 +230,7 @@ impl Load {
     }
 
     /// Records data on an upgraded connection, such as a WebSocket. It shows that the backend is alive, but not that it
-    /// answers requests.
+    /// responds to requests.
     pub fn record_upgraded_data(&self, now: Instant) {
         self.upgraded_ms.store(clock_ms(now), Ordering::Relaxed);
     }
@@ -252,6 +258,7 @@ impl Load {
     /// Records an HTTP response that began at `now`, `wait` after the request was sent.
     pub fn record_response(&self, status: u16, now: Instant, wait: Duration) {
         self.responses.record(status);
+
         let now = clock_ms(now);
         self.succeeded_ms.store(now, Ordering::Relaxed);
         if wait < QUICK {
@@ -331,9 +338,10 @@ pub struct Backend {
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
-    /// The address at which the application answers.
+    /// The address to which the balancer connects.
     pub address: SocketAddr,
-    /// The application behind `address` if that is an alias for the tunnel. `None` on the direct path.
+    /// The application that `address` leads to, if `address` is an alias for the tunnel. `None` if the balancer
+    /// connects directly.
     #[serde(skip)]
     pub tunnel: Option<Arc<TunnelTarget>>,
     /// The protocol that the application speaks.
@@ -352,16 +360,16 @@ pub struct Backend {
     pub weight: Weight,
     /// The failover priority. Backends with a larger number get requests only while none with a smaller one takes them.
     pub priority: u16,
-    /// Whether the policy `nearest` gives it only a few requests, because other backends are nearer.
+    /// Whether the policy `nearest` sends only a few requests to this backend, because others have a lower latency.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_far: bool,
-    /// How many tenths of its full share it gets now. Less than [`FULL_SHARE`] while it is new in its pool.
+    /// How many tenths of its full share the backend currently gets. Less than [`FULL_SHARE`] during slow start.
     #[serde(skip, default = "full_share")]
     pub tenths: u8,
-    /// The value of the cookie that names it, in a pool with the policy `cookie`. Backups have none.
+    /// The value of the sticky session cookie for this backend, in a pool with the policy `cookie`. Backups have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cookie: Option<Cookie>,
-    /// How much this balancer uses it.
+    /// This balancer's counters for the backend.
     #[serde(skip)]
     pub load: Arc<Load>,
 }
@@ -374,13 +382,14 @@ fn full_share() -> u8 {
 }
 
 impl Backend {
-    /// Returns the key of its endpoint.
+    /// Returns the key of the backend's endpoint: its application and address.
     #[must_use]
     pub fn key(&self) -> EndpointKey {
         (self.app.clone(), self.address)
     }
 
-    /// Returns the address that people see: that of the node in place of an alias.
+    /// Returns the address to show to users. For a backend behind the tunnel, this is its node's address instead of the
+    /// alias.
     #[must_use]
     pub fn shown_address(&self) -> SocketAddr {
         self.tunnel.as_ref().map_or(self.address, |target| target.node_address)
@@ -404,7 +413,7 @@ impl Backend {
     }
 }
 
-/// Names the application, the node and the address.
+/// Shows the application, the node and the address.
 impl fmt::Display for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {} at {}", self.app, self.node_name, self.shown_address())
@@ -459,8 +468,8 @@ impl Lease {
         self.backend.load.recent_errors.add(now);
     }
 
-    /// Frees its place under the connection limit, because an event stream or a WebSocket has begun. A few open browser
-    /// tabs would otherwise close the site.
+    /// Stops counting this lease against the connection limit, because it has become an event stream or a WebSocket.
+    /// Otherwise a few open browser tabs could use up the limit and block the site.
     #[cold]
     pub fn begin_stream(&self) {
         if !self.is_ended.get() && !self.is_stream.replace(true) {
@@ -469,13 +478,15 @@ impl Lease {
         }
     }
 
+    /// Wakes a queued request, if the backend has a connection limit.
     fn offer_room(&self) {
         if self.backend.limits.connections.is_some() {
             self.backend.load.app.offer_room();
         }
     }
 
-    /// Ends the use before the lease is dropped, because the backend has done its part.
+    /// Stops counting this lease as open before it is dropped. Call it when the backend has finished its work. Further
+    /// calls do nothing.
     pub fn end(&self) {
         if self.is_ended.replace(true) {
             return;
@@ -517,11 +528,13 @@ mod tests {
         let start = Instant::now();
         let after = |ms| start + Duration::from_millis(ms);
         assert!(load.may_connect(start) && load.may_connect(start));
+
         load.record_connect(false, start);
         assert_eq!(
             [50, 99, 100, 101, 199, 200].map(|ms| load.may_connect(after(ms))),
             [false, false, true, false, false, true]
         );
+
         load.record_connect(true, after(201));
         assert!(load.may_connect(after(201)) && load.may_connect(after(201)));
     }
@@ -532,9 +545,11 @@ mod tests {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(load.recent_failures(start), 0);
+
         [0, 0, 30, 45].into_iter().for_each(|second| load.record_failure(after(second)));
         let counts = [45, 49, 75, 94, 106, 1000].map(|second| load.recent_failures(after(second)));
         assert_eq!(counts, [4, 4, 2, 1, 0, 0]);
+
         load.record_failure(after(1000));
         assert_eq!((load.recent_failures(after(1000)), load.failures.load(Ordering::Relaxed)), (1, 5));
     }

@@ -1,6 +1,29 @@
 //! Load balancing policies: choosing one backend of a pool. Each policy has its own file.
 //!
 //! Tables are built together with the pool, so that a choice takes about the same time for 3 and for 10,000 backends.
+//!
+//! # Adding a policy
+//!
+//! Paths are relative to the repository. To see an example of each step, run `git grep -iE 'two.?choices'`.
+//!
+//! 1. **Name.** Add a variant at the end of [`PolicyName`] in `src/model/app.rs`, with its arm in `as_str`. Gossip
+//!    encodes the variant's index, and an older balancer that does not know it uses its own default. If the policy
+//!    keeps clients on one machine, add it to `is_sticky`.
+//! 2. **Algorithm.** Write it in a new file in `src/model/balance/`. Add its state to `Policy`, and its arms to
+//!    [`Balancer::new`] and [`Balancer::pick`]. State that must survive a change of the pool also needs
+//!    [`Balancer::next`]. Count large tables in `src/model/pool/budget.rs`.
+//! 3. **Configuration reader.** Add it to the list in `policy` in `src/config/app.rs`, which the compiler does not
+//!    check, and to the help in `src/config/args.rs`.
+//! 4. **Generate mode.** The templates are frozen, so map it to a policy that they know, in `pool_model` in
+//!    `src/generate/pools.rs`. The compiler does not check this either.
+//! 5. **JSON Schemas.** Add it to both lists of policies in `deploy/schema/main.json`, and to the one in
+//!    `deploy/schema/site.json`.
+//! 6. **Manual.** Add it to `deploy/docs/settings.md`, and describe it in `deploy/docs/routing.md`. Say in
+//!    `deploy/docs/nginx.md` and `deploy/docs/haproxy.md` what generate mode uses instead.
+//! 7. **Tests.** Add it to `ALL` and `shares_follow_weights` in this file, and to the benchmark in
+//!    `tests/bench/proxy/parts.rs`. Update the snapshots that list the policies: `words.toml.snap` and
+//!    `wrong-types.toml.snap` in `tests/fixtures/config/invalid/`, and
+//!    `tests/e2e/cli/snapshots/e2e__cli__commands__help_backend.snap`.
 
 mod cookie;
 mod hash;
@@ -25,8 +48,8 @@ use tried::TriedAddresses;
 use crate::app::PolicyName;
 use crate::backend::Backend;
 
-/// How often a policy chooses again if its choice was already tried. After that, the next untried backend in order is
-/// taken.
+/// How many times a policy may choose for one pick, while it keeps choosing backends that the request has already
+/// tried. After that, the next untried backend in the list is taken.
 const DRAWS: usize = 4;
 
 /// The total weights to which [`weights`] scales the near and the far backends. The far ones get 2 % of the sum.
@@ -68,8 +91,8 @@ impl Balancer {
         }
     }
 
-    /// Creates the policy for a changed list of backends. Round robin continues at the backend whose turn is next, if
-    /// that backend is still in the list.
+    /// Creates the policy for a pool whose backends have changed from `last` to `backends`. Round robin continues with
+    /// the backend whose turn is next, if that backend is still in the list.
     #[must_use]
     pub fn next(&self, policy: PolicyName, last: &[Arc<Backend>], backends: &[Arc<Backend>]) -> Self {
         let next = Self::new(policy, backends);
@@ -95,7 +118,8 @@ impl Balancer {
         matches!(self.policy, Policy::Cookie(..))
     }
 
-    /// Returns the index of the backend for a client with this cookie, or `None` if its machine has none.
+    /// Returns the index of the backend for a client with this cookie. Returns `None` if the cookie's machine has no
+    /// backend in the pool, or if the policy is not `cookie`.
     pub(crate) fn find_cookie(&self, cookie: Cookie) -> Option<usize> {
         let Policy::Cookie(_, cookies) = &self.policy else { return None };
         cookies.find(cookie)
@@ -113,6 +137,7 @@ impl Balancer {
                 Policy::TwoChoices => two_choices::pick(backends),
                 Policy::Hash(ring) | Policy::Cookie(ring, _) => ring.find(backends, client, &tried),
             };
+
             let Some(at) = chosen else { break };
             let backend = backends.get(at)?;
             if !tried.contains(&backend.address) {
@@ -120,6 +145,8 @@ impl Balancer {
             }
             last = at;
         }
+
+        // The policy found no untried backend. Search the whole list, beginning at its last choice.
         (last..backends.len()).chain(0..last).find(|at| !tried.contains(&backends[*at].address))
     }
 }
@@ -201,6 +228,7 @@ pub(crate) mod tests {
     fn empty_or_exhausted_pool_has_no_choice() {
         let backends = [backend(1, 100), backend(2, 100)];
         let all: Vec<SocketAddr> = backends.iter().map(|b| b.address).collect();
+
         for policy in ALL {
             assert_eq!(Balancer::new(policy, &[]).pick(&[], client(1), &[]), None, "{policy:?}");
             let balancer = Balancer::new(policy, &backends);
@@ -218,6 +246,7 @@ pub(crate) mod tests {
             tried.push(backends[at].address);
             assert!(tried.len() <= before + backends.len(), "a backend was chosen twice");
         }
+
         let mut chosen = tried.split_off(before);
         chosen.sort_unstable();
         chosen
@@ -231,6 +260,7 @@ pub(crate) mod tests {
                 |address| matches!(address.ip(), IpAddr::V4(ip) if ip.octets()[3] == 77 && ip.octets()[2] % 10 == 1),
             );
         assert_eq!((left.len(), tried.len()), (4, 9996));
+
         for policy in ALL {
             assert_eq!(all_chosen(&Balancer::new(policy, &backends), &backends, tried.clone()), left, "{policy:?}");
         }
@@ -254,7 +284,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Keeps 40 requests open, ends the oldest of them and sends new ones, and returns the share of the second backend.
+    /// Sends 8,000 requests, of which the latest 40 stay open, and returns the share that the second backend gets.
     fn share_of_second(balancer: &Balancer, backends: &[Arc<Backend>]) -> f64 {
         let mut open = std::collections::VecDeque::new();
         let mut count = 0;
@@ -266,6 +296,7 @@ pub(crate) mod tests {
                 open.pop_front();
             }
         }
+
         count as f64 / 8000.0
     }
 
@@ -292,6 +323,7 @@ pub(crate) mod tests {
             for port in 0..8000 {
                 counts[balancer.pick(&backends, client(port), &[]).unwrap()] += 1;
             }
+
             let share = f64::from(counts[1]) / 8000.0;
             match policy {
                 PolicyName::RoundRobin | PolicyName::Nearest | PolicyName::LeastConnections => {

@@ -11,11 +11,14 @@ use super::GoodPaths;
 use super::bandwidth::{SharedPace, Way};
 use super::last_minute::LastMinute;
 
-/// Failed retries may be this share of an application's requests.
+/// The retry budget grows by this fraction of a retry for each request. Failed retries can thus add at most 20 % to the
+/// load.
 const RETRY_SHARE: f64 = 0.2;
-/// Failed retries that are allowed per second, if that is more than `RETRY_SHARE` allows.
+
+/// The retry budget grows by at least this many retries per second, even if there are few requests.
 const RETRIES_PER_SECOND: f64 = 10.0;
-/// Maximum retry budget. When a backend is killed, all its open requests are retried at the same moment.
+
+/// Maximum retry budget. It is large because all open requests of a killed backend are retried at the same moment.
 const RETRY_BUDGET_MAX: f64 = 1000.0;
 
 /// The retry budget starts with what it would earn in this time. That is enough for the open requests of a small site
@@ -28,12 +31,12 @@ const REFILL_INTERVAL: Duration = Duration::from_millis(100);
 /// Load of one application at all its addresses.
 #[derive(Debug, Default)]
 pub struct AppLoad {
-    /// Open requests and connections in the lower 32 bits, and the number of all that have begun in the upper ones. One
-    /// number, so that a request changes it once.
+    /// Two counters in one atomic, so that starting a request takes one operation. The lower 32 bits count the open
+    /// requests and connections, and the upper 32 bits all that have begun.
     counts: AtomicU64,
-    /// For each [`Rank`]: wakes the task that has waited longest for room.
+    /// For each [`Rank`]: wakes the task that has waited longest for a backend to drop below its connection limit.
     room: [Notify; 2],
-    /// The number of tasks of the first rank that wait for room.
+    /// The number of queued tasks with [`Rank::First`].
     first_waiting: AtomicU32,
     queue: Mutex<Queue>,
     /// The HTTP requests that were rejected because all backends were at their connection limit, since the start.
@@ -46,7 +49,7 @@ pub struct AppLoad {
     good_paths: OnceLock<GoodPaths>,
 }
 
-/// The HTTP requests that wait for room.
+/// The HTTP requests that wait because all backends are at their connection limit.
 #[derive(Debug, Default)]
 struct Queue {
     length: usize,
@@ -54,12 +57,12 @@ struct Queue {
     has_timed_out: bool,
 }
 
-/// Counts an HTTP request as waiting for room, until it is dropped.
+/// Counts an HTTP request as queued for a backend, until it is dropped.
 #[derive(Debug)]
 pub struct Queued<'a>(&'a Mutex<Queue>);
 
 impl Queued<'_> {
-    /// Records that the request has waited for all of its time.
+    /// Records that the request has timed out in the queue.
     pub fn time_out(self) {
         self.0.lock().has_timed_out = true;
     }
@@ -79,12 +82,12 @@ impl Drop for Queued<'_> {
     }
 }
 
-/// The place of a request in the queue of an application whose backends are full.
+/// The priority of a request in the queue of an application whose backends are at their connection limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rank {
-    /// All requests, unless `challenge` says otherwise.
+    /// The normal priority. All requests have it, unless the setting `challenge` demotes them.
     First,
-    /// A request that gets room only while none of the first rank waits.
+    /// The low priority: the request gets a backend only while no request of the first rank waits.
     Second,
 }
 
@@ -99,7 +102,7 @@ struct RetryBudget {
 }
 
 impl AppLoad {
-    /// Returns the paths that have worked. The first call allocates 16 KiB.
+    /// Returns the request paths that have had successful responses. The first call allocates 16 KiB.
     #[inline]
     pub fn good_paths(&self) -> &GoodPaths {
         self.good_paths.get_or_init(GoodPaths::new)
@@ -111,8 +114,9 @@ impl AppLoad {
         (self.counts.load(Ordering::Relaxed) & u64::from(u32::MAX)) as u32
     }
 
-    /// Returns a place in the queue, which counts until it is dropped, and its turn. That comes when a request or connection to
-    /// a backend with a connection limit has ended.
+    /// Joins the queue for a backend. Returns a guard that counts the task as waiting until it is dropped, and a future
+    /// that completes on the task's turn. A turn comes when a request or connection to a backend with a connection
+    /// limit has finished.
     pub fn join_queue(&self, rank: Rank) -> (impl Sized, impl Future<Output = ()>) {
         struct Counted<'a>(&'a AtomicU32);
         impl Drop for Counted<'_> {
@@ -120,6 +124,7 @@ impl AppLoad {
                 self.0.fetch_sub(1, Ordering::Relaxed);
             }
         }
+
         let counted = (rank == Rank::First).then(|| {
             self.first_waiting.fetch_add(1, Ordering::Relaxed);
             Counted(&self.first_waiting)
@@ -127,24 +132,26 @@ impl AppLoad {
         (counted, self.room[rank as usize].notified())
     }
 
-    /// Counts an HTTP request as waiting, also while it waits for a place from [`Self::join_queue`].
+    /// Counts an HTTP request as queued until the guard is dropped. Hold the guard for the whole wait, which may span
+    /// several calls of [`Self::join_queue`].
     #[must_use]
     pub fn count_queued(&self) -> Queued<'_> {
         self.queue.lock().length += 1;
         Queued(&self.queue)
     }
 
-    /// Returns the rank that gets the next room.
+    /// Returns the rank whose queue gets the next free connection slot.
     #[must_use]
     pub fn next_rank(&self) -> Rank {
         if self.first_waiting.load(Ordering::Relaxed) > 0 { Rank::First } else { Rank::Second }
     }
 
+    /// Wakes one queued task, because a backend has a free connection slot.
     pub(super) fn offer_room(&self) {
         self.room[self.next_rank() as usize].notify_one();
     }
 
-    /// Counts an HTTP request that has ended without a backend, because all were full.
+    /// Counts an HTTP request that was rejected because all backends were at their connection limit.
     pub fn record_turned_away(&self, now: Instant) {
         self.turned_away.fetch_add(1, Ordering::Relaxed);
         self.recently_turned_away.add(now);
@@ -170,6 +177,7 @@ impl AppLoad {
         }
     }
 
+    /// Counts a request or connection as both begun and open.
     pub(super) fn begin(&self) {
         self.counts.fetch_add(1 << 32 | 1, Ordering::Relaxed);
     }
@@ -187,14 +195,15 @@ impl AppLoad {
         self.retry_budget.lock().take(requests, now)
     }
 
-    /// Takes back the share of the budget that a further attempt earns, if that attempt has taken no retry itself.
+    /// Takes back the retry budget that a repeated attempt earns by being counted as a request. Call it for an attempt
+    /// that has not used [`Self::take_retry`], whose price already includes this.
     pub fn cancel_earning(&self) {
         let mut budget = self.retry_budget.lock();
         budget.tokens = (budget.tokens - RETRY_SHARE).max(-RETRY_BUDGET_MAX);
     }
 
-    /// Refunds `count` retries to the retry budget, because the request was answered. So one broken backend among
-    /// healthy ones fails no request that can be retried.
+    /// Refunds `count` retries to the retry budget, because the request got a response in the end. Successful retries
+    /// are free, so that one broken backend among healthy ones cannot use up the budget.
     pub fn refund_retries(&self, count: usize) {
         let mut budget = self.retry_budget.lock();
         budget.tokens = (budget.tokens + count as f64).min(RETRY_BUDGET_MAX);
@@ -202,6 +211,8 @@ impl AppLoad {
 }
 
 impl RetryBudget {
+    /// Refills the budget, and takes one retry if it has enough. `requests` is the wrapping count of all requests so
+    /// far.
     fn take(&mut self, requests: u32, now: Instant) -> bool {
         let elapsed = self.refilled_at.map_or(INITIAL_CREDIT, |at| now.saturating_duration_since(at));
         if elapsed >= REFILL_INTERVAL {
@@ -209,7 +220,8 @@ impl RetryBudget {
             let earned = (new_requests * RETRY_SHARE).max(elapsed.as_secs_f64() * RETRIES_PER_SECOND);
             *self = Self { tokens: (self.tokens + earned).min(RETRY_BUDGET_MAX), requests, refilled_at: Some(now) };
         }
-        // A retry is itself counted as a request, and earns its share.
+
+        // The retry will itself be counted as a request and earn `RETRY_SHARE`. Charge that in advance.
         let price = 1.0 + RETRY_SHARE;
         let is_allowed = self.tokens >= price;
         if is_allowed {
@@ -242,8 +254,10 @@ mod tests {
         let first = app.count_queued();
         let second = app.count_queued();
         assert!(!second.is_overloaded());
+
         first.time_out();
         assert!(second.is_overloaded() && app.count_queued().is_overloaded());
+
         drop(second);
         assert!(!app.count_queued().is_overloaded());
     }
@@ -253,8 +267,10 @@ mod tests {
         let app = AppLoad::default();
         let start = Instant::now();
         resends(&app, 1000, start);
+
         let resent = resends(&app, 1000, start + Duration::from_secs(10));
         assert!((1900..=2020).contains(&resent), "{resent} of 10,000");
+
         let resent = resends(&app, 10, start + Duration::from_secs(20));
         assert!((80..=110).contains(&resent), "{resent} of 100");
     }
@@ -265,11 +281,14 @@ mod tests {
         let start = Instant::now();
         (0..200).for_each(|_| app.begin());
         assert!((0..200).all(|_| app.take_retry(start)), "the first requests of a new balancer");
+
         let app = AppLoad::default();
         (0..10_000).for_each(|_| app.begin());
         assert_eq!((0..2000).filter(|_| app.take_retry(start)).count(), 833);
+
         app.end();
         assert_eq!(app.open(), 9_999);
+
         app.refund_retries(12);
         assert_eq!((0..20).filter(|_| app.take_retry(start)).count(), 10, "answered second sends are free");
     }

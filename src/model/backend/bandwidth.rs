@@ -15,13 +15,18 @@ use parking_lot::Mutex;
 
 use super::AppLoad;
 
-/// How far a transfer that was late may catch up. A busy machine wakes tasks later than they want.
+/// How much unused time a late transfer may make up for by sending faster. A busy machine wakes tasks late, which would
+/// otherwise lower the rate.
 const LATE_MAX: Duration = Duration::from_millis(100);
-/// A piece takes about 1/100 s at the full rate. Larger ones would make turns long.
+
+/// Transfers are sent in pieces that each take about 1/100 s at the full rate. Larger pieces would make other transfers
+/// wait long for their turn.
 const PIECES_PER_SECOND: u64 = 100;
-/// Minimum size of a piece in bytes. Smaller pieces cost more than they help.
+
+/// Minimum size of a piece in bytes. Smaller pieces would add more overhead than fairness.
 const PIECE_MIN: u64 = 1024;
-/// Maximum size of a piece. Connections are read in portions of this size, or multiples of it.
+
+/// Maximum size of a piece in bytes. It matches the reads from connections, which have this size or a multiple of it.
 const PIECE_MAX: u64 = 16 * 1024;
 
 /// The direction of a transfer.
@@ -42,6 +47,7 @@ impl Pace {
     pub fn reserve(&self, bytes: usize, rate: NonZeroU64, now: Instant) -> Instant {
         static BASE: OnceLock<Instant> = OnceLock::new();
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
+
         let base = *BASE.get_or_init(|| now.checked_sub(LATE_MAX).unwrap_or(now));
         let earliest = nanos(now.saturating_duration_since(base)).saturating_sub(nanos(LATE_MAX));
         let duration = nanos(Duration::from_secs_f64(bytes as f64 / rate.get() as f64));
@@ -66,7 +72,7 @@ pub fn piece_bytes(rate: NonZeroU64) -> usize {
 #[derive(Debug, Default)]
 pub(super) struct SharedPace {
     pace: Pace,
-    /// How many pieces of each client wait.
+    /// For each client, the number of its transfers that wait to send a piece.
     clients: Mutex<HashMap<IpAddr, Arc<AtomicU32>>>,
 }
 
@@ -76,14 +82,14 @@ pub struct Transfer {
     app: Arc<AppLoad>,
     way: Way,
     client: Option<IpAddr>,
-    /// How many pieces of this client wait.
+    /// The number of this client's transfers that wait to send a piece. All transfers of the client share it.
     waiting: Arc<AtomicU32>,
-    /// Whether a piece of this transfer waits.
+    /// Whether this transfer waits to send a piece, and so counts in `waiting`.
     is_waiting: bool,
 }
 
 impl Transfer {
-    /// Begins a transfer. Without a `client`, it gets a share of its own.
+    /// Begins a transfer. Without a `client`, it is treated as the only transfer of a separate client.
     #[must_use]
     pub fn new(app: &Arc<AppLoad>, way: Way, client: Option<IpAddr>) -> Self {
         let waiting = client
@@ -98,6 +104,9 @@ impl Transfer {
         if !std::mem::replace(&mut self.is_waiting, true) {
             self.waiting.fetch_add(1, Ordering::Relaxed);
         }
+
+        // Divide the piece among the client's waiting transfers, so that opening more connections gains it no
+        // bandwidth.
         let waiting = self.waiting.load(Ordering::Relaxed).max(1) as usize;
         let bytes = (piece_bytes(rate) / waiting).max(PIECE_MIN as usize).min(wanted);
         (self.app.pace(self.way).pace.reserve(bytes, rate, now), bytes)
@@ -114,9 +123,10 @@ impl Transfer {
 impl Drop for Transfer {
     fn drop(&mut self) {
         self.finish_piece();
+
         if let Some(client) = self.client {
             let mut clients = self.app.pace(self.way).clients.lock();
-            // The two references are those of the map and of this transfer.
+            // Remove the client's entry with its last transfer. Only the map and this transfer then hold a reference.
             if Arc::strong_count(&self.waiting) <= 2 {
                 clients.remove(&client);
             }
@@ -130,8 +140,8 @@ mod tests {
 
     const RATE: NonZeroU64 = NonZeroU64::new(1_000_000).unwrap();
 
-    /// Lets clients transfer as much as possible for `time`. Each number is the transfers of one client. Returns the bytes
-    /// of each client.
+    /// Simulates clients that transfer as much as possible for `time`. `clients` has the number of parallel transfers
+    /// of each client. Returns the bytes that each client has transferred.
     fn transferred(clients: &[u8], time: Duration) -> Vec<usize> {
         let app = Arc::<AppLoad>::default();
         let start = Instant::now();
@@ -140,6 +150,7 @@ mod tests {
         for (at, count) in clients.iter().enumerate() {
             all.extend((0..*count).map(|_| (at, transfer(at as u8), start, 0)));
         }
+
         let mut bytes = vec![0; clients.len()];
         while let Some((client, transfer, due, piece)) = all.iter_mut().min_by_key(|(_, _, due, _)| *due)
             && *due < start + time
@@ -148,6 +159,7 @@ mod tests {
             transfer.finish_piece();
             (*due, *piece) = transfer.reserve(usize::MAX, RATE, (*due).max(start));
         }
+
         drop(all);
         assert!(app.pace(Way::Down).clients.lock().is_empty(), "ended transfers leave nothing");
         bytes
@@ -157,6 +169,7 @@ mod tests {
     fn transfers_keep_the_rate() {
         let bytes = transferred(&[1], Duration::from_secs(20))[0];
         assert!((19_900_000..20_200_000).contains(&bytes), "{bytes}");
+
         let bytes: usize = transferred(&[1; 10], Duration::from_secs(20)).iter().sum();
         assert!((19_700_000..20_300_000).contains(&bytes), "{bytes}");
     }
@@ -174,6 +187,7 @@ mod tests {
         let start = Instant::now();
         let first = pace.reserve(1_000_000, RATE, start);
         assert!(first <= start);
+
         let late = start + Duration::from_secs(5);
         assert_eq!(pace.reserve(1_000, RATE, late) + LATE_MAX, late);
         assert_eq!(pace.reserve(1_000, RATE, late) + LATE_MAX, late + Duration::from_millis(1));

@@ -1,4 +1,4 @@
-//! Hashes clients to a few buckets, so that a table by client is bounded.
+//! Hashes client addresses to a few buckets, so that a table keyed by client has a bounded size.
 
 use std::net::IpAddr;
 
@@ -16,7 +16,8 @@ impl ClientBucket {
             IpAddr::V4(ip) => u64::from(ip.to_bits()),
             IpAddr::V6(ip) => (ip.to_bits() >> 80) as u64,
         };
-        // Fibonacci hashing: neighbouring addresses get different buckets.
+
+        // Use Fibonacci hashing, so that neighbouring addresses get different buckets. The top 6 bits select one of 64.
         Self(network.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 58)
     }
 }
@@ -31,6 +32,7 @@ mod tests {
         assert_eq!(of("2001:db8:1:1::1"), of("2001:db8:1:ffff::2"));
         assert_ne!(of("2001:db8:1::1"), of("2001:db8:2::1"));
         assert_eq!(of("::ffff:10.0.0.1"), of("10.0.0.1"));
+
         let neighbours = (1..=20).map(|host| of(&format!("10.0.0.{host}")));
         assert_eq!(neighbours.collect::<std::collections::BTreeSet<_>>().len(), 20);
     }

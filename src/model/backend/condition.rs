@@ -38,13 +38,13 @@ pub struct Drain {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 #[repr(u8)]
 pub enum BackendHealth {
-    /// The backend answers, even if it is draining. Requests may wait for it.
+    /// The backend responds, even if it is draining. Requests may wait for it.
     #[default]
     Healthy,
-    /// The backend's node answers, but the application does not answer in time. It may be working on a slow request.
+    /// The backend's node responds, but the application does not respond in time. It may be working on a slow request.
     Busy,
-    /// The backend does not answer this balancer's probes. It may come back: requests that change nothing fail over to
-    /// another backend, all others wait.
+    /// The backend does not respond to this balancer's probes, but may come back. Open requests without side effects
+    /// fail over to another backend, and all others wait.
     Suspected,
     /// The backend's node is down. Open requests are moved or cut once, when the node goes down.
     Down,
@@ -53,21 +53,21 @@ pub enum BackendHealth {
 /// The observations from which the health of a backend follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HealthReason {
-    /// Its node is alive in gossip, and this balancer's probes have not failed.
+    /// The backend's node is alive in gossip, and this balancer's probes have not failed.
     Alive,
-    /// Its node is suspected in gossip, but this balancer's probes have not failed.
+    /// The backend's node is suspected in gossip, but this balancer's probes have not failed.
     SuspectedByMember,
-    /// Its node is down in gossip, but answers this balancer's probes.
+    /// The backend's node is down in gossip, but responds to this balancer's probes.
     AnswersProbes,
-    /// Its node does not answer probes or is down, but the backend has sent data within the last second.
+    /// The backend's node is down or does not respond to probes, but the backend has sent data within the last second.
     ServedRecently,
-    /// The health check of its application times out.
+    /// The application's health check times out.
     CheckTimesOut,
-    /// Its node does not answer this balancer's probes.
+    /// The backend's node does not respond to this balancer's probes.
     NoAnswer,
-    /// Its node is down in gossip and does not answer this balancer's probes.
+    /// The backend's node is down in gossip and does not respond to this balancer's probes.
     NodeDown,
-    /// Its node answers, but this balancer cannot connect to the application.
+    /// The backend's node responds, but this balancer cannot connect to the application.
     CannotConnect {
         /// The result of the last attempt.
         failure: ConnectFailure,
@@ -79,18 +79,18 @@ pub enum HealthReason {
 /// Timeout of a TCP connect that probes whether an application is reachable.
 pub const CONNECT_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why an application cannot be used although its node answers.
+/// Why an application cannot be used although its node responds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConnectFailure {
     /// The connection was refused: nothing listens at the address, or a firewall rejects the connection.
     Refused,
-    /// No answer came within [`CONNECT_PROBE_TIMEOUT`]. Most likely a firewall drops the packets.
+    /// The connect timed out after [`CONNECT_PROBE_TIMEOUT`]. Most likely a firewall drops the packets.
     NoAnswer,
-    /// The network reports that the address cannot be reached. Some firewalls answer like this.
+    /// The network reports that the address cannot be reached. Some firewalls reject connections in this way.
     Unreachable,
     /// The firewall of the connecting machine forbids the connection.
     Forbidden,
-    /// The connection opens, but the application answers nothing while requests wait for it.
+    /// The connection opens, but the application sends nothing while requests wait for it.
     Silent,
     /// The direct connect fails, but one through the tunnel succeeds.
     Blocked,
@@ -105,8 +105,9 @@ impl Condition {
         self.reason.health()
     }
 
-    /// Returns the health that counts for open requests: a backend that accepts no new connections may still answer
-    /// over the old ones, and one that sends nothing at all may be stopped.
+    /// Returns the health that decides whether open requests fail over. It differs from [`Self::health`] if connects
+    /// fail: a backend that still sends data over its open connections is healthy, and one that sends nothing is
+    /// suspected.
     pub(super) fn health_for_open_requests(&self) -> BackendHealth {
         match self.reason {
             HealthReason::CannotConnect { is_serving: true, .. } => BackendHealth::Healthy,
@@ -130,7 +131,8 @@ impl HealthReason {
         }
     }
 
-    /// Adds the observation that the application's health check times out.
+    /// Returns the reason after the application's health check has timed out. A reason that is already unhealthy is
+    /// kept.
     #[must_use]
     pub(crate) fn with_check_timeout(self) -> Self {
         if self.health() == BackendHealth::Healthy { Self::CheckTimesOut } else { self }
@@ -185,8 +187,8 @@ impl ConnectFailure {
         }
     }
 
-    /// Returns the error, its likely cause and the remedy, for connects from `from` to `to`. The text does not depend on
-    /// the machine where it is read.
+    /// Returns the error, its likely cause and a fix, for connects from `from` to `to`. The message uses addresses
+    /// instead of "this machine", because it may be shown on either node.
     #[must_use]
     pub fn explain(self, from: IpAddr, to: SocketAddr) -> Failure {
         let port = to.port();

@@ -1,15 +1,15 @@
-//! Decides when a drain ends a connection that has no end of its own.
+//! Decides when a drain closes a connection that would otherwise stay open indefinitely.
 //!
 //! The same rules hold when the backend drains, when it is removed, and when this balancer stops:
 //!
-//! | use of the backend | ends |
+//! | use of the backend | closed |
 //! |---|---|
 //! | a request, an upload, a download | never: the drain waits for it |
 //! | an upgrade (status 101), an event stream, a stream of gRPC, gRPC-Web or Connect | after the application's `drain-grace` |
 //! | a TCP connection | when it is idle for `drain-grace`, or at the deadline of the backend's drain |
 //!
-//! The last backend of a route keeps its connections while it still serves, because their clients would only connect to it
-//! again. Meanwhile [`Load::lasting`] counts those that the drain has to wait for. This module does no I/O.
+//! The last backend of a route keeps its connections while it still serves, because their clients would only reconnect
+//! to it. Meanwhile [`Load::lasting`] counts those that the drain has to wait for. This module does no I/O.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,24 +18,27 @@ use std::time::{Duration, Instant};
 use super::{Backend, BackendHealth, Drain, Load};
 use crate::app::AppState;
 
-/// A request that is younger is expected to end soon. A stream gets at least this time too: the status of a unary gRPC
-/// call follows its message.
+/// A request that is younger than this is expected to finish soon. A stream also stays open at least this long, because
+/// it may be a unary gRPC call whose status still has to follow its message.
 const YOUNG: Duration = Duration::from_secs(1);
-/// Time within which the connections that were open before a drain are told of it.
+
+/// Connections that are open when a drain begins are notified within this time. One that notices it later must be
+/// newer.
 const NOTICE_DELAY: Duration = Duration::from_millis(250);
-/// Time for the rest of a message at the deadline of a drain.
+
+/// Time that a connection gets to finish its current message once the deadline of a drain has passed.
 const LAST_MESSAGE: Duration = Duration::from_millis(250);
 
 /// The kind of a client's use of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Usage {
-    /// A request with an end of its own.
+    /// A request that finishes by itself.
     Request,
-    /// A stream without an end of its own.
+    /// A stream that stays open indefinitely, such as a WebSocket.
     Stream,
-    /// A connection that may be either.
+    /// A TCP connection, which may carry requests or a stream.
     Unknown {
-        /// `None` while it is busy.
+        /// Since when the connection has been idle. `None` while it is busy.
         idle_since: Option<Instant>,
     },
 }
@@ -43,9 +46,9 @@ pub enum Usage {
 /// The action that a drain demands of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Demand {
-    /// End after the current message.
+    /// Close the connection after the current message.
     End,
-    /// End at once: the current message has had another grace period.
+    /// Close the connection immediately: the time for finishing the current message is over.
     EndNow,
 }
 
@@ -58,8 +61,8 @@ pub struct Draining {
 }
 
 impl Draining {
-    /// Returns the demand of the drain, or `None` while the connection may stay, and when to ask again. A demand is never
-    /// withdrawn. `is_stopping` says whether this balancer stops.
+    /// Returns what the drain demands of the connection (`None` while it may stay open), and when to call this again. A
+    /// demand is never withdrawn. `is_stopping` is whether this balancer is shutting down.
     pub fn decide(
         &mut self,
         backend: &Backend,
@@ -91,7 +94,7 @@ impl Draining {
         (plan.demand, plan.changes_at)
     }
 
-    /// Whether the last decision has found a drain.
+    /// Whether the last call of [`Self::decide`] found a drain in progress.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.times.is_some()
@@ -116,9 +119,11 @@ impl Drop for Lasting {
 
 /// The history of one connection during a drain.
 struct Times {
-    /// When it learned of the drain. For a connection that began later, this is its start.
+    /// When the connection noticed the drain. For a connection that began during the drain, this is its start.
     noticed_at: Instant,
+    /// When the connection was first seen as a stream during the drain.
     stream_since: Option<Instant>,
+    /// When the drain first demanded that the connection be closed.
     ending_since: Option<Instant>,
 }
 
@@ -126,6 +131,7 @@ struct Times {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Plan {
     demand: Option<Demand>,
+    /// Whether the connection counts in [`Load::lasting`].
     is_lasting: bool,
     /// When to decide again.
     changes_at: Option<Instant>,
@@ -136,7 +142,8 @@ impl Times {
         Self { noticed_at, stream_since: None, ending_since: None }
     }
 
-    /// Decides for the time `now`. Without `drain`, the backend was removed or this balancer stops.
+    /// Decides what happens to the connection at `now`. `drain` is `None` if the backend was removed or this balancer
+    /// is shutting down.
     fn plan(&mut self, drain: Option<Drain>, usage: Usage, grace: Duration, now: Instant) -> Plan {
         let began = drain.map_or(self.noticed_at, |drain| drain.since);
         let is_deadline = drain.is_some_and(|drain| drain.state == AppState::Closing);
@@ -147,6 +154,8 @@ impl Times {
             Usage::Unknown { idle_since } => idle_since.map(|since| since.max(began) + grace),
         };
         let is_due = ends_at.is_some_and(|at| at <= now);
+
+        // The last backend of a route keeps its connections. Only decide whether the drain has to wait for this one.
         if self.ending_since.is_none() && drain.is_some_and(|drain| drain.is_last) {
             let is_new = self.noticed_at > began + NOTICE_DELAY && now < self.noticed_at + YOUNG;
             return if is_new {
@@ -183,6 +192,7 @@ mod tests {
         let began = Instant::now();
         let drain = Some(Drain { state, since: began, is_last });
         let mut times = Times::new(began + Duration::from_secs(first));
+
         let letter = |second| {
             let plan = times.plan(drain, usage(began), Duration::from_secs(3), began + Duration::from_secs(second));
             match plan.demand {
@@ -201,6 +211,7 @@ mod tests {
         let stream = |_| Usage::Stream;
         let busy = |_| Usage::Unknown { idle_since: None };
         let idle = |began| Usage::Unknown { idle_since: Some(began + Duration::from_secs(1)) };
+
         assert_eq!(course(AppState::Draining, false, 0, request), "........");
         assert_eq!(course(AppState::Draining, false, 0, stream), "...eeenn");
         assert_eq!(course(AppState::Draining, false, 5, stream), ".ee");

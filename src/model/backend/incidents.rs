@@ -1,4 +1,4 @@
-//! The proxy's reports to the judge: the requests that went wrong, and the paths that have worked.
+//! The proxy's reports to the `judge` crate: the requests that went wrong, and the paths that have worked.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,13 +15,17 @@ use crate::alert::Line;
 use crate::outlier::SECTIONS_MAX;
 use crate::smoke::Page;
 
-/// A request is late after this time without a response. A client with a timeout of 2 s starts its clock a little earlier.
+/// A request counts as late after this time without a response. It is just below 2 s, because a client with a timeout
+/// of 2 s starts its clock a little earlier than the balancer.
 pub const LATE: Duration = Duration::from_millis(1900);
-/// Maximum number of paths for each [`IncidentKind`] that wait for the judge.
+
+/// Maximum number of paths for each [`IncidentKind`] that a backend records until the judge collects them.
 const INCIDENTS_MAX: usize = 32;
-/// The size of [`GoodPaths`].
+
+/// The number of slots in [`GoodPaths`].
 const SLOTS: usize = 4096;
-/// The bits of a slot that count successes. The others are a part of the path's hash.
+
+/// The bits of a [`GoodPaths`] slot that count successes. The other bits are the tag, a part of the path's hash.
 const COUNT_BITS: u32 = 0xffff;
 
 /// A method and the first segment of a path, such as `GET /product`.
@@ -36,7 +40,8 @@ impl Section {
         Self(format!("{method:.32} /{segment:.32}").into())
     }
 
-    /// Returns its key in `table`. All sections that find no room share the last key.
+    /// Returns the key under which this section is counted in `table`. Once the table is nearly full, all new sections
+    /// share the key "other pages".
     #[must_use]
     pub fn or_rest<T>(&self, table: &BTreeMap<Self, T>) -> Self {
         let has_room = table.len() < SECTIONS_MAX - 1 || table.contains_key(self);
@@ -59,31 +64,32 @@ pub enum IncidentKind {
     Late,
     /// The request has had no response until its timeout.
     TimedOut,
-    /// The request has failed, and then the other program of a watch has served it.
+    /// The request has failed, but the other program of `restart --watch` has then served it.
     Regressed,
-    /// The request got 404, and then the other program of a watch has served it.
+    /// The request got 404, but the other program of `restart --watch` has then served it.
     Missing,
 }
 
 /// Requests for one path that went wrong in the same way at one backend.
 #[derive(Debug)]
 pub struct Incident {
-    /// The way in which they went wrong.
+    /// The way in which the requests went wrong.
     pub kind: IncidentKind,
     /// The key in [`GoodPaths`].
     pub path: PathHash,
     /// The method.
     pub method: String,
-    /// The first of the requests.
+    /// The page that the first request asked for.
     pub page: Page,
-    /// Their number.
+    /// The number of requests.
     pub count: u32,
-    /// The client of the first one.
+    /// The client of the first request.
     pub client: IpAddr,
 }
 
 impl Load {
-    /// Reports a request to the judge. `describe` returns its method and its page.
+    /// Records a request that went wrong, for the judge. `describe` returns the request's method and page, and is
+    /// called only for a new incident.
     pub fn report(
         &self,
         kind: IncidentKind,
@@ -113,7 +119,7 @@ pub struct PathHash(u64);
 
 /// The paths of a site that have worked: a direct-mapped cache of their hashes, each with a count of successes.
 ///
-/// Threads take no lock, so they can lose a count.
+/// Threads update the slots without a lock, so concurrent updates can lose a count.
 #[derive(Debug)]
 pub struct GoodPaths {
     hasher: FixedState,
@@ -136,13 +142,17 @@ impl GoodPaths {
         PathHash(hasher.finish())
     }
 
-    /// Counts a response with a status below 400. Only a quick one adds its path.
+    /// Counts a response with a status below 400. A path that is not in the cache yet is added only if the response
+    /// `is_quick`.
     #[inline]
     pub fn record(&self, path: PathHash, is_quick: impl FnOnce() -> bool) {
         let (slot, tag) = self.slot(path);
+
+        // If the slot holds this path, the XOR clears the tag and leaves the count. Otherwise the result exceeds
+        // `COUNT_BITS`.
         match slot.load(Ordering::Relaxed) ^ tag {
             count @ ..COUNT_BITS => slot.store(tag | (count + 1), Ordering::Relaxed),
-            // From here on, the threads only read the slot of a busy path.
+            // The count is saturated. Skip the write, so that threads do not contend for the slot of a busy path.
             COUNT_BITS => {}
             _ if is_quick() => slot.store(tag | 1, Ordering::Relaxed),
             _ => {}
@@ -162,7 +172,8 @@ impl GoodPaths {
         if self.contains(path) { slot.swap(tag, Ordering::Relaxed) & COUNT_BITS } else { 0 }
     }
 
-    /// Returns the slot of a path, and its tag. No tag is that of an empty slot.
+    /// Returns the slot of a path, and its tag. The tag's top bit is always set, so that it never matches an empty
+    /// slot.
     #[inline]
     fn slot(&self, PathHash(hash): PathHash) -> (&AtomicU32, u32) {
         (&self.slots[(hash >> 32) as usize % SLOTS], (hash as u32 | 1 << 31) & !COUNT_BITS)

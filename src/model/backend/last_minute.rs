@@ -25,7 +25,7 @@ impl LastMinute {
         let _ = slot.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
-    /// Returns the number of events in this period of 10 s and the 5 before it.
+    /// Returns the number of events in the current period of 10 s and the 5 before it.
     pub(super) fn get(&self, now: Instant) -> u64 {
         let period = clock_ms(now) / PERIOD_MS;
         let slots = self.0.iter().map(|slot| slot.load(Ordering::Relaxed));

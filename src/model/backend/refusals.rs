@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 use super::clock_ms;
 use crate::backoff::Backoff;
 
-/// The pauses of a backend that refuses datagrams.
+/// How long new flows skip a backend that refuses datagrams.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
-/// How long one flow tries the backend before the others follow. A refusal takes one round trip.
+
+/// How long a single flow tries the backend after a backoff, before all flows may use it again. This is enough because
+/// a refusal arrives after one round trip.
 const TRIAL: Duration = Duration::from_secs(1);
 
 /// The refusals of a UDP backend since it last worked.
@@ -21,13 +23,13 @@ pub struct Refusals {
     backoffs: AtomicU32,
     /// End of the current backoff or trial, as counted by [`clock_ms`].
     until_ms: AtomicU64,
-    /// Whether one flow tries the backend.
+    /// Whether a single flow is currently trying the backend after a backoff.
     is_trial: AtomicBool,
 }
 
 impl Refusals {
-    /// Records a refusal at `now`, and starts a pause. During a pause, further refusals change nothing: they concern
-    /// datagrams that were sent before.
+    /// Records a refusal at `now`, and starts a backoff. Refusals during a backoff are ignored, because they are for
+    /// datagrams that were sent before it.
     pub fn record(&self, now: Instant) {
         let was_trial = self.is_trial.swap(false, Ordering::Relaxed);
         if self.is_paused(now) && !was_trial {
@@ -43,7 +45,7 @@ impl Refusals {
         self.until_ms.store(clock_ms(now).saturating_add(time), Ordering::Relaxed);
     }
 
-    /// Forgets all refusals, because the backend has answered.
+    /// Forgets all refusals, because the backend has responded.
     pub fn clear(&self) {
         if self.backoffs.load(Ordering::Relaxed) > 0 {
             self.backoffs.store(0, Ordering::Relaxed);
@@ -57,8 +59,8 @@ impl Refusals {
         self.backoffs.load(Ordering::Relaxed) > 0 && clock_ms(now) < self.until_ms.load(Ordering::Relaxed)
     }
 
-    /// Returns whether a new flow may use the backend at `now`. After a pause, this is true for one flow. If that flow is
-    /// not refused, it is true for all: many applications answer nothing.
+    /// Returns whether a new flow may use the backend at `now`. After a backoff, only one trial flow may. If that flow
+    /// is not refused within 1 s, all may: many UDP applications never reply, so silence counts as success.
     pub fn allow(&self, now: Instant) -> bool {
         if self.backoffs.load(Ordering::Relaxed) == 0 {
             return true;
@@ -66,12 +68,15 @@ impl Refusals {
         if self.is_paused(now) {
             return false;
         }
+
+        // The trial has passed without a refusal.
         if self.is_trial.load(Ordering::Relaxed) {
             self.clear();
             return true;
         }
+
         self.wait(now, TRIAL);
-        // If two threads come here at once, one of them tries the backend.
+        // If two threads start the trial at the same moment, the swap lets only one of them through.
         !self.is_trial.swap(true, Ordering::Relaxed)
     }
 }
@@ -86,14 +91,17 @@ mod tests {
         let start = Instant::now();
         let at = |seconds: f64| start + Duration::from_secs_f64(seconds);
         assert!(refusals.allow(start) && refusals.allow(start));
+
         refusals.record(start);
         refusals.record(at(0.5));
         assert!(!refusals.allow(at(0.9)), "the first pause takes 1 s");
         assert!(refusals.allow(at(1.1)) && !refusals.allow(at(1.1)), "one flow tries it");
+
         refusals.record(at(1.2));
         assert!(!refusals.allow(at(3.1)), "the second pause takes 2 s");
         assert!(refusals.allow(at(3.3)) && !refusals.allow(at(3.3)));
         assert!(refusals.allow(at(4.4)) && refusals.allow(at(4.4)), "the trial was not refused");
+
         refusals.record(at(5.0));
         refusals.clear();
         assert!(refusals.allow(at(5.1)) && refusals.allow(at(5.1)), "the backend has answered");

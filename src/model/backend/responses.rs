@@ -12,22 +12,27 @@ use histogram::{AtomicHistogram32, Bucket, Config, SparseHistogram32};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Upper bounds of the buckets for Prometheus, in microseconds. One more bucket holds longer times. Each bucket is a
-/// time series for each application, so they are much wider than those of [`ResponseTimes`].
+/// Upper bounds of the buckets for Prometheus, in microseconds. One more bucket holds longer times. They are much wider
+/// than the buckets of [`ResponseTimes`], because each one costs a time series for each application.
 pub const BOUNDS_MICROS: [u64; 28] = [
     1_000, 1_500, 2_000, 3_000, 5_000, 7_000, 10_000, 15_000, 20_000, 30_000, 50_000, 70_000, 100_000, 150_000,
     200_000, 300_000, 500_000, 700_000, 1_000_000, 1_500_000, 2_000_000, 3_000_000, 5_000_000, 7_000_000, 10_000_000,
     15_000_000, 20_000_000, 30_000_000,
 ];
+
 /// Number of buckets for Prometheus: one for each bound, and one for longer times.
 const TIMES: usize = BOUNDS_MICROS.len() + 1;
-/// The classes of status codes from 1xx to 5xx. Higher codes, which have no meaning, count as 5xx.
+
+/// Number of status classes, 1xx to 5xx. Higher codes, which have no meaning, count as 5xx.
 const CLASSES: usize = 5;
 
 /// The unit of the histogram's values, in microseconds.
 const UNIT_MICROS: u64 = 16;
-/// The histogram holds values below 2 to this power: 9 minutes. Longer times count as that.
+
+/// The histogram holds values below 2^`VALUE_BITS` units, which is about 9 minutes. Longer times are clamped to this
+/// maximum.
 const VALUE_BITS: u8 = 25;
+
 /// The histogram has 16 buckets for each factor of 2, and takes 1.4 kB. From 0.25 ms on, the middle of a bucket is within
 /// 3.2 % of each time in it.
 const BUCKETS: Config = match Config::new(4, VALUE_BITS) {
@@ -43,7 +48,8 @@ pub struct Responses {
     micros: AtomicU64,
     /// The response times since the last [`Responses::take_times`]. Allocated at the first response.
     new_times: OnceLock<AtomicHistogram32>,
-    /// The earlier response times, in the buckets of [`BOUNDS_MICROS`]. Requests never take this lock.
+    /// The response times that [`Responses::take_times`] has already taken, in the buckets of [`BOUNDS_MICROS`].
+    /// Requests never take this lock.
     taken_times: Mutex<[u64; TIMES]>,
 }
 
@@ -60,7 +66,8 @@ impl Responses {
     pub fn record_time(&self, time: Duration) {
         let micros = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let histogram = self.new_times.get_or_init(|| AtomicHistogram32::with_config(&BUCKETS));
-        // The value is in range, so this cannot fail.
+
+        // Ignore the result: the value is clamped to the histogram's range, so this cannot fail.
         let _ = histogram.increment((micros / UNIT_MICROS).min((1 << VALUE_BITS) - 1));
         self.micros.fetch_add(micros, Ordering::Relaxed);
     }
@@ -71,11 +78,12 @@ impl Responses {
         self.classes.each_ref().map(|count| count.load(Ordering::Relaxed))
     }
 
-    /// Returns the response times since the last call. Only one reader can use this. [`Responses::get`] still counts
-    /// them.
+    /// Returns the response times since the last call, and resets them. There must be only one caller, because each
+    /// time is returned once. [`Responses::get`] still counts the returned times.
     #[must_use]
     pub fn take_times(&self) -> ResponseTimes {
         let Some(new) = self.new_times.get() else { return ResponseTimes::default() };
+
         let mut taken = self.taken_times.lock();
         let times = SparseHistogram32::from(&new.drain());
         add_to_wide_buckets(&mut taken, times.iter());
@@ -90,6 +98,7 @@ impl Responses {
         if let Some(new) = self.new_times.get() {
             add_to_wide_buckets(&mut times, SparseHistogram32::from(&new.load()).iter());
         }
+
         ResponseCounts { classes: self.by_class(), times, micros: self.micros.load(Ordering::Relaxed) }
     }
 }
@@ -169,8 +178,9 @@ impl ResponseCounts {
         self.classes
     }
 
-    /// Returns the number of responses in each bucket of [`BOUNDS_MICROS`] (not cumulative). The last number counts those
-    /// that took longer than the last bound. A time within 3.2 % of a bound may count on its other side.
+    /// Returns the number of responses in each bucket of [`BOUNDS_MICROS`] (not cumulative). The last number counts
+    /// those that took longer than the last bound. A time within 3.2 % of a bound may be counted in the neighbouring
+    /// bucket.
     #[must_use]
     pub fn by_time(&self) -> [u64; TIMES] {
         self.times
@@ -205,10 +215,12 @@ mod tests {
             responses.record(status);
             responses.record_time(Duration::from_micros(micros));
         }
+
         let mut counts = responses.get();
         assert_eq!(counts.by_class(), [1, 1, 1, 1, 2]);
         assert_eq!((&counts.by_time()[..5], &counts.by_time()[26..]), (&[2, 1, 0, 0, 1][..], &[0, 1, 1][..]));
         assert_eq!(counts.total_time(), Duration::from_micros(929_006_000));
+
         counts += responses.get();
         assert_eq!((counts.by_class(), counts.by_time()[28]), ([2, 2, 2, 2, 4], 2));
     }
@@ -228,10 +240,12 @@ mod tests {
         let all = std::iter::successors(Some(256.0), |micros| Some(micros * 1.003)).take_while(|micros| *micros < 5e8);
         for micros in all {
             let time = Duration::from_micros(micros as u64);
-            // The time is the median, and twice the time is p99.
+
+            // Record 100 samples, of which `time` is the median and `time * 2` is the 99th percentile.
             for (time, count) in [(time / 3, 49), (time, 49), (time * 2, 1), (time * 9, 1)] {
                 (0..count).for_each(|_| responses.record_time(time));
             }
+
             let times = responses.take_times();
             for (share, exact) in [(0.5, time), (0.99, time * 2)].into_iter().filter(|(_, exact)| exact.as_secs() < 500)
             {

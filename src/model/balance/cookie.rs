@@ -1,11 +1,11 @@
-//! The `cookie` policy, for sticky sessions: a cookie names the client's machine.
+//! The `cookie` policy, for sticky sessions: a cookie identifies the client's machine.
 //!
 //! The value is a keyed digest of the node's name. So all balancers agree without state, a new port moves no client, and
 //! a client cannot learn or guess the names of machines. A request without a usable cookie is balanced as with `hash`:
 //! clients that keep no cookies stay on one machine too, and so do the parallel first requests of a browser.
 //!
-//! Of several backends on one machine, the one with the lowest address has the machine's value. Each other one adds a
-//! digest of its address. When it is gone, its clients go to the first one.
+//! If a machine has several backends, the one with the lowest address uses the machine's value. Each other backend
+//! appends a digest of its address. When such a backend is gone, its clients go to the machine's first backend.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -18,7 +18,8 @@ use crate::backend::Backend;
 use crate::key::{ClusterKey, derive};
 use crate::name::{AppName, NodeName};
 
-/// The name of an application's cookie is this prefix and its name. Applications on one host have different machines.
+/// An application's cookie is named with this prefix and the application's name. Each application needs its own cookie,
+/// because applications that share a host name can run on different machines.
 const NAME_PREFIX: &str = "scrimp-";
 
 /// The value of a cookie: 16 hexadecimal digits for the machine, and 8 more for a backend that is not its first.
@@ -49,6 +50,7 @@ impl Cookie {
         let number = |digits: &[u8]| {
             digits.iter().try_fold(0, |sum: u64, digit| Some(sum << 4 | u64::from(char::from(*digit).to_digit(16)?)))
         };
+
         let (machine, backend) = value.split_at_checked(16).filter(|(_, backend)| matches!(backend.len(), 0 | 8))?;
         Some(Self { machine: number(machine)?, backend: number(backend)?.try_into().ok()? })
     }
@@ -80,9 +82,12 @@ impl CookieKey {
         for backend in backends {
             machines.entry(backend.node_name.clone()).or_default().push(backend);
         }
+
         for (name, mut backends) in machines {
             let machine = self.digest("machine", name.as_str());
-            // The aliases of the tunnel differ between balancers.
+
+            // Sort by the node's own address, not by a tunnel alias: aliases differ between balancers, which must agree
+            // on the cookies.
             backends.sort_by_key(|backend| backend.shown_address());
             for (at, backend) in backends.into_iter().enumerate() {
                 let number = if at == 0 { 0 } else { self.backend_number(backend.shown_address()) };
@@ -92,11 +97,13 @@ impl CookieKey {
         }
     }
 
+    /// Returns the part of a cookie that identifies a backend on its machine. It is never 0, which stands for the first
+    /// backend.
     fn backend_number(&self, address: SocketAddr) -> u32 {
         ((self.digest("backend", &address.to_string()) >> 32) as u32).max(1)
     }
 
-    /// Returns the MAC in the cookie of `challenge`.
+    /// Returns the MAC of `text` for the visitor cookie, which the setting `challenge` uses.
     pub(crate) fn visitor(&self, text: &str) -> u64 {
         self.digest("visitor", text)
     }
@@ -113,7 +120,7 @@ impl fmt::Debug for CookieKey {
     }
 }
 
-/// The index of the backend that each cookie names.
+/// Maps each cookie to the index of its backend.
 #[derive(Debug)]
 pub(super) struct Cookies(HashMap<Cookie, usize>);
 
@@ -122,7 +129,7 @@ impl Cookies {
         Self(backends.iter().enumerate().filter_map(|(at, backend)| Some((backend.cookie?, at))).collect())
     }
 
-    /// Returns the index of the backend that `cookie` names, or else that of the first backend on its machine.
+    /// Returns the index of the cookie's backend, or else that of the first backend on the cookie's machine.
     pub(super) fn find(&self, cookie: Cookie) -> Option<usize> {
         self.0.get(&cookie).or_else(|| self.0.get(&Cookie { backend: 0, ..cookie })).copied()
     }
@@ -138,6 +145,7 @@ mod tests {
             let address = SocketAddr::from(([127, 0, 0, *machine], *port));
             Arc::new(Backend { address, ..Backend::clone(&backend(*machine, 100)) })
         };
+
         let mut backends: Vec<_> = backends.iter().map(at_port).collect();
         CookieKey::of(&ClusterKey([key; 32])).assign(backends.iter_mut());
         backends
@@ -159,6 +167,7 @@ mod tests {
             let cookies = Cookies::new(backends);
             before.iter().map(|backend| cookies.find(backend.cookie.unwrap())).collect::<Vec<_>>()
         };
+
         assert_eq!(found(&before), [Some(0), Some(1), Some(2), Some(3)]);
         assert_eq!(found(&assigned(7, &[(2, 81), (2, 83)])), [None, Some(0), Some(0), Some(1)]);
     }
@@ -171,6 +180,7 @@ mod tests {
                 assert_eq!(find(&header.replace('V', value)).as_deref(), Some(value), "{header}");
             }
         }
+
         for header in
             ["", "scrimp-web", "scrimp-web=", "scrimp-web2=V", "xscrimp-web=V", "a=scrimp-web=V", "scrimp-web=V0"]
         {

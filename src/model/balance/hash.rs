@@ -7,9 +7,9 @@
 //! clients from or to itself. Slow start does not apply.
 //!
 //! A machine with several backends, such as containers, counts once with the largest of their weights: starting a new
-//! container beside the old one moves no client to another machine. Rendezvous hashing then chooses among its backends.
-//! Backends that were already tried are skipped as if they had left, so that a client's retry and its later requests go
-//! to the same backend.
+//! container alongside the old one moves no client to another machine. Rendezvous hashing then chooses among its
+//! backends. Backends that were already tried are skipped as if they had left, so that a client's retry and its later
+//! requests go to the same backend.
 //!
 //! With equal weights, the shares have a standard deviation of 5 % (26 % for a single point with 8 probes, divided by
 //! the square root of 32). The ring takes 350 bytes a machine.
@@ -22,10 +22,12 @@ use super::tried::TriedAddresses;
 use crate::backend::Backend;
 use crate::name::NodeName;
 
-/// Number of points of a machine.
+/// Number of points that each machine has on the ring.
 const POINTS: u64 = 32;
-/// Number of positions of a client.
+
+/// Number of positions on the ring that are probed for each client.
 const PROBES: u64 = 8;
+
 /// 2^64 divided by the golden ratio: the step of SplitMix64 (Steele, Lea, Flood 2014).
 const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -35,9 +37,10 @@ pub(super) struct Ring {
     machines: Vec<Machine>,
     /// The largest weight of a machine.
     weight_max: u64,
-    /// Position and index of the machine, sorted.
+    /// The points of all machines, sorted: each is a position on the ring and an index into `machines`.
     points: Vec<(u32, u32)>,
-    /// The ring is divided into equal segments. For each, the index of the first point in or after it.
+    /// A lookup table that replaces a binary search. The ring is divided into equal segments, and this has the index of
+    /// the first point in or after each segment.
     starts: Vec<u32>,
     /// Number of low bits of a position that are the offset in its segment.
     segment_bits: u32,
@@ -59,16 +62,20 @@ impl Ring {
             machine.weight = machine.weight.max(backend.weight.get().into());
             machine.backends.push(at);
         }
+
         let mut points = Vec::with_capacity(machines.len() * POINTS as usize);
         for (at, name) in (0..).zip(machines.keys()) {
             let seed = hash_name(name);
             points.extend((0..POINTS).map(|number| (position(seed, number), at)));
         }
         points.sort_unstable();
+
+        // Use at most about four points for each segment, so that a lookup scans only a few.
         let segments_log2 = (points.len() / 4).max(2).next_power_of_two().ilog2();
         let segment_bits = 32 - segments_log2;
         let start = |segment: u32| points.partition_point(|(position, _)| position >> segment_bits < segment);
         let starts = (0..1 << segments_log2).map(|segment| u32::try_from(start(segment)).unwrap_or(u32::MAX)).collect();
+
         let machines: Vec<Machine> = machines.into_values().collect();
         let weight_max = machines.iter().map(|machine| machine.weight).max().unwrap_or(1);
         Self { machines, weight_max, points, starts, segment_bits }
@@ -78,10 +85,14 @@ impl Ring {
     pub(super) fn find(&self, backends: &[Arc<Backend>], client: IpAddr, tried: &TriedAddresses<'_>) -> Option<usize> {
         let seed = hash_ip(client);
         let is_untried = |at: &usize| backends.get(*at).is_some_and(|backend| !tried.contains(&backend.address));
+
         let mut nearest: Option<(u64, &Machine)> = None;
         for number in 0..PROBES {
             for (distance, machine) in self.following(position(seed, number)) {
+                // Compare `distance / weight` by cross-multiplying, which avoids a division.
                 let is_nearer = |weight| nearest.is_none_or(|(least, other)| distance * other.weight < least * weight);
+
+                // Distances only grow from here. Stop once not even the heaviest machine could win.
                 if !is_nearer(self.weight_max) {
                     break;
                 }
@@ -89,7 +100,9 @@ impl Ring {
                     nearest = Some((distance, machine));
                 }
             }
-            // The first probe has seen the whole ring.
+
+            // Without a candidate, the probe has scanned the whole ring, so all backends were tried. Skip the other
+            // probes.
             nearest?;
         }
 
@@ -99,12 +112,13 @@ impl Ring {
         untried.min_by(|one, other| score(&backends[*one], seed).total_cmp(&score(&backends[*other], seed)))
     }
 
-    /// Returns distance and machine of all points, beginning with the first one at or after `probe`.
+    /// Walks once around the ring from `probe`, and returns each point's distance from `probe` and its machine.
     fn following(&self, probe: u32) -> impl Iterator<Item = (u64, &Machine)> {
         let mut at = self.starts[(probe >> self.segment_bits) as usize] as usize;
         while self.points.get(at).is_some_and(|(position, _)| *position < probe) {
             at += 1;
         }
+
         let (before, after) = self.points.split_at(at);
         let points = after.iter().chain(before);
         points.map(move |(position, machine)| (position.wrapping_sub(probe).into(), &self.machines[*machine as usize]))
@@ -122,8 +136,8 @@ fn position(seed: u64, number: u64) -> u32 {
     (mix(seed.wrapping_add(number.wrapping_mul(STEP))) >> 32) as u32
 }
 
-/// Hashes an address. The standard library's `Hash` may differ between versions and machines, but all balancers must
-/// agree.
+/// Hashes an IP address with a fixed algorithm. All balancers must agree on the result, and the standard library's
+/// `Hash` may differ between versions and machines.
 fn hash_ip(ip: IpAddr) -> u64 {
     let bits = match ip.to_canonical() {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().to_bits(),
@@ -169,6 +183,7 @@ mod tests {
             let mut fewer = all.clone();
             let gone = fewer.remove(leaves).address;
             let (old, new) = (Ring::new(&all), Ring::new(&fewer));
+
             let mut moved = 0;
             for host in 0..20_000 {
                 let before = served(&old, &all, host, &[]);
@@ -177,8 +192,10 @@ mod tests {
                 assert!(before == gone || before == after, "{count}");
                 assert_eq!(served(&old, &all, host, &[gone]), after, "{count}");
             }
+
             let share = f64::from(moved) / 20_000.0 * count as f64;
-            // Of 1,000 backends, each has 20 of these clients, with a standard deviation of 4.5.
+            // The range is wide because, with 1,000 backends, each has only about 20 of the clients, with a standard
+            // deviation of 4.5.
             assert!((0.3..1.9).contains(&share), "{share} times one of {count}");
         }
     }
@@ -192,13 +209,15 @@ mod tests {
         let mut replaced = both.clone();
         replaced.remove(2);
         let rings = [&all, &both, &replaced].map(|backends| (Ring::new(backends), backends));
+
         let mut on_new = 0;
         for host in 0..5000 {
             let [before, during, after] = rings.each_ref().map(|(ring, backends)| served(ring, backends, host, &[]));
             assert!(before.ip() == during.ip() && before.ip() == after.ip(), "{before}, {during}, {after}");
             on_new += u32::from(during == address);
         }
-        // Half of the machine's share of 200 in 700.
+        // The machine has 200 of the total weight of 700, and its new backend should get half of that: about 714
+        // clients.
         assert!((550..900).contains(&on_new), "{on_new}");
     }
 
@@ -208,6 +227,7 @@ mod tests {
         let mut heavier = all.clone();
         heavier[1] = Arc::new(Backend { weight: 500.try_into().unwrap(), ..Backend::clone(&all[1]) });
         let (old, new, fewer) = (Ring::new(&all), Ring::new(&heavier), Ring::new(&all[..4]));
+
         for host in 0..5000 {
             let before = served(&old, &all, host, &[]);
             assert!([before, all[1].address].contains(&served(&new, &heavier, host, &[])));
@@ -220,10 +240,12 @@ mod tests {
         for (unit, count) in [(1, 3), (1, 60), (100, 3), (100, 60), (333, 60)] {
             let all = many(count, |at| unit * (1 + at as u16 % 3));
             let ring = Ring::new(&all);
+
             let mut counts = vec![0_u32; count];
             for host in 0..60_000 {
                 counts[ring.find(&all, ip(host), &TriedAddresses::new(&[])).unwrap()] += 1;
             }
+
             for weight in 1..=3 {
                 let to_weight: u32 = counts.iter().skip(weight - 1).step_by(3).sum();
                 let ratio = f64::from(to_weight) / 60_000.0 / (weight as f64 / 6.0);
@@ -242,6 +264,7 @@ mod tests {
             for host in 0..count as u32 * 1000 {
                 counts[ring.find(&all, ip(host), &TriedAddresses::new(&[])).unwrap()] += 1.0;
             }
+
             let variance = counts.iter().map(|n| (n / each - 1.0).powi(2)).sum::<f64>() / count as f64;
             let most = counts.iter().copied().fold(0.0, f64::max) / each;
             println!("of {count}: deviation {:.3}, most {most:.3}", variance.sqrt());
@@ -271,6 +294,7 @@ mod tests {
             let all = many(weights.len(), |at| weights[at]);
             let tried: Vec<SocketAddr> = tried.iter().filter_map(|at| Some(all.get(*at)?.address)).collect();
             let found = Ring::new(&all).find(&all, ip(host), &TriedAddresses::new(&tried));
+
             // Another balancer with the backends in another order.
             let mut other = all.clone();
             other.reverse();

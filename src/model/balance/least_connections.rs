@@ -13,14 +13,16 @@ use super::round_robin::RoundRobin;
 use super::tried::TriedAddresses;
 use crate::backend::Backend;
 
-/// Up to this many backends, all are compared.
+/// In pools of up to this many backends, the loads of all backends are compared.
 const EXACT_MAX: usize = 64;
-/// How many backends are compared in larger pools.
+
+/// How many backends are compared in pools of more than [`EXACT_MAX`].
 const SAMPLE: usize = 16;
 
 pub(super) fn pick(backends: &[Arc<Backend>], turns: &RoundRobin, tried: &TriedAddresses<'_>) -> Option<usize> {
     let count = backends.len();
     let turn = turns.take().filter(|at| *at < count)?;
+
     if count <= EXACT_MAX {
         least((turn..count).chain(0..turn), backends, tried)
     } else {
@@ -75,6 +77,7 @@ mod tests {
         let client = IpAddr::from([1, 1, 1, 1]);
         let backends = [backend(1, 100), backend(2, 200)];
         let balancer = Balancer::new(PolicyName::LeastConnections, &backends);
+
         let mut held = Vec::new();
         for _ in 0..30 {
             let at = balancer.pick(&backends, client, &[]).unwrap();
@@ -82,6 +85,7 @@ mod tests {
         }
         let to_second = held.iter().filter(|lease| Arc::ptr_eq(lease.backend(), &backends[1])).count();
         assert_eq!(to_second, 20);
+
         held.retain(|lease| Arc::ptr_eq(lease.backend(), &backends[1]));
         for _ in 0..5 {
             assert_eq!(balancer.pick(&backends, client, &[]), Some(0));
@@ -95,10 +99,12 @@ mod tests {
         let all = [a.clone(), b.clone(), c.clone()];
         let first = Balancer::new(PolicyName::LeastConnections, &all);
         assert_eq!(first.pick(&all, client, &[]), Some(0));
-        // The backend whose turn is next (b) is suspected for a while.
+
+        // The backend whose turn is next (b) leaves the pool for a while, so the turn passes to c.
         let fewer = [a, c];
         let second = first.next(PolicyName::LeastConnections, &all, &fewer);
         assert_eq!(second.pick(&fewer, client, &[]), Some(1));
+
         let third = second.next(PolicyName::LeastConnections, &fewer, &all);
         assert_eq!([third.pick(&all, client, &[]), third.pick(&all, client, &[])], [Some(0), Some(1)]);
     }
@@ -110,10 +116,12 @@ mod tests {
         let client = IpAddr::from([1, 1, 1, 1]);
         let backends = many(1000, |_| 100);
         let balancer = Balancer::new(PolicyName::LeastConnections, &backends);
+
         // Idle backends take turns.
         for turn in 0..1000 {
             assert_eq!(balancer.pick(&backends, client, &[]), Some(turn));
         }
+
         let busy: Vec<Lease> = backends
             .iter()
             .step_by(2)
@@ -122,9 +130,10 @@ mod tests {
         let held: Vec<Lease> = (0..4000)
             .map(|_| Lease::new(Arc::clone(&backends[balancer.pick(&backends, client, &[]).unwrap()])))
             .collect();
+
         let open: Vec<u32> = backends.iter().map(|one| one.load.active.load(Ordering::Relaxed)).collect();
-        // An exact choice would leave 20 uses on busy backends and 8 on idle ones. A sample misses the idle half about
-        // once in 30,000 picks.
+        // Comparing all backends would leave 20 open requests on each busy one and 8 on each idle one. Allow a few
+        // misses: a sample has no idle backend about once in 30,000 picks.
         let missed: u32 = open.iter().step_by(2).map(|open| open - 20).sum();
         assert!(missed <= 4, "{missed} of 4,000");
         assert!(open.iter().skip(1).step_by(2).all(|open| (5..=10).contains(open)), "{open:?}");
@@ -136,6 +145,7 @@ mod tests {
         let client = IpAddr::from([1, 1, 1, 1]);
         let backends = many(1000, |at| if at % 2 == 0 { 100 } else { 300 });
         let balancer = Balancer::new(PolicyName::LeastConnections, &backends);
+
         let held: Vec<Lease> = (0..20_000)
             .map(|_| Lease::new(Arc::clone(&backends[balancer.pick(&backends, client, &[]).unwrap()])))
             .collect();

@@ -14,9 +14,9 @@ pub(super) struct Random {
 
 #[derive(Debug, Clone, Copy)]
 struct Slot {
-    /// Tickets below this belong to the slot's own backend.
+    /// Tickets with a number below `bound` belong to the slot's own backend.
     bound: u32,
-    /// The backend that has the other tickets.
+    /// The index of the backend that owns the tickets from `bound` on.
     alias: u32,
 }
 
@@ -44,6 +44,7 @@ impl Random {
                 light.push(alias);
             }
         }
+
         Self { slots, total }
     }
 
@@ -52,6 +53,7 @@ impl Random {
         if self.slots.is_empty() {
             return None;
         }
+
         let at = fastrand::usize(0..self.slots.len());
         let Slot { bound, alias } = self.slots[at];
         let is_own = fastrand::u64(0..self.total.max(1)) < u64::from(bound);
@@ -59,7 +61,8 @@ impl Random {
     }
 }
 
-/// Converts a number of tickets or an index. Shares are at most 10,000, so that this only fails beyond 400,000 backends.
+/// Converts a number of tickets or an index to `u32`, saturating. A weight is at most 10,000 here, so it saturates only
+/// in pools of more than 400,000 backends.
 fn to_u32(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
@@ -81,6 +84,7 @@ mod tests {
                 tickets[at] += u64::from(slot.bound);
                 tickets[slot.alias as usize] += random.total - u64::from(slot.bound);
             }
+
             let due: Vec<u64> = weights.iter().map(|weight| u64::from(*weight) * weights.len() as u64).collect();
             prop_assert_eq!(tickets, due);
         }
@@ -92,6 +96,7 @@ mod tests {
         fastrand::seed(seed);
         let weights: Vec<u16> = (0..10_000).map(|at| if at % 100 == 7 { 900 } else { 100 }).collect();
         let random = Random::new(&weights);
+
         let to_heavy = (0..100_000).filter(|_| random.draw().unwrap() % 100 == 7).count();
         // The heavy backends have 900 of 10,800, which is 8.33 %. The range is seven standard deviations of 87 draws.
         assert!((7730..8940).contains(&to_heavy), "{to_heavy}");

@@ -5,12 +5,16 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Maximum length of a schedule; weights that need a longer one are rounded. The exact weights of 40 backends with the
-/// default weight of 100 and one with 77, for example, fit.
+/// Maximum number of turns in a schedule. Weights that need more are rounded. For example, 40 backends with the default
+/// weight of 100 and one with 77 still fit exactly.
 const SCHEDULE_MAX: usize = 4096;
-/// In large pools, the maximum length for each backend. Rounding errors stay below a sixteenth of the average weight.
+
+/// Maximum average number of turns for each backend, in pools that are too large for [`SCHEDULE_MAX`]. Rounding errors
+/// then stay below a sixteenth of the average weight.
 const TURNS_MAX: usize = 8;
-/// Up to this many backends, [`smooth_schedule`] is used. Its time grows with the square of their number.
+
+/// Pools of up to this many backends use [`smooth_schedule`]. Larger ones do not, because its time is quadratic in the
+/// number of backends.
 const SMOOTH_MAX: usize = 256;
 
 #[derive(Debug)]
@@ -31,7 +35,8 @@ impl RoundRobin {
         if length == 0 {
             return None;
         }
-        // The counter wraps after 2^64 choices, which makes one round uneven.
+
+        // The counter wraps after 2^64 choices. That is harmless: it only makes one round uneven.
         let at = self.at.fetch_add(1, Ordering::Relaxed) % length;
         Some(self.schedule[at] as usize)
     }
@@ -43,7 +48,7 @@ impl RoundRobin {
         (0..length).map(move |i| self.schedule[(at.wrapping_add(i)) % length] as usize)
     }
 
-    /// Continues with the first turn of this backend.
+    /// Moves the position to the first turn of the backend with the index `backend`. Does nothing for `None`.
     pub(super) fn resume(&self, backend: Option<usize>) {
         if let Some(at) = backend.and_then(|b| self.schedule.iter().position(|turn| *turn as usize == b)) {
             self.at.store(at, Ordering::Relaxed);
@@ -73,6 +78,7 @@ fn schedule(weights: &[u16]) -> Vec<u32> {
 fn smooth_schedule(weights: &[u32]) -> Vec<u32> {
     let total: i64 = weights.iter().map(|weight| i64::from(*weight)).sum();
     let mut credits = vec![0_i64; weights.len()];
+
     (0..total)
         .map(|_| {
             let mut best = 0;
@@ -88,8 +94,8 @@ fn smooth_schedule(weights: &[u32]) -> Vec<u32> {
         .collect()
 }
 
-/// Makes a schedule that is as smooth, in the time of a sort. Each backend's turns have equal distances, and the first
-/// turns of all backends are spread over the round by multiples of the golden ratio.
+/// Builds a schedule that is as evenly spread as [`smooth_schedule`], but in O(n log n). Each backend's turns are
+/// equally spaced, and the first turns of all backends are spread over the round by multiples of the golden ratio.
 fn sorted_schedule(weights: &[u32]) -> Vec<u32> {
     const ROUND: u64 = 1 << 32;
     /// `ROUND` divided by the golden ratio.
@@ -101,6 +107,7 @@ fn sorted_schedule(weights: &[u32]) -> Vec<u32> {
         let position = |turn: u32| (u64::from(turn) * ROUND + first) / u64::from((*weight).max(1));
         turns.extend((0..*weight).map(|turn| (position(turn), index(at))));
     }
+
     turns.sort_unstable();
     turns.into_iter().map(|(_, at)| at).collect()
 }
@@ -109,16 +116,18 @@ fn index(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
 }
 
-/// Divides the weights by their greatest common divisor. If their sum still exceeds the maximum length, rounds them,
-/// but to at least 1.
+/// Returns the number of turns for each backend: its weight divided by the greatest common divisor. If the sum still
+/// exceeds the maximum length of a schedule, scales the numbers down, but to at least 1.
 fn reduce(weights: &[u16]) -> Vec<u32> {
     let common = weights.iter().fold(0, |a, b| gcd(a, *b)).max(1);
     let weights: Vec<u32> = weights.iter().map(|weight| u32::from(weight / common)).collect();
+
     let total: u64 = weights.iter().map(|weight| u64::from(*weight)).sum();
     let max = SCHEDULE_MAX.max(TURNS_MAX * weights.len()) as u64;
     if total <= max {
         return weights;
     }
+
     let coarser = |weight: u32| u32::try_from((u64::from(weight) * max + total / 2) / total).unwrap_or(u32::MAX);
     weights.into_iter().map(|weight| coarser(weight).max(1)).collect()
 }
@@ -131,7 +140,6 @@ pub fn gcd(a: u16, b: u16) -> u16 {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::app::PolicyName;
     use crate::balance::Balancer;
@@ -170,6 +178,7 @@ mod tests {
         let turns = RoundRobin::new(&weights);
         assert!(turns.schedule.len() <= 9 * 1000);
         assert!((0..1000).all(|at| turns.schedule.contains(&at)));
+
         let few = RoundRobin::new(&[997, 991, 983, 977, 971]);
         assert!(few.schedule.len() <= SCHEDULE_MAX + 5);
     }
@@ -180,10 +189,12 @@ mod tests {
         let turns = RoundRobin::new(&weights);
         let round = turns.schedule.len();
         assert!(round <= 9 * 10_000, "{round}");
+
         let mut at = vec![Vec::new(); weights.len()];
         for (turn, backend) in turns.schedule.iter().enumerate() {
             at[*backend as usize].push(turn);
         }
+
         let mean = 130.0 / 8.0;
         for (turns, weight) in at.iter().zip(&weights) {
             assert!((turns.len() as f64 - f64::from(*weight) / mean).abs() <= 1.0, "{} of {weight}", turns.len());
@@ -200,11 +211,13 @@ mod tests {
         let abd = [a.clone(), b.clone(), d.clone()];
         let first = Balancer::new(PolicyName::RoundRobin, &abd);
         assert_eq!(pick(&first, &abd), 0);
-        // The next turn is b's, also after a leaves and c joins.
+
+        // The next turn is b's, even after a leaves and c joins.
         let bcd = [b.clone(), c.clone(), d.clone()];
         let second = first.next(PolicyName::RoundRobin, &abd, &bcd);
         assert_eq!([pick(&second, &bcd), pick(&second, &bcd)], [0, 1]);
-        // The next turn is d's. It leaves, so the one after it is next.
+
+        // The next turn is d's, but d leaves. The turn passes to b, which followed d in the old list.
         let abc = [a, b, c];
         let third = second.next(PolicyName::RoundRobin, &bcd, &abc);
         assert_eq!(pick(&third, &abc), 1, "b follows d");

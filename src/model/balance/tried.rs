@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-/// Up to this many addresses are searched one by one. More are sorted first.
+/// Up to this many addresses are searched linearly. A longer list is sorted for a binary search.
 const UNSORTED_MAX: usize = 16;
 
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! The `two-choices` policy ("power of two choices"): the less loaded of two random backends (Mitzenmacher, 1996).
 //!
-//! The load is nearly as even as if all backends were compared. Bursts of clients are not all sent to the same idle
-//! one.
+//! The load is nearly as even as if all backends were compared, and a burst of clients is not all sent to the same idle
+//! backend.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,9 +13,11 @@ pub(super) fn pick(backends: &[Arc<Backend>]) -> Option<usize> {
     if count < 2 {
         return (count == 1).then_some(0);
     }
+
     let one = fastrand::usize(0..count);
     let other = (one + fastrand::usize(1..count)) % count;
-    // Compares (open + 1) / weight of both backends without dividing.
+
+    // Compare `(open + 1) / weight` of both backends by cross-multiplying, which avoids a division.
     let cost = |at: usize, rival: usize| {
         (u64::from(backends[at].load.active.load(Ordering::Relaxed)) + 1) * u64::from(backends[rival].share())
     };
