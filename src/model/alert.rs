@@ -227,7 +227,10 @@ impl Ledger {
     /// Begins an alert. It replaces an earlier alert of the subject, whose recovery is no longer true. `ready`
     /// names the ready balancers.
     pub fn raise(&mut self, subject: Subject, text: Text, ready: &[&NodeName], id: EpisodeId) {
-        let ready = ready.iter().copied().filter(|_| matches!(subject, Subject::Balancer(_))).map(short_hash).collect();
+        let ready = match subject {
+            Subject::Balancer(_) => ready.iter().copied().map(short_hash).collect(),
+            _ => BTreeSet::new(),
+        };
         let was_announced = |last: &Alert| last.is_relapse || last.episodes.values().any(|one| one.is_announced);
         let is_relapse = self.get(&subject).is_some_and(was_announced);
         self.forget(&subject);
@@ -238,7 +241,9 @@ impl Ledger {
     /// Notes that the problem of a subject has ended.
     pub fn end(&mut self, subject: &Subject) {
         let alerts = self.alerts.iter_mut().filter(|alert| alert.subject == *subject);
-        alerts.flat_map(|alert| alert.episodes.values_mut()).for_each(|episode| episode.is_over = true);
+        for episode in alerts.flat_map(|alert| alert.episodes.values_mut()) {
+            episode.is_over = true;
+        }
     }
 
     /// Removes the alert of a subject without a message.
@@ -272,7 +277,11 @@ impl Ledger {
             *own = (*own).max(*order);
         }
         self.remove_closed();
-        other.alerts.iter().for_each(|alert| self.add(alert));
+
+        for alert in &other.alerts {
+            self.add(alert);
+        }
+
         self.messages.extend(&other.messages);
         self.trim_messages(clock);
     }
@@ -280,7 +289,8 @@ impl Ledger {
     fn add(&mut self, alert: &Alert) {
         let episodes: Vec<_> = alert.episodes.iter().filter(|(id, _)| !self.closed.contains_key(*id)).collect();
         let known = self.alerts.iter().position(|own| own.subject == alert.subject);
-        if episodes.is_empty() || known.is_none() && self.alerts.len() >= ALERTS_MAX {
+        let has_room = known.is_some() || self.alerts.len() < ALERTS_MAX;
+        if episodes.is_empty() || !has_room {
             return;
         }
         let index = known.unwrap_or(self.alerts.len());
@@ -377,7 +387,8 @@ mod tests {
 
     #[test]
     fn old_ledger_revives_nothing() {
-        let (old, mut ledger) = (raised(1), raised(1));
+        let old = raised(1);
+        let mut ledger = raised(1);
         assert_eq!(deliver(&mut ledger, 2), News::Problem);
         ledger.end(&subject(0));
         assert_eq!(deliver(&mut ledger, 3), News::Resolved);
@@ -387,7 +398,9 @@ mod tests {
 
     #[test]
     fn late_message_in_a_partition_gets_its_recovery() {
-        let (mut early, mut late) = (raised(1), raised(1));
+        let mut early = raised(1);
+        let mut late = raised(1);
+
         deliver(&mut early, 2);
         early.end(&subject(0));
         deliver(&mut early, 3);
@@ -399,7 +412,8 @@ mod tests {
 
     #[test]
     fn ledger_is_bounded() {
-        let (mut ledger, mut hostile) = (Ledger::default(), Ledger::default());
+        let mut ledger = Ledger::default();
+        let mut hostile = Ledger::default();
         for number in 0..1000 {
             ledger.merge(&raised(number), CLOCK);
             let episodes = raised(1000 + number).alerts.remove(0).episodes;
@@ -416,7 +430,8 @@ mod tests {
     #[test]
     fn format_of_the_alerts() {
         use crate::testing::{Growth, check_text};
-        let (mut ledger, lb) = (Ledger::default(), "lb".parse::<NodeName>().unwrap());
+        let mut ledger = Ledger::default();
+        let lb = "lb".parse::<NodeName>().unwrap();
         let subjects = [
             Subject::Site(String::from("a.example").into(), Harm::Pages),
             Subject::Balancer(lb.clone()),
@@ -426,8 +441,9 @@ mod tests {
         for (subject, id) in subjects.into_iter().zip(1..) {
             ledger.raise(subject, String::from("it fails").into(), &[&lb], id);
         }
-        let (json, read) =
-            (serde_json::to_string(&ledger).unwrap(), |text: &str| serde_json::from_str::<Ledger>(text).ok());
+
+        let json = serde_json::to_string(&ledger).unwrap();
+        let read = |text: &str| serde_json::from_str::<Ledger>(text).ok();
         check_text("state-alerts.json", Growth::Json, &json, read);
         for variant in ["Pages", "Site", "Shared"] {
             assert_eq!(read(&json.replace(variant, "Newer")).unwrap().alerts.len(), 3);

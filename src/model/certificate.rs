@@ -134,7 +134,8 @@ pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemT
     const LAST: i64 = 253_402_300_799;
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     let system = |time: ASN1Time| UNIX_EPOCH + Duration::from_secs(time.timestamp().clamp(0, LAST).unsigned_abs());
-    let (from, until) = (system(parsed.validity().not_before), system(parsed.validity().not_after));
+    let from = system(parsed.validity().not_before);
+    let until = system(parsed.validity().not_after);
     (from <= until).then_some((from, until))
 }
 
@@ -150,12 +151,14 @@ pub fn validity_error(
     (from, until): (SystemTime, SystemTime),
     now: SystemTime,
 ) -> Option<(String, &'static str)> {
-    let (shown, date) = (path.display(), |time| humantime::format_rfc3339_seconds(time));
+    let shown = path.display();
+    let date = |time| humantime::format_rfc3339_seconds(time);
+
     if now > until {
         Some((format!("the certificate {shown} expired on {}", date(until)), RENEW))
     } else if now < from {
-        let remedy = "set this machine's clock, or use another certificate";
-        Some((format!("the certificate {shown} is not valid before {}", date(from)), remedy))
+        let hint = "set this machine's clock, or use another certificate";
+        Some((format!("the certificate {shown} is not valid before {}", date(from)), hint))
     } else {
         None
     }
@@ -182,7 +185,8 @@ mod tests {
 
     #[test]
     fn files_without_certificates_are_refused() {
-        let (begin, end) = ("-----BEGIN CERTIFICATE-----\n", "-----END CERTIFICATE-----\n");
+        let begin = "-----BEGIN CERTIFICATE-----\n";
+        let end = "-----END CERTIFICATE-----\n";
         assert_eq!(read_chain(b""), None);
         assert_eq!(read_chain(b"hello"), None);
         assert_eq!(read_chain(format!("{begin}AAAA\n{end}").as_bytes()), None);

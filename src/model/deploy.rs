@@ -40,13 +40,18 @@ impl Deploys {
     /// Leaves out the details that do not fit into a datagram.
     #[must_use]
     pub fn shortened(mut self) -> Self {
-        if let Some(last) = &mut self.last {
-            let names: usize = last.apps.iter().map(|app| app.as_str().len()).sum();
-            // A release takes less room than the longest name.
-            let room = ((DEPLOY_APPS_MAX - 1) * APP_NAME_BYTES_MAX).checked_sub(names);
-            last.release.take_if(|_| room.is_none());
-            last.reason.take_if(|_| room.is_none_or(|room| room < REASON_BYTES_MAX));
+        let Some(last) = &mut self.last else { return self };
+
+        // A release is shorter than the longest name, so reserving the space of one name is enough for it.
+        let budget = (DEPLOY_APPS_MAX - 1) * APP_NAME_BYTES_MAX;
+        let name_bytes: usize = last.apps.iter().map(|app| app.as_str().len()).sum();
+        if name_bytes > budget {
+            last.release = None;
         }
+        if name_bytes + REASON_BYTES_MAX > budget {
+            last.reason = None;
+        }
+
         self
     }
 }

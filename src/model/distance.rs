@@ -52,7 +52,11 @@ mod tests {
 
     /// Returns how often a backend changes between near and far in ten minutes, and whether it is far at the end.
     fn changes(mut round_trip: impl FnMut(u32) -> Duration) -> (u32, bool) {
-        let (mut distance, began, mut changes, mut far) = (Distance::default(), Instant::now(), 0, false);
+        let began = Instant::now();
+        let mut distance = Distance::default();
+        let mut changes = 0;
+        let mut far = false;
+
         for at in 0..1200 {
             distance.record(round_trip(at), began + MS * 500 * at);
             let was_far = far;

@@ -108,7 +108,10 @@ impl From<&String> for Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.description())?;
-        self.remedy.iter().try_for_each(|remedy| write!(f, ". What to do: {remedy}"))
+        if let Some(remedy) = &self.remedy {
+            write!(f, ". What to do: {remedy}")?;
+        }
+        Ok(())
     }
 }
 

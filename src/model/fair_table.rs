@@ -82,7 +82,9 @@ impl<O: Copy + Ord, T> FairTable<O, T> {
 
     /// Changes the values of one owner, and updates the ranking and the count.
     fn change(&mut self, owner: O, change: impl FnOnce(&mut BTreeMap<u64, T>) -> Option<T>) -> Option<T> {
-        let rank = |all: &BTreeMap<u64, T>| all.keys().next().map(|oldest| (all.len(), Reverse(*oldest), owner));
+        let rank =
+            |values: &BTreeMap<u64, T>| values.keys().next().map(|oldest| (values.len(), Reverse(*oldest), owner));
+
         let mut values = self.owners.remove(&owner).unwrap_or_default();
         if let Some(old) = rank(&values) {
             self.ranking.remove(&old);

@@ -66,20 +66,20 @@ impl Rights {
     pub fn parse<T: AsRef<str>>(domains: &[T], offers: &[T], uses: &[T]) -> Result<Option<Self>, String> {
         fn list<N: std::str::FromStr<Err: fmt::Display>>(
             flag: &str,
-            all: &[impl AsRef<str>],
+            values: &[impl AsRef<str>],
         ) -> Result<Vec<N>, String> {
-            all.iter().map(|one| one.as_ref().parse().map_err(|error| format!("--{flag}: {error}"))).collect()
+            values.iter().map(|value| value.as_ref().parse().map_err(|error| format!("--{flag}: {error}"))).collect()
         }
         if domains.is_empty() && offers.is_empty() && uses.is_empty() {
             return Ok(None);
         }
-        let domains = match domains.iter().any(|domain| domain.as_ref() == "*") {
-            true if domains.len() > 1 => {
-                return Err("--domain: '*' allows all domains: remove it, or the others".to_owned());
-            }
-            true => None,
-            false => Some(list("domain", domains)?),
-        };
+
+        let allows_any_domain = domains.iter().any(|domain| domain.as_ref() == "*");
+        if allows_any_domain && domains.len() > 1 {
+            return Err("--domain: '*' allows all domains: remove it, or the others".to_owned());
+        }
+
+        let domains = if allows_any_domain { None } else { Some(list("domain", domains)?) };
         Self { domains, offers: list("offer", offers)?, uses: list("use", uses)? }.within_limit().map(Some)
     }
 
@@ -123,16 +123,23 @@ impl Rights {
     /// Returns the arguments of `scrimp invite` that give these rights, as pairs of flag and value.
     #[must_use]
     pub fn flags(&self) -> Vec<(&'static str, String)> {
-        let any = self.domains.is_none().then(|| ("domain", "*".to_owned()));
-        let domains = self.domains.iter().flatten().map(|domain| ("domain", domain.to_string())).chain(any);
-        let apps = [("offer", &self.offers), ("use", &self.uses)].into_iter();
-        domains.chain(apps.flat_map(|(flag, apps)| apps.iter().map(move |app| (flag, app.to_string())))).collect()
+        let mut flags = match &self.domains {
+            Some(domains) => domains.iter().map(|domain| ("domain", domain.to_string())).collect(),
+            None => vec![("domain", "*".to_owned())],
+        };
+        flags.extend(self.offers.iter().map(|app| ("offer", app.to_string())));
+        flags.extend(self.uses.iter().map(|app| ("use", app.to_string())));
+        flags
     }
 
     /// Adds the rights that `app` needs.
     pub fn allow(&mut self, app: &App) {
+        if app.is_internal() {
+            self.offers.push(app.name.clone());
+            return;
+        }
+
         match &mut self.domains {
-            _ if app.is_internal() => self.offers.push(app.name.clone()),
             Some(domains) if !app.domains.is_empty() => {
                 let is_new = |domain: &&DomainPattern| !domains.iter().any(|allowed| allowed.covers(domain));
                 let new: Vec<DomainPattern> = app.domains.iter().filter(is_new).cloned().collect();
@@ -159,8 +166,8 @@ impl Rights {
     #[must_use]
     pub fn forbidden(&self, app: &App) -> Vec<String> {
         if app.is_internal() {
-            let part = (!self.offers.contains(&app.name)).then(|| format!("the internal application {}", app.name));
-            return part.into_iter().collect();
+            let is_allowed = self.offers.contains(&app.name);
+            return if is_allowed { Vec::new() } else { vec![format!("the internal application {}", app.name)] };
         }
         let Some(allowed) = &self.domains else { return Vec::new() };
         let foreign = app.domains.iter().filter(|domain| !allowed.iter().any(|allowed| allowed.covers(domain)));
@@ -181,11 +188,13 @@ impl Rights {
     /// Names what may be offered: `example.com, the internal application db`.
     #[must_use]
     pub fn offers_text(&self) -> String {
-        let any = self.domains.is_none().then(|| "any domain".to_owned());
-        let domains = self.domains.iter().flatten().map(ToString::to_string).chain(any);
-        let all: Vec<String> =
-            domains.chain(self.offers.iter().map(|app| format!("the internal application {app}"))).collect();
-        if all.is_empty() { "the use of applications".to_owned() } else { all.join(", ") }
+        let mut parts: Vec<String> = match &self.domains {
+            Some(domains) => domains.iter().map(ToString::to_string).collect(),
+            None => vec!["any domain".to_owned()],
+        };
+        parts.extend(self.offers.iter().map(|app| format!("the internal application {app}")));
+
+        if parts.is_empty() { "the use of applications".to_owned() } else { parts.join(", ") }
     }
 }
 
@@ -193,10 +202,14 @@ impl Rights {
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let uses = self.uses.iter().map(AppName::as_str).collect::<Vec<_>>().join(", ");
-        match self.offers.is_empty() && self.domains.as_ref().is_some_and(Vec::is_empty) {
-            true => write!(f, "may only use {uses}"),
-            false if uses.is_empty() => write!(f, "may offer {}", self.offers_text()),
-            false => write!(f, "may offer {}, and may use {uses}", self.offers_text()),
+        let offers_nothing = self.offers.is_empty() && self.domains.as_ref().is_some_and(Vec::is_empty);
+
+        if offers_nothing {
+            write!(f, "may only use {uses}")
+        } else if uses.is_empty() {
+            write!(f, "may offer {}", self.offers_text())
+        } else {
+            write!(f, "may offer {}, and may use {uses}", self.offers_text())
         }
     }
 }

@@ -179,8 +179,9 @@ impl Member {
         }
     }
 
-    fn is_there(&self) -> bool {
-        self.state.is_active() || self.state == MemberState::Down && self.reach == Reach::Answers
+    /// Whether the member is active, or responds to this node although the gossip reports it as down.
+    fn is_running(&self) -> bool {
+        self.state.is_active() || (self.state == MemberState::Down && self.reach == Reach::Answers)
     }
 
     /// Whether its pass allows only certain domains. Other sites do not trust such a backend.
@@ -230,12 +231,12 @@ impl Roster {
     /// member with its name and role is there or has left since, whatever its id and address are.
     #[must_use]
     pub fn vanished(&self) -> Vec<&Member> {
-        self.last_runs().filter(|run| run.state == MemberState::Down && !run.is_there()).collect()
+        self.last_runs().filter(|run| run.state == MemberState::Down && !run.is_running()).collect()
     }
 
     /// Returns one run for each name and role: a live run, or else the newest.
     pub fn last_runs(&self) -> impl Iterator<Item = &Member> {
-        let rank = |run: &Member| (run.is_there(), run.since, run.state);
+        let rank = |run: &Member| (run.is_running(), run.since, run.state);
         let mut last_runs = BTreeMap::new();
         for run in self.members.iter().filter(|member| member.name.is_some()) {
             let last = last_runs.entry((&run.name, run.role)).or_insert(run);
@@ -269,11 +270,12 @@ mod testing {
                 offer: Some(Arc::new(Offer::new(vec![(app, AppState::Ready)]))),
                 ..Member::new(NodeId(1), SocketAddr::new(backend.ip(), 7377))
             };
-            let beside = if backend.ip().is_loopback() { [127, 0, 0, 99] } else { [10, 0, 0, 99] };
+
+            let balancer_ip = if backend.ip().is_loopback() { [127, 0, 0, 99] } else { [10, 0, 0, 99] };
             let me = Member {
                 name: Some("lb".parse().unwrap()),
                 role: Some(Role::Balancer),
-                ..Member::new(NodeId(0), SocketAddr::from((beside, 7377)))
+                ..Member::new(NodeId(0), SocketAddr::from((balancer_ip, 7377)))
             };
             Self { cluster: "test".parse().unwrap(), me: me.id, members: vec![me, member] }
         }

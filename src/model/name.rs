@@ -182,9 +182,8 @@ impl PathPrefix {
     #[must_use]
     pub fn covers_any_case(&self, path: &str) -> bool {
         let prefix = self.0.trim_end_matches('/');
-        let parts = path.split_at_checked(prefix.len());
-        parts
-            .is_some_and(|(head, rest)| head.eq_ignore_ascii_case(prefix) && (rest.is_empty() || rest.starts_with('/')))
+        let Some((head, rest)) = path.split_at_checked(prefix.len()) else { return false };
+        head.eq_ignore_ascii_case(prefix) && (rest.is_empty() || rest.starts_with('/'))
     }
 
     /// Whether `path` is this very path, in any case, with or without a final slash.
@@ -271,11 +270,19 @@ impl Hostname {
 impl FromStr for Hostname {
     type Err = NameError;
     fn from_str(text: &str) -> Result<Self, NameError> {
-        Self::from_ascii(text).or_else(|error| {
-            // A name has at most 253 characters of 4 bytes. The limit bounds the work, which grows quadratically.
-            let ascii = (text.len() <= 4 * 253).then(|| idna::domain_to_ascii(text).ok()).flatten();
-            ascii.and_then(|ascii| Self::from_ascii(&ascii).ok()).ok_or(error)
-        })
+        let error = match Self::from_ascii(text) {
+            Ok(name) => return Ok(name),
+            Err(error) => error,
+        };
+
+        // Converting an international name takes quadratic time, so reject long input first. A valid name has at most
+        // 253 characters of up to 4 bytes.
+        if text.len() > 4 * 253 {
+            return Err(error);
+        }
+
+        let Ok(ascii) = idna::domain_to_ascii(text) else { return Err(error) };
+        Self::from_ascii(&ascii).or(Err(error))
     }
 }
 

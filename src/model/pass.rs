@@ -78,7 +78,11 @@ impl Pass {
     /// would have another digest.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let pass: Self = postcard::from_bytes(Some(bytes).filter(|bytes| bytes.len() <= PASS_BYTES_MAX)?).ok()?;
+        if bytes.len() > PASS_BYTES_MAX {
+            return None;
+        }
+
+        let pass: Self = postcard::from_bytes(bytes).ok()?;
         (pass.encode() == bytes).then_some(pass)
     }
 

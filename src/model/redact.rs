@@ -17,9 +17,11 @@ pub fn url(text: &str) -> String {
         Some((before, after)) if may_be_credentials(before) => (format!("{HIDDEN}@"), after),
         _ => (String::new(), location),
     };
-    // Examples: `https://me:pass?word@host/`, and `redis://:password` without its host.
-    let ends_in_query = query.contains('@') && (!user.is_empty() || may_be_credentials(location));
-    if ends_in_query || (!scheme.is_empty() && has_invalid_port(location)) {
+
+    // Hide everything after the scheme if a password may be anywhere in it. It may reach into the query, as in
+    // `https://me:pass?word@host/`, or look like a port, as in `redis://:password`.
+    let password_reaches_query = query.contains('@') && (!user.is_empty() || may_be_credentials(location));
+    if password_reaches_query || (!scheme.is_empty() && has_invalid_port(location)) {
         return format!("{scheme}{HIDDEN}");
     }
     match query.chars().next() {

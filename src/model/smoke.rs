@@ -154,7 +154,8 @@ impl App {
         let is_inside = |path: &str| !path.is_empty() && self.paths.iter().any(|own| own.covers(path));
         let is_outside = |path: &RequestPath| !is_inside(path.written()) || !is_inside(path.resolved());
         let message = |path: RequestPath| {
-            let (path, own) = (path.written(), self.paths_text());
+            let path = path.written();
+            let own = self.paths_text();
             format!("{path} is malformed, or outside the application's path {own}: write the client's whole path")
         };
         paths.iter().map(|path| RequestPath::read(path.as_str())).filter(is_outside).map(message).collect()

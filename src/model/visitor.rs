@@ -33,7 +33,8 @@ impl Visitor<'_> {
     /// Returns the value of a `Set-Cookie` header with a new cookie.
     #[must_use]
     pub fn set_cookie(&self, is_https: bool) -> String {
-        let (value, secure) = (self.value(self.seconds_after(LIFETIME)), if is_https { "; Secure" } else { "" });
+        let value = self.value(self.seconds_after(LIFETIME));
+        let secure = if is_https { "; Secure" } else { "" };
         format!("{NAME}={value}; Path=/; Max-Age={}; HttpOnly; SameSite=Lax{secure}", LIFETIME.as_secs())
     }
 
@@ -44,9 +45,10 @@ impl Visitor<'_> {
         let mut values = pairs.filter_map(|pair| pair.trim_ascii().strip_prefix(NAME.as_bytes())?.strip_prefix(b"="));
         let (Some(value), None) = (values.next(), values.next()) else { return false };
         let expiry = str::from_utf8(value).ok().and_then(|text| text.split('.').next()?.parse().ok());
-        let valid = self.seconds_after(Duration::ZERO)..=self.seconds_after(LIFETIME + CLOCK_SKEW_MAX);
-        expiry
-            .is_some_and(|at| valid.contains(&at) && verify_slices_are_equal(self.value(at).as_bytes(), value).is_ok())
+        let Some(expiry) = expiry else { return false };
+
+        let valid_expiries = self.seconds_after(Duration::ZERO)..=self.seconds_after(LIFETIME + CLOCK_SKEW_MAX);
+        valid_expiries.contains(&expiry) && verify_slices_are_equal(self.value(expiry).as_bytes(), value).is_ok()
     }
 
     fn seconds_after(&self, time: Duration) -> u64 {
@@ -65,8 +67,10 @@ mod tests {
 
     #[test]
     fn cookie_holds_only_for_its_host_network_time_and_cluster() {
-        let (key, other_key) = (CookieKey::default(), CookieKey::of(&ClusterKey([1; 32])));
-        let (now, address) = (SystemTime::now(), |text: &str| text.parse().unwrap());
+        let key = CookieKey::default();
+        let other_key = CookieKey::of(&ClusterKey([1; 32]));
+        let now = SystemTime::now();
+        let address = |text: &str| text.parse().unwrap();
         let visitor = Visitor { key: &key, host: "a.example", client: address("2001:db8::1"), now };
         let line = visitor.set_cookie(true);
         let (cookie, attributes) = line.split_once("; ").unwrap();
@@ -83,7 +87,9 @@ mod tests {
         ] {
             assert_eq!(passes(one, &format!("a=b; {cookie}")), is_valid, "{one:?}");
         }
-        let (twice, cut) = (format!("{cookie}\n{cookie}"), &cookie[..cookie.len() - 1]);
+
+        let twice = format!("{cookie}\n{cookie}");
+        let cut = &cookie[..cookie.len() - 1];
         for wrong in
             [&twice, cut, &cookie.replace('=', "=+"), "scrimp_visitor=", "scrimp_visitor=99999999999999999999.0", ""]
         {

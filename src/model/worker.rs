@@ -83,7 +83,7 @@ impl Roster {
     /// Returns the workers of the last run of each node, sorted by their names.
     #[must_use]
     pub fn workers(&self) -> Vec<WorkerInstance<'_>> {
-        let mut all = Vec::new();
+        let mut workers = Vec::new();
         for member in self.last_runs() {
             let (Some(node), Some(offer)) = (&member.name, &member.offer) else { continue };
             for worker in &offer.workers {
@@ -93,10 +93,11 @@ impl Roster {
                     _ if worker.is_failing => WorkerState::Failing,
                     _ => WorkerState::Running,
                 };
-                all.push(WorkerInstance { worker, node, state, member });
+                workers.push(WorkerInstance { worker, node, state, member });
             }
         }
-        all.sort_by_key(|one| (&one.worker.name, one.node));
-        all
+
+        workers.sort_by_key(|instance| (&instance.worker.name, instance.node));
+        workers
     }
 }

@@ -44,9 +44,9 @@ impl Managed {
     #[must_use]
     pub fn passes(&self, host: &str, token: Option<&str>) -> bool {
         let is_own = |token: &str| {
-            let answer = format!("{token}.{}", self.thumbprint.as_deref().unwrap_or_default());
-            let answer = digest(&SHA256, answer.as_bytes());
-            let is_open = self.challenges.iter().any(|(_, open)| open.as_slice() == answer.as_ref());
+            let key_authorization = format!("{token}.{}", self.thumbprint.as_deref().unwrap_or_default());
+            let hash = digest(&SHA256, key_authorization.as_bytes());
+            let is_open = self.challenges.iter().any(|(_, open)| open.as_slice() == hash.as_ref());
             is_open || token.starts_with(Self::CHECK_TOKEN)
         };
         let Ok(host) = host.parse().map(DomainPattern::Exact) else { return false };

@@ -48,8 +48,11 @@ mod tests {
     #[test]
     fn untidy_files_are_read_in_full() {
         let pair = || rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
-        let (first, second) = (pair(), pair());
-        let (a, b, key) = (first.cert.pem(), second.cert.pem(), first.signing_key.serialize_pem());
+        let first = pair();
+        let second = pair();
+        let a = first.cert.pem();
+        let b = second.cert.pem();
+        let key = first.signing_key.serialize_pem();
         let commented: String = pair().cert.pem().lines().map(|line| format!("# {line}\n")).collect();
         for text in [
             format!("{}{}{}", a.trim_end(), b.trim_end(), key.trim_end()),

@@ -109,10 +109,12 @@ impl SplitRequest {
 
     /// Records a complete response, or a failure that the backend has caused.
     pub fn finish(self, has_failed: bool) {
-        let counted = i32::from(self.is_late.get());
+        // For a request at the reference, `toss` has already lowered the suspect's score, and `record_late` may have
+        // raised the reference's. A failure keeps these changes, and a success undoes them.
+        let counted_as_late = i32::from(self.is_late.get());
         match (self.is_at_reference, has_failed) {
-            (true, true) => self.add(0, 1 - counted),
-            (true, false) => self.add(EXCUSE, -counted),
+            (true, true) => self.add(0, 1 - counted_as_late),
+            (true, false) => self.add(EXCUSE, -counted_as_late),
             (false, true) => self.add(1, -EXCUSE),
             (false, false) => {}
         }

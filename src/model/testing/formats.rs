@@ -51,13 +51,21 @@ impl Growth {
 
 fn add_fields(value: &mut Value, name: &str, random: &mut fastrand::Rng) {
     match value {
-        Value::Array(list) => list.iter_mut().for_each(|item| add_fields(item, "", random)),
+        Value::Array(list) => {
+            for item in list {
+                add_fields(item, "", random);
+            }
+        }
         Value::Object(fields) => {
-            fields.iter_mut().for_each(|(name, field)| add_fields(field, name, random));
-            // An object with one field is a variant of an enum, unless it has a list. Times belong to serde.
+            for (name, field) in fields.iter_mut() {
+                add_fields(field, name, random);
+            }
+
+            // Only our own structs can gain fields. An object with one field is an enum variant, except for the struct
+            // that has only `pages`. Objects with a field like `secs` are times, whose format serde defines.
             let is_struct = fields.len() > 1 || fields.contains_key("pages");
-            if is_struct && !MAPS.contains(&name) && !fields.keys().any(|key| key.starts_with("secs")) && random.bool()
-            {
+            let is_time = fields.keys().any(|key| key.starts_with("secs"));
+            if is_struct && !MAPS.contains(&name) && !is_time && random.bool() {
                 fields.insert(format!("new_{}", random.u16(..)), json!([null, "text", {"number": random.u32(..)}]));
             }
         }
@@ -89,7 +97,9 @@ pub fn check_format<T: PartialEq + Debug>(
     read: impl Fn(&[u8]) -> Option<T>,
 ) -> T {
     add_fixture(name, written.as_ref());
-    let (old, mut random) = (fixture(name), fastrand::Rng::with_seed(super::test_seed()));
+    let old = fixture(name);
+    let mut random = fastrand::Rng::with_seed(super::test_seed());
+
     let value = read(&old);
     assert_eq!(read(written.as_ref()), value, "this build writes {name} with another meaning");
     for _ in 0..CASES {
@@ -122,9 +132,15 @@ pub fn check_json<T: Serialize + DeserializeOwned>(name: &str) -> T {
 fn assert_contains(new: &Value, old: &Value, path: &str) {
     match old {
         Value::Object(fields) => {
-            fields.iter().for_each(|(key, old)| assert_contains(&new[key], old, &format!("{path}.{key}")));
+            for (key, old) in fields {
+                assert_contains(&new[key], old, &format!("{path}.{key}"));
+            }
         }
-        Value::Array(list) => list.iter().enumerate().for_each(|(at, old)| assert_contains(&new[at], old, path)),
+        Value::Array(list) => {
+            for (at, old) in list.iter().enumerate() {
+                assert_contains(&new[at], old, path);
+            }
+        }
         _ => assert_eq!(new, old, "{path} is lost"),
     }
 }
