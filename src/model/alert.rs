@@ -1,7 +1,8 @@
 //! The record of alerts that balancers share, so that the cluster sends each message once.
 //!
-//! Each balancer has a [`Ledger`], and merges those of the others into it. Order and repetition of merges do not matter,
-//! and no clock decides between two ledgers. The crate `scrimp-alert` decides when an alert begins and ends.
+//! Each balancer has a [`Ledger`], and merges the ledgers of the other balancers into it. The order and repetition of
+//! merges do not matter, and no clock decides between two ledgers. The crate `scrimp-alert` decides when an alert
+//! begins and ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,20 +16,29 @@ use crate::name::NodeName;
 
 /// Maximum number of alerts in a ledger. With the other limits, an [`AlertState`] has less than 30 KiB of JSON.
 pub const ALERTS_MAX: usize = 24;
+
 /// Maximum number of messages in an hour, apart from the first one about each outage. ntfy.sh allows 250 a day.
 pub const MESSAGES_PER_HOUR: usize = 10;
-/// Maximum number of episodes of one alert. Balancers that raise it at the same time add one each.
+
+/// Maximum number of episodes in one alert. There can be several, because balancers that raise the same alert at the
+/// same time add one each.
 const EPISODES_MAX: usize = 5;
-/// Number of closed episodes that a ledger remembers. A balancer that has missed more may repeat a recovery.
+
+/// Number of closed episodes that a ledger remembers. A balancer whose ledger is so outdated that it has an older
+/// episode may send that recovery message again.
 const CLOSED_MAX: usize = 256;
+
 /// Maximum number of ready balancers that an alert remembers.
 const READY_MAX: usize = 12;
-/// How far the clock of another balancer may be ahead, for its messages to count against the limit.
+
+/// How far in the future the timestamp of a message may be and still count against [`MESSAGES_PER_HOUR`]. Another
+/// balancer's clock may be ahead.
 const CLOCK_SKEW: Duration = Duration::from_mins(1);
 
-/// One line of at most `BYTES` bytes that is safe in any chat.
+/// One line of at most `BYTES` bytes that is safe to post in any chat.
 ///
-/// Slack and Discord need `@` or `<` for a mention, so similar signs replace both. No character needs an escape in JSON.
+/// `@` and `<` are replaced with similar characters, so that the line cannot mention anyone in Slack or Discord. No
+/// character needs an escape in JSON.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "String")]
 pub struct Line<const BYTES: usize>(String);
@@ -53,7 +63,7 @@ impl<const BYTES: usize> fmt::Display for Line<BYTES> {
     }
 }
 
-/// Cuts a text to at most `bytes_max` bytes, which must be 3 or more. A cut text ends with `…`.
+/// Truncates `text` to at most `bytes_max` bytes, which must be 3 or more. A truncated string ends with `…`.
 #[must_use]
 pub fn shorten(mut text: String, bytes_max: usize) -> String {
     if text.len() > bytes_max {
@@ -69,9 +79,10 @@ pub type Text = Line<400>;
 /// The thing that an alert is about. All problems of one subject are one alert, whichever balancer finds them.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Subject {
-    /// A site whose visitors are harmed. Each harm has its own alert, so that a small one hides no outage.
+    /// A site that fails its visitors. Each kind of [`Harm`] has its own alert, so that a minor problem does not hide
+    /// an outage.
     Site(SiteName, Harm),
-    /// A balancer that is silent.
+    /// A balancer that has stopped responding.
     Balancer(NodeName),
     /// A part of one balancer, such as its `ports`.
     Part(Line<30>, NodeName),
@@ -82,16 +93,16 @@ pub enum Subject {
 /// The result of [`Route::site_name`](crate::pool::Route::site_name), or `application NAME` for an internal application.
 pub type SiteName = Line<100>;
 
-/// The harms to the visitors of a site, the worst first.
+/// The ways in which a site can fail its visitors, the worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Harm {
-    /// No backend answers.
+    /// No backend responds.
     Down,
     /// The smoke test fails, or all requests do.
     Errors,
     /// Some pages fail.
     Pages,
-    /// The site gets more requests than it can answer.
+    /// The site gets more requests than it can handle.
     Overload,
 }
 
@@ -117,7 +128,8 @@ impl fmt::Display for Subject {
 /// Identifies an episode in the whole cluster. It is random.
 pub type EpisodeId = u32;
 
-/// One balancer's note that a subject has a lasting problem. Its flags are set and never cleared.
+/// One balancer's record that a subject has a lasting problem. Its flags only ever change to `true`, so two copies
+/// merge with a logical OR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Episode {
     /// Whether the webhook has accepted a message about the problem.
@@ -140,12 +152,14 @@ pub enum News {
 pub struct Alert {
     /// The subject.
     pub subject: Subject,
-    /// Its problems at the time when the alert was raised.
+    /// The subject's problems at the time when the alert was raised.
     pub text: Text,
-    /// For a silent balancer: the [`short_hash`] of each balancer that was ready at that time.
+    /// Only in an alert about a silent balancer: the [`short_hash`] of each balancer that was ready when the alert was
+    /// raised.
     ready: BTreeSet<u32>,
     episodes: BTreeMap<EpisodeId, Episode>,
-    /// Whether the problem has returned before its recovery was sent. The last message about it is then still true.
+    /// Whether the problem has returned before its recovery was sent. The user's last message, which reported the
+    /// problem, is then still accurate.
     #[serde(default)]
     pub is_relapse: bool,
 }
@@ -157,7 +171,8 @@ fn short_hash(name: &NodeName) -> u32 {
 }
 
 impl Alert {
-    /// Whether a balancer was ready when this alert about a silent balancer was raised. Any other one may replace that.
+    /// Whether `balancer` was ready when this alert about a silent balancer was raised. A balancer that was not may be
+    /// the silent one's replacement.
     #[must_use]
     pub fn was_ready(&self, balancer: &NodeName) -> bool {
         self.ready.contains(&short_hash(balancer))
@@ -169,7 +184,8 @@ impl Alert {
         self.episodes.values().all(|episode| episode.is_over)
     }
 
-    /// Returns the message that the user has not got yet. A problem that ended unannounced needs both messages.
+    /// Returns the next message to send, or `None` if the user is up to date. A problem that ended before it was
+    /// announced still gets both messages, first the problem and then the recovery.
     #[must_use]
     pub fn due(&self) -> Option<News> {
         let is_over = self.is_over();
@@ -183,9 +199,10 @@ impl Alert {
 pub struct Ledger {
     #[serde(with = "crate::wire::parts")]
     alerts: Vec<Alert>,
-    /// The episodes that need no further message, numbered in the order of closing. An old ledger cannot revive them.
+    /// Tombstones: the episodes that need no further message, each with its position in the order of closing. They keep
+    /// a merge with an outdated ledger from reviving an episode.
     closed: BTreeMap<EpisodeId, u32>,
-    /// The times of the last messages, since 1970.
+    /// The Unix times at which the latest messages were sent.
     messages: BTreeSet<Duration>,
 }
 
@@ -210,7 +227,7 @@ impl Ledger {
         alert.episodes.keys().all(knows)
     }
 
-    /// Whether another ledger has no news about any alert for this one.
+    /// Whether merging `other` into this ledger would leave its alerts unchanged.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         let mut merged = self.clone();
@@ -218,14 +235,14 @@ impl Ledger {
         merged.alerts == self.alerts
     }
 
-    /// Returns how many messages the cluster has sent in the hour before `clock`, which counts from 1970.
+    /// Returns how many messages the cluster has sent in the hour before `clock`, which is a Unix time.
     #[must_use]
     pub fn messages_in_last_hour(&self, clock: Duration) -> usize {
         self.messages.range(clock.saturating_sub(Duration::from_hours(1))..).count()
     }
 
-    /// Begins an alert. It replaces an earlier alert of the subject, whose recovery is no longer true. `ready`
-    /// names the ready balancers.
+    /// Begins an alert. It replaces an earlier alert of the subject, whose pending recovery message would now be wrong.
+    /// `ready` lists the balancers that are ready.
     pub fn raise(&mut self, subject: Subject, text: Text, ready: &[&NodeName], id: EpisodeId) {
         let ready = match subject {
             Subject::Balancer(_) => ready.iter().copied().map(short_hash).collect(),
@@ -233,12 +250,13 @@ impl Ledger {
         };
         let was_announced = |last: &Alert| last.is_relapse || last.episodes.values().any(|one| one.is_announced);
         let is_relapse = self.get(&subject).is_some_and(was_announced);
+
         self.forget(&subject);
         let episodes = BTreeMap::from([(id, Episode { is_announced: false, is_over: false })]);
         self.add(&Alert { subject, text, ready, episodes, is_relapse });
     }
 
-    /// Notes that the problem of a subject has ended.
+    /// Records that the problem of a subject has ended.
     pub fn end(&mut self, subject: &Subject) {
         let alerts = self.alerts.iter_mut().filter(|alert| alert.subject == *subject);
         for episode in alerts.flat_map(|alert| alert.episodes.values_mut()) {
@@ -253,24 +271,26 @@ impl Ledger {
         }
     }
 
-    /// Notes that the webhook has accepted a message about `alerts` at `clock`. They are copies from the time when the
-    /// message was written.
+    /// Records that the webhook has accepted a message about `alerts` at the Unix time `clock`. `alerts` must be the
+    /// copies from which the message was written, because the ledger may have changed since.
     pub fn delivered(&mut self, news: News, alerts: &[Alert], clock: Duration, mut new_id: impl FnMut() -> EpisodeId) {
         for alert in alerts {
             let is_over = alert.is_over() || self.get(&alert.subject).is_some_and(Alert::is_over);
             self.close(alert);
-            // The message gets an episode of its own. Across a partition, another balancer may have closed the old ones,
-            // and this message still needs its recovery.
+
+            // Give an announced problem a new episode. During a network partition, another balancer may have closed the
+            // old episodes, but this message must still be followed by a recovery.
             if news == News::Problem {
                 let episodes = BTreeMap::from([(new_id(), Episode { is_announced: true, is_over })]);
                 self.add(&Alert { episodes, ..alert.clone() });
             }
         }
+
         self.messages.insert(clock);
         self.trim_messages(clock);
     }
 
-    /// Adds what another ledger knows. `clock` is the time since 1970.
+    /// Merges another balancer's ledger into this one. `clock` is the current Unix time.
     pub fn merge(&mut self, other: &Self, clock: Duration) {
         for (id, order) in &other.closed {
             let own = self.closed.entry(*id).or_default();
@@ -286,6 +306,7 @@ impl Ledger {
         self.trim_messages(clock);
     }
 
+    /// Merges the open episodes of `alert` into this ledger. A new subject is dropped if the ledger is full.
     fn add(&mut self, alert: &Alert) {
         let episodes: Vec<_> = alert.episodes.iter().filter(|(id, _)| !self.closed.contains_key(*id)).collect();
         let known = self.alerts.iter().position(|own| own.subject == alert.subject);
@@ -293,11 +314,13 @@ impl Ledger {
         if episodes.is_empty() || !has_room {
             return;
         }
+
         let index = known.unwrap_or(self.alerts.len());
         if known.is_none() {
             let ready = alert.ready.iter().take(READY_MAX).copied().collect();
             self.alerts.push(Alert { ready, episodes: BTreeMap::new(), ..alert.clone() });
         }
+
         let own = &mut self.alerts[index].episodes;
         for (id, episode) in episodes {
             let own_episode = own.get(id).unwrap_or(episode);
@@ -307,7 +330,9 @@ impl Ledger {
             };
             own.insert(*id, merged);
         }
-        // Of too many episodes, all ledgers keep the same ones: the announced ones, then those with low ids.
+
+        // Drop excess episodes in a fixed order, so that all ledgers keep the same ones: first the announced episodes,
+        // then those with low ids.
         while own.len() > EPISODES_MAX {
             let last = own.iter().map(|(id, episode)| (!episode.is_announced, *id)).max();
             own.retain(|id, _| Some(*id) != last.map(|(_, id)| id));
@@ -320,11 +345,13 @@ impl Ledger {
         self.remove_closed();
     }
 
+    /// Removes the closed episodes from all alerts, and forgets the oldest tombstones beyond [`CLOSED_MAX`].
     fn remove_closed(&mut self) {
         for alert in &mut self.alerts {
             alert.episodes.retain(|id, _| !self.closed.contains_key(id));
         }
         self.alerts.retain(|alert| !alert.episodes.is_empty());
+
         if self.closed.len() > CLOSED_MAX {
             let by_order: BTreeSet<_> = self.closed.iter().map(|(id, order)| (*order, *id)).collect();
             self.closed = by_order.into_iter().rev().take(CLOSED_MAX).map(|(order, id)| (id, order)).collect();
@@ -341,17 +368,17 @@ impl Ledger {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AlertState {
-    /// Its ledger.
+    /// The balancer's ledger.
     pub ledger: Ledger,
-    /// The subjects in the ledger with which it has a problem now.
+    /// The subjects of the ledger for which this balancer currently sees a problem.
     #[serde(with = "crate::wire::parts")]
     pub present: BTreeSet<Subject>,
-    /// Its rank in the choice of the sender, before its name counts. The rank grows while its posts fail. `None` if it
-    /// cannot send: it has no webhook, or it is stopping.
+    /// The balancer's rank in the election of the sender of alerts. The lowest rank wins, and names break ties. The
+    /// rank grows while its posts to the webhook fail. `None` if it cannot send: it has no webhook, or it is stopping.
     pub rank: Option<u32>,
-    /// Whether it acts as the sender. A successor waits until this is `false`.
+    /// Whether the balancer currently sends the cluster's alerts. A successor waits until this is `false`.
     pub is_sender: bool,
-    /// The other balancers that it hears.
+    /// The other balancers that this balancer can hear.
     pub hears: BTreeSet<NodeId>,
 }
 
@@ -392,6 +419,7 @@ mod tests {
         assert_eq!(deliver(&mut ledger, 2), News::Problem);
         ledger.end(&subject(0));
         assert_eq!(deliver(&mut ledger, 3), News::Resolved);
+
         ledger.merge(&old, CLOCK);
         assert_eq!(ledger.alerts(), []);
     }
@@ -405,6 +433,7 @@ mod tests {
         early.end(&subject(0));
         deliver(&mut early, 3);
         deliver(&mut late, 4);
+
         early.merge(&late, CLOCK);
         early.end(&subject(0));
         assert_eq!(early.alerts()[0].due(), Some(News::Resolved));
@@ -421,6 +450,7 @@ mod tests {
             hostile.closed.insert(2000 + number, u32::MAX);
             hostile.messages.insert(Duration::from_hours(number.into()));
         }
+
         ledger.merge(&hostile, CLOCK);
         let sizes = [ledger.alerts.len(), ledger.alerts[0].episodes.len(), ledger.closed.len(), ledger.messages.len()];
         assert_eq!(sizes, [ALERTS_MAX, EPISODES_MAX, CLOSED_MAX, MESSAGES_PER_HOUR]);

@@ -58,6 +58,7 @@ pub fn sort_chain(chain: &mut [CertificateDer<'_>]) {
         let is_issuer = |other: &CertificateDer<'_>| {
             parse_x509_certificate(other).is_ok_and(|(_, other)| other.subject().as_raw() == below.issuer().as_raw())
         };
+
         let Some(at) = above.iter().position(is_issuer) else { return };
         above[..=at].rotate_right(1);
         rest = above;
@@ -70,7 +71,8 @@ pub fn public_key_info(certificate: &CertificateDer<'_>) -> Option<SubjectPublic
     if let Ok(parsed) = EndEntityCert::try_from(certificate) {
         return Some(parsed.subject_public_key_info());
     }
-    // webpki reads only version 3, and only if it knows all critical extensions.
+
+    // Fall back to `x509_parser`, because webpki reads only version 3 certificates without unknown critical extensions.
     let (rest, parsed) = parse_x509_certificate(certificate).ok()?;
     rest.is_empty().then(|| parsed.public_key().raw.to_vec().into())
 }
@@ -90,7 +92,7 @@ pub fn is_for_address(certificate: &CertificateDer<'_>, address: IpAddr) -> bool
         .is_ok_and(|certificate| certificate.verify_is_valid_for_subject_name(&address).is_ok())
 }
 
-/// Whether a certificate has this public key, which is given as in its `subjectPublicKey`.
+/// Whether a certificate has the public key `key`, given as the raw bytes of the field `subjectPublicKey`.
 #[must_use]
 pub fn has_public_key(certificate: &CertificateDer<'_>, key: &[u8]) -> bool {
     parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| *parsed.public_key().subject_public_key.data == *key)
@@ -118,8 +120,8 @@ pub fn position_without_issuer(authorities: &[CertificateDer<'_>]) -> Option<usi
     parsed.iter().position(|one| one.valid_dns_names().next().is_some() && !is_signed(one))
 }
 
-/// Whether a certificate with this name covers `host`. If `host` is a wildcard, it must cover every host one label
-/// below it. Both are in lower case.
+/// Whether a certificate for `name` is valid for `host`. A wildcard covers exactly one label. If `host` is a wildcard
+/// itself, only the same wildcard covers it. Both must be in lower case.
 #[must_use]
 pub fn covers(name: &str, host: &str) -> bool {
     let parent = host.split_once('.').map(|(_, parent)| parent);
@@ -132,6 +134,7 @@ pub fn covers(name: &str, host: &str) -> bool {
 pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemTime)> {
     /// The end of the year 9999 in seconds since 1970. humantime cannot format a later time.
     const LAST: i64 = 253_402_300_799;
+
     let (_, parsed) = parse_x509_certificate(certificate).ok()?;
     let system = |time: ASN1Time| UNIX_EPOCH + Duration::from_secs(time.timestamp().clamp(0, LAST).unsigned_abs());
     let from = system(parsed.validity().not_before);
@@ -139,12 +142,14 @@ pub fn validity(certificate: &CertificateDer<'_>) -> Option<(SystemTime, SystemT
     (from <= until).then_some((from, until))
 }
 
-/// The remedy for a certificate that has expired or will soon.
+/// The hint for a certificate that has expired or will soon.
 pub const RENEW: &str = "renew it";
+
 /// Number of days before its expiry from which a certificate is reported as a problem.
 const WARNING_DAYS: u64 = 14;
 
-/// Returns why clients refuse the certificate in `path` at `now`, and a remedy. Returns `None` if it is valid.
+/// Returns why clients reject the certificate in `path` at `now`, and a hint for the fix. Returns `None` if it is
+/// valid.
 #[must_use]
 pub fn validity_error(
     path: &Path,
@@ -204,6 +209,7 @@ mod tests {
             let issuer = rcgen::Issuer::new(issuer, rcgen::KeyPair::generate().unwrap());
             subject.signed_by(&rcgen::KeyPair::generate().unwrap(), &issuer).unwrap().der().clone()
         };
+
         let sorted = [issue("leaf", "middle"), issue("middle", "root"), issue("root", "root"), issue("other", "x")];
         for order in [[0, 1, 2, 3], [0, 2, 1, 3], [0, 3, 2, 1]] {
             let mut chain = order.map(|at| sorted[at].clone());
@@ -220,6 +226,7 @@ mod tests {
         wanted.not_before = rcgen::date_time_ymd(2020, 1, 1);
         wanted.not_after = rcgen::date_time_ymd(2020, 1, 2);
         let chain = read_chain(wanted.self_signed(&key).unwrap().pem().as_bytes()).unwrap();
+
         assert_eq!(dns_names(&chain[0]), ["shop.example", "*.shop.example"]);
         let day = |number: u64| UNIX_EPOCH + Duration::from_secs(number * 24 * 3600);
         assert_eq!(validity(&chain[0]), Some((day(18262), day(18263))));
@@ -233,19 +240,23 @@ mod tests {
             wanted.not_after = rcgen::date_time_ymd(until, 1, 1);
             validity(wanted.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().der())
         };
+
         assert_eq!(of_years(1960, 1971), Some((UNIX_EPOCH, UNIX_EPOCH + Duration::from_secs(365 * 24 * 3600))));
         assert_eq!(of_years(2021, 2020), None);
     }
 
     #[test]
     fn key_identifier_serial_and_public_key_are_read() {
-        // The serial number needs a leading zero in DER, and contains the bytes of the extension's object identifier.
+        // Use a serial number that could confuse a parser: it needs a leading zero in DER, and contains the bytes of
+        // the object identifier of the authority key identifier extension.
         let serial = [0, 0x87, 6, 3, 0x55, 0x1d, 0x23];
         let key = rcgen::KeyPair::generate().unwrap();
         let mut wanted = rcgen::CertificateParams::default();
         wanted.serial_number = Some(rcgen::SerialNumber::from_slice(&serial[1..]));
         wanted.key_identifier_method = rcgen::KeyIdMethod::PreSpecified(vec![7; 20]);
+
         assert_eq!(issuer_key_and_serial(wanted.self_signed(&key).unwrap().der()), None);
+
         wanted.use_authority_key_identifier_extension = true;
         let certificate = wanted.self_signed(&key).unwrap();
         assert_eq!(issuer_key_and_serial(certificate.der()), Some((vec![7; 20], serial.to_vec())));

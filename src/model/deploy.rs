@@ -1,4 +1,4 @@
-//! Deploys: what a backend tells the cluster about `scrimp restart`, and what the balancers answer.
+//! Deploys: what a backend reports to the cluster about `scrimp restart`, and what the balancers reply.
 
 use std::time::Duration;
 
@@ -8,13 +8,18 @@ use crate::alert::Line;
 use crate::backend::Section;
 use crate::name::{APP_NAME_BYTES_MAX, AppName, Port, Release};
 
-/// Maximum number of applications that a deploy watches or names. With more, a record might not fit into a datagram.
+/// Maximum number of applications that a deploy watches or lists. With more, the node's gossip record might not fit
+/// into a datagram.
 pub const DEPLOY_APPS_MAX: usize = 8;
-/// Maximum number of sections in a [`TrafficReport`], for the same reason.
+
+/// Maximum number of sections in a [`TrafficReport`], so that it fits into a datagram.
 pub const REPORTED_SECTIONS_MAX: usize = 8;
-/// Length of a new program's trial without `--watch`. A balancer needs up to 3 s to find that it cannot connect to it.
+
+/// How long a new program is on trial if `--watch` is not given. It must exceed the 3 s that a balancer may need to
+/// find that it cannot connect to the program.
 pub const TRIAL: Duration = Duration::from_secs(4);
-/// Maximum length of the reason for a failed deploy.
+
+/// Maximum length in bytes of the reason for a failed deploy.
 const REASON_BYTES_MAX: usize = 240;
 
 /// The deploys of one node.
@@ -22,10 +27,11 @@ const REASON_BYTES_MAX: usize = 240;
 pub struct Deploys {
     /// The applications whose traffic the balancers must report. Empty except during `scrimp restart --watch`.
     pub watched: Vec<Takeover>,
-    /// The last deploy that has ended.
+    /// The last deploy that has finished.
     #[serde(with = "crate::wire::part")]
     pub last: Option<Deploy>,
-    /// Whether a floating address does not answer this node, although its holder does.
+    /// Whether this node gets no response at a floating IP address, although the balancer that holds the address
+    /// responds at its own.
     pub misses_floating: bool,
 }
 
@@ -63,33 +69,36 @@ pub struct Takeover {
     pub old: Port,
     /// The port of the new program.
     pub new: Port,
-    /// `--deadline`: the new program is broken if a page is worse for this many seconds.
+    /// `--deadline`: the new program counts as broken if a page does worse than on the old program for this many
+    /// seconds.
     pub deadline_seconds: u16,
 }
 
-/// A deploy that has ended.
+/// A deploy that has finished.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Deploy {
-    /// Counts the deploys of this run of the node.
+    /// The sequence number of the deploy since the node started.
     pub number: u32,
-    /// The applications of the program. A worker has its own name here.
+    /// The applications of the program. For a worker, which has none, this is the worker's own name.
     pub apps: Vec<AppName>,
-    /// How it has ended.
+    /// How the deploy has finished.
     pub outcome: DeployOutcome,
     /// The release of the new program.
     pub release: Option<Release>,
-    /// The only evidence for a watched deploy that has succeeded without a judged request.
+    /// Set if a watched deploy has succeeded without any real request to judge it by. It says which check the program
+    /// has passed instead.
     pub only_check: Option<OnlyCheck>,
-    /// Why it has not succeeded. Only balancers learn this.
+    /// Why the deploy has not succeeded. Only balancers receive this.
     pub reason: Option<Line<REASON_BYTES_MAX>>,
 }
 
-/// The best check of a new program that got no request. Gossip encodes the position in this list.
+/// The strongest check that a new program has passed, if it got no real request.
+// Gossip encodes a variant by its index, so never reorder them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OnlyCheck {
     /// The program has passed a smoke test.
     SmokeTest,
-    /// The program has no smoke test, or fails it like the old one.
+    /// The program has passed only its health check: it has no smoke test, or fails it just as the old program does.
     HealthCheck,
 }
 
@@ -104,8 +113,8 @@ impl OnlyCheck {
     }
 }
 
-/// How a deploy has ended.
-// Gossip encodes the position in this list.
+/// How a deploy has finished.
+// Gossip encodes a variant by its index, so never reorder them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeployOutcome {
@@ -117,7 +126,7 @@ pub enum DeployOutcome {
     Failed,
 }
 
-/// The answer of one balancer to [`Deploys::watched`].
+/// The reply of one balancer to [`Deploys::watched`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TrafficReport {
     /// The balancer knows of no watch.
@@ -134,7 +143,7 @@ pub enum TrafficReport {
 pub struct TakeoverTraffic {
     /// The port of the new program.
     pub port: Port,
-    /// Grows with each report. Datagrams may arrive out of order.
+    /// Increases with each report, so that the receiver can detect datagrams that arrive out of order.
     pub sequence: u32,
     /// The number of requests that the new program got.
     pub requests: u32,
@@ -149,29 +158,30 @@ pub struct TakeoverTraffic {
 /// The state of the page checks of a new program, the best first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CheckState {
-    /// No check can undo the deploy.
+    /// No page check is in progress that could roll back the deploy.
     Normal,
-    /// A check runs, or is about to.
+    /// A page check is running, or is about to start.
     Checked,
-    /// A check has found it worse. It goes on when the old program gets the visitors.
+    /// A page check has found the new program worse than the old one. The check continues while the old program gets
+    /// the visitors.
     Avoided,
-    /// A check has proved it broken. The text is like `GET /cart answers 500`.
+    /// A page check has proved that the new program is broken. The string is like `GET /cart answers 500`.
     Broken(Line<200>),
 }
 
-/// The incidents of one section during a watch. The counts stop at 65,535.
+/// The incidents of one section during a watch. The counts saturate at 65,535.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SectionCounts {
     /// The new program's score in the split.
     pub score: i16,
     /// The requests that the new program has failed.
     pub failed: u16,
-    /// The requests that it has answered late or never.
+    /// The requests to which the new program has responded late or never.
     pub late: u16,
-    /// The requests that it has answered with 404, and that the old program has served.
+    /// The requests that got 404 from the new program, and that the old program has then served.
     pub missing: u16,
     /// The requests that the old program has failed.
     pub old_failed: u16,
-    /// The requests that it has answered late or never.
+    /// The requests to which the old program has responded late or never.
     pub old_late: u16,
 }

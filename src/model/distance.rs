@@ -3,27 +3,35 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// The time for which an echo counts.
+/// How long a measured round-trip time counts towards the minimum.
 const WINDOW: Duration = Duration::from_mins(1);
-/// A smaller change is not published, because each one computes the pools again.
+
+/// The smallest change of a distance that is published. Each published change rebuilds the pools, so jitter is ignored.
 const CHANGE_MIN: Duration = Duration::from_millis(1);
-/// A backend becomes far at more than this above the nearest one, and near again at less than [`NEAR_GAP`].
+
+/// A backend becomes far when its distance exceeds that of the nearest backend by more than this.
 const FAR_GAP: Duration = Duration::from_millis(10);
+
+/// A far backend becomes near again when it is less than this behind the nearest. The gap to [`FAR_GAP`] prevents
+/// flapping.
 const NEAR_GAP: Duration = Duration::from_millis(5);
 
-/// The shortest round trip of the last minute. The minimum ignores lost packets and busy processors.
+/// The shortest round-trip time to a member in the last minute. Using the minimum filters out lost packets and busy
+/// CPUs.
 #[derive(Debug, Default)]
 pub struct Distance {
-    /// The echoes that may still become the minimum, with their times. Later ones are longer.
+    /// The samples that may still become the minimum, each as the time of measurement and the round-trip time. Both
+    /// ascend, so the first is the current minimum.
     echoes: VecDeque<(Instant, Duration)>,
     published: Option<Duration>,
 }
 
 impl Distance {
-    /// Adds the round trip of an echo. Returns whether [`Distance::get`] has changed.
+    /// Adds the round-trip time of a probe. Returns whether [`Distance::get`] has changed.
     pub fn record(&mut self, round_trip: Duration, now: Instant) -> bool {
         self.echoes.retain(|(at, other)| *other < round_trip && now < *at + WINDOW);
         self.echoes.push_back((now, round_trip));
+
         let shortest = self.echoes.front().map_or(round_trip, |(_, shortest)| *shortest);
         let has_changed = self.published.is_none_or(|published| published.abs_diff(shortest) >= CHANGE_MIN);
         if has_changed {
@@ -32,14 +40,15 @@ impl Distance {
         has_changed
     }
 
-    /// Returns the distance to within 1 ms, or `None` before the first echo.
+    /// Returns the distance to within 1 ms, or `None` before the first sample.
     #[must_use]
     pub fn get(&self) -> Option<Duration> {
         self.published
     }
 }
 
-/// Whether a backend is far, if the nearest backend in use has the distance `nearest`.
+/// Whether a backend at `distance` is far, given the distance of the `nearest` backend in use. A backend whose distance
+/// is unknown is far.
 pub(crate) fn is_far(distance: Option<Duration>, nearest: Duration, was_far: bool) -> bool {
     distance.is_none_or(|distance| if was_far { distance >= nearest + NEAR_GAP } else { distance > nearest + FAR_GAP })
 }
@@ -69,7 +78,7 @@ mod tests {
     #[test]
     fn jitter_loss_and_pauses_move_no_backend() {
         let mut random = fastrand::Rng::with_seed(1);
-        // A lost request is repeated after 100 ms.
+        // Simulate 51 % packet loss: a lost probe is repeated after 100 ms, so its round trip takes 102 ms.
         assert_eq!(changes(|at| MS * if at > 0 && random.u32(..100) < 51 { 102 } else { 2 }), (0, false));
         assert_eq!(changes(|at| MS * if at % 100 > 95 { 2000 } else { 2 }), (0, false));
         assert_eq!(changes(|at| MS * (4 + at / 130 % 2 * 4)), (0, false));

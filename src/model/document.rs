@@ -41,7 +41,7 @@ pub const DOCUMENT_BYTES_MAX: usize = 64 * 1024;
 /// The documents that a balancer offers to the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Documents {
-    /// The digest of the document that lists the others.
+    /// The digest of the index, which is the document that lists all other documents.
     pub index: DocumentDigest,
     /// All documents.
     pub all: HashMap<DocumentDigest, Arc<[u8]>>,

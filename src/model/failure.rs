@@ -1,4 +1,4 @@
-//! An error as data: a text, a cause and a remedy.
+//! An error as data: a message, a cause and a hint on how to fix it (the remedy).
 
 use std::error::Error;
 use std::{fmt, io};
@@ -7,8 +7,9 @@ use serde::{Deserialize, Serialize};
 
 /// An error for the user. It is displayed as `TEXT: CAUSE. What to do: REMEDY`.
 ///
-/// Only `Display` joins the parts, and nothing splits them again. So a quotation of foreign text cannot become the remedy. In JSON
-/// it is the displayed sentence. Another node or process gets its [parts](Failure::into_parts).
+/// The parts stay separate until `Display` joins them, and no code parses the result. Text that is quoted from another
+/// program can therefore never pose as the remedy. JSON has the displayed sentence. To send a failure to another node
+/// or process, use its [parts](Failure::into_parts).
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "String", into = "Box<str>")]
 pub struct Failure {
@@ -19,26 +20,26 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Creates a failure with what the user should do. `From` creates one without.
+    /// Creates a failure with a hint on what the user should do. Use `From` for a failure without a hint.
     #[must_use]
     pub fn new(text: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self::from(text.into()).with_remedy(remedy)
     }
 
-    /// Returns the failure inside an error of the system, or else one with its text.
+    /// Returns the `Failure` that an I/O error wraps, or else a new one with the error's message.
     #[must_use]
     pub fn of(error: &io::Error) -> Self {
         let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Self>());
         inner.cloned().unwrap_or_else(|| error.to_string().into())
     }
 
-    /// Returns a failure with this one as its cause, and with the same remedy.
+    /// Wraps this failure in a new one with the message `text`. This one becomes the cause, and the remedy is kept.
     #[must_use]
     pub fn context(&self, text: impl Into<String>) -> Self {
         Self { text: text.into(), cause: Some(self.description()), remedy: self.remedy.clone() }
     }
 
-    /// Changes the description, for example to put its subject before it, or to hide secrets.
+    /// Returns a copy whose description is passed through `change`, for example to add a prefix or to hide secrets.
     #[must_use]
     pub fn reword(&self, change: impl FnOnce(String) -> String) -> Self {
         Self { text: change(self.description()), cause: None, remedy: self.remedy.clone() }
@@ -50,7 +51,7 @@ impl Failure {
         Self { remedy: Some(remedy.into()), ..self }
     }
 
-    /// Adds a remedy, unless the cause has brought one.
+    /// Sets the remedy, unless the failure already has one.
     #[must_use]
     pub fn or_remedy(self, remedy: impl Into<String>) -> Self {
         if self.remedy.is_some() { self } else { self.with_remedy(remedy) }
@@ -62,7 +63,7 @@ impl Failure {
         (self.description(), self.remedy)
     }
 
-    /// Returns the text with the cause.
+    /// Returns the message followed by the cause, without the remedy.
     #[must_use]
     pub fn description(&self) -> String {
         self.cause.as_ref().map_or_else(|| self.text.clone(), |cause| format!("{}: {cause}", self.text))

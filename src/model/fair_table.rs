@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Values of type `T`, each with an owner of type `O`.
 #[derive(Debug)]
 pub struct FairTable<O, T> {
-    /// The values of each owner by their numbers, which grow. Each owner has at least one value.
+    /// The values of each owner, keyed by their sequence number of insertion. Owners without values are removed.
     owners: BTreeMap<O, BTreeMap<u64, T>>,
-    /// For each owner, the count of its values and the number of its oldest. The largest owner is last.
+    /// For each owner, the count of its values and the sequence number of its oldest value. The owner with the most
+    /// values sorts last.
     ranking: BTreeSet<(usize, Reverse<u64>, O)>,
     len: usize,
     last_number: u64,
@@ -27,11 +28,11 @@ pub struct Key<O> {
 /// The owner with the most entries. Among equals, it is the one with the oldest entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Largest<O> {
-    /// The number of its entries.
+    /// The number of the owner's entries.
     pub count: usize,
-    /// The entry that it has added first.
+    /// The owner's oldest entry.
     pub oldest: Key<O>,
-    /// The entry that it has added last.
+    /// The owner's newest entry.
     pub newest: Key<O>,
 }
 
@@ -72,7 +73,7 @@ impl<O: Copy + Ord, T> FairTable<O, T> {
         self.change(key.owner, |values| values.remove(&key.number))
     }
 
-    /// Removes the oldest entry of the largest owner if there are more than `limit` entries.
+    /// If there are more than `limit` entries, removes and returns the oldest entry of the owner that has the most.
     pub fn evict_above(&mut self, limit: usize) -> Option<T> {
         if self.len <= limit {
             return None;
@@ -89,9 +90,11 @@ impl<O: Copy + Ord, T> FairTable<O, T> {
         if let Some(old) = rank(&values) {
             self.ranking.remove(&old);
         }
+
         self.len -= values.len();
         let removed = change(&mut values);
         self.len += values.len();
+
         if let Some(new) = rank(&values) {
             self.ranking.insert(new);
             self.owners.insert(owner, values);
@@ -117,6 +120,7 @@ mod tests {
         for value in 1..100 {
             assert_eq!(add(&mut table, 2, value), (value >= 8).then(|| value - 7));
         }
+
         assert_eq!(add(&mut table, 3, 100), Some(93), "a new owner takes an entry of the flood");
         assert_eq!([1, 2, 3, 4].map(|owner| table.count_of(owner)), [1, 6, 1, 0]);
         assert_eq!(table.remove(table.largest().unwrap().newest), Some(99));
@@ -130,6 +134,7 @@ mod tests {
             assert_eq!(add(&mut table, owner, owner), owner.checked_sub(8));
         }
         assert_eq!((table.count(), table.owners.len(), table.ranking.len()), (8, 8, 8));
+
         while table.evict_above(0).is_some() {}
         assert_eq!((table.count(), table.owners.len(), table.ranking.len()), (0, 0, 0));
     }

@@ -8,22 +8,23 @@ use serde::{Deserialize, Serialize};
 use crate::app::App;
 use crate::name::{AppName, DomainPattern, NodeName};
 
-/// Maximum size of the encoded rights. The other parts of a pass take up to 160 of its 648 bytes.
+/// Maximum size in bytes of encoded [`Rights`]. The other parts of a pass take up to 160 of its 648 bytes.
 const RIGHTS_BYTES_MAX: usize = 481;
 
-/// The rights of a backend. The default allows all public applications, and no internal one.
+/// The permissions of a backend. The default allows all public applications, and no internal one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "EncodedRights", into = "EncodedRights")]
 pub struct Rights {
-    /// The domains that its public applications may have. `None` allows all public applications.
+    /// The domains that the backend's public applications may have. `None` allows all public applications.
     pub domains: Option<Vec<DomainPattern>>,
-    /// The internal applications that it may offer.
+    /// The internal applications that the backend may offer.
     pub offers: Vec<AppName>,
-    /// The internal applications that it may connect to.
+    /// The internal applications that the backend may connect to.
     pub uses: Vec<AppName>,
 }
 
-/// The first two variants have the bytes of an `Option`. Keys are derived from these bytes, so they must never change.
+/// The wire format of [`Rights`]. Backend keys are derived from these bytes, so they must never change. The first two
+/// variants are encoded like an `Option` of the domains.
 #[derive(Serialize, Deserialize)]
 enum EncodedRights {
     AnyDomain,
@@ -52,17 +53,17 @@ impl From<EncodedRights> for Rights {
 }
 
 impl Rights {
-    /// Returns the rights to offer these domains, and nothing else.
+    /// Returns the permission to offer these domains, and nothing else.
     #[must_use]
     pub fn for_domains(domains: Vec<DomainPattern>) -> Self {
         Self { domains: Some(domains), ..Self::default() }
     }
 
-    /// Parses the values of `--domain`, `--offer` and `--use`. Returns `None` if there is none. Without a domain, no public
-    /// application is allowed. The domain `*` allows all.
+    /// Parses the values of `--domain`, `--offer` and `--use`. Returns `None` if all three lists are empty. Without a
+    /// domain, no public application is allowed. The domain `*` allows all.
     ///
     /// # Errors
-    /// If a value is invalid, if `*` is not the only domain, or if the rights do not fit into a pass.
+    /// If a value is invalid, if `*` is not the only domain, or if the permissions do not fit into a pass.
     pub fn parse<T: AsRef<str>>(domains: &[T], offers: &[T], uses: &[T]) -> Result<Option<Self>, String> {
         fn list<N: std::str::FromStr<Err: fmt::Display>>(
             flag: &str,
@@ -70,6 +71,7 @@ impl Rights {
         ) -> Result<Vec<N>, String> {
             values.iter().map(|value| value.as_ref().parse().map_err(|error| format!("--{flag}: {error}"))).collect()
         }
+
         if domains.is_empty() && offers.is_empty() && uses.is_empty() {
             return Ok(None);
         }
@@ -83,10 +85,10 @@ impl Rights {
         Self { domains, offers: list("offer", offers)?, uses: list("use", uses)? }.within_limit().map(Some)
     }
 
-    /// Returns these rights together with `more`.
+    /// Returns the union of these permissions and `more`.
     ///
     /// # Errors
-    /// If they do not fit into a pass.
+    /// If the union does not fit into a pass.
     pub fn and(self, more: Self) -> Result<Self, String> {
         fn join<T: PartialEq>(mut old: Vec<T>, new: Vec<T>) -> Vec<T> {
             for one in new {
@@ -96,15 +98,17 @@ impl Rights {
             }
             old
         }
+
         let domains = self.domains.zip(more.domains).map(|(old, new)| join(old, new));
         Self { domains, offers: join(self.offers, more.offers), uses: join(self.uses, more.uses) }.within_limit()
     }
 
-    /// Whether both rights concern a common domain or internal application.
+    /// Whether these permissions and `other` have a domain or an internal application in common.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let shares_domain = self.domains.as_ref().zip(other.domains.as_ref()).is_none_or(|(own, theirs)| {
             own.iter().any(|one| theirs.iter().any(|other| one.covers(other) || other.covers(one)))
         });
+
         shares_domain
             || self.uses.iter().chain(&self.offers).any(|app| other.uses.contains(app) || other.offers.contains(app))
     }
@@ -120,7 +124,7 @@ impl Rights {
         Ok(self)
     }
 
-    /// Returns the arguments of `scrimp invite` that give these rights, as pairs of flag and value.
+    /// Returns the arguments of `scrimp invite` that grant these permissions, as pairs of flag and value.
     #[must_use]
     pub fn flags(&self) -> Vec<(&'static str, String)> {
         let mut flags = match &self.domains {
@@ -132,7 +136,7 @@ impl Rights {
         flags
     }
 
-    /// Adds the rights that `app` needs.
+    /// Adds the permissions that are needed to offer `app`.
     pub fn allow(&mut self, app: &App) {
         if app.is_internal() {
             self.offers.push(app.name.clone());
@@ -145,11 +149,13 @@ impl Rights {
                 let new: Vec<DomainPattern> = app.domains.iter().filter(is_new).cloned().collect();
                 domains.extend(new);
             }
+            // An application without domains needs the permission for all domains.
             domains => *domains = None,
         }
     }
 
-    /// Returns the steps that give these rights to the backend `node`, as the end of a sentence.
+    /// Returns the instructions for granting these permissions to the backend `node`, as a clause for the end of a
+    /// message.
     #[must_use]
     pub fn renewal(&self, node: &NodeName) -> String {
         let flag = |(flag, value): (&str, String)| {
@@ -161,31 +167,34 @@ impl Rights {
         )
     }
 
-    /// Names each part of `app` that these rights do not allow: a domain, "an application without a domain", or the
-    /// internal application. With any of them, balancers refuse the whole application.
+    /// Describes each part of `app` that these permissions do not allow: a domain, "an application without a domain",
+    /// or the internal application. Unless the list is empty, balancers reject the whole application.
     #[must_use]
     pub fn forbidden(&self, app: &App) -> Vec<String> {
         if app.is_internal() {
             let is_allowed = self.offers.contains(&app.name);
             return if is_allowed { Vec::new() } else { vec![format!("the internal application {}", app.name)] };
         }
+
         let Some(allowed) = &self.domains else { return Vec::new() };
         let foreign = app.domains.iter().filter(|domain| !allowed.iter().any(|allowed| allowed.covers(domain)));
         let mut parts: Vec<String> = foreign.map(ToString::to_string).collect();
-        // It would get the clients of any domain.
+
+        // An application without a domain would get the clients of any domain, so it needs the permission for all
+        // domains.
         if app.domains.is_empty() || !app.has_domains() {
             parts.push("an application without a domain".to_owned());
         }
         parts
     }
 
-    /// Whether `app` is refused, and would be allowed as an internal application.
+    /// Whether `app` is forbidden as it is, but would be allowed if it were internal.
     #[must_use]
     pub fn lacks_internal(&self, app: &App) -> bool {
         self.offers.contains(&app.name) && !self.forbidden(app).is_empty()
     }
 
-    /// Names what may be offered: `example.com, the internal application db`.
+    /// Describes what these permissions allow to offer, like `example.com, the internal application db`.
     #[must_use]
     pub fn offers_text(&self) -> String {
         let mut parts: Vec<String> = match &self.domains {
@@ -219,15 +228,15 @@ impl fmt::Display for Rights {
 pub enum Terms {
     /// One machine can become a balancer within this time.
     Balancer(Duration),
-    /// One machine can become a backend within this time. With `None`, a new backend gets the default rights, and a
-    /// renewed one keeps its own.
+    /// One machine can become a backend within this time. With `None`, a new backend gets the default permissions, and
+    /// a renewed one keeps its own.
     Backend(Duration, Option<Rights>),
-    /// The backend with this name can get a new key within this time, if it proves its old one. With `None`, it keeps its
-    /// rights.
+    /// The backend with this name can get a new key within this time, if it proves that it has its old one. With
+    /// `None`, it keeps its permissions.
     Renewal(Duration, NodeName, Option<Rights>),
-    /// Like `Renewal`, with these rights in addition to those that the backend has now.
+    /// Like `Renewal`, but adds these permissions to those that the backend already has.
     Extension(Duration, NodeName, Rights),
-    /// Any number of machines can become backends, until this name is removed.
+    /// Any number of machines can become backends, until the invitation's name is removed with `scrimp remove`.
     Reusable(NodeName, Rights),
 }
 
@@ -240,6 +249,7 @@ mod tests {
     fn longest_rights_fit_into_a_pass() {
         let rights = |count| Rights::parse(&vec!["a"; count], &["db"], &["db"]);
         let count = (1..1000).take_while(|count| rights(*count).is_ok()).last().unwrap();
+
         let node = IssuedName {
             name: "n".repeat(64).parse().unwrap(),
             key: crate::key::KeyId::default(),
@@ -247,6 +257,7 @@ mod tests {
         };
         let origin = Origin::Reusable(node.clone());
         let pass = Pass { id: [255; 16], node, origin, rights: rights(count).unwrap().unwrap() };
+
         assert_eq!(Pass::decode(&pass.encode()), Some(pass));
     }
 

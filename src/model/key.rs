@@ -10,10 +10,11 @@ use serde::{Deserialize, Serialize};
 pub struct ClusterKey(pub [u8; 32]);
 
 impl ClusterKey {
-    /// The key of a cluster without a key file. Everybody knows it, so such a cluster may use only loopback addresses.
+    /// The key of a cluster without a key file. It is publicly known, so such a cluster may use only loopback
+    /// addresses.
     pub const PUBLIC: Self = Self([0; 32]);
 
-    /// Returns the public id of the key, for texts that must not contain the key itself.
+    /// Returns the public id of the key, for messages and files that must not contain the key itself.
     #[must_use]
     pub fn id(&self) -> KeyId {
         let [a, b, c, d, ..] = derive(&self.0, "key id", &[]);
@@ -38,8 +39,8 @@ impl fmt::Display for KeyId {
 }
 
 /// Derives a key from `secret` with HKDF-SHA256 (RFC 5869). Each use has its own `purpose`, which must not contain a
-/// zero byte. The parts of `context` are joined, so only the last one may vary in length. Add a new purpose to
-/// `deploy/docs/protocol.md`.
+/// zero byte. The parts of `context` are concatenated without separators, so only the last one may vary in length.
+/// Document each new purpose in `deploy/docs/protocol.md`.
 #[must_use]
 pub fn derive(secret: &[u8], purpose: &str, context: &[&[u8]]) -> [u8; 32] {
     let info = [&[purpose.as_bytes(), &[0]], context].concat();

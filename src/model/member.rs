@@ -54,9 +54,10 @@ impl Role {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// The member answers.
+    /// The member responds.
     Alive,
-    /// The member did not answer another member. It is still active, and can refute the suspicion for a few seconds.
+    /// The member did not respond to another member's probe. It is still active, and can refute the suspicion for a few
+    /// seconds.
     Suspect,
     /// The member did not refute a suspicion.
     Down,
@@ -83,16 +84,17 @@ impl MemberState {
     }
 }
 
-/// Result of this node's own probes of a member. Only balancers probe: each other, and members with applications.
+/// Result of this node's own probes of a member. Only balancers send probes, to each other and to members with
+/// applications.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reach {
     /// No result: the member is not probed, or not for long enough.
     #[default]
     Unknown,
-    /// The member answers this node.
+    /// The member responds to this node.
     Answers,
-    /// The member has not answered this node for more than one second.
+    /// The member has not responded to this node for more than one second.
     Silent,
 }
 
@@ -117,7 +119,7 @@ pub struct Member {
     pub name: Option<NodeName>,
     /// The role, or `None` until the member's record has arrived.
     pub role: Option<Role>,
-    /// The address for gossip. Its applications have the same IP address.
+    /// The address for gossip. The member's applications have the same IP address.
     pub address: SocketAddr,
     /// The state in gossip.
     pub state: MemberState,
@@ -125,34 +127,37 @@ pub struct Member {
     pub since: SystemTime,
     /// The result of this node's own probes.
     pub reach: Reach,
-    /// The shortest round trip of these probes in the last minute: see [`Distance`](crate::distance::Distance). Zero for
-    /// this node, and `None` for a member that has answered none.
+    /// The shortest round-trip time of this node's probes in the last minute: see
+    /// [`Distance`](crate::distance::Distance). Zero for this node, and `None` for a member that has not responded to
+    /// any.
     pub distance: Option<Duration>,
-    /// Whether it is a balancer that still serves, but is about to stop.
+    /// Whether the member is a balancer that still serves, but is about to stop.
     pub is_stopping: bool,
-    /// Its version of scrimp, or `None` until the member's record has arrived.
+    /// The member's version of scrimp, or `None` until its record has arrived.
     pub version: Option<Release>,
-    /// The deploys of its program.
+    /// The deploys of the member's programs.
     pub deploys: Deploys,
-    /// Its pass, or `None` until its key has proved it. Listed backends have none.
+    /// The member's pass, or `None` until it has proved that it has the matching key. Backends from service discovery
+    /// or a static list have none.
     pub pass: Option<Arc<Pass>>,
-    /// Whether `address` is that of a router that translates addresses. Other machines may share it.
+    /// Whether `address` belongs to a NAT router, so that other machines may share it.
     pub is_behind_nat: bool,
-    /// The applications that it offers, or `None` until the offer has arrived.
+    /// The applications that the member offers, or `None` until the offer has arrived.
     pub offer: Option<Arc<Offer>>,
 }
 
-/// The owner of a budget and of a rate limit. All runs with one key share them.
+/// The identity against which a member's memory budget and rate limit are counted. All runs of a node with the same key
+/// share them, so a restart resets neither.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Owner {
-    /// The member's key.
+    /// A member with a verified key, identified by its pass.
     Key(crate::pass::PassDigest),
     /// A member whose key is not known.
     Run(NodeId),
 }
 
 impl Member {
-    /// Returns the owner of its limits.
+    /// Returns the identity against which the member's limits are counted.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.pass.as_ref().map_or(Owner::Run(self.id), |pass| Owner::Key(pass.digest()))
@@ -184,7 +189,8 @@ impl Member {
         self.state.is_active() || (self.state == MemberState::Down && self.reach == Reach::Answers)
     }
 
-    /// Whether its pass allows only certain domains. Other sites do not trust such a backend.
+    /// Whether the member's pass allows only certain domains. Such a backend is not trusted with the sites of other
+    /// domains.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.pass.as_ref().is_some_and(|pass| pass.rights.domains.is_some())
@@ -215,7 +221,7 @@ impl Roster {
         self.members.iter().filter(|member| member.state.is_active() && member.role == Some(role)).count()
     }
 
-    /// Returns whether a backend with another IP address than this node's answers its probes.
+    /// Returns whether a backend with another IP address than this node's responds to this node's probes.
     #[must_use]
     pub fn reaches_remote_backend(&self) -> bool {
         let own = self.this_node().map(|me| me.address.ip());
@@ -227,8 +233,8 @@ impl Roster {
         })
     }
 
-    /// Returns the members that are down without having left, and do not answer this node. A node has returned if a
-    /// member with its name and role is there or has left since, whatever its id and address are.
+    /// Returns the members that are down without having left, and do not respond to this node. A member is not listed
+    /// if another run with its name and role is running or has left since, whatever that run's id and address are.
     #[must_use]
     pub fn vanished(&self) -> Vec<&Member> {
         self.last_runs().filter(|run| run.state == MemberState::Down && !run.is_running()).collect()
@@ -277,6 +283,7 @@ mod testing {
                 role: Some(Role::Balancer),
                 ..Member::new(NodeId(0), SocketAddr::from((balancer_ip, 7377)))
             };
+
             Self { cluster: "test".parse().unwrap(), me: me.id, members: vec![me, member] }
         }
     }
@@ -312,6 +319,7 @@ mod tests {
             since: SystemTime::UNIX_EPOCH + Duration::from_secs(second),
             ..template.clone()
         };
+
         for (runs, expected) in [
             (vec![run(Down, 1)], Some(1)),
             (vec![run(Left, 1)], None),

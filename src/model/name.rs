@@ -11,7 +11,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A name that was refused, with the expected form.
+/// The error for an invalid name, with the expected form.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{what} {given:?} is not valid: {expected}")]
 pub struct NameError {
@@ -22,7 +22,7 @@ pub struct NameError {
 
 impl NameError {
     fn new(what: &'static str, given: &str, expected: &'static str) -> Self {
-        // Limits the length of error messages.
+        // The input is quoted in the message, so hide the secrets of a URL and limit its length.
         let given = crate::redact::url(given).chars().take(80).collect();
         Self { what, given, expected }
     }
@@ -87,7 +87,7 @@ checked_word!(
 );
 
 checked_word!(
-    /// The name of a site: of one file with programs and applications. It has the form of an [`AppName`].
+    /// The name of a site, which is one file with programs and applications. It has the form of an [`AppName`].
     SiteName,
     "site name",
     |text| text.parse::<AppName>().is_ok(),
@@ -131,7 +131,8 @@ fn is_word(text: &str, length_max: usize, signs: &[u8]) -> bool {
 }
 
 checked_word!(
-    /// The name of a node: `[A-Za-z0-9._-]{1,64}`, not starting with a dot or `-`. A script may pass it to `ssh`.
+    /// The name of a node: `[A-Za-z0-9._-]{1,64}`, not starting with a dot or `-`. A script can therefore pass it to
+    /// `ssh` without it being read as an option.
     NodeName,
     "node name",
     |text| is_plain_word(text, 64) && !text.starts_with('-'),
@@ -186,7 +187,7 @@ impl PathPrefix {
         head.eq_ignore_ascii_case(prefix) && (rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// Whether `path` is this very path, in any case, with or without a final slash.
+    /// Whether `path` equals this prefix, ignoring case and a trailing slash.
     #[must_use]
     pub fn is_any_case(&self, path: &str) -> bool {
         self.0.trim_end_matches('/').eq_ignore_ascii_case(path.trim_end_matches('/'))
@@ -224,6 +225,7 @@ fn is_path_prefix(text: &str) -> bool {
     let Some(rest) = text.strip_prefix('/') else {
         return false;
     };
+
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     text.len() <= PATH_BYTES_MAX
         && (text == "/"
@@ -255,6 +257,7 @@ impl Hostname {
                 && !label.ends_with('-')
                 && label.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_'))
         };
+
         if name.len() <= 253 && name.split('.').all(is_label) {
             Ok(Self(name.into()))
         } else {
@@ -299,7 +302,7 @@ impl fmt::Display for Hostname {
 pub enum Host {
     /// An address.
     Ip(IpAddr),
-    /// A name, for the system's resolver.
+    /// A host name, which the system's resolver looks up.
     Name(Hostname),
 }
 
@@ -428,6 +431,7 @@ mod tests {
     fn host_names_are_those_of_browsers() {
         assert_eq!("WWW.Example.com.".parse::<Hostname>().unwrap().as_str(), "www.example.com");
         assert!("my_app.example.com".parse::<Hostname>().is_ok());
+
         for bad in ["-a.com", "_", "_a.com", "a-.com", "a..com", ".com", &"a".repeat(64), &"a.".repeat(128)] {
             assert!(bad.parse::<Hostname>().is_err(), "{bad:?}");
         }
@@ -440,6 +444,7 @@ mod tests {
         assert_eq!(ascii("münchen.example").unwrap(), "xn--mnchen-3ya.example");
         assert_eq!(ascii("*.MU\u{308}NCHEN.example.").unwrap(), "*.xn--mnchen-3ya.example");
         assert_eq!(ascii("straße.example").unwrap(), "xn--strae-oqa.example");
+
         for invalid in ["mün chen.example", "ü..example", &"ü".repeat(100), &"ü".repeat(10_000)] {
             assert_eq!(ascii(invalid), None, "{invalid:.20}");
         }
@@ -470,6 +475,7 @@ mod tests {
         assert!(api.covers("/api") && api.covers("/api/") && api.covers("/api/x"));
         assert!(!api.covers("/apix") && !api.covers("/"));
         assert!(PathPrefix::root().covers("/") && PathPrefix::root().covers("/x"));
+
         for bad in ["", "api", "//", "/a//b", "/../a", "/a/./b", "/a%2f", "/a b"] {
             assert!(bad.parse::<PathPrefix>().is_err(), "{bad:?}");
         }

@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-/// Mask of an IPv6 /64 network. Its addresses count as one, since a host can use any number of them.
+/// Mask of an IPv6 /64 network. All its addresses count as one client, because a host can use any number of them.
 const NETWORK_MASK_V6: u128 = !0 << 64;
 
-/// Returns the address that stands for `client` in all limits: itself, or its /64 network for IPv6.
+/// Returns the address under which `client` is counted in all limits: its own for IPv4, or its /64 network for IPv6.
 #[must_use]
 pub fn network(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
@@ -14,7 +14,7 @@ pub fn network(client: IpAddr) -> IpAddr {
     }
 }
 
-/// Normalises an address: IPv6-mapped addresses become IPv4, and flow and scope are dropped.
+/// Normalises an address: an IPv4-mapped IPv6 address becomes IPv4, and the flow label and scope id are dropped.
 #[must_use]
 pub fn plain(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())

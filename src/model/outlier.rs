@@ -1,5 +1,5 @@
-//! The findings about backends that pass their health checks, but fail requests. The crate `scrimp-judge` makes them, and
-//! the pools apply them.
+//! The findings about backends that pass their health checks, but fail requests. The crate `scrimp-judge` produces
+//! them, and the pools apply them.
 
 mod split;
 
@@ -17,18 +17,18 @@ use crate::pool::EndpointKey;
 pub struct Findings {
     /// The backends that should get no visitors.
     pub outliers: BTreeMap<EndpointKey, Outlier>,
-    /// The splits in progress, by their suspects.
+    /// The A/B tests in progress, keyed by the suspected backend.
     pub splits: BTreeMap<EndpointKey, Arc<Split>>,
     /// The worst symptom of each application on each machine.
     pub symptoms: BTreeMap<(AppName, NodeName), Symptom>,
 }
 
-/// A backend that is worse than another one. The order is that of ejection.
+/// A backend that does worse than another one of its pool. Outliers sort in the order in which they are ejected.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Outlier {
-    /// How broken it is.
+    /// How broken the backend is.
     pub severity: Severity,
-    /// When it was found.
+    /// When the backend was found to be an outlier.
     pub since: Instant,
     /// The evidence as a clause, such as `GET /cart answers 500`.
     pub reason: String,
@@ -41,29 +41,31 @@ pub enum Severity {
     SmokeTest,
     /// The backend fails other requests.
     Requests,
-    /// The backend is slow, and is avoided until a page check has ended. The status does not list that.
+    /// The backend is slow, and is avoided until a page check has finished. `scrimp status` does not list this as a
+    /// problem.
     Unproven,
 }
 
-/// A harm to visitors that no ejection can end. An earlier variant explains the later ones.
+/// A problem for visitors that ejecting a backend cannot fix. The variants are ordered from cause to effect: an earlier
+/// one can explain the later ones.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Symptom {
-    /// A page of the smoke test fails. The text is a clause that names it.
+    /// A page of the smoke test fails. The string is a clause that describes the page and its failure.
     SmokeTestFails(String),
     /// The backends are at their limit of `connections`.
     Full {
-        /// The share of requests that found no room in the last 5 s.
+        /// The percentage of requests in the last 5 s that found all backends at their limit.
         percent: u64,
         /// Whether a backend has `challenge`.
         has_challenge: bool,
     },
-    /// The machine answers fewer than half of its requests.
+    /// The machine responds to fewer than half of its requests.
     PilingUp {
-        /// The share of requests that were answered in the last 5 s.
+        /// The percentage of requests in the last 5 s that got a response.
         percent: u64,
     },
-    /// A page of the smoke test gets no answer.
+    /// A page of the smoke test gets no response.
     SmokeTestHangs(String),
-    /// A path that has worked fails, or gets no answer.
+    /// A path that used to work fails, or gets no response.
     PageFails(String),
 }

@@ -17,30 +17,31 @@ use crate::invitation::Rights;
 use crate::key::{ClusterKey, KeyId, derive};
 use crate::name::{AppName, NodeName};
 
-/// Maximum length of an encoded pass. It must fit into a datagram beside the node's record.
+/// Maximum length of an encoded pass in bytes. It must fit into one datagram together with the node's record.
 pub const PASS_BYTES_MAX: usize = 648;
 
-/// Says who a node is and what it may offer. It is not a secret.
+/// The identity and the permissions of a node. It is not a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pass {
-    /// Makes passes with the same name differ.
+    /// Distinguishes passes that have the same name.
     pub id: [u8; 16],
     /// The name of the node.
     pub node: IssuedName,
     /// How the node got the pass.
     pub origin: Origin,
-    /// The domains and internal applications of its invitation. A node with the cluster key may do all.
+    /// The domains and internal applications that the node's invitation allows. Ignored for a node with the cluster
+    /// key, which may do everything.
     pub rights: Rights,
 }
 
 /// How a node got its pass.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// The node has the cluster key and has issued the pass itself. It cannot be removed.
+    /// The node has the cluster key and has issued the pass itself. `scrimp remove` cannot revoke such a pass.
     ClusterKey,
-    /// It has used an invitation for one machine.
+    /// The node has joined with an invitation for one machine.
     Invitation,
-    /// It has used the reusable invitation with this name.
+    /// The node has joined with the reusable invitation of this name.
     Reusable(IssuedName),
 }
 
@@ -49,9 +50,9 @@ pub enum Origin {
 pub struct IssuedName {
     /// The name.
     pub name: NodeName,
-    /// The cluster key under which it was issued. It has no meaning for a node that has the cluster key.
+    /// The cluster key under which the name was issued. It has no meaning for a node that has the cluster key.
     pub key: KeyId,
-    /// How often the name had been removed under that key before: see [`Removals`].
+    /// How often the name had been removed under `key` before it was issued: see [`Removals`].
     pub generation: u32,
 }
 
@@ -74,8 +75,8 @@ impl Pass {
         postcard::to_allocvec(self).expect("a pass has only lists, texts and numbers")
     }
 
-    /// Decodes a pass. Returns `None` if it is malformed, too long, or not in its only valid encoding. A second encoding
-    /// would have another digest.
+    /// Decodes a pass. Returns `None` if it is malformed, too long, or not in its canonical encoding. A pass is
+    /// identified by the digest of its bytes, so it must have only one encoding.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() > PASS_BYTES_MAX {
@@ -86,7 +87,7 @@ impl Pass {
         (pass.encode() == bytes).then_some(pass)
     }
 
-    /// Like [`Pass::decode`], but ignores the bytes behind the pass.
+    /// Like [`Pass::decode`], but ignores the bytes after the pass.
     #[must_use]
     pub fn decode_first(bytes: &[u8]) -> Option<Self> {
         let (_, rest): (Self, _) = postcard::take_from_bytes(bytes).ok()?;
@@ -134,7 +135,7 @@ impl fmt::Debug for BackendKey {
     }
 }
 
-/// Everything with which a node proves who it is.
+/// The pass and the keys with which a node authenticates itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Credentials {
     /// The node's pass.
@@ -151,9 +152,11 @@ impl Credentials {
     #[must_use]
     pub fn self_issued(cluster_keys: &[ClusterKey], name: &NodeName, address: SocketAddr) -> Self {
         let cluster_keys = if cluster_keys.is_empty() { &[ClusterKey::PUBLIC] } else { cluster_keys };
+
         let node = IssuedName { name: name.clone(), key: KeyId::default(), generation: 0 };
         let id = digest_of(address.to_string().as_bytes());
         let pass = Arc::new(Pass { id, node, origin: Origin::ClusterKey, rights: Rights::default() });
+
         Self { key: BackendKey::of(pass.digest(), &cluster_keys[0]), pass, cluster_keys: cluster_keys.to_vec() }
     }
 
@@ -175,8 +178,8 @@ pub type Generations = BTreeMap<NodeName, u32>;
 
 /// How often each name was removed with `scrimp remove`. A pass from an earlier generation of its name is invalid.
 ///
-/// Each cluster key has a list of its own, which ends with that key, like its passes. So the thief of a key cannot fill the
-/// list of the next one.
+/// Each cluster key has its own list, which is discarded with that key, like its passes. An attacker who has stolen a
+/// key therefore cannot fill the list of the next key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Removals(BTreeMap<KeyId, Generations>);
 
@@ -184,7 +187,7 @@ impl Removals {
     /// Maximum number of names under one key. Removals are never pruned: at ten a day, this lasts for 13 years.
     pub const NAMES_MAX: usize = 50_000;
 
-    /// Creates the removals with one list.
+    /// Creates removals that have only the list `names` for `key`.
     #[must_use]
     pub fn of(key: KeyId, names: impl IntoIterator<Item = (NodeName, u32)>) -> Self {
         let mut removals = Self::default();
@@ -192,19 +195,19 @@ impl Removals {
         removals
     }
 
-    /// Returns the list of each key. None is empty.
+    /// Returns the list of removed names for each key. No list is empty.
     pub fn lists(&self) -> impl Iterator<Item = (KeyId, &Generations)> {
         self.0.iter().map(|(key, names)| (*key, names))
     }
 
-    /// Returns the lists of the keys that `is_wanted`.
+    /// Returns only the lists of those keys for which `is_wanted` is true.
     #[must_use]
     pub fn only(&self, is_wanted: impl Fn(KeyId) -> bool) -> Self {
         Self(self.lists().filter(|(key, _)| is_wanted(*key)).map(|(key, names)| (key, names.clone())).collect())
     }
 
-    /// Takes the higher generation of each name, and returns the names that have changed. New names beyond
-    /// [`Removals::NAMES_MAX`] are left out.
+    /// Merges `other` by taking the higher generation of each name, and returns the names that have changed. New names
+    /// beyond [`Removals::NAMES_MAX`] are left out.
     pub fn merge(&mut self, other: &Self) -> BTreeSet<NodeName> {
         let mut changed = BTreeSet::new();
         for (key, name, generation) in other.entries() {
@@ -246,7 +249,7 @@ impl Removals {
         other.entries().all(|(key, name, generation)| self.generation(key, name) >= generation)
     }
 
-    /// Returns `name` in its present generation under `key`.
+    /// Returns `name` with its current generation under `key`.
     #[must_use]
     pub fn issue(&self, key: KeyId, name: &NodeName) -> IssuedName {
         IssuedName { name: name.clone(), key, generation: self.generation(key, name) }
@@ -266,7 +269,7 @@ impl Removals {
         self.generation(issued.key, &issued.name) > issued.generation
     }
 
-    /// Whether the node was removed, or the reusable invitation that it has used.
+    /// Whether the pass is revoked, because its node or the reusable invitation that it came from was removed.
     #[must_use]
     pub fn revokes(&self, pass: &Pass) -> bool {
         match &pass.origin {

@@ -26,7 +26,7 @@ pub struct Config {
     /// replaced.
     pub trusted_proxies: Vec<IpNet>,
     /// Certificates for clients, in order of preference. If there are any, all HTTP ports except [`Https::clear_port`]
-    /// use TLS. Without one, only [`Https::tls_port`] does, and refuses all clients.
+    /// use TLS. Without a certificate, only [`Https::tls_port`] uses TLS, and it rejects all clients.
     pub certificates: Vec<Certificate>,
     /// HTTPS redirects and HSTS.
     pub https: Https,
@@ -35,8 +35,8 @@ pub struct Config {
     /// Listen ports where trusted proxies must send the client's address in a PROXY protocol header. Other clients of
     /// these ports send none.
     pub proxy_protocol: Vec<Port>,
-    /// HTML pages for browsers if an application cannot answer, each for one application or, without a name, for all
-    /// others. `{status}`, `{message}` and `{request-id}` in them are replaced.
+    /// HTML pages that browsers get if an application cannot respond. Each is for one application or, without a name,
+    /// for all others. The placeholders `{status}`, `{message}` and `{request-id}` in them are replaced.
     pub error_pages: Vec<(Option<AppName>, Arc<str>)>,
     /// Where to log each request. `None`: nowhere.
     pub request_log: Option<Arc<RequestLog>>,
@@ -90,7 +90,7 @@ impl Default for Https {
 }
 
 impl Config {
-    /// Returns the operator's page for an application that cannot answer, or `None` if there is no such page.
+    /// Returns the custom error page for an application that cannot respond, or `None` if none is configured.
     #[must_use]
     pub fn error_page(&self, app: Option<&AppName>) -> Option<&str> {
         let page_of = |wanted: Option<&AppName>| self.error_pages.iter().find(|(app, _)| app.as_ref() == wanted);
@@ -108,7 +108,7 @@ impl Config {
 /// The request log, or access log (`[lb.request-log]`).
 #[derive(Debug, Clone, PartialEq)]
 pub struct RequestLog {
-    /// The file. `None` stands for standard output, which leads to the journal under systemd.
+    /// The log file. `None` stands for standard output, which goes to the journal under systemd.
     pub file: Option<PathBuf>,
     /// The format of its lines.
     pub format: RequestLogFormat,
@@ -141,7 +141,7 @@ pub struct TemporaryFiles {
 
 impl Default for TemporaryFiles {
     fn default() -> Self {
-        // /tmp is in memory on many machines.
+        // Avoid /tmp: on many machines it is a tmpfs, so its files would use memory.
         Self { directory: PathBuf::from("/var/tmp"), size_max: 1 << 30 }
     }
 }
@@ -160,17 +160,17 @@ pub enum OnRemoval {
 /// Limits (`[lb.limits]`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
-    /// Maximum number of client connections. Without it, the limit follows from the number of file descriptors, which
-    /// is the upper bound in any case.
+    /// Maximum number of client connections. With `None`, it is derived from the limit on file descriptors, which is
+    /// the upper bound in any case.
     pub connections: Option<u32>,
     /// Maximum number of client connections and UDP flows for each application. `None`: no limit.
     pub app_connections: Option<u32>,
     /// Maximum number of UDP flows. There may be fewer if file descriptors or memory are short. Default: 10,000.
     pub udp_flows: u32,
-    /// The memory budget: how many bytes all clients together can make the proxy hold. Without it, a quarter of the
-    /// memory of the machine or of the cgroup.
+    /// The memory budget: how many bytes all clients together can make the proxy hold. With `None`, it is a quarter of
+    /// the memory of the machine or of the cgroup.
     pub memory: Option<usize>,
-    /// The size of the cache in bytes. At most half of the memory budget is used. Default: 32 MiB.
+    /// The size of the response cache in bytes. It is capped at half of the memory budget. Default: 32 MiB.
     pub cache: usize,
     /// Maximum length of a request's head in bytes. Default: 32 KiB.
     pub header_bytes: usize,
@@ -190,7 +190,7 @@ impl Default for Limits {
         Self {
             connections: None,
             app_connections: None,
-            // About 40 MB of memory, most of it the kernel's.
+            // This many flows take about 40 MB of memory, most of it in the kernel.
             udp_flows: 10_000,
             memory: None,
             cache: 32 << 20,

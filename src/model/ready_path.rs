@@ -1,4 +1,4 @@
-//! The ready path, at which a balancer tells on port 80 whether it is ready for clients.
+//! The ready path: a URL on port 80 at which a balancer reports whether it is ready for clients.
 //!
 //! The response is 200 with `ready CLUSTER NODE`, or 503 with `not-ready CLUSTER NODE`. This module does no I/O.
 
@@ -8,24 +8,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::{ClusterName, HTTP_PORT, HTTPS_PORT, NodeName, Port};
 
-/// The path.
+/// The URL path of the readiness check.
 pub const PATH: &str = "/.well-known/scrimp-ready";
+
 /// The port at which balancers probe each other.
 pub const PORT: Port = HTTP_PORT;
-/// Maximum length of a response's body. Two names take at most 128 bytes.
+
+/// Maximum length in bytes of a response's body. This is enough, because the names of the cluster and the node take at
+/// most 128 bytes.
 pub const BODY_BYTES_MAX: usize = 256;
 
-/// Returns the ports of an address that clients need: 80, then 443 if it `serves_https`.
+/// Returns the sockets at `address` that must work for clients: port 80, and then 443 if the balancer `serves_https`.
 pub fn sockets(address: IpAddr, serves_https: bool) -> impl Iterator<Item = SocketAddr> + Clone {
     [PORT].into_iter().chain(serves_https.then_some(HTTPS_PORT)).map(move |port| SocketAddr::new(address, port.get()))
 }
 
-/// The balancer that answers.
+/// Identifies the balancer in a response of the ready path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Its cluster.
+    /// The balancer's cluster.
     pub cluster: ClusterName,
-    /// Its name.
+    /// The balancer's node name.
     pub node: NodeName,
 }
 
@@ -37,7 +40,7 @@ impl Identity {
         (status, format!("{word} {} {}", self.cluster, self.node))
     }
 
-    /// Parses a response. Returns the balancer and whether it is ready, or `None` if another program has answered.
+    /// Parses a response. Returns the balancer and whether it is ready, or `None` if the response is not from scrimp.
     #[must_use]
     pub fn from_response(status: u16, body: &[u8]) -> Option<(Self, bool)> {
         let mut words = std::str::from_utf8(body).ok()?.split_ascii_whitespace();
@@ -46,8 +49,9 @@ impl Identity {
             (503, "not-ready") => false,
             _ => return None,
         };
+
+        // Ignore any further words: a later version may add some.
         let identity = Self { cluster: words.next()?.parse().ok()?, node: words.next()?.parse().ok()? };
-        // A later version may add words.
         Some((identity, is_ready))
     }
 }
@@ -69,6 +73,7 @@ mod tests {
         assert_eq!(identity.response(true), (200, "ready shop lb-1".to_owned()));
         assert_eq!(Identity::from_response(200, b"ready shop lb-1\n"), Some((identity.clone(), true)));
         assert_eq!(Identity::from_response(503, b"not-ready shop lb-1"), Some((identity, false)));
+
         for (status, body) in [
             (503, "ready shop lb-1"),
             (200, "not-ready shop lb-1"),

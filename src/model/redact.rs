@@ -1,18 +1,19 @@
 //! Hides the secrets in a URL. Each URL from a setting, a list or a client passes through here before it is shown.
 
-/// Stands for a hidden part.
+/// The placeholder that replaces a secret.
 const HIDDEN: &str = "***";
 
 /// Returns a URL without its user, password, query and fragment: `https://***@example.com/list?***`.
 ///
-/// The text need not be a valid URL, and needs no scheme. A password may contain `/`, `?` or `@` that are not
-/// percent-encoded. If it is unclear where a secret ends, more is hidden. A text without `@`, `?`, `#` and `://` is
-/// returned as it is.
+/// `text` need not be a valid URL, and needs no scheme. A password may contain `/`, `?` or `@` that are not
+/// percent-encoded. If it is unclear where a secret ends, more is hidden. A string without `@`, `?`, `#` and `://` is
+/// returned unchanged.
 #[must_use]
 pub fn url(text: &str) -> String {
     let start = text.find("://").filter(|at| !text[..*at].contains(['@', '?', '#'])).map_or(0, |at| at + 3);
     let (scheme, rest) = text.split_at(start);
     let (location, query) = rest.split_at(rest.find(['?', '#']).unwrap_or(rest.len()));
+
     let (user, location) = match location.rsplit_once('@') {
         Some((before, after)) if may_be_credentials(before) => (format!("{HIDDEN}@"), after),
         _ => (String::new(), location),
@@ -24,6 +25,7 @@ pub fn url(text: &str) -> String {
     if password_reaches_query || (!scheme.is_empty() && has_invalid_port(location)) {
         return format!("{scheme}{HIDDEN}");
     }
+
     match query.chars().next() {
         Some(sign) => format!("{scheme}{user}{location}{sign}{HIDDEN}"),
         None => format!("{scheme}{user}{location}"),
@@ -85,6 +87,7 @@ mod tests {
         ] {
             assert_eq!(url(text), shown);
         }
+
         assert_eq!(urls_in("why? http://me:pw@a/ failed"), "why? http://***@a/ failed");
     }
 }

@@ -1,5 +1,5 @@
-//! The settings in which all balancers must agree, as they travel between machines. The configuration has the list of
-//! them. No secret can be read from these types.
+//! The settings on which all balancers must agree, in the form in which they are sent between machines. The `config`
+//! crate lists them. These types never contain the value of a secret.
 
 use std::fmt;
 
@@ -9,13 +9,14 @@ use crate::document::{DocumentDigest, digest_of};
 
 /// Maximum length of a [`SharedValue::Toml`]. That is enough for about 300 domains in `lb.allow`.
 const TOML_BYTES_MAX: usize = 8000;
-/// Its maximum length in the result of [`SharedSetting::brief`].
+
+/// Maximum length of a [`SharedValue::Toml`] in the result of [`SharedSetting::brief`], and in messages.
 const BRIEF_BYTES_MAX: usize = 300;
 
 /// One setting of a balancer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedSetting {
-    /// Its full name, such as `lb.https.authority`.
+    /// The setting's full name, such as `lb.https.authority`.
     pub key: String,
     /// The value in use.
     pub value: SharedValue,
@@ -60,7 +61,8 @@ impl SharedValue {
     }
 }
 
-/// Describes the value for a message. Text from the network is cut, and its control characters are replaced.
+/// Describes the value for a message. The value may come from the network, so it is truncated and its control
+/// characters are replaced.
 impl fmt::Display for SharedValue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

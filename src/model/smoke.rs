@@ -1,7 +1,7 @@
 //! Smoke tests: requests for real pages, with which scrimp finds out by itself whether an application works.
 //!
-//! A backend sends them before a deploy moves any visitor. A balancer sends them after a visitor's request has failed or was
-//! late. None is sent on a timer, because a page may count visits or cost money.
+//! A backend sends them before a deploy moves any visitor. A balancer sends them after a visitor's request has failed
+//! or was late. They are never sent periodically, because a page may count visits or cost money.
 
 use std::fmt;
 use std::time::Duration;
@@ -13,6 +13,7 @@ use crate::path::RequestPath;
 
 /// Maximum number of paths in the key `smoke-test`.
 pub const SMOKE_PATHS_MAX: usize = 8;
+
 /// Timeout for a page, unless the application sets `response-timeout`.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -25,28 +26,30 @@ pub struct SmokeTest {
     pub host: Option<String>,
     /// The pages. At least one.
     pub pages: Vec<Page>,
-    /// The application's `paths` and `strip-path`.
+    /// The application's path prefixes (`path`).
     prefixes: Vec<PathPrefix>,
+    /// The application's `strip-path`.
     strips_prefix: bool,
 }
 
-/// A GET that scrimp sends by itself: for a page of a [`SmokeTest`], or for one that a visitor has asked for.
+/// A GET request that scrimp sends by itself: for a page of a [`SmokeTest`], or to repeat a visitor's request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Page {
-    /// The host that the visitor has asked for. `None` in a smoke test.
+    /// The host of the visitor's request. `None` in a smoke test.
     pub host: Option<String>,
     /// The path as a visitor writes it, perhaps with a query.
     pub path: String,
     /// The path as the application gets it, after `strip-path`. Empty if the visitor's request must not be repeated.
     pub target: String,
-    /// The names and values of the visitor's headers. If there are none, the request gets those of a browser.
+    /// The names and values of the visitor's headers. If this is empty, the request is sent with typical browser
+    /// headers.
     pub headers: Vec<(Vec<u8>, Vec<u8>)>,
-    /// The time that the application's settings give it for a response.
+    /// How long to wait for the response, according to the application's settings.
     pub timeout: Duration,
 }
 
 impl Page {
-    /// Whether it belongs to a smoke test.
+    /// Whether the page belongs to a smoke test, and not to a visitor's request.
     #[must_use]
     pub fn is_smoke_test(&self) -> bool {
         self.host.is_none()
@@ -60,7 +63,7 @@ impl fmt::Display for Page {
     }
 }
 
-/// The result of asking for a [`Page`].
+/// The result of requesting a [`Page`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// A response with this status, and the time that the application took for it.
@@ -69,11 +72,11 @@ pub enum Answer {
     Broken(String),
     /// No response within this time.
     TimedOut(Duration),
-    /// The application has not got the request. The cause may be the network, or the machine that asks.
+    /// The request did not reach the application, with the error. The cause may be the network or the sending machine.
     NotSent(String),
 }
 
-/// Ends a sentence about the request.
+/// Formats the result as the predicate of a sentence whose subject is the request, as in `GET /cart answers 500`.
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -86,8 +89,11 @@ impl fmt::Display for Answer {
 }
 
 impl SmokeTest {
-    /// Returns a visitor's path as the application gets it, or `None` if the path belongs to another application. With
-    /// `strip-path`, an application may leave its prefix out of a redirect.
+    /// Converts a visitor's path to the one that the application gets. Returns `None` if the path belongs to another
+    /// application.
+    ///
+    /// With `strip-path`, a path without the prefix is returned unchanged, because the application does not know its
+    /// prefix and may leave it out of a redirect.
     #[must_use]
     pub fn target(&self, path: &str) -> Option<String> {
         let request = RequestPath::read(path);
@@ -95,6 +101,7 @@ impl SmokeTest {
         if !self.strips_prefix {
             return rest.map(|_| path.to_owned());
         }
+
         let rest = rest.unwrap_or_else(|| request.written());
         let query = path.strip_prefix(request.written()).unwrap_or_default();
         Some(format!("/{}{query}", rest.strip_prefix('/').unwrap_or(rest)))
@@ -112,6 +119,7 @@ impl App {
         if self.protocol.transport() != Transport::Http || paths.is_empty() {
             return None;
         }
+
         let mut test = SmokeTest {
             protocol: self.protocol,
             host: self.check_host(),
@@ -131,13 +139,14 @@ impl App {
         Page { path: path.to_owned(), target, timeout: timeout.unwrap_or(TIMEOUT), ..Page::default() }
     }
 
-    /// Returns the host that health checks and smoke tests ask for: `canonical`, or else the first exact domain as it was
-    /// written. For a wildcard it is a subdomain. `None` without domains.
+    /// Returns the `Host` of health checks and smoke tests: `canonical`, or else the first exact domain in the
+    /// configuration. If there are only wildcards, it is a subdomain of the first. `None` without domains.
     #[must_use]
     pub fn check_host(&self) -> Option<String> {
         if let Some(host) = self.settings.canonical.as_ref().or(self.settings.first_domain.as_ref()) {
             return Some(host.to_string());
         }
+
         let exact = self.domains.iter().find(|domain| matches!(domain, DomainPattern::Exact(_)));
         exact.or_else(|| self.domains.first()).map(|domain| match domain {
             DomainPattern::Exact(name) => name.to_string(),
@@ -151,6 +160,7 @@ impl App {
         if paths.len() > SMOKE_PATHS_MAX {
             return vec![format!("{} paths are more than {SMOKE_PATHS_MAX}: keep the important ones", paths.len())];
         }
+
         let is_inside = |path: &str| !path.is_empty() && self.paths.iter().any(|own| own.covers(path));
         let is_outside = |path: &RequestPath| !is_inside(path.written()) || !is_inside(path.resolved());
         let message = |path: RequestPath| {

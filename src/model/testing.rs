@@ -40,8 +40,8 @@ pub fn given_seed() -> Option<u64> {
     Some(text.split('-').next()?.parse().expect("SCRIMP_TEST_SEED must be a number"))
 }
 
-/// Returns the seed for a test's random input, and prints it. Without [`given_seed`] it is 1, so that a test cannot fail
-/// by chance. Only `tests/run long` draws a new one for each test.
+/// Returns the seed for a test's random input, and prints it. Unless `SCRIMP_TEST_SEED` is set, it is 1, so that a test
+/// cannot fail by chance. Only `tests/run long` draws a random seed.
 #[must_use]
 #[allow(clippy::print_stdout)]
 pub fn test_seed() -> u64 {
@@ -51,10 +51,10 @@ pub fn test_seed() -> u64 {
     seed
 }
 
-/// The cluster key of all vectors.
+/// The cluster key of all test vectors in `deploy/docs/protocol.md`.
 pub const CLUSTER_KEY: ClusterKey = ClusterKey([1; 32]);
 
-/// Returns the pass and the key of the backend in the vectors.
+/// Returns the pass and the key of the backend in the test vectors of `deploy/docs/protocol.md`.
 ///
 /// # Panics
 /// Never.
@@ -73,7 +73,7 @@ pub fn backend() -> Credentials {
     )
 }
 
-/// Returns the vector with this name. Indented lines continue it.
+/// Returns the test vector `name` from `deploy/docs/protocol.md`. A vector can continue on indented lines.
 ///
 /// # Panics
 /// If the page has no such vector.
@@ -81,11 +81,12 @@ pub fn backend() -> Credentials {
 pub fn vector(name: &str) -> String {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/docs/protocol.md");
     let page = std::fs::read_to_string(path).expect("the page exists").replace("\n ", " ");
+
     let value = page.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix("= "));
     value.unwrap_or_else(|| panic!("{path} has no vector {name}")).replace(' ', "")
 }
 
-/// Returns the bytes of a vector in hexadecimal.
+/// Returns the bytes of the test vector `name`, which is written in hexadecimal.
 ///
 /// # Panics
 /// If the page has no such vector.

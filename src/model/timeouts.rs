@@ -12,15 +12,15 @@ pub struct Timeouts {
     /// Timeout for a client to send all headers of a request. Default: 10 s.
     pub header: Duration,
     /// Timeout for a client to send the next piece of a request's body, and for either side to accept the next piece of
-    /// a body. An upload with a `Content-Length` must also average 128 bytes per second; it may fall behind by this
-    /// time. Default: 30 s.
+    /// a body. An upload with a `Content-Length` must also average 128 bytes per second, and may lag behind that rate
+    /// by at most this time. Default: 30 s.
     pub body_progress: Duration,
     /// Keep-alive timeout: for a client to send its next request. Default: 75 s.
     pub idle: Duration,
     /// Timeout for a backend to send the response headers after it has received the whole request. Default: 60 s.
     pub response: Duration,
-    /// Timeout for a backend to send the next piece of a response's body. Server-Sent Events may pause for a long time.
-    /// Default: 1 h.
+    /// Timeout for a backend to send the next piece of a response's body. Default: 1 h, because Server-Sent Events may
+    /// be idle for a long time.
     pub response_pause: Duration,
     /// Idle timeout of a TCP connection. Default: 1 h.
     pub tcp_idle: Duration,

@@ -1,4 +1,5 @@
-//! The two ends of a tunnel connection: what a balancer asks for, and where the backend finds it.
+//! The types for both ends of a tunnel connection: the application that a balancer requests, and its address on the
+//! backend.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,33 +11,39 @@ use crate::app::Protocol;
 use crate::name::{AppName, Port};
 use crate::pass::PassDigest;
 
-/// The port in the offer of an application at a Unix socket. Nothing connects to it. Port 1 is not in use on real
-/// machines, so a balancer beside the application does not keep a needed port closed for it.
+/// The placeholder port in the offer of an application that listens on a Unix socket. Nothing connects to it. A
+/// balancer does not open a port that an application on its own machine uses, so this is port 1, which no real service
+/// needs.
 pub const SOCKET_PORT: Port = Port::new(1).unwrap();
 
 /// The first two bytes of each alias. An alias is a loopback address that stands for a [`TunnelTarget`].
 pub const ALIAS_PREFIX: [u8; 2] = [127, 77];
+
 /// The two ports that aliases can have: see [`alias_port`]. No application may have one as its listen port.
 pub const ALIAS_PORTS: [u16; 2] = [737, 7376];
 
-/// The listen port in the offer of an internal application. It is reserved for aliases, so no version of scrimp opens it
-/// for clients. Backends see it in the outlines of offers too.
+/// The listen port that marks an application as internal in an offer. It is reserved for aliases, so no version of
+/// scrimp opens it for clients. Backends can recognize it too, because the outlines of offers that they receive include
+/// listen ports.
 pub const INTERNAL_LISTEN: Port = Port::new(ALIAS_PORTS[0]).unwrap();
+
 /// Maximum number of internal applications that one node may use.
 pub const USES_MAX: usize = 16;
 
-/// How long the old process still delivers UDP answers after an upgrade, in the proxy and in the tunnel. A DNS client
-/// waits as long: see `timeout` in resolv.conf(5).
+/// How long the old process still delivers UDP replies after an upgrade, in the proxy and in the tunnel. This matches
+/// the default timeout of a DNS client: see `timeout` in resolv.conf(5).
 pub const UDP_UPGRADE_GRACE: Duration = Duration::from_secs(5);
 
-/// Whether the address of an endpoint is that of an internal application: an alias with port 0, at which no socket can listen.
+/// Whether an endpoint's address belongs to an internal application. Such an endpoint has an alias with port 0, on
+/// which no socket can listen.
 #[must_use]
 pub fn is_internal(address: SocketAddr) -> bool {
     address.port() == 0
 }
 
-/// Returns the port of all aliases of a balancer. It is below 1024 if the balancer may open such ports. Then no other user
-/// can listen there, also not while scrimp is stopped. IANA has assigned neither port.
+/// Returns the port of all aliases of a balancer. It is a privileged port if the balancer may bind those
+/// (`has_low_ports`), so that no other user can listen on it, even while scrimp is stopped. IANA has assigned neither
+/// port.
 #[must_use]
 pub fn alias_port(has_low_ports: bool) -> u16 {
     ALIAS_PORTS[usize::from(!has_low_ports)]
@@ -52,11 +59,11 @@ pub fn is_alias(address: SocketAddr) -> bool {
 /// An application that a balancer reaches through the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TunnelTarget {
-    /// The node that offers it.
+    /// The node that offers the application.
     pub node: PassDigest,
     /// The application.
     pub app: AppName,
-    /// The port in the offer. It tells two programs of one application apart during a restart.
+    /// The port in the offer. It distinguishes the old and the new program of an application during a restart.
     pub port: Port,
     /// The node's IP address with `port`, for messages and for the name in the application's certificate. No request goes
     /// there.
@@ -106,14 +113,14 @@ pub struct Use {
 pub struct Location {
     /// The address to which health checks and the tunnel connect.
     pub address: LocalAddress,
-    /// Whether the application does not listen at the node's address.
+    /// Whether the application does not listen at the node's advertised address, so that only the tunnel reaches it.
     pub is_local_only: bool,
-    /// The id of the user that must answer at a TCP port. `None` if any may.
+    /// The id of the user that must own the listening TCP socket. `None` accepts any user.
     pub user: Option<u32>,
 }
 
 impl From<LocalAddress> for Location {
-    /// Returns a location that only the tunnel reaches, and at which any user may answer.
+    /// Returns a location that only the tunnel reaches, and whose socket may belong to any user.
     fn from(address: LocalAddress) -> Self {
         Self { address, is_local_only: true, user: None }
     }
@@ -125,9 +132,9 @@ pub type LocalApps = HashMap<(AppName, Port), LocalTarget>;
 /// An application at this node's end of the tunnel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalTarget {
-    /// The protocol that it speaks.
+    /// The protocol that the application speaks.
     pub protocol: Protocol,
-    /// Where it listens.
+    /// Where the application listens.
     pub location: Location,
     /// See [`App::is_internal`](crate::app::App::is_internal).
     pub is_internal: bool,

@@ -1,4 +1,4 @@
-//! The version of scrimp, and the words for a mismatch.
+//! The version of scrimp, and the error messages for a mismatch of versions.
 
 use std::fmt::Display;
 
@@ -6,18 +6,23 @@ use crate::Failure;
 
 /// The version of this program, such as `0.9.0`.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
-/// Continues "it is" for an invitation, a key or a document whose format this version does not know.
+
+/// Completes a message such as "it is ..." about an invitation, a key or a document whose format this version does not
+/// know.
 pub const NEWER: &str = concat!("from a newer version of scrimp than ", env!("CARGO_PKG_VERSION"));
 
-/// Names the versions of the machine `peer` and of this one. The remedy names the one to upgrade.
+/// Returns an error that reports the `version` of the machine `peer` and this machine's version, and says which of them
+/// to upgrade. A missing or malformed `version` is assumed to be newer.
 pub fn mismatch(peer: impl Display, version: Option<impl Display>) -> Failure {
     let theirs = version.and_then(|version| semver::Version::parse(&version.to_string()).ok());
     let is_older = theirs.as_ref().zip(semver::Version::parse(VERSION).ok()).is_some_and(|(theirs, own)| *theirs < own);
+
     let theirs = match theirs.map(|theirs| theirs.to_string()) {
         Some(same) if same == VERSION => format!("another build of version {same}"),
         Some(other) => format!("version {other}"),
         None => "a newer version".to_owned(),
     };
+
     let machine = if is_older { peer.to_string() } else { "this machine".to_owned() };
     Failure::new(
         format!("{peer} runs {theirs} of scrimp, and this machine runs {VERSION}"),

@@ -1,4 +1,5 @@
-//! The cookie of `challenge`: it proves that a client keeps cookies and its address. This module does no I/O.
+//! The visitor cookie of the setting `challenge`. It proves that a client stores cookies and has kept its IP address.
+//! This module does no I/O.
 //!
 //! The value is `EXPIRY.MAC`, with the expiry in seconds since 1970. The MAC covers the expiry, the host and the client's
 //! network. So all balancers accept the cookie without any state, and it identifies no person.
@@ -13,6 +14,7 @@ use crate::network::network;
 
 const NAME: &str = "scrimp_visitor";
 const LIFETIME: Duration = Duration::from_hours(24);
+
 /// How far the clocks of two balancers may differ.
 const CLOCK_SKEW_MAX: Duration = Duration::from_mins(5);
 
@@ -23,9 +25,9 @@ pub struct Visitor<'a> {
     pub key: &'a CookieKey,
     /// The request's host, in lower case.
     pub host: &'a str,
-    /// The client's address. For IPv6, its /64 counts.
+    /// The client's address. For IPv6, only its /64 network matters.
     pub client: IpAddr,
-    /// The present time.
+    /// The current time.
     pub now: SystemTime,
 }
 
@@ -44,6 +46,7 @@ impl Visitor<'_> {
         let pairs = headers.flat_map(|header| header.split(|byte| *byte == b';'));
         let mut values = pairs.filter_map(|pair| pair.trim_ascii().strip_prefix(NAME.as_bytes())?.strip_prefix(b"="));
         let (Some(value), None) = (values.next(), values.next()) else { return false };
+
         let expiry = str::from_utf8(value).ok().and_then(|text| text.split('.').next()?.parse().ok());
         let Some(expiry) = expiry else { return false };
 
@@ -51,6 +54,7 @@ impl Visitor<'_> {
         valid_expiries.contains(&expiry) && verify_slices_are_equal(self.value(expiry).as_bytes(), value).is_ok()
     }
 
+    /// Returns the Unix time that is `time` after now, in seconds.
     fn seconds_after(&self, time: Duration) -> u64 {
         (self.now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default() + time).as_secs()
     }
@@ -72,9 +76,11 @@ mod tests {
         let now = SystemTime::now();
         let address = |text: &str| text.parse().unwrap();
         let visitor = Visitor { key: &key, host: "a.example", client: address("2001:db8::1"), now };
+
         let line = visitor.set_cookie(true);
         let (cookie, attributes) = line.split_once("; ").unwrap();
         assert_eq!(attributes, "Path=/; Max-Age=86400; HttpOnly; SameSite=Lax; Secure");
+
         let passes = |one: Visitor<'_>, header: &str| one.has_cookie(header.split('\n').map(str::as_bytes));
         for (one, is_valid) in [
             (Visitor { client: address("2001:db8::2"), now: now + Duration::from_hours(23), ..visitor }, true),
@@ -103,6 +109,7 @@ mod tests {
         let key = CookieKey::of(&ClusterKey([1; 32]));
         let visitor =
             Visitor { key: &key, host: "a.example", client: [10, 0, 0, 1].into(), now: SystemTime::UNIX_EPOCH };
+
         assert!(check_format("cookie-visitor", Growth::Never, visitor.set_cookie(true), |line| Some(
             visitor.has_cookie([line].into_iter())
         )));

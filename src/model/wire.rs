@@ -1,12 +1,14 @@
-//! Encodes the formats that can grow, so that two versions of scrimp share a cluster.
+//! Encodes extensible formats, so that two versions of scrimp can share a cluster.
 //!
 //! A binary message is encoded with postcard, which has no names for fields. It can grow in three ways:
 //!
 //! - New fields follow the last one. [`decode`] ignores them. The version that adds one must accept that it is missing.
-//! - A [`Part`] has its own length. So it can grow in the same way, and a reader can skip one that it does not understand.
+//! - A [`Part`] has a length prefix. It can therefore gain fields at its own end, and a reader can skip one that it
+//!   does not understand.
 //! - An enum without fields gets new variants at its end. A [`Variant`] reads them as unknown.
 //!
-//! JSON has names, and readers skip new fields. There, a [`Part`] keeps a new variant from spoiling the whole document.
+//! JSON has field names, and readers skip new fields. In JSON, a [`Part`] keeps an unknown enum variant from making the
+//! whole document unreadable.
 
 use serde::de::DeserializeOwned;
 use serde::de::value::U32Deserializer;
@@ -16,26 +18,29 @@ use serde_json::Value;
 
 use crate::version::NEWER;
 
-/// Encodes a value. That cannot fail for lists, texts and numbers.
+/// Encodes a value with postcard. This cannot fail for lists, strings and numbers, so there is no error to return.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).unwrap_or_default()
 }
 
-/// Decodes a value, and ignores the bytes behind it. Returns `None` if it is malformed.
+/// Decodes a value, and ignores trailing bytes. Returns `None` if it is malformed.
 #[must_use]
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     postcard::from_bytes(bytes).ok()
 }
 
-/// Decodes a stored JSON object. Its field `version` changes only if older readers must refuse it.
+/// Decodes a stored JSON object whose field `version` must equal `version`. Raise a format's version only if older
+/// readers must reject it.
 ///
 /// # Errors
-/// Says whether it is damaged or newer, like "it is damaged". The text quotes nothing from the object.
+/// Returns a clause that says whether the object is damaged or has another version, like "it is damaged". It quotes
+/// none of the object's contents.
 pub fn decode_stored<T: DeserializeOwned>(json: &[u8], version: u64) -> Result<T, String> {
     #[derive(Deserialize)]
     struct Header {
         version: u64,
     }
+
     let damaged = |_| DAMAGED.to_owned();
     match serde_json::from_slice::<Header>(json).map_err(damaged)?.version {
         same if same == version => serde_json::from_slice(json).map_err(damaged),
@@ -67,7 +72,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Part<T> {
     }
 }
 
-/// A value of an enum without fields, with the same bytes. It is `None` if this version does not know it.
+/// Wraps an enum without fields, and has the same encoding. It is `None` if this version does not know the variant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Variant<T>(pub Option<T>);
 
@@ -89,7 +94,8 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Variant<T> {
     }
 }
 
-/// For `#[serde(with)]`: a [`Part`] that has its default if it is unknown.
+/// For `#[serde(with)]`: encodes a field as a [`Part`], which is read as its default if this version does not
+/// understand it.
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "only serde calls these")]
 pub mod part {
     use super::{Deserialize as _, DeserializeOwned, Deserializer, Part, Serialize, Serializer};
@@ -103,7 +109,8 @@ pub mod part {
     }
 }
 
-/// For `#[serde(with)]`: a list or a set of [`Part`]s, without the unknown ones.
+/// For `#[serde(with)]`: encodes each element of a list or set as a [`Part`]. Elements that this version does not
+/// understand are skipped.
 #[expect(missing_docs, clippy::missing_errors_doc, reason = "only serde calls these")]
 pub mod parts {
     use super::{Deserialize as _, DeserializeOwned, Deserializer, Part, Serialize, Serializer};

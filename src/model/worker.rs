@@ -1,4 +1,5 @@
-//! Workers: the programs of a backend that have no application. Their node offers them, so that balancers miss them.
+//! Workers: the programs of a backend that have no application. Their node lists them in its offer, so that balancers
+//! notice when one is missing.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,7 +7,8 @@ use crate::member::{Member, MemberState, Reach, Roster};
 use crate::name::{NodeName, ProgramName, Release, SiteName};
 use crate::pass::Origin;
 
-/// Maximum number of workers of a node. It has at most 16 programs, and a deploy may replace all of them.
+/// Maximum number of workers in a node's offer. A node has at most 16 programs, and during a deploy the old and the new
+/// ones may all exist.
 pub const WORKERS_MAX: usize = 32;
 
 /// A worker, as its node offers it.
@@ -14,11 +16,11 @@ pub const WORKERS_MAX: usize = 32;
 pub struct Worker {
     /// The name of the program.
     pub name: ProgramName,
-    /// Its site. `None` in the main file.
+    /// The site that the worker belongs to. `None` if it is in the main configuration file.
     pub site: Option<SiteName>,
-    /// The release of its last start.
+    /// The release with which the worker was last started.
     pub release: Option<Release>,
-    /// Whether it keeps exiting, or cannot start.
+    /// Whether the worker keeps exiting, or cannot start.
     pub is_failing: bool,
 }
 
@@ -29,9 +31,9 @@ pub enum WorkerState {
     Running,
     /// See [`Worker::is_failing`].
     Failing,
-    /// Its node has vanished.
+    /// The worker's node is down without having left the cluster.
     Down,
-    /// Its node has stopped.
+    /// The worker's node has left the cluster by a regular shutdown.
     Left,
 }
 
@@ -53,25 +55,27 @@ impl WorkerState {
 pub struct WorkerInstance<'a> {
     /// The worker.
     pub worker: &'a Worker,
-    /// The name of its node.
+    /// The name of the worker's node.
     pub node: &'a NodeName,
-    /// Its state.
+    /// The worker's state on that node.
     pub state: WorkerState,
     member: &'a Member,
 }
 
 impl WorkerInstance<'_> {
-    /// Whether its node runs.
+    /// Whether the worker's node is running.
     #[must_use]
     pub fn is_present(&self) -> bool {
         matches!(self.state, WorkerState::Running | WorkerState::Failing)
     }
 
-    /// Whether it can do the work of `other`. The name is not enough: a backend of another site could hide an outage.
+    /// Whether this worker can do the work of `other`. The same name is not enough, because an unrelated worker of that
+    /// name could hide an outage. Their sites must match too, and the permissions of their nodes must overlap.
     #[must_use]
     pub fn can_replace(&self, other: &Self) -> bool {
         let [own, theirs] =
             [self, other].map(|one| one.member.pass.as_ref().filter(|pass| pass.origin != Origin::ClusterKey));
+
         self.is_present()
             && self.worker.name == other.worker.name
             && self.worker.site.as_ref().zip(other.worker.site.as_ref()).is_none_or(|(own, theirs)| own == theirs)

@@ -20,8 +20,8 @@ use crate::name::{DomainPattern, Hostname, NameError};
 pub struct Managed {
     /// The certificates that exist. There is at most one for each name.
     pub certificates: Vec<Arc<ManagedCertificate>>,
-    /// Names that have no certificate yet, also those whose DNS records do not point to this cluster. Port 443 is open
-    /// for them with a self-signed certificate, because a proxy in front may forward the CA's validation there.
+    /// Names that have no certificate yet, including those whose DNS records do not point to this cluster. Port 443 is
+    /// open for them with a self-signed certificate, because a proxy in front may forward the CA's validation there.
     pub pending: Vec<CertificateName>,
     /// Names whose certificate every live balancer has and serves on port 443: their clients may be redirected to
     /// HTTPS.
@@ -29,18 +29,21 @@ pub struct Managed {
     /// Thumbprint of the ACME account key (RFC 8555, 8.1). The response to the HTTP-01 challenge with the token `TOKEN`
     /// is `TOKEN.THUMBPRINT`. `None` if this balancer does not use ACME.
     pub thumbprint: Option<Box<str>>,
-    /// The open challenges that a balancer must know: the name, and the SHA-256 digest of the key authorization. These are
-    /// all of TLS-ALPN-01 (RFC 8737), and those of HTTP-01 for the domains in `passed`.
+    /// The pending ACME challenges that a balancer must recognize, each as the name and the SHA-256 digest of the key
+    /// authorization. These are all TLS-ALPN-01 challenges (RFC 8737), and the HTTP-01 challenges of the domains in
+    /// `passed`.
     pub challenges: Vec<(CertificateName, [u8; 32])>,
-    /// The domains of `lb.https.pass-challenges`. Their applications get the challenges that are not this cluster's.
+    /// The domains of `lb.https.pass-challenges`. ACME challenges for them that this cluster has not ordered are
+    /// forwarded to their applications.
     pub passed: Vec<DomainPattern>,
 }
 
 impl Managed {
-    /// The beginning of the made-up tokens with which balancers check a domain.
+    /// The prefix of the fake challenge tokens with which balancers check that a domain leads to this cluster.
     pub const CHECK_TOKEN: &'static str = "scrimp-";
 
-    /// Whether the application gets a request for a CA's file at `host`. `token` is that of an HTTP-01 challenge.
+    /// Whether a CA's validation request for `host` is forwarded to the application, instead of being handled by the
+    /// balancer. `token` is the request's HTTP-01 token, if it has one.
     #[must_use]
     pub fn passes(&self, host: &str, token: Option<&str>) -> bool {
         let is_own = |token: &str| {
@@ -49,6 +52,7 @@ impl Managed {
             let is_open = self.challenges.iter().any(|(_, open)| open.as_slice() == hash.as_ref());
             is_open || token.starts_with(Self::CHECK_TOKEN)
         };
+
         let Ok(host) = host.parse().map(DomainPattern::Exact) else { return false };
         self.passed.iter().any(|domain| domain.covers(&host)) && !token.is_some_and(is_own)
     }
@@ -59,7 +63,7 @@ impl Managed {
         watch::channel(Arc::default()).1
     }
 
-    /// Returns what a generated configuration file needs to know.
+    /// Returns the part that generate mode needs for its configuration file, without chains and keys.
     #[must_use]
     pub fn summary(&self) -> ManagedSummary {
         ManagedSummary {
@@ -71,7 +75,8 @@ impl Managed {
     }
 }
 
-/// [`Managed`] without chains and keys. It holds no secret: every client of port 80 can ask for the thumbprint.
+/// [`Managed`] without chains and keys. It holds no secret: the thumbprint is public, because any client of port 80 can
+/// request it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManagedSummary {
     /// The name and the [`ManagedCertificate::leaf_hash`] of each certificate that exists.
@@ -120,7 +125,7 @@ pub enum CertificateName {
 }
 
 impl CertificateName {
-    /// Returns the part of a wildcard behind `*.`, or `None` for other names.
+    /// Returns the part of a wildcard after `*.`, or `None` for other names.
     #[must_use]
     pub fn wildcard_parent(&self) -> Option<&Hostname> {
         match self {
@@ -151,7 +156,7 @@ impl CertificateName {
 impl FromStr for CertificateName {
     type Err = NameError;
     fn from_str(text: &str) -> Result<Self, NameError> {
-        // `203.0.113.7` could be a host name too.
+        // Try the IP address first, because `203.0.113.7` would also parse as a host name.
         text.parse().map(Self::Address).or_else(|_| text.parse().map(Self::Host))
     }
 }
@@ -191,6 +196,7 @@ mod tests {
             passed: vec!["mail.de".parse().unwrap(), "*.shop.de".parse().unwrap()],
             ..Managed::default()
         };
+
         for (host, token, expected) in [
             ("mail.de", Some("other"), true),
             ("mail.de", None, true),
@@ -213,6 +219,7 @@ mod tests {
             not_before: SystemTime::UNIX_EPOCH,
             not_after: SystemTime::UNIX_EPOCH,
         };
+
         let shown = format!("{certificate:?}");
         assert!(shown.contains("203.0.113.7") && !shown.contains("90, 90") && !shown.contains("5a"), "{shown}");
     }

@@ -1,12 +1,14 @@
-//! Reads PEM files as editors and `cat` leave them.
+//! Reads PEM files, tolerating the flaws that editors and `cat` introduce.
 
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::{Chain, public_key_info};
 
-/// The end of one block and the beginning of the next, after `cat` has joined a file without a final line end.
+/// The end of one PEM block directly followed by the beginning of the next. `cat` produces this from a file without a
+/// final newline.
 const JOINED: &str = "----------BEGIN ";
+
 /// The byte order mark (BOM) that Windows programs write at the beginning of a file.
 const BOM: char = '\u{feff}';
 
@@ -30,13 +32,14 @@ pub fn read_key(pem: &[u8]) -> Option<PrivateKeyDer<'static>> {
     PrivateKeyDer::from_pem_slice(repair(pem).as_bytes()).ok()
 }
 
-/// Whether a block begins in the line in which another one ends. OpenSSL refuses such a file.
+/// Whether a PEM block begins on the line on which the previous one ends. OpenSSL rejects such a file.
 #[must_use]
 pub fn lacks_line_end(pem: &[u8]) -> bool {
     String::from_utf8_lossy(pem).replace(BOM, "").contains(JOINED)
 }
 
-/// Lets each block begin at the start of a line. The parser would skip it otherwise, without an error.
+/// Removes byte order marks and splits joined lines, so that each block begins at the start of a line. The parser would
+/// otherwise skip the block silently.
 fn repair(pem: &[u8]) -> String {
     String::from_utf8_lossy(pem).replace(BOM, "").replace(JOINED, "-----\n-----BEGIN ")
 }
@@ -54,6 +57,7 @@ mod tests {
         let b = second.cert.pem();
         let key = first.signing_key.serialize_pem();
         let commented: String = pair().cert.pem().lines().map(|line| format!("# {line}\n")).collect();
+
         for text in [
             format!("{}{}{}", a.trim_end(), b.trim_end(), key.trim_end()),
             format!("{BOM}{key}{BOM}{}{BOM}{b}", a.trim_end()),

@@ -13,8 +13,8 @@ pub struct SelfSigned {
 }
 
 impl SelfSigned {
-    /// Creates the placeholder certificate for all names that have none yet. Returns `None` if the system gives no
-    /// random numbers.
+    /// Creates the placeholder certificate for all names that have none yet. Returns `None` if the system's random
+    /// number generator fails.
     #[must_use]
     pub fn placeholder() -> Option<Self> {
         let mut wanted = CertificateParams::default();

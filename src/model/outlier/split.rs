@@ -1,7 +1,9 @@
-//! A split is an A/B test with real requests: a secret coin sends each one to the suspect or to a reference.
+//! A split is an A/B test with real requests: a secret coin toss sends each request either to the suspected backend or
+//! to a reference backend.
 //!
-//! No request runs twice. No client can predict the coin, so its errors hit both sides equally often. The score is a
-//! sequential probability ratio test (Wald, 1945): equal programs reach a score of `n` with a chance of 1.84<sup>−n</sup>.
+//! No request runs twice. No client can predict the coin, so the errors that a client provokes hit both sides equally
+//! often. The score is a sequential probability ratio test (Wald, 1945): if both programs are equally good, a score of
+//! `n` is reached with a probability of 1.84<sup>−n</sup>.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,16 +15,21 @@ use parking_lot::Mutex;
 
 use crate::backend::Section;
 
-/// Maximum number of sections in a table.
+/// Maximum number of entries in a table that is keyed by [`Section`].
 pub const SECTIONS_MAX: usize = 32;
-/// A failure adds 1 to the score of its side, and takes this from the score of the other side.
+
+/// A failure adds 1 to the score of the backend that failed, and subtracts this amount from the score of the other
+/// backend.
 const EXCUSE: i32 = 3;
+
 /// A split stops when the reference has this score, so that a broken reference harms few visitors.
 const REFERENCE_SCORE_MAX: i32 = 4;
-/// Maximum number of clients with sticky sessions that take part.
+
+/// Maximum number of clients with sticky sessions that take part in one split.
 const STICKY_CLIENTS_MAX: usize = 64;
 
-/// The split of one suspect. The judge opens its sections, and the pools toss its coins.
+/// The A/B test of one suspected backend. The judge chooses the sections to test, and the pools toss a coin for each
+/// request in them.
 #[derive(Debug)]
 pub struct Split(Mutex<State>);
 
@@ -33,6 +40,7 @@ struct State {
     /// The suspect's score in each section.
     scores: BTreeMap<Section, i32>,
     reference_score: i32,
+    /// The clients that have had an error. With sticky sessions, only these take part.
     failed_clients: BTreeSet<IpAddr>,
 }
 
@@ -52,11 +60,13 @@ impl Split {
         Self(Mutex::new(State { secret, ..State::default() }))
     }
 
-    /// Splits a section that has failed for `client`. If the section is new, it begins with `score`.
+    /// Starts testing a section in which a request of `client` has failed. If the section is new, its score begins at
+    /// `score`.
     pub fn open(&self, section: &Section, score: i32, client: Option<IpAddr>) {
         let mut state = self.0.lock();
         let section = section.or_rest(&state.scores);
         state.scores.entry(section).or_insert(score);
+
         if state.failed_clients.len() < STICKY_CLIENTS_MAX {
             state.failed_clients.extend(client);
         }
@@ -68,21 +78,25 @@ impl Split {
         self.0.lock().scores.clone()
     }
 
-    /// Tosses the coin for a request, or returns `None` if it takes no part. A client with a sticky session takes part only
-    /// after it has got an error.
+    /// Tosses the coin for a request, or returns `None` if the request does not take part. A client with a sticky
+    /// session takes part only after it has had an error.
     pub(crate) fn toss(self: &Arc<Self>, section: &Section, sticky_client: Option<IpAddr>) -> Option<SplitRequest> {
         let mut state = self.0.lock();
         let must_stay = sticky_client.is_some_and(|client| !state.failed_clients.contains(&client));
         if must_stay || state.reference_score >= REFERENCE_SCORE_MAX {
             return None;
         }
+
         state.tosses += 1;
         let mut coin = DefaultHasher::new();
         (state.secret, state.tosses).hash(&mut coin);
         let is_at_reference = coin.finish() & 1 == 1;
+
         let section = section.or_rest(&state.scores);
         let score = state.scores.get_mut(&section)?;
-        // An open request counts as failed. Otherwise a reference that fails more slowly would look better.
+
+        // Count a request at the reference as failed until it finishes. Otherwise a reference that takes longer to fail
+        // would look better than the suspect.
         if is_at_reference {
             *score = score.saturating_sub(EXCUSE);
         }
@@ -90,7 +104,8 @@ impl Split {
     }
 }
 
-/// A request that takes part in a [`Split`]. Drop it after a timeout, or if its client has left.
+/// A request that takes part in a [`Split`]. After a timeout or if the client has disconnected, drop it without calling
+/// [`Self::finish`].
 #[derive(Debug)]
 pub struct SplitRequest {
     split: Arc<Split>,
@@ -100,7 +115,8 @@ pub struct SplitRequest {
 }
 
 impl SplitRequest {
-    /// Records that the response is late. Until it comes, that counts against the reference, but never against the suspect.
+    /// Records that the response is late. Until it arrives, that counts as a failure at the reference, but never at the
+    /// suspect.
     pub fn record_late(&self) {
         if self.is_at_reference && !self.is_late.replace(true) {
             self.add(0, 1);

@@ -9,23 +9,24 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-/// Number of random additions for each fixture.
+/// Number of randomly extended versions of each fixture that a reader must accept.
 const CASES: usize = 64;
+
 /// The JSON objects whose keys are data, and not the names of fields.
 const MAPS: [&str; 9] = ["apps", "closed", "episodes", "joined", "names", "probed_ports", "runs", "silent", "series"];
 
 /// The way in which a later version may extend a format.
 #[derive(Debug, Clone, Copy)]
 pub enum Growth {
-    /// It needs a new first byte or prefix.
+    /// The format cannot be extended. A change needs a new first byte or prefix.
     Never,
-    /// It appends bytes.
+    /// A later version may append bytes.
     Bytes,
-    /// It appends this byte, and then a text.
+    /// A later version may append this separator byte, followed by text.
     After(u8),
-    /// It appends words to lines, and adds lines.
+    /// A later version may append words to lines, and add lines.
     Lines,
-    /// It adds fields to objects.
+    /// A later version may add fields to JSON objects.
     Json,
 }
 
@@ -88,8 +89,8 @@ fn fixture(name: &str) -> Vec<u8> {
     fs::read(path(name)).unwrap_or_else(|error| panic!("fixture {name}: {error}: see tests/fixtures/formats/README.md"))
 }
 
-/// Checks that `read` finds the same in the fixture, in random extensions of it, and in the bytes that this build has
-/// `written`. Returns that.
+/// Checks that `read` returns the same value for the fixture `name`, for random extensions of it, and for the bytes
+/// that this build has `written`. Returns that value.
 pub fn check_format<T: PartialEq + Debug>(
     name: &str,
     growth: Growth,
@@ -102,14 +103,16 @@ pub fn check_format<T: PartialEq + Debug>(
 
     let value = read(&old);
     assert_eq!(read(written.as_ref()), value, "this build writes {name} with another meaning");
+
     for _ in 0..CASES {
         let newer = growth.extend(&old, &mut random);
         assert_eq!(read(&newer), value, "{name} cannot grow to {}", newer.escape_ascii());
     }
+
     value.unwrap_or_else(|| panic!("this build cannot read the fixture {name}"))
 }
 
-/// Like [`check_format`], for a text.
+/// Like [`check_format`], for a format that is UTF-8 text.
 pub fn check_text<T: PartialEq + Debug>(
     name: &str,
     growth: Growth,
@@ -119,11 +122,13 @@ pub fn check_text<T: PartialEq + Debug>(
     check_format(name, growth, written, |bytes| read(str::from_utf8(bytes).ok()?))
 }
 
-/// Reads a fixture in JSON, also with new fields. Checks that this build writes all its fields again.
+/// Reads a JSON fixture, and checks that it can still be read with unknown fields added, and that this build serializes
+/// all its fields again.
 pub fn check_json<T: Serialize + DeserializeOwned>(name: &str) -> T {
     let old = fixture(name);
     let value: T =
         serde_json::from_slice(&old).unwrap_or_else(|error| panic!("cannot read the fixture {name}: {error}"));
+
     let again = check_format(name, Growth::Json, &old, |bytes| Some(json!(serde_json::from_slice::<T>(bytes).ok()?)));
     assert_contains(&again, &serde_json::from_slice(&old).expect("JSON"), name);
     value
@@ -145,7 +150,8 @@ fn assert_contains(new: &Value, old: &Value, path: &str) {
     }
 }
 
-/// Returns `one` with each number that no enum has, at the first byte in which it differs from `other`.
+/// Returns copies of the encoding `one` in which an enum's variant is replaced with each unknown index from 32 to 127.
+/// `other` must differ from `one` first in that variant, which locates its byte.
 pub fn with_unknown_variants(one: Vec<u8>, other: &[u8]) -> impl Iterator<Item = Vec<u8>> + use<> {
     let at = one.iter().zip(other).position(|(one, other)| one != other).expect("two encodings");
     (32..128).map(move |number| [&one[..at], &[number], &one[at + 1..]].concat())
