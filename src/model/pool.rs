@@ -310,9 +310,8 @@ impl Pool {
     fn pick_with_room(&self, client: IpAddr, tried: &[SocketAddr], full: SocketAddr) -> Option<Lease> {
         let mut tried = [tried, &[full]].concat();
         while let Some(backend) = self.choose(client, &tried) {
-            let lease = Lease::within_limit(backend);
-            if lease.is_some() {
-                return lease;
+            if let Some(lease) = Lease::within_limit(backend) {
+                return Some(lease);
             }
             tried.push(backend.address);
         }
@@ -593,22 +592,24 @@ impl Pools {
         next: &HashMap<EndpointKey, Endpoint>,
         addresses: &Addresses,
     ) -> HashMap<EndpointKey, Vec<Arc<Load>>> {
-        let mut all = self.former_loads.clone();
+        let mut former = self.former_loads.clone();
         for (key, Endpoint { load, .. }) in &self.endpoints {
-            if !next.get(key).is_some_and(|next| Arc::ptr_eq(&next.load, load)) {
-                all.entry(key.clone()).or_default().push(Arc::clone(load));
+            let is_still_used = next.get(key).is_some_and(|next| Arc::ptr_eq(&next.load, load));
+            if !is_still_used {
+                former.entry(key.clone()).or_default().push(Arc::clone(load));
             }
         }
         for (old, new) in self.moves(addresses) {
-            if let Some(loads) = all.remove(&old) {
-                all.entry(new).or_default().extend(loads);
+            if let Some(loads) = former.remove(&old) {
+                former.entry(new).or_default().extend(loads);
             }
         }
-        all.retain(|_, loads| {
+
+        former.retain(|_, loads| {
             loads.retain(|load| load.active.load(Ordering::SeqCst) > 0);
             !loads.is_empty()
         });
-        all
+        former
     }
 
     /// Returns the old and the new key of each endpoint that has another address in `next`.
@@ -627,15 +628,18 @@ impl Pools {
 
     /// Returns the present and the former loads of each endpoint.
     pub fn all_loads(&self) -> impl Iterator<Item = (&EndpointKey, &Arc<Load>)> {
-        let present = self.endpoints.iter().map(|(key, endpoint)| (key, &endpoint.load));
+        let current = self.endpoints.iter().map(|(key, endpoint)| (key, &endpoint.load));
         let former = self.former_loads.iter().flat_map(|(key, loads)| loads.iter().map(move |load| (key, load)));
-        present.chain(former)
+        current.chain(former)
     }
 
     /// Cuts the connections to all nodes whose pass `is_revoked`, also to those that have left: see [`Load::expel`].
     pub fn expel(&self, is_revoked: impl Fn(&Pass) -> bool) {
-        let loads = self.all_loads().map(|(_, load)| load);
-        loads.filter(|load| load.pass().is_some_and(|pass| is_revoked(&pass))).for_each(|load| load.expel());
+        for (_, load) in self.all_loads() {
+            if load.pass().is_some_and(|pass| is_revoked(&pass)) {
+                load.expel();
+            }
+        }
     }
 
     /// Returns the drain of an endpoint in these pools, or `None` if it does not drain.
@@ -643,24 +647,26 @@ impl Pools {
     pub fn drain_of(&self, endpoint: &Endpoint) -> Option<Drain> {
         let Endpoint { condition, load, protocol, settings, .. } = endpoint;
         if self.is_deposed(endpoint) {
-            return Some(Drain { state: AppState::Closing, since: condition.since, is_last: false });
+            return Some(closing_drain(endpoint));
         }
-        // A connection pool must leave a database that is no longer the primary, but not the only one.
-        if settings.has_wrong_status
+
+        // A database that is no longer the primary fails its health check with a wrong status. Close its connections,
+        // which clients would keep in their connection pools, but only if another backend can take them.
+        let is_demoted = settings.has_wrong_status
             && condition.app_state == AppState::Starting
-            && protocol.transport() == Transport::Tcp
-        {
-            return self.is_replaced(endpoint).then_some(Drain {
-                state: AppState::Closing,
-                since: condition.since,
-                is_last: false,
-            });
+            && protocol.transport() == Transport::Tcp;
+        if is_demoted {
+            return self.is_replaced(endpoint).then(|| closing_drain(endpoint));
         }
-        condition.app_state.is_draining().then(|| {
-            let mut serving = self.all_pools().flat_map(|pool| pool.all_backends());
-            let is_last = serving.any(|backend| Arc::ptr_eq(&backend.load, load));
-            Drain { state: condition.app_state, since: condition.since, is_last }
-        })
+
+        if !condition.app_state.is_draining() {
+            return None;
+        }
+
+        // A draining backend is still in a pool only if that pool has no other working backend.
+        let mut serving = self.all_pools().flat_map(|pool| pool.all_backends());
+        let is_last = serving.any(|backend| Arc::ptr_eq(&backend.load, load));
+        Some(Drain { state: condition.app_state, since: condition.since, is_last })
     }
 
     fn database_of(&self, endpoint: &Endpoint) -> Option<&Database> {
@@ -692,9 +698,15 @@ impl Pools {
         let unreachable = |((app, address), endpoint): (&EndpointKey, &Endpoint)| match endpoint.condition.reason {
             HealthReason::CannotConnect { failure: ConnectFailure::NoTunnel, .. } => None,
             HealthReason::CannotConnect { failure, .. } if endpoint.condition.app_state == AppState::Ready => {
-                let (node, node_name) = (endpoint.node, endpoint.node_name.clone());
-                let (address, is_tunnelled) = (endpoint.shown_address(*address), endpoint.tunnel.is_some());
-                Some(Unreachable { app: app.clone(), address, is_tunnelled, node, node_name, failure, from })
+                Some(Unreachable {
+                    app: app.clone(),
+                    address: endpoint.shown_address(*address),
+                    is_tunnelled: endpoint.tunnel.is_some(),
+                    node: endpoint.node,
+                    node_name: endpoint.node_name.clone(),
+                    failure,
+                    from,
+                })
             }
             _ => None,
         };
@@ -714,43 +726,23 @@ impl Pools {
         self.update_some_loads(next, |(_, address)| is_internal(*address));
     }
 
-    fn update_some_loads(&self, next: &Self, is_meant: fn(&EndpointKey) -> bool) {
-        for (old, new) in self.moves(&next.addresses).filter(|(old, _)| is_meant(old)) {
+    /// Updates the loads of the endpoints for which `is_selected` returns true.
+    fn update_some_loads(&self, next: &Self, is_selected: fn(&EndpointKey) -> bool) {
+        // A firewall that now blocks the direct path may have cut the open connections too. Suspect the old endpoint,
+        // so that its requests fail over if they can.
+        for (old, new) in self.moves(&next.addresses).filter(|(old, _)| is_selected(old)) {
             let is_blocked = next.endpoints.get(&new).is_some_and(|new| new.path == Path::Blocked);
-            // The firewall may have cut the open connections too. Their requests fail over if they can.
-            if let Some(endpoint) = self.endpoints.get(&old).filter(|_| is_blocked) {
+            if is_blocked && let Some(endpoint) = self.endpoints.get(&old) {
                 endpoint.load.suspect();
             }
         }
-        let has_moved =
-            |node| next.node_addresses.get(node).is_some_and(|new| self.node_addresses.get(node) != Some(new));
-        for (key, endpoint @ Endpoint { load, node, .. }) in self.endpoints.iter().filter(|(key, _)| is_meant(key)) {
-            let new = next.endpoints.get(key);
-            // A busy connection would go on writing after another machine has taken over.
-            let is_same = |other: &Endpoint| {
-                other.node_name == endpoint.node_name && internal_name(other) == internal_name(endpoint)
-            };
-            if new.is_none() && self.database_of(endpoint).is_some() && !next.endpoints.values().any(is_same) {
-                let closing = Drain { state: AppState::Closing, since: endpoint.condition.since, is_last: false };
-                self.former_loads
-                    .get(key)
-                    .into_iter()
-                    .flatten()
-                    .chain([load])
-                    .for_each(|load| load.set_drain(Some(closing)));
-            }
-            if !new.is_some_and(|new| Arc::ptr_eq(&new.load, load)) {
-                // Before the removal: requests that are cut read the health to decide whether they can be retried.
-                if let Some(new) = new.filter(|new| new.condition.health() == BackendHealth::Down) {
-                    load.set_condition(&new.condition);
-                } else if has_moved(node) {
-                    // No answer comes from the former address.
-                    load.suspect();
-                }
-                load.mark_removed();
-            }
+
+        for (key, endpoint) in self.endpoints.iter().filter(|(key, _)| is_selected(key)) {
+            self.close_withdrawn_database(next, key, endpoint);
+            self.remove_unused_load(next, key, endpoint);
         }
-        for (key, endpoint) in next.endpoints.iter().filter(|(key, _)| is_meant(key)) {
+
+        for (key, endpoint) in next.endpoints.iter().filter(|(key, _)| is_selected(key)) {
             let drain = next.drain_of(endpoint);
             endpoint.load.set_drain(drain);
             endpoint.load.set_condition(&endpoint.condition);
@@ -759,6 +751,52 @@ impl Pools {
             }
         }
     }
+
+    /// Closes the connections to `endpoint` if it is a database that its machine no longer offers in `next`. A busy
+    /// connection would otherwise keep writing to it after another machine has taken over.
+    fn close_withdrawn_database(&self, next: &Self, key: &EndpointKey, endpoint: &Endpoint) {
+        if next.endpoints.contains_key(key) || self.database_of(endpoint).is_none() {
+            return;
+        }
+
+        let is_same_database =
+            |other: &Endpoint| other.node_name == endpoint.node_name && internal_name(other) == internal_name(endpoint);
+        if next.endpoints.values().any(is_same_database) {
+            return;
+        }
+
+        let former_loads = self.former_loads.get(key).into_iter().flatten();
+        for load in former_loads.chain([&endpoint.load]) {
+            load.set_drain(Some(closing_drain(endpoint)));
+        }
+    }
+
+    /// Marks the load of `endpoint` as removed, unless `next` still uses it.
+    fn remove_unused_load(&self, next: &Self, key: &EndpointKey, endpoint: &Endpoint) {
+        let Endpoint { load, node, .. } = endpoint;
+        let successor = next.endpoints.get(key);
+        if successor.is_some_and(|successor| Arc::ptr_eq(&successor.load, load)) {
+            return;
+        }
+
+        // Set the health before the removal: the requests that the removal cuts read it to decide whether to retry.
+        let node_has_moved =
+            next.node_addresses.get(node).is_some_and(|new| self.node_addresses.get(node) != Some(new));
+        if let Some(successor) = successor
+            && successor.condition.health() == BackendHealth::Down
+        {
+            load.set_condition(&successor.condition);
+        } else if node_has_moved {
+            // No response will come from the node's former address, so let the open requests fail over.
+            load.suspect();
+        }
+        load.mark_removed();
+    }
+}
+
+/// Returns the drain that closes the connections to `endpoint`.
+fn closing_drain(endpoint: &Endpoint) -> Drain {
+    Drain { state: AppState::Closing, since: endpoint.condition.since, is_last: false }
 }
 
 /// Returns the names of this balancer and its cluster, or `None` if the roster has no name for this node.
@@ -783,7 +821,8 @@ fn exposed_endpoints(
 
 /// Returns the name of an endpoint's application if that is internal.
 fn internal_name(endpoint: &Endpoint) -> Option<&AppName> {
-    endpoint.tunnel.as_ref().filter(|_| endpoint.listen == INTERNAL_LISTEN).map(|target| &target.app)
+    let target = endpoint.tunnel.as_ref()?;
+    (endpoint.listen == INTERNAL_LISTEN).then_some(&target.app)
 }
 
 #[cfg(any(test, feature = "testing"))]

@@ -65,6 +65,18 @@ enum Rank {
     LimitedTcp,
 }
 
+/// The bid of one application for the transport of a port. The smallest bid wins, so the order of the fields matters.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct TransportBid<'a> {
+    rank: Rank,
+    /// Whether all nodes behind the bid are down or gone.
+    is_inactive: bool,
+    /// Whether the port does not have this transport yet.
+    is_change: bool,
+    app: &'a AppName,
+    transport: Transport,
+}
+
 impl Claim {
     /// Whether a healthy backend is ready.
     fn is_ready(&self) -> bool {
@@ -74,6 +86,11 @@ impl Claim {
     /// Whether a node that is not down makes the claim. Such a claim beats those of down nodes.
     fn is_active(&self) -> bool {
         !self.nodes.is_empty()
+    }
+
+    /// Whether the user has drained every backend that makes the claim.
+    fn is_drained(&self) -> bool {
+        self.offered.iter().all(|settings| settings.stays_drained)
     }
 }
 
@@ -90,12 +107,33 @@ pub(super) struct ReadyBackend {
     pub(super) backend: Arc<Backend>,
 }
 
-/// The arguments of [`RuleTable::merge`].
-type RuleSources = (PathPrefix, Vec<Arc<AppSettings>>, Vec<Arc<AppSettings>>);
-/// A table with its sources. `None` if they have no rules.
-type MergedRules = (RuleSources, Option<Arc<RuleTable>>);
+/// The backends that a pool uses.
+struct Selection {
+    /// The backends that get new requests, sorted by address.
+    serving: Vec<ReadyBackend>,
+    /// The backends with larger priority numbers, the smallest number first.
+    backups: Vec<Arc<Backend>>,
+    /// Whether the selected backends are not healthy, and used only because no healthy one is left.
+    is_last_resort: bool,
+}
 
-/// The tables that were merged, by application. The domains of an application mostly share one.
+/// The arguments of [`RuleTable::merge`].
+#[derive(Debug, PartialEq)]
+struct RuleSources {
+    path: PathPrefix,
+    offered: Vec<Arc<AppSettings>>,
+    ready: Vec<Arc<AppSettings>>,
+}
+
+/// A merged rule table with its sources, so that it can be reused while they stay the same.
+#[derive(Debug)]
+pub struct MergedRules {
+    sources: RuleSources,
+    /// The result of the merge. `None` if the sources have no rules.
+    table: Option<Arc<RuleTable>>,
+}
+
+/// The merged rule tables of each application. Its routes for different domains mostly share one table.
 pub(super) type Tables = HashMap<AppName, Vec<MergedRules>>;
 
 /// The result of an [`Assignment`].
@@ -201,7 +239,7 @@ impl<'a> Assignment<'a> {
     pub(super) fn add_routes(&mut self, claims: BTreeMap<RouteKey, Claims>, local_ports: &LocalPorts) {
         let transports = self.transports(&claims);
         for (key, claims) in claims {
-            let (listen, transport) = (key.0, key.1);
+            let (listen, transport, ..) = key;
             if let Some(local) = local_ports.get(&(listen, transport.ip_protocol())) {
                 let reason =
                     format!("port {listen} is not opened on the balancer's machine: application {} has it", local.name);
@@ -221,21 +259,28 @@ impl<'a> Assignment<'a> {
         claims: Claims,
         databases: &BTreeMap<AppName, Database>,
     ) -> BTreeMap<AppName, Arc<Pool>> {
-        let last = &self.last.internal;
-        let pool = |(app, mut claim): (AppName, Claim)| {
-            let since = last.get(&app).and_then(|last| last.drained_since).unwrap_or(self.now);
-            claim.drained_since = claim.offered.iter().all(|settings| settings.stays_drained).then_some(since);
+        let last_pools = &self.last.internal;
+        let mut pools = BTreeMap::new();
+
+        for (app, mut claim) in claims {
+            let last = last_pools.get(&app);
+            let since = last.and_then(|last| last.drained_since).unwrap_or(self.now);
+            claim.drained_since = claim.is_drained().then_some(since);
+
             if let Some(database) = databases.get(&app) {
                 claim.ready.retain(|ready| database.uses(&ready.backend.node_name));
                 claim.draining.retain(|ready| database.uses(&ready.backend.node_name));
-                // A drained second offer does not make a maintenance of the primary's outage.
-                claim
-                    .drained_since
-                    .take_if(|_| database.primary.as_ref().is_some_and(|node| !claim.names.contains(node)));
+
+                // A missing primary is an outage and not a maintenance, even if all remaining offers are drained.
+                let is_primary_missing = database.primary.as_ref().is_some_and(|node| !claim.names.contains(node));
+                if is_primary_missing {
+                    claim.drained_since = None;
+                }
             }
-            (app.clone(), self.pool(app.clone(), claim, None, last.get(&app)))
-        };
-        claims.into_iter().map(pool).collect()
+
+            pools.insert(app.clone(), self.pool(app, claim, None, last));
+        }
+        pools
     }
 
     pub(super) fn refuse(&mut self, claims: &Claims, refusal: &Refusal) {
@@ -247,70 +292,82 @@ impl<'a> Assignment<'a> {
     /// Chooses HTTP or TCP for each claimed port. The criteria in this order: the [`Rank`], a node that is not down claims
     /// it, the port has this transport now, the application has the smallest name.
     fn transports(&self, claims: &BTreeMap<RouteKey, Claims>) -> BTreeMap<Port, Transport> {
-        let mut wanted: BTreeMap<Port, (Rank, bool, bool, &AppName, Transport)> = BTreeMap::new();
+        // An HTTP route that has lost its members still bids for its port.
+        let mut best_bids: BTreeMap<Port, TransportBid<'_>> = BTreeMap::new();
         for route in self.orphans().into_iter().filter(|route| route.transport == Transport::Http) {
-            wanted.insert(route.listen, (Rank::LimitedHttp, true, false, &route.pool.app, Transport::Http));
-        }
-        for ((listen, transport, _, _), claims) in claims {
-            let is_present = match self.last.stream(*listen) {
-                Some(PortRoutes::Http(_)) => *transport == Transport::Http,
-                Some(PortRoutes::Tcp(_)) => *transport == Transport::Tcp,
-                _ => false,
+            let bid = TransportBid {
+                rank: Rank::LimitedHttp,
+                is_inactive: true,
+                is_change: false,
+                app: &route.pool.app,
+                transport: Transport::Http,
             };
-            for (app, claim) in claims.iter().filter(|_| *transport != Transport::Udp) {
+            best_bids.insert(route.listen, bid);
+        }
+
+        for (&(listen, transport, ..), claims) in claims {
+            // UDP has port numbers of its own, so it competes with neither HTTP nor TCP.
+            if transport == Transport::Udp {
+                continue;
+            }
+
+            let is_change = match self.last.stream(listen) {
+                Some(PortRoutes::Http(_)) => transport != Transport::Http,
+                Some(PortRoutes::Tcp(_)) => transport != Transport::Tcp,
+                _ => true,
+            };
+            for (app, claim) in claims {
                 let rank = match transport {
                     _ if claim.has_unlimited => Rank::Unlimited,
                     Transport::Http => Rank::LimitedHttp,
                     _ => Rank::LimitedTcp,
                 };
-                let candidate = (rank, !claim.is_active(), !is_present, app, *transport);
-                let best = wanted.entry(*listen).or_insert(candidate);
-                *best = candidate.min(*best);
+                let bid = TransportBid { rank, is_inactive: !claim.is_active(), is_change, app, transport };
+                let best = best_bids.entry(listen).or_insert(bid);
+                *best = bid.min(*best);
             }
         }
-        wanted.into_iter().map(|(listen, (.., transport))| (listen, transport)).collect()
+
+        best_bids.into_iter().map(|(listen, bid)| (listen, bid.transport)).collect()
     }
 
     fn add_route(&mut self, key: RouteKey, mut claims: Claims) {
-        let (last, now) = (self.known.get(&key).copied(), self.now);
-        let last_pool = last.map(|last| &last.pool);
-        let had_it = |app: &AppName| last_pool.is_some_and(|pool| pool.app == *app);
+        let now = self.now;
+        let last = self.known.get(&key).copied();
+        let last_owner = last.map(|last| &last.pool.app);
         let former = last.and_then(|last| last.former.clone()).filter(|(_, until)| *until > now);
-        let lost_it = |app: &AppName| former.as_ref().is_some_and(|(former, _)| former == app);
-        let is_back = |app: &AppName, claim: &Claim| lost_it(app) && claim.is_ready();
-        // The applications are sorted by name, and `min_by_key` returns the first of equals.
-        let owner = claims.iter().min_by_key(|(app, claim)| (!claim.is_active(), !is_back(app, claim), !had_it(app)));
-        let Some((owner, mut claim)) = owner.map(|(app, _)| app.clone()).and_then(|app| claims.remove_entry(&app))
-        else {
-            return;
-        };
-        let former = match last_pool.map(|pool| &pool.app).filter(|last| **last != owner) {
-            Some(last) if claims.get(last).is_some_and(Claim::is_active) => None,
-            Some(last) => Some((last.clone(), now + RETURN_MAX)),
+
+        let Some(owner) = choose_owner(&claims, last_owner, former.as_ref().map(|(app, _)| app)) else { return };
+        let Some(mut claim) = claims.remove(&owner) else { return };
+        self.refuse(&claims, &belongs_to(&key, &owner));
+
+        // An application that loses the route only because all of its members are gone may reclaim it for a while.
+        let former = match last_owner.filter(|last_owner| **last_owner != owner) {
+            Some(loser) if claims.get(loser).is_some_and(Claim::is_active) => None,
+            Some(loser) => Some((loser.clone(), now + RETURN_MAX)),
             None => former,
         };
-        self.refuse(&claims, &belongs_to(&key, &owner));
-        let own = last.filter(|last| last.pool.app == owner);
-        let was_drained = own.and_then(|own| own.pool.drained_since);
-        let is_drained = claim.offered.iter().all(|settings| settings.stays_drained);
-        // The stop of the last backend that serves begins no maintenance, although only drained ones are left.
-        let is_outage = is_drained
-            && was_drained.is_none()
-            && own
-                .is_some_and(|own| own.nodes.difference(&claim.names).any(|gone| !self.inputs.removed.contains(gone)));
-        claim.drained_since = (is_drained && !is_outage).then(|| was_drained.unwrap_or(now));
-        // A balancer that never met the lost machines needs their names to tell an outage from a maintenance.
-        let has_lost_nodes = !claim.is_in_service && claim.drained_since.is_none();
-        let nodes = match own.filter(|_| claim.names.is_empty() || has_lost_nodes) {
-            Some(last) => Arc::clone(&last.nodes),
-            None => Arc::new(claim.names.clone()),
+
+        // The history of the route counts only if its owner stays the same.
+        let history = last.filter(|last| last.pool.app == owner);
+        claim.drained_since = self.drained_since(&claim, history);
+        let confirmed_at = match history {
+            Some(last) if last.ends_at.is_none() && last.pool.drained_since == claim.drained_since => last.confirmed_at,
+            _ => Some(now),
         };
-        let is_unchanged = |own: &&Route| own.ends_at.is_none() && was_drained == claim.drained_since;
-        let confirmed_at = own.filter(is_unchanged).map_or(Some(now), |own| own.confirmed_at);
-        let is_limited = !claim.has_unlimited;
+
+        // Keep the names of lost machines. A balancer that never met them needs these names to distinguish an outage
+        // from a maintenance.
+        let has_lost_nodes = !claim.is_in_service && claim.drained_since.is_none();
+        let nodes = match history {
+            Some(last) if claim.names.is_empty() || has_lost_nodes => Arc::clone(&last.nodes),
+            _ => Arc::new(claim.names.clone()),
+        };
+
         let (listen, transport, domain, path) = key;
+        let is_limited = !claim.has_unlimited;
         let rules = if transport == Transport::Http { self.rules(&owner, &path, &claim) } else { None };
-        let pool = self.pool(owner, claim, rules, last_pool);
+        let pool = self.pool(owner, claim, rules, last.map(|last| &last.pool));
         self.routes.push(Route {
             listen,
             transport,
@@ -326,9 +383,28 @@ impl<'a> Assignment<'a> {
         });
     }
 
-    /// Returns the last routes that have not ended yet, although their members may have left or not be known yet.
-    /// A route ends at once if one of its members is still there without it. Those of TCP and UDP count only if they had
-    /// no backend or are in maintenance.
+    /// Returns since when the route of `claim` has been in maintenance, or `None` if it is not. `last` is the
+    /// application's route in the last pools.
+    fn drained_since(&self, claim: &Claim, last: Option<&Route>) -> Option<Instant> {
+        if !claim.is_drained() {
+            return None;
+        }
+        if let Some(since) = last.and_then(|last| last.pool.drained_since) {
+            return Some(since);
+        }
+
+        // If the last serving backend has stopped, only drained ones are left. That is an outage and not a maintenance,
+        // unless the user has removed the missing machines.
+        let is_outage = last
+            .is_some_and(|last| last.nodes.difference(&claim.names).any(|gone| !self.inputs.removed.contains(gone)));
+        if is_outage { None } else { Some(self.now) }
+    }
+
+    /// Returns the known routes that may stay although no member claims them: their members may have left, or not be
+    /// known yet.
+    ///
+    /// A route cannot stay if it has expired, if one of its nodes still offers the application, or if the offer of one
+    /// of its backends is refused. A TCP or UDP route stays only if it had no backend or is in maintenance.
     pub(super) fn orphans(&self) -> Vec<&'a Route> {
         let now = self.now;
         let refused: HashSet<_> = self.refused.iter().map(|refused| (&refused.app, refused.node)).collect();
@@ -338,95 +414,139 @@ impl<'a> Assignment<'a> {
             route.nodes.iter().any(|node| self.claimants.contains(&(app.clone(), node.clone())))
                 || route.pool.all_backends().any(|backend| is_refused(backend.node))
         };
-        let mut kept: Vec<&'a Route> = self.known.values().copied().filter(|route| !is_withdrawn(route)).collect();
-        kept.retain(|route| {
-            (route.transport == Transport::Http || route.pool.backends.is_empty() || route.pool.drained_since.is_some())
-                && route.https != AutoHttps::Copy
-                && route.ends_at.is_none_or(|ends_at| ends_at > now)
-        });
-        kept
+
+        let may_stay = |route: &Route| {
+            let Route { transport, pool, .. } = route;
+            let is_worth_keeping =
+                *transport == Transport::Http || pool.backends.is_empty() || pool.drained_since.is_some();
+            let has_expired = route.ends_at.is_some_and(|ends_at| ends_at <= now);
+            is_worth_keeping && route.https != AutoHttps::Copy && !has_expired
+        };
+
+        self.known.values().copied().filter(|route| !is_withdrawn(route) && may_stay(route)).collect()
     }
 
     /// Keeps the [`Self::orphans`], unless something else needs their port. They count for the budget of their first
     /// node, which could otherwise multiply it by changing its offer.
     pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts) {
-        let (now, mut kept) = (self.now, self.orphans());
-        kept.retain(|route| !local_ports.contains_key(&(route.listen, route.transport.ip_protocol())));
-        kept.retain(|route| route.transport != Transport::Tcp || !self.http_ports.contains(&route.listen));
-        if kept.is_empty() {
+        let mut orphans = self.orphans();
+        orphans.retain(|route| !local_ports.contains_key(&(route.listen, route.transport.ip_protocol())));
+        orphans.retain(|route| route.transport != Transport::Tcp || !self.http_ports.contains(&route.listen));
+        if orphans.is_empty() {
             return;
         }
-        let used: HashSet<RouteKey> = self.routes.iter().map(Route::key).collect();
-        let mut transports: HashMap<_, _> =
-            self.routes.iter().map(|route| ((route.listen, route.transport.ip_protocol()), route.transport)).collect();
-        kept.retain(|route| {
-            let of_port = transports.entry((route.listen, route.transport.ip_protocol())).or_insert(route.transport);
-            *of_port == route.transport && !used.contains(&route.key())
-        });
-        for node in kept.iter().map(|route| route.nodes.first()).collect::<BTreeSet<_>>() {
-            let is_its = |route: &Route| route.nodes.first() == node;
-            let all: Vec<&Route> =
-                self.routes.iter().chain(kept.iter().copied()).filter(|route| is_its(route)).collect();
-            if !self.inputs.settings.prices().allows(&all) {
-                kept.retain(|route| !is_its(route));
-            }
-        }
-        let names = |is_meant: fn(&Member) -> bool| -> HashSet<&NodeName> {
-            let meant = roster.members.iter().filter(|member| is_meant(member));
-            meant.filter_map(|member| member.name.as_ref()).collect()
+
+        self.drop_conflicting(&mut orphans);
+        self.drop_over_budget(&mut orphans);
+
+        let names = |is_selected: fn(&Member) -> bool| -> HashSet<&NodeName> {
+            let selected = roster.members.iter().filter(|member| is_selected(member));
+            selected.filter_map(|member| member.name.as_ref()).collect()
         };
         let heard = names(|member| member.offer.is_some() || member.state == MemberState::Left);
-        let present = names(|member| member.offer.is_some() && member.state.is_active());
-        for route in kept {
-            let (offered, first_domain) = (vec![Arc::clone(&route.pool.settings)], route.pool.site.clone());
-            let drained_since = route.pool.drained_since;
-            let claim = Claim { offered, first_domain, drained_since, ..Claim::default() };
-            let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
-            // A route of an earlier process stays longer while one of its nodes is not heard. A broader route
-            // would otherwise get its requests. A maintenance outlasts nodes that have left, too.
-            let (over, kept) = match drained_since {
-                Some(_) => (&present, MAINTENANCE_KEPT),
-                // A spot instance leaves in good order. Its copies must answer until the next one is there.
-                None if route.pool.has_cache() => (&present, known::KEPT),
-                None if route.nodes.iter().any(|node| heard.contains(node)) => (&heard, known::KEPT),
-                // The roster has already kept these nodes for an hour.
-                None if route.ends_at.is_none() && route.transport != Transport::Http => continue,
-                None => (&heard, ROUTE_KEPT),
-            };
-            let end = route.ends_at.unwrap_or(now + kept);
-            let nodes = match self.inputs.removed.is_empty() {
-                true => Arc::clone(&route.nodes),
-                false => Arc::new(&*route.nodes - &self.inputs.removed),
-            };
-            let ends_soon = nodes.iter().all(|node| over.contains(node));
-            // A closed port tells a client as much as a 503. A user who removes a machine that is gone needs no grace period.
-            let is_ended = route.ends_at.is_some() && nodes.is_empty() && !route.nodes.is_empty();
-            if is_ended || ends_soon && route.transport != Transport::Http {
-                continue;
-            }
-            let ends_at = Some(if ends_soon { end.min(now + ROUTE_KEPT) } else { end });
-            self.routes.push(Route { pool, nodes, ends_at, https: AutoHttps::None, ..route.clone() });
+        let active = names(|member| member.offer.is_some() && member.state.is_active());
+
+        for route in orphans {
+            self.keep_route(route, &heard, &active);
         }
         self.routes.sort_by_cached_key(Route::key);
     }
 
-    /// Merges the rules of the backends that claim a route. Those of down nodes count as ready only if no others are.
+    /// Drops the `orphans` that a claimed route replaces, and those whose port already has another transport.
+    fn drop_conflicting(&self, orphans: &mut Vec<&Route>) {
+        let claimed: HashSet<RouteKey> = self.routes.iter().map(Route::key).collect();
+        let mut transports: HashMap<_, _> =
+            self.routes.iter().map(|route| ((route.listen, route.transport.ip_protocol()), route.transport)).collect();
+
+        orphans.retain(|route| {
+            let of_port = transports.entry((route.listen, route.transport.ip_protocol())).or_insert(route.transport);
+            *of_port == route.transport && !claimed.contains(&route.key())
+        });
+    }
+
+    /// Drops all `orphans` of a node if they and its claimed routes exceed one memory budget. A route counts for the
+    /// first of its nodes. Without this limit, a node could multiply its budget by changing its offer again and again.
+    fn drop_over_budget(&self, orphans: &mut Vec<&Route>) {
+        let nodes: BTreeSet<_> = orphans.iter().map(|route| route.nodes.first()).collect();
+        for node in nodes {
+            let is_of_node = |route: &Route| route.nodes.first() == node;
+            let routes: Vec<&Route> =
+                self.routes.iter().chain(orphans.iter().copied()).filter(|route| is_of_node(route)).collect();
+            if !self.inputs.settings.prices().allows(&routes) {
+                orphans.retain(|route| !is_of_node(route));
+            }
+        }
+    }
+
+    /// Adds a route that no member claims, with an empty pool and the time at which it expires. Adds nothing if the route
+    /// is no longer needed.
+    ///
+    /// `heard` are the nodes that have sent an offer or have left. `active` are the running nodes that have sent an offer.
+    fn keep_route(&mut self, route: &'a Route, heard: &HashSet<&NodeName>, active: &HashSet<&NodeName>) {
+        let now = self.now;
+        let is_http = route.transport == Transport::Http;
+        let drained_since = route.pool.drained_since;
+
+        let claim = Claim {
+            offered: vec![Arc::clone(&route.pool.settings)],
+            first_domain: route.pool.site.clone(),
+            drained_since,
+            ..Claim::default()
+        };
+        let pool = self.pool(route.pool.app.clone(), claim, route.pool.rules.clone(), Some(&route.pool));
+
+        // The route waits up to `lifetime` for its nodes, because a broader route would otherwise get its requests. It
+        // stops waiting when all of its nodes are in the set `accounted_for`.
+        let (accounted_for, lifetime) = match drained_since {
+            // A route in maintenance also waits for nodes that have left.
+            Some(_) => (active, MAINTENANCE_KEPT),
+            // A spot instance leaves gracefully. Keep serving its cached responses until its replacement is there.
+            None if route.pool.has_cache() => (active, known::KEPT),
+            None if route.nodes.iter().any(|node| heard.contains(node)) => (heard, known::KEPT),
+            // Do not keep a TCP or UDP route any longer: the roster has already kept its lost nodes for an hour.
+            None if route.ends_at.is_none() && !is_http => return,
+            None => (heard, ROUTE_KEPT),
+        };
+        let end = route.ends_at.unwrap_or(now + lifetime);
+
+        // Drop the route at once if the user has removed all of its machines after they were gone.
+        let removed = &self.inputs.removed;
+        let nodes = if removed.is_empty() { Arc::clone(&route.nodes) } else { Arc::new(&*route.nodes - removed) };
+        let are_all_removed = nodes.is_empty() && !route.nodes.is_empty();
+        if are_all_removed && route.ends_at.is_some() {
+            return;
+        }
+
+        // Only HTTP needs a grace period with 503. For a TCP or UDP client, a closed port says as much.
+        let ends_soon = nodes.iter().all(|node| accounted_for.contains(node));
+        if ends_soon && !is_http {
+            return;
+        }
+
+        let ends_at = Some(if ends_soon { end.min(now + ROUTE_KEPT) } else { end });
+        self.routes.push(Route { pool, nodes, ends_at, https: AutoHttps::None, ..route.clone() });
+    }
+
+    /// Merges the rules of the backends that claim a route, or reuses an equal table. Returns `None` if they have no
+    /// rules. The rules of nodes that are down count as ready only if no other backend is ready.
     fn rules(&mut self, app: &AppName, path: &PathPrefix, claim: &Claim) -> Option<Arc<RuleTable>> {
         if !claim.offered.iter().any(|settings| settings.needs_rule_table()) {
             return None;
         }
         let ready = claim.ready.iter().filter(|ready| ready.health != BackendHealth::Down);
         let ready = ready.map(|ready| Arc::clone(&ready.backend.settings)).collect();
-        let sources: RuleSources = (path.clone(), claim.offered.clone(), ready);
+        let sources = RuleSources { path: path.clone(), offered: claim.offered.clone(), ready };
+
         let tables = self.tables.entry(app.clone()).or_default();
-        if let Some((_, table)) = tables.iter().find(|(known, _)| *known == sources) {
-            return table.clone();
+        if let Some(merged) = tables.iter().find(|merged| merged.sources == sources) {
+            return merged.table.clone();
         }
-        let table = match self.last.tables.get(app).into_iter().flatten().find(|(known, _)| *known == sources) {
-            Some((_, unchanged)) => unchanged.clone(),
-            None => RuleTable::merge(path, &sources.1, &sources.2).map(Arc::new),
+
+        let table = match self.last.tables.get(app).into_iter().flatten().find(|merged| merged.sources == sources) {
+            Some(unchanged) => unchanged.table.clone(),
+            None => RuleTable::merge(path, &sources.offered, &sources.ready).map(Arc::new),
         };
-        tables.push((sources, table.clone()));
+        tables.push(MergedRules { sources, table: table.clone() });
         table
     }
 
@@ -436,53 +556,30 @@ impl<'a> Assignment<'a> {
     fn pool(
         &mut self,
         app: AppName,
-        mut claim: Claim,
+        claim: Claim,
         rules: Option<Arc<RuleTable>>,
         last: Option<&'a Arc<Pool>>,
     ) -> Arc<Pool> {
-        if claim.ready.iter().all(|ready| ready.health > BackendHealth::Busy) {
-            claim.ready.append(&mut claim.draining);
-        }
-        // If all backends with a priority are outliers, the next priority serves too, and the outliers are ejected.
-        let is_outlier =
-            |backend: &Backend| self.inputs.findings.outliers.contains_key(&(app.clone(), backend.address));
-        let class = |ready: &ReadyBackend| (ready.health, is_outlier(&ready.backend), ready.backend.priority);
-        let (health, _, priority) = claim.ready.iter().map(class).min().unwrap_or_default();
-        let is_last_resort = health != BackendHealth::Healthy;
-        let mut ready = claim.ready;
-        ready.retain(|ready| ready.health == health);
-        ready.sort_by_key(|ready| (ready.backend.address, ready.backend.priority));
-        ready.dedup_by_key(|ready| ready.backend.address);
-        let (mut ready, backups): (Vec<_>, Vec<_>) =
-            ready.into_iter().partition(|ready| ready.backend.priority <= priority);
-        let mut backups: Vec<Arc<Backend>> = backups.into_iter().map(|ready| ready.backend).collect();
-        backups.sort_by_key(|backup| backup.priority);
-        let serving: Vec<&AppSettings> = ready.iter().map(|ready| &*ready.backend.settings).collect();
-        let settings = AppSettings::of_pool(&claim.offered, &serving, self.inputs.settings.policy);
-        let policy = settings.policy.unwrap_or(self.inputs.settings.policy);
-        if policy == PolicyName::Cookie {
-            self.inputs.cookie_key.assign(ready.iter_mut().map(|ready| &mut ready.backend));
-        }
-        let ejection = if is_last_resort {
-            Ejection::default()
-        } else {
-            Ejection::apply(&self.inputs.findings, policy, &mut ready)
-        };
-        if policy == PolicyName::Nearest {
-            self.mark_far(&app, &mut ready);
-        }
-        // With sticky sessions, slow start would move the clients of a restarted program to other machines and back.
-        if !is_last_resort && !policy.is_sticky() {
-            self.slow_start(ready.iter_mut().filter(|ready| !ready.backend.is_far).collect());
-        }
-        let backends: Vec<Arc<Backend>> = ready.into_iter().map(|ready| ready.backend).collect();
-        let site = claim.first_domain.filter(|_| !claim.has_unlimited);
+        let Selection { mut serving, backups, is_last_resort } = self.select(&app, claim.ready, claim.draining);
+
+        let default_policy = self.inputs.settings.policy;
+        let serving_settings: Vec<&AppSettings> = serving.iter().map(|ready| &*ready.backend.settings).collect();
+        let settings = AppSettings::of_pool(&claim.offered, &serving_settings, default_policy);
+        let policy = settings.policy.unwrap_or(default_policy);
+
+        let ejection = self.distribute(&app, &mut serving, policy, is_last_resort);
+        let backends: Vec<Arc<Backend>> = serving.into_iter().map(|ready| ready.backend).collect();
+        let site = if claim.has_unlimited { None } else { claim.first_domain };
+
         let is_same = |pool: &Pool| {
             *pool.settings == settings
                 && pool.site == site
                 && pool.rules == rules
-                && (pool.is_last_resort, pool.drained_since) == (is_last_resort, claim.drained_since)
-                && (&pool.backends, &pool.backups, &pool.ejection) == (&backends, &backups, &ejection)
+                && pool.is_last_resort == is_last_resort
+                && pool.drained_since == claim.drained_since
+                && pool.backends == backends
+                && pool.backups == backups
+                && pool.ejection == ejection
         };
         let pools = self.pools.entry(app.clone()).or_default();
         if let Some(same) = pools.iter().find(|pool| is_same(pool)) {
@@ -515,7 +612,60 @@ impl<'a> Assignment<'a> {
         pool
     }
 
-    /// Marks the backends that are far. Listed backends have no echoes, and count as near.
+    /// Selects the backends of a pool: those with the best health, divided by priority into serving ones and backups.
+    /// The `draining` backends take part only if no `ready` one is healthy or busy.
+    fn select(&self, app: &AppName, mut ready: Vec<ReadyBackend>, draining: Vec<ReadyBackend>) -> Selection {
+        if ready.iter().all(|ready| ready.health > BackendHealth::Busy) {
+            ready.extend(draining);
+        }
+
+        // Outliers sort last. So if all backends with the best priority are outliers, the next priority serves too, and
+        // the outliers can be ejected.
+        let outliers = &self.inputs.findings.outliers;
+        let is_outlier = |backend: &Backend| outliers.contains_key(&(app.clone(), backend.address));
+        let class = |ready: &ReadyBackend| (ready.health, is_outlier(&ready.backend), ready.backend.priority);
+        let (health, _, priority) = ready.iter().map(class).min().unwrap_or_default();
+
+        ready.retain(|ready| ready.health == health);
+        ready.sort_by_key(|ready| (ready.backend.address, ready.backend.priority));
+        ready.dedup_by_key(|ready| ready.backend.address);
+
+        let (serving, backups): (Vec<_>, Vec<_>) =
+            ready.into_iter().partition(|ready| ready.backend.priority <= priority);
+        let mut backups: Vec<Arc<Backend>> = backups.into_iter().map(|ready| ready.backend).collect();
+        backups.sort_by_key(|backup| backup.priority);
+        Selection { serving, backups, is_last_resort: health != BackendHealth::Healthy }
+    }
+
+    /// Prepares the `serving` backends for `policy`: assigns cookies, ejects outliers, marks far backends and applies slow
+    /// start. Returns the result of the ejection.
+    fn distribute(
+        &mut self,
+        app: &AppName,
+        serving: &mut Vec<ReadyBackend>,
+        policy: PolicyName,
+        is_last_resort: bool,
+    ) -> Ejection {
+        let PoolInputs { cookie_key, findings, .. } = self.inputs;
+        if policy == PolicyName::Cookie {
+            cookie_key.assign(serving.iter_mut().map(|ready| &mut ready.backend));
+        }
+
+        let ejection = if is_last_resort { Ejection::default() } else { Ejection::apply(findings, policy, serving) };
+        if policy == PolicyName::Nearest {
+            self.mark_far(app, serving);
+        }
+
+        // Skip slow start with sticky sessions: it would move the clients of a restarted program to other machines and back.
+        if !is_last_resort && !policy.is_sticky() {
+            self.slow_start(serving.iter_mut().filter(|ready| !ready.backend.is_far).collect());
+        }
+
+        ejection
+    }
+
+    /// Marks the backends that are much further away than the nearest one. Backends from service discovery have no
+    /// measured distance, and count as near.
     fn mark_far(&self, app: &AppName, ready: &mut [ReadyBackend]) {
         let Some(nearest) = ready.iter().filter_map(|ready| ready.distance).min() else { return };
         let last = self.last_pools.get(app).into_iter().flatten().flat_map(|pool| &pool.backends);
@@ -547,6 +697,19 @@ impl<'a> Assignment<'a> {
             }
         }
     }
+}
+
+/// Returns the application that gets a route, or `None` if there are no `claims`.
+///
+/// A claim with a node that is not down beats all others. Next comes `former_owner`, which lost the route while its
+/// members were gone, if it is ready again. Then comes `last_owner`, and then the smallest name.
+fn choose_owner(claims: &Claims, last_owner: Option<&AppName>, former_owner: Option<&AppName>) -> Option<AppName> {
+    // `false` sorts first. The claims are sorted by name, and `min_by_key` returns the first of equal elements.
+    let (owner, _) = claims.iter().min_by_key(|&(app, claim)| {
+        let is_back = former_owner == Some(app) && claim.is_ready();
+        (!claim.is_active(), !is_back, last_owner != Some(app))
+    })?;
+    Some(owner.clone())
 }
 
 /// Returns the refusal for the other applications that claim a route of `owner`.

@@ -36,7 +36,8 @@ pub struct Choice {
 impl Ejection {
     /// Takes the outliers out of `ready`. If there are too many, the worst are ejected.
     pub(super) fn apply(findings: &Findings, policy: PolicyName, ready: &mut Vec<ReadyBackend>) -> Self {
-        let (mut outliers, mut splits) = (Vec::new(), Vec::new());
+        let mut outliers = Vec::new();
+        let mut splits = Vec::new();
         for ReadyBackend { backend, .. } in ready.iter() {
             outliers.extend(findings.outliers.get(&backend.key()).map(|outlier| (outlier, Arc::clone(backend))));
             splits.extend(findings.splits.get(&backend.key()).map(|split| (backend.address, Arc::clone(split))));
@@ -44,11 +45,15 @@ impl Ejection {
         if outliers.is_empty() && splits.is_empty() {
             return Self::default();
         }
+
+        // Outliers with a better priority than the last serving one are all replaced by backups. Of the other backends, at
+        // most half may be ejected.
+        let last_priority = ready.iter().map(|ready| ready.backend.priority).max();
+        let replaced = ready.iter().filter(|ready| Some(ready.backend.priority) < last_priority).count();
+        let ejected_max = replaced + (ready.len() - replaced) / 2;
+
         outliers.sort_by_key(|(outlier, backend)| (backend.priority, *outlier));
-        let priority = ready.iter().map(|ready| ready.backend.priority).max();
-        let replaced = ready.iter().filter(|ready| Some(ready.backend.priority) < priority).count();
-        let most = replaced + (ready.len() - replaced) / 2;
-        let ejected: Vec<_> = outliers.into_iter().take(most).map(|(_, backend)| backend).collect();
+        let ejected: Vec<_> = outliers.into_iter().take(ejected_max).map(|(_, backend)| backend).collect();
         ready.retain(|ready| !ejected.iter().any(|backend| Arc::ptr_eq(backend, &ready.backend)));
         Self { ejected, splits, is_sticky: policy.is_sticky() }
     }
@@ -75,8 +80,10 @@ impl Pool {
         section: Option<&Section>,
         tried: &[SocketAddr],
     ) -> Option<Choice> {
-        let named = cookie.and_then(|cookie| self.backends.get(self.balancer.find_cookie(cookie)?));
-        let usual = named.filter(|backend| !tried.contains(&backend.address)).or_else(|| self.choose(client, tried))?;
+        let sticky = cookie.and_then(|cookie| self.backends.get(self.balancer.find_cookie(cookie)?));
+        let usual =
+            sticky.filter(|backend| !tried.contains(&backend.address)).or_else(|| self.choose(client, tried))?;
+
         if let Some(choice) = section.and_then(|section| self.pick_in_split(usual, client, section)) {
             return Some(choice);
         }
@@ -87,10 +94,17 @@ impl Pool {
 
     /// Returns `None` if the request takes no part. Both sides must have room, so that only the coin decides.
     fn pick_in_split(&self, suspect: &Arc<Backend>, client: IpAddr, section: &Section) -> Option<Choice> {
-        let split = self.ejection.split_of(suspect).filter(|_| suspect.has_room())?;
+        let split = self.ejection.split_of(suspect)?;
+        if !suspect.has_room() {
+            return None;
+        }
+
+        // Compare with the other program of a watched restart. Otherwise prefer a peer that is neither a suspect nor far.
         let peers = self.backends.iter().filter(|peer| peer.address != suspect.address);
         let peer = || peers.min_by_key(|peer| (self.ejection.split_of(peer).is_some(), peer.is_far, fastrand::u32(..)));
-        let reference = suspect.load.other_program().or_else(|| peer().cloned()).filter(|one| one.has_room())?;
+        let reference =
+            suspect.load.other_program().or_else(|| peer().cloned()).filter(|reference| reference.has_room())?;
+
         let request = split.toss(section, self.ejection.is_sticky.then_some(client))?;
         let lease = Lease::within_limit(if request.is_at_reference { &reference } else { suspect })?;
         Some(Choice { lease, sets_cookie: false, split: Some(request) })

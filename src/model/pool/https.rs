@@ -23,6 +23,13 @@ struct Site {
     is_limited: bool,
 }
 
+impl Site {
+    /// Returns the host of the route, or `None` for any host.
+    fn domain(&self) -> &Option<DomainPattern> {
+        &self.key.2
+    }
+}
+
 /// The hosts that are served over HTTPS although their applications claim port 80.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecureHosts {
@@ -44,8 +51,15 @@ pub struct SecureHosts {
 
 impl Default for SecureHosts {
     fn default() -> Self {
-        let (names, issued, in_files, everywhere) = Default::default();
-        Self { clear_port: HTTP_PORT, tls_port: HTTPS_PORT, names, has_address: false, issued, in_files, everywhere }
+        Self {
+            clear_port: HTTP_PORT,
+            tls_port: HTTPS_PORT,
+            names: BTreeSet::new(),
+            has_address: false,
+            issued: BTreeSet::new(),
+            in_files: BTreeSet::new(),
+            everywhere: BTreeSet::new(),
+        }
     }
 }
 
@@ -73,6 +87,38 @@ impl SecureHosts {
         local_ports: &mut LocalPorts,
         may_redirect: bool,
     ) {
+        let orphans = assignment.orphans();
+        let sites = self.sites(claims, &orphans);
+
+        for port in [self.clear_port, self.tls_port] {
+            let is_rival = |key: &RouteKey| (key.0, key.1) == (port, Transport::Tcp);
+            let mut users = sites.iter().filter(|site| self.uses_port(&site.key, port, may_redirect));
+
+            // Any site beats the TCP applications of limited backends.
+            let mut rivals = claims.iter().filter(|(key, _)| is_rival(key)).flat_map(|(_, claims)| claims.values());
+            let rivals_are_limited = rivals.all(|claim| !claim.has_unlimited);
+            let wins = |site: &&Site| rivals_are_limited || self.beats_unlimited(site, port, last);
+            if let Some(site) = users.clone().find(wins) {
+                let refusal = needed_for_https(port, &site.app, "give the other application another listen port");
+                for (_, rivals) in claims.extract_if(.., |key, _| is_rival(key)) {
+                    assignment.refuse(&rivals, &refusal);
+                }
+            }
+
+            // A TCP route that no member offers may be stale. So it loses the port to any site that has a certificate,
+            // even to a limited one.
+            let orphans_are_limited = orphans.iter().all(|route| route.is_limited || !is_rival(&route.key()));
+            if users.any(|site| orphans_are_limited || self.is_issued(site.domain())) {
+                assignment.http_ports.push(port);
+            }
+        }
+
+        self.refuse_local_rival(&sites, assignment, local_ports);
+        self.defend_copies(&sites, last, assignment, claims);
+    }
+
+    /// Returns the claimed and the kept HTTP routes on ports 80 and 443 whose hosts have a certificate, or will get one.
+    fn sites(&self, claims: &BTreeMap<RouteKey, Claims>, orphans: &[&Route]) -> BTreeSet<Site> {
         let claimed = claims.iter().flat_map(|(key, claims)| {
             claims.iter().map(move |(app, claim)| Site {
                 key: key.clone(),
@@ -80,7 +126,6 @@ impl SecureHosts {
                 is_limited: !claim.has_unlimited,
             })
         });
-        let orphans = assignment.orphans();
         let orphaned = orphans.iter().map(|route| Site {
             key: route.key(),
             app: route.pool.app.clone(),
@@ -90,33 +135,36 @@ impl SecureHosts {
             let is_web = *transport == Transport::Http && [self.clear_port, self.tls_port].contains(listen);
             is_web && (self.has(domain) || self.is_issued(domain))
         };
-        let sites: BTreeSet<Site> = claimed.chain(orphaned).filter(is_site).collect();
-        for port in [self.clear_port, self.tls_port] {
-            let is_rival = |key: &RouteKey| (key.0, key.1) == (port, Transport::Tcp);
-            let mut rivals = claims.iter().filter(|(key, _)| is_rival(key)).flat_map(|(_, claims)| claims.values());
-            let are_limited = rivals.all(|claim| !claim.has_unlimited);
-            let wins = |site: &&Site| are_limited || self.beats_unlimited(site, port, last);
-            let mut users = sites.iter().filter(|site| self.uses_port(&site.key, port, may_redirect));
-            if let Some(site) = users.clone().find(wins) {
-                let refusal = needed_for_https(port, &site.app, "give the other application another listen port");
-                let rivals = claims.extract_if(.., |key, _| is_rival(key));
-                rivals.for_each(|(_, rivals)| assignment.refuse(&rivals, &refusal));
-            }
-            // A route that no member offers may be stale, so it yields to the certificate of a limited site too.
-            let orphans_are_limited = orphans.iter().all(|route| route.is_limited || !is_rival(&route.key()));
-            if users.any(|site| orphans_are_limited || self.is_issued(&site.key.2)) {
-                assignment.http_ports.push(port);
-            }
-        }
-        let has_copy = |Site { key, .. }: &&Site| key.0 == self.clear_port && self.is_issued(&key.2);
+        claimed.chain(orphaned).filter(is_site).collect()
+    }
+
+    /// Takes port 443 from an application on the balancer's own machine, if an unlimited site on port 80 has a certificate.
+    fn refuse_local_rival(
+        &self,
+        sites: &BTreeSet<Site>,
+        assignment: &mut Assignment<'_>,
+        local_ports: &mut LocalPorts,
+    ) {
+        let has_copy = |site: &&Site| site.key.0 == self.clear_port && self.is_issued(site.domain());
         if let Some(Site { app, .. }) = sites.iter().filter(has_copy).find(|site| !site.is_limited)
             && let Some(local) = local_ports.remove(&(self.tls_port, IpProtocol::Tcp))
         {
             let refusal = needed_for_https(self.tls_port, app, "run the other application at another port");
             assignment.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));
         }
+    }
+
+    /// Refuses the claims of other applications for a route on port 443 that `last` serves as the copy of one of the `sites`.
+    fn defend_copies(
+        &self,
+        sites: &BTreeSet<Site>,
+        last: &Pools,
+        assignment: &mut Assignment<'_>,
+        claims: &mut BTreeMap<RouteKey, Claims>,
+    ) {
         for copy in last.routes.iter().filter(|route| route.https == AutoHttps::Copy) {
-            let (key, app) = (copy.key(), &copy.pool.app);
+            let key = copy.key();
+            let app = &copy.pool.app;
             let site = |is_limited| Site { key: with_port(copy, self.clear_port), app: app.clone(), is_limited };
             if let Some(claims) = claims.get_mut(&key)
                 && (sites.contains(&site(false)) || sites.contains(&site(true)))
@@ -137,7 +185,8 @@ impl SecureHosts {
     /// order of arrival, because a restarted balancer does not know that order. While it waits for its first one, it only
     /// keeps newcomers out.
     fn beats_unlimited(&self, site: &Site, port: Port, last: &Pools) -> bool {
-        !site.is_limited && (self.is_issued(&site.key.2) || !matches!(last.stream(port), Some(PortRoutes::Tcp(_))))
+        let serves_tcp = matches!(last.stream(port), Some(PortRoutes::Tcp(_)));
+        !site.is_limited && (self.is_issued(site.domain()) || !serves_tcp)
     }
 
     /// Copies the routes of port 80 for these hosts to port 443. Routes that applications have there themselves stay, and

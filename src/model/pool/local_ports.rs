@@ -42,14 +42,15 @@ impl LocalApp {
 
 /// Finds the ports of all local applications in `roster`, and keeps those of `last` that are still reserved.
 pub(super) fn find(last: &LocalPorts, roster: &Roster, map: &ClusterMap<'_>, now: Instant) -> LocalPorts {
-    let is_there = |member: &&Member| {
+    let is_up = |member: &&Member| {
         member.state != MemberState::Left && HealthReason::of(member).health() != BackendHealth::Down
     };
     // Another machine behind the same router has the same address.
     let is_here =
-        |member: &&Member| member.id == roster.me || !member.is_behind_nat && map.is_here(member.address.ip());
+        |member: &&Member| member.id == roster.me || (!member.is_behind_nat && map.is_here(member.address.ip()));
+
     let mut ports = LocalPorts::new();
-    for member in roster.members.iter().filter(is_there).filter(is_here).filter(|member| !member.is_limited()) {
+    for member in roster.members.iter().filter(is_up).filter(is_here).filter(|member| !member.is_limited()) {
         for (app, _) in member.offer.iter().flat_map(|offer| &offer.apps) {
             let port = (app.port, app.protocol.transport().ip_protocol());
             ports.insert(port, LocalApp { name: app.name.clone(), node: Some(member.id), gone_since: None });

@@ -180,11 +180,10 @@ impl OfferReader<'_> {
                 claim.nodes.push(me);
             }
             for ListedBackend { member, priority } in backends {
-                if let (Some(name), Some(offer)) = (&member.name, &member.offer) {
-                    for (app, state) in &offer.apps {
-                        let source = Source::Listed { priority: *priority };
-                        self.add_app(OfferedApp { member, node_name: name, app, state: *state, source }, unusable(app));
-                    }
+                let (Some(name), Some(offer)) = (&member.name, &member.offer) else { continue };
+                let source = Source::Listed { priority: *priority };
+                for (app, state) in &offer.apps {
+                    self.add_app(OfferedApp { member, node_name: name, app, state: *state, source }, unusable(app));
                 }
             }
         }
@@ -440,7 +439,8 @@ fn members(roster: &Roster) -> Vec<&Member> {
     let health = |member: &Member| HealthReason::of(member).health();
     let (left, mut members): (Vec<&Member>, Vec<&Member>) =
         roster.members.iter().partition(|member| member.state == MemberState::Left);
-    let present: HashSet<&NodeName> = members
+
+    let up_names: HashSet<&NodeName> = members
         .iter()
         .filter(|member| health(member) != BackendHealth::Down)
         .filter_map(|member| member.name.as_ref())
@@ -451,7 +451,7 @@ fn members(roster: &Roster) -> Vec<&Member> {
         *latest = since.max(*latest);
     }
     let is_replaced = |name: &NodeName, member: &Member| {
-        present.contains(name) || left_at.get(name).is_some_and(|left| *left >= member.since)
+        up_names.contains(name) || left_at.get(name).is_some_and(|left| *left >= member.since)
     };
     members.retain(|member| {
         health(member) != BackendHealth::Down || member.name.as_ref().is_some_and(|name| !is_replaced(name, member))
@@ -465,13 +465,16 @@ fn backend(member: &Member, node_name: &NodeName, app: &App, way: &Way, load: Ar
         DomainPattern::Exact(name) => Some(name.clone()),
         DomainPattern::Wildcard(_) => None,
     };
+
+    let domain = if app.protocol.is_tls() { app.domains.iter().find_map(exact) } else { None };
+
     Backend {
         app: app.name.clone(),
         node: member.id,
         node_name: node_name.clone(),
         address: way.address,
         protocol: app.protocol,
-        domain: app.domains.iter().find_map(exact).filter(|_| app.protocol.is_tls()),
+        domain,
         tunnel: way.tunnel.clone(),
         has_domains: !app.domains.is_empty(),
         settings: Arc::clone(&app.settings),
@@ -496,6 +499,6 @@ pub(super) fn claimed_routes(app: &App) -> Vec<(Option<DomainPattern>, PathPrefi
     let paths = || app.paths.iter().take(PATHS_MAX).map(PathPrefix::trimmed);
     match app.domains.as_slice() {
         [] => paths().map(|path| (None, path)).collect(),
-        some => some.iter().flat_map(|domain| paths().map(move |path| (Some(domain.clone()), path))).collect(),
+        domains => domains.iter().flat_map(|domain| paths().map(move |path| (Some(domain.clone()), path))).collect(),
     }
 }

@@ -20,8 +20,10 @@ pub(super) fn refuse_rivals(
         "port {PORT} is needed for the readiness checks of balancers, because [lb.dns] or [lb.floating-ip] is set"
     );
     let refusal = Refusal { reason, remedy: "give the application another listen port" };
-    let rivals = claims.extract_if(.., |key, _| (key.0, key.1) == (PORT, Transport::Tcp));
-    rivals.for_each(|(_, rivals)| assignment.refuse(&rivals, &refusal));
+
+    for (_, rivals) in claims.extract_if(.., |key, _| (key.0, key.1) == (PORT, Transport::Tcp)) {
+        assignment.refuse(&rivals, &refusal);
+    }
     assignment.http_ports.push(PORT);
     if let Some(local) = local_ports.remove(&(PORT, IpProtocol::Tcp)) {
         let refusal = Refusal { remedy: "run the application at another port", ..refusal };

@@ -100,9 +100,11 @@ impl HttpRoutes {
     #[must_use]
     pub fn find(&self, host: &str, path: &str) -> Option<&Arc<Pool>> {
         let exact = || self.exact.get(host)?.find(path);
-        let wildcard = || match self.wildcard.is_empty() {
-            true => None,
-            false => parents(host).find_map(|parent| self.wildcard.get(parent)?.find(path)),
+        let wildcard = || {
+            if self.wildcard.is_empty() {
+                return None;
+            }
+            parents(host).find_map(|parent| self.wildcard.get(parent)?.find(path))
         };
         exact().or_else(wildcard).or_else(|| self.any.find(path))
     }
@@ -119,12 +121,14 @@ impl HttpRoutes {
         if depth == 0 {
             return Ok(self.find(host, "/"));
         }
-        let best = |is_for: &dyn Fn(&PathPrefix) -> bool| {
-            self.layers(host).find_map(|routes| routes.0.iter().find(|(prefix, _)| is_for(prefix)))
+
+        // Backends differ in how they normalize a path. So the resolved path and the path as written must select the same route.
+        let best = |selects: &dyn Fn(&PathPrefix) -> bool| {
+            self.layers(host).find_map(|routes| routes.0.iter().find(|(prefix, _)| selects(prefix)))
         };
         let route = best(&|prefix| prefix.covers(path.resolved()));
-        let named = best(&|prefix| path.names(prefix));
-        if path.is_unclear(depth) || named.map(ptr::from_ref) != route.map(ptr::from_ref) {
+        let as_written = best(&|prefix| path.names(prefix));
+        if path.is_unclear(depth) || as_written.map(ptr::from_ref) != route.map(ptr::from_ref) {
             return Err(UnclearPath);
         }
         let pool = route.map(|(_, pool)| pool);
@@ -138,7 +142,7 @@ impl HttpRoutes {
     #[must_use]
     pub fn redirects(&self, host: &str) -> bool {
         let is_below = || host.split_once('.').is_some_and(|(_, parent)| self.redirected_below.contains(parent));
-        self.redirected.contains(host) || !self.exact.contains_key(host) && is_below()
+        self.redirected.contains(host) || (!self.exact.contains_key(host) && is_below())
     }
 
     /// Whether a host has routes or rules by path, so that the path selects the application or its rule.
@@ -165,6 +169,35 @@ impl HttpRoutes {
             }
         }
         depth
+    }
+
+    /// Adds a route. Call [`HttpRoutes::sort`] after the last one.
+    fn add(&mut self, route: &Route) {
+        let is_redirected = route.https == AutoHttps::Redirect;
+        let paths = match &route.domain {
+            None => &mut self.any,
+            Some(DomainPattern::Exact(host)) => {
+                if is_redirected {
+                    self.redirected.insert(host.as_str().to_owned());
+                }
+                self.exact.entry(host.as_str().to_owned()).or_default()
+            }
+            Some(DomainPattern::Wildcard(parent)) => {
+                if is_redirected {
+                    self.redirected_below.insert(parent.as_str().to_owned());
+                }
+                self.wildcard.entry(parent.as_str().to_owned()).or_default()
+            }
+        };
+
+        paths.0.push((route.path.clone(), Arc::clone(&route.pool)));
+    }
+
+    /// Sorts the routes of each host so that the longest path prefix comes first.
+    fn sort(&mut self) {
+        for paths in self.exact.values_mut().chain(self.wildcard.values_mut()).chain([&mut self.any]) {
+            paths.0.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.as_str().trim_end_matches('/').len()));
+        }
     }
 }
 
@@ -194,6 +227,19 @@ impl TcpRoutes {
         let wildcard = || parents(name?).find_map(|parent| self.wildcard.get(parent));
         exact().or_else(wildcard).or(self.any.as_ref())
     }
+
+    fn add(&mut self, route: &Route) {
+        let pool = Arc::clone(&route.pool);
+        match &route.domain {
+            None => self.any = Some(pool),
+            Some(DomainPattern::Exact(name)) => {
+                self.exact.insert(name.as_str().to_owned(), pool);
+            }
+            Some(DomainPattern::Wildcard(parent)) => {
+                self.wildcard.insert(parent.as_str().to_owned(), pool);
+            }
+        }
+    }
 }
 
 /// Returns the parent domains of a name, the nearest first: `b.c` and `c` for `a.b.c`.
@@ -210,48 +256,20 @@ pub(super) fn by_port(routes: &[Route], keeps_port_80: bool) -> BTreeMap<(Port, 
         http.entry(ready_path::PORT).or_default();
     }
     for route in routes {
-        let pool = Arc::clone(&route.pool);
         match route.transport {
-            Transport::Tcp => {
-                let table = tcp.entry(route.listen).or_default();
-                match &route.domain {
-                    None => table.any = Some(pool),
-                    Some(DomainPattern::Exact(name)) => drop(table.exact.insert(name.as_str().to_owned(), pool)),
-                    Some(DomainPattern::Wildcard(parent)) => {
-                        table.wildcard.insert(parent.as_str().to_owned(), pool);
-                    }
-                }
-            }
+            Transport::Http => http.entry(route.listen).or_default().add(route),
+            Transport::Tcp => tcp.entry(route.listen).or_default().add(route),
             Transport::Udp => {
-                ports.insert((route.listen, IpProtocol::Udp), PortRoutes::Udp(pool));
-            }
-            Transport::Http => {
-                let table = http.entry(route.listen).or_default();
-                match &route.domain {
-                    Some(DomainPattern::Exact(host)) if route.https == AutoHttps::Redirect => {
-                        table.redirected.insert(host.as_str().to_owned());
-                    }
-                    Some(DomainPattern::Wildcard(parent)) if route.https == AutoHttps::Redirect => {
-                        table.redirected_below.insert(parent.as_str().to_owned());
-                    }
-                    _ => {}
-                }
-                let paths = match &route.domain {
-                    None => &mut table.any,
-                    Some(DomainPattern::Exact(host)) => table.exact.entry(host.as_str().to_owned()).or_default(),
-                    Some(DomainPattern::Wildcard(parent)) => {
-                        table.wildcard.entry(parent.as_str().to_owned()).or_default()
-                    }
-                };
-                paths.0.push((route.path.clone(), pool));
+                ports.insert((route.listen, IpProtocol::Udp), PortRoutes::Udp(Arc::clone(&route.pool)));
             }
         }
     }
-    ports.extend(tcp.into_iter().map(|(listen, table)| ((listen, IpProtocol::Tcp), PortRoutes::Tcp(Arc::new(table)))));
+
+    for (listen, table) in tcp {
+        ports.insert((listen, IpProtocol::Tcp), PortRoutes::Tcp(Arc::new(table)));
+    }
     for (listen, mut table) in http {
-        for paths in table.exact.values_mut().chain(table.wildcard.values_mut()).chain([&mut table.any]) {
-            paths.0.sort_by_key(|(prefix, _)| std::cmp::Reverse(prefix.as_str().trim_end_matches('/').len()));
-        }
+        table.sort();
         ports.insert((listen, IpProtocol::Tcp), PortRoutes::Http(Arc::new(table)));
     }
     ports

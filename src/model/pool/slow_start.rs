@@ -20,17 +20,23 @@ const PERCENT_MAX: u64 = 60;
 
 /// Returns the tenths that new backends get at least. `pool` lists the weight of each backend, and whether it is new.
 pub(super) fn least_share(pool: impl Iterator<Item = (Weight, bool)>) -> u8 {
-    let (mut new, mut old, mut largest) = (0, 0, 0);
+    let mut new = 0;
+    let mut old = 0;
+    let mut largest_old = 0;
     for (weight, is_new) in pool {
         let weight = u64::from(weight.get());
         if is_new {
             new += weight;
         } else {
-            (old, largest) = (old + weight, weight.max(largest));
+            old += weight;
+            largest_old = weight.max(largest_old);
         }
     }
     let full = u64::from(FULL_SHARE);
-    let is_enough = |tenths: &u8| largest * full * 100 <= (old * full + new * u64::from(*tenths)) * PERCENT_MAX;
+    let is_enough = |tenths: &u8| {
+        let total = old * full + new * u64::from(*tenths);
+        largest_old * full * 100 <= total * PERCENT_MAX
+    };
     (1..FULL_SHARE).find(is_enough).unwrap_or(FULL_SHARE)
 }
 

@@ -62,7 +62,9 @@ impl Pools {
     #[must_use]
     pub fn snapshot(&self) -> Snapshot {
         let mut positions: HashMap<*const Pool, usize> = HashMap::new();
-        let (mut routes, mut pools) = (Vec::new(), Vec::new());
+        let mut routes = Vec::new();
+        let mut pools = Vec::new();
+
         for route in &self.routes {
             let pool = *positions.entry(Arc::as_ptr(&route.pool)).or_insert_with(|| {
                 pools.push(SavedPool::of(&route.pool));
@@ -92,18 +94,17 @@ impl Snapshot {
         let mut routes = Vec::new();
         for SavedRoute { listen, transport, domain, path, https, pool } in self.routes {
             let pool = Arc::clone(pools.get(pool).ok_or(MissingPool(pool))?);
-            let (nodes, is_limited, ends_at, former) = Default::default();
             routes.push(Route {
                 listen,
                 transport,
                 domain,
                 path,
                 pool,
-                nodes,
-                is_limited,
-                ends_at,
+                nodes: Arc::default(),
+                is_limited: false,
+                ends_at: None,
                 confirmed_at: None,
-                former,
+                former: None,
                 https,
             });
         }
