@@ -135,13 +135,14 @@ pub struct PoolSettings {
     pub https_redirect: bool,
     /// Whether requests can wait for a backend. In nginx and HAProxy they cannot: see [`AppState::Pausing`].
     pub can_hold: bool,
-    /// Whether the built-in proxy has `lb.hold = "0s"`.
+    /// Whether `lb.hold = "0s"` turns off the built-in proxy's queue, so that no request waits for a backend.
     pub lacks_queue: bool,
-    /// Whether each block for a backend with TLS loads the system's CA bundle again, as in nginx.
+    /// Whether the proxy loads another copy of the system's CA bundle for each configuration block that has a backend
+    /// with TLS. nginx does, which makes such offers more expensive.
     pub copies_ca_bundle: bool,
     /// Whether port 80 is always open for the ready path, because the failover is on.
     pub keeps_port_80: bool,
-    /// Whether `lb.trusted-proxies` has all addresses of an IP family.
+    /// Whether `lb.trusted-proxies` covers all addresses of an IP family, so that any client can forge its address.
     pub trusts_any_proxy: bool,
     /// The largest request body that the proxy can buffer: `lb.temporary-files.max-size`. `None` in generate mode.
     pub buffered_bytes_max: Option<u64>,
@@ -165,6 +166,7 @@ impl Default for PoolSettings {
 }
 
 impl PoolSettings {
+    /// Returns the memory cost of the parts of an offer in this balancer's mode: the built-in proxy, or generate mode.
     fn prices(&self) -> Prices {
         match (self.can_hold, self.copies_ca_bundle) {
             (true, _) => Prices::PROXY,
@@ -179,11 +181,11 @@ impl PoolSettings {
 /// Each field has one source. The node collects their newest values for each computation.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PoolInputs {
-    /// The settings.
+    /// The balancer's settings from `[lb]`.
     pub settings: PoolSettings,
     /// The machine on which this balancer runs.
     pub machine: Machine,
-    /// The key for the cookies of the policy `cookie` and of `challenge`.
+    /// The secret key for the cookies of sticky sessions (the policy `cookie`) and of the setting `challenge`.
     pub cookie_key: CookieKey,
     /// The endpoints to which this balancer cannot connect. They get requests only as a last resort.
     pub connect_failures: Arc<ConnectFailures>,
@@ -191,7 +193,7 @@ pub struct PoolInputs {
     pub tunnels: Arc<HashSet<PassDigest>>,
     /// The tunnelled endpoints whose port also accepts connections at their node's address.
     pub open_ports: Arc<HashSet<EndpointKey>>,
-    /// The aliases at which another process listens.
+    /// The loopback addresses that cannot serve as aliases for the tunnel, because another process listens there.
     pub taken_aliases: Arc<HashSet<SocketAddr>>,
     /// The addresses of this balancer's own applications.
     pub local_apps: Arc<LocalApps>,
@@ -203,16 +205,16 @@ pub struct PoolInputs {
     pub listed: Arc<Vec<ListedApp>>,
     /// The nodes that `scrimp remove` has removed since the last pools.
     pub removed: BTreeSet<NodeName>,
-    /// The others' states of the databases.
+    /// The election state of each database at other balancers and in the seed stores.
     pub votes: Votes,
 }
 
 /// An application whose backends run no scrimp. This balancer gets their addresses from a list (service discovery).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedApp {
-    /// The application, with the port and the weight of backends for which the list has none.
+    /// The application. Its port and weight are the defaults for backends whose entry in the list has none.
     pub app: App,
-    /// The backends.
+    /// The backends that service discovery currently lists.
     pub backends: Vec<ListedBackend>,
 }
 
@@ -235,8 +237,8 @@ pub struct Pool {
     pub site: Option<DomainPattern>,
     /// The settings that hold for the whole pool, before a backend is chosen: see [`AppSettings::of_pool`].
     pub settings: Arc<AppSettings>,
-    /// The values of the keys that can differ by path, and of `canonical` and `strip-path`. `None` if no backend has one.
-    /// For HTTP, its `clients` replace those of `settings`.
+    /// The settings that can differ by path, and `canonical` and `strip-path`. `None` if no backend has such a setting.
+    /// For HTTP, the `clients` in this table replace those of [`Pool::settings`].
     pub rules: Option<Arc<RuleTable>>,
     /// The backends that get new requests, sorted by address. May be empty.
     pub backends: Vec<Arc<Backend>>,
@@ -245,7 +247,8 @@ pub struct Pool {
     pub backups: Vec<Arc<Backend>>,
     /// Whether `backends` are busy, suspected or down, and used only because the route has no healthy one.
     pub is_last_resort: bool,
-    /// The time since which all its backends are drained until `scrimp undrain`. The last one may still serve for a moment.
+    /// The time since which the user has drained all backends of the pool, which lasts until `scrimp undrain`. `None`
+    /// if the pool is not drained. The last backend may still serve for a moment after this time.
     pub drained_since: Option<Instant>,
     /// The backends that are ejected from `backends`, and the splits of outlier detection.
     pub ejection: Ejection,
@@ -264,7 +267,7 @@ impl Pool {
         (&self.app, self.site.as_ref())
     }
 
-    /// Whether a path of the route has the key `cache`.
+    /// Whether the setting `cache` applies to at least one path of the route.
     #[inline]
     #[must_use]
     pub fn has_cache(&self) -> bool {
@@ -323,16 +326,18 @@ impl Pool {
         self.backends.iter().chain(&self.backups)
     }
 
-    /// Returns the keys that its backends set, and the required keys that hold for it for another reason: as a default, or
-    /// because a backend that is not ready sets them.
+    /// Returns the names of the settings in use for this pool: all that its backends set, and the required ones that
+    /// apply as a default or because a backend that is not ready sets them.
     #[must_use]
     pub fn keys(&self) -> BTreeSet<AppKey> {
         let variants: BTreeSet<&AppSettings> = self.all_backends().map(|backend| &*backend.settings).collect();
         let mut keys: BTreeSet<AppKey> = variants.into_iter().flat_map(AppSettings::keys).collect();
+
         keys.extend(self.settings.keys().into_iter().filter(|key| key.is_required));
         if let Some(table) = &self.rules {
             keys.extend(AppKey::all().into_iter().filter(|key| table.required_keys.contains(key.name)));
         }
+
         keys
     }
 
@@ -361,7 +366,7 @@ pub struct Refused {
     pub app: AppName,
     /// The reason, as text for the user.
     pub reason: String,
-    /// The remedy, as text for the user.
+    /// How to fix the cause, as a hint for the user.
     pub remedy: &'static str,
 }
 
@@ -378,69 +383,73 @@ pub struct Pools {
     pub routes: Vec<Route>,
     /// All refused offers, sorted.
     pub refused: Vec<Refused>,
-    /// Ports of this machine that this balancer does not open, because an application here has them or had them until
-    /// [`RESTART`] ago.
+    /// Ports of this machine that this balancer does not open, because a local application uses them, or has used them
+    /// within the last [`RESTART`].
     pub local_ports: LocalPorts,
     /// The address that this balancer advertises.
     pub own_address: Option<IpAddr>,
-    /// The names with which this balancer answers the ready path.
+    /// The names of the cluster and of this node, which this balancer sends in its responses at the ready path.
     pub identity: Option<Identity>,
     /// The addresses that the entry `members` of the setting `clients` stands for, in canonical form.
     pub members: BTreeSet<IpAddr>,
-    /// The address of each member, also of one whose offer does not count yet.
+    /// The address of each member, including members whose offers do not count yet.
     pub node_addresses: HashMap<NodeId, IpAddr>,
-    /// The pool of each internal application. These names are a namespace of their own.
+    /// The pool of each internal application. Internal and public applications with the same name are unrelated.
     pub internal: BTreeMap<AppName, Arc<Pool>>,
-    /// The offered internal applications that have only one machine.
+    /// The databases that are offered: internal applications of which only one machine gets connections.
     pub databases: BTreeMap<AppName, Database>,
-    /// The choice of these machines, which balancers share and save.
+    /// The state of the election of each database's primary. Balancers share and save it.
     pub elections: Elections,
     /// The members whose connections to this balancer cross a network outside of `lb.direct`, by their address.
     pub remote_members: HashMap<IpAddr, RemoteMember>,
     /// Grows whenever the setting `clients` of a route changes. Open connections must then be checked again.
     pub clients_revision: u64,
-    /// All endpoints that members offer, also those that drain and those of nodes that are down.
+    /// All endpoints that members offer, including those that drain and those of nodes that are down.
     pub endpoints: HashMap<EndpointKey, Endpoint>,
     /// The address in the key of each endpoint, by node, application and offered port: see [`Pools::address_of`].
     pub addresses: Addresses,
-    /// The aliases of tunnelled endpoints, also of former ones. The next pools share this table unless they add an alias.
+    /// The aliases of current and former tunnelled endpoints. The next pools share this table unless they add an alias.
     pub aliases: Arc<Aliases>,
-    /// The tunnelled endpoints that strangers can also reach at their node's address, sorted.
+    /// The tunnelled endpoints that anyone on the internet can also reach at their node's address, sorted.
     pub exposed: Vec<EndpointKey>,
-    /// Earlier loads of endpoints whose node was gone or down, or whose path has changed, as long as they have open connections.
+    /// Load counters that no endpoint uses any more, but that still have open connections. An endpoint gets new
+    /// counters after its node was gone or down, or when its path changes.
     pub former_loads: HashMap<EndpointKey, Vec<Arc<Load>>>,
     /// The applications from service discovery, whose backends run no scrimp.
     pub listed: Arc<Vec<ListedApp>>,
-    /// The result of outlier detection that these pools follow.
+    /// The result of outlier detection with which these pools were computed.
     pub findings: Arc<Findings>,
     /// The programs that `scrimp restart --watch` compares.
     pub watched: Vec<ProgramPair>,
-    /// See [`PoolInputs::cookie_key`].
+    /// The secret key for the cookies of sticky sessions and of the setting `challenge`.
     pub cookie_key: CookieKey,
     /// The settings with which these pools were computed.
     pub settings: PoolSettings,
-    /// Whether these pools only stand in for the first ones, which wait for the offers of all members.
+    /// Whether these pools are a placeholder. A starting balancer computes its first real pools only when it has the
+    /// offers of all members.
     pub is_provisional: bool,
-    /// Whether a new balancer still waits for the routes of the others. A request without a route then gets 503, not 404.
+    /// Whether this balancer is new, and still waits for the routes that other balancers know. A request without a
+    /// route then gets 503, not 404.
     pub may_lack_routes: bool,
-    /// Time at which the pools must be computed again even if the roster does not change: an endpoint that is healthy
-    /// only because of [`EVIDENCE`] may be suspected by then, a local port free, a route at its end, or the share of a new
+    /// The time at which the pools must be computed again, even if the roster does not change. At that time the
+    /// [`EVIDENCE`] for an endpoint expires, a local port becomes free, a kept route expires, or the share of a new
     /// backend grows.
     pub recheck_at: Option<Instant>,
-    /// The verdicts about the offers, which the next pools reuse.
+    /// The results of validating the offers, cached so that the next pools need not validate unchanged offers again.
     pub verdicts: Verdicts,
-    /// The merged rules, which the next pools reuse.
+    /// The merged rule tables, cached so that the next pools need not merge unchanged rules again.
     pub tables: Tables,
 }
 
 impl Pools {
-    /// Whether clients of the HTTP port `clear` must use HTTPS for this host and request target: they are served at
-    /// `tls`, with a certificate that every balancer has.
+    /// Whether a request at the HTTP port `clear` must be redirected to HTTPS. It must if port `tls` serves its host
+    /// and path, with a certificate that every balancer has.
     #[must_use]
     pub fn redirects(&self, clear: Port, tls: Port, host: &str, path: &RequestPath<'_>) -> bool {
         let (Some(PortRoutes::Http(from)), Some(PortRoutes::Http(to))) = (self.stream(clear), self.stream(tls)) else {
             return false;
         };
+
         (from.redirects(host) || to.redirects(host)) && matches!(to.route(host, path), Ok(Some(_)))
     }
 
@@ -464,7 +473,7 @@ impl Pools {
         self.endpoints.get(&backend.key()).is_some_and(Endpoint::seems_gone)
     }
 
-    /// Whether there are backends for visitors, and each of them seems to be gone or fails its health check.
+    /// Whether there are public backends, and each of them is suspected, is down or fails its health check.
     #[must_use]
     pub fn all_backends_fail(&self) -> bool {
         let fails = |endpoint: &Endpoint| endpoint.seems_gone() || endpoint.condition.app_state == AppState::Starting;
@@ -496,8 +505,8 @@ impl Pools {
         self.ports.get(&(port, IpProtocol::Tcp))
     }
 
-    /// Computes the pools for a new roster. Takes over the state of everything that stays. Call [`Pools::update_loads`]
-    /// after publishing the result.
+    /// Computes the pools for a new roster. Endpoints and routes that still exist keep their state. Call
+    /// [`Pools::update_loads`] after publishing the result.
     #[must_use]
     pub fn next(&self, roster: &Roster, inputs: &PoolInputs, now: Instant) -> Self {
         self.next_with(&[], roster, inputs, now)
@@ -585,8 +594,9 @@ impl Pools {
         }
     }
 
-    /// Returns the loads that `next` has not, and that still have open connections.
-    /// They follow an endpoint that has moved to another path, so that its drain finds them.
+    /// Returns the load counters that still have open connections, although no endpoint in `next` uses them. If an
+    /// endpoint has moved to another path, they are listed under its new key, so that a drain of the endpoint finds
+    /// them.
     fn former_loads(
         &self,
         next: &HashMap<EndpointKey, Endpoint>,
@@ -599,6 +609,7 @@ impl Pools {
                 former.entry(key.clone()).or_default().push(Arc::clone(load));
             }
         }
+
         for (old, new) in self.moves(addresses) {
             if let Some(loads) = former.remove(&old) {
                 former.entry(new).or_default().extend(loads);
@@ -620,20 +631,20 @@ impl Pools {
         })
     }
 
-    /// Returns the number of open requests and connections at each endpoint, also of those from before its node was gone for
-    /// a moment.
+    /// Returns the number of open requests and connections at each endpoint. An endpoint appears once more for each of
+    /// its earlier load counters that is still in use.
     pub fn open(&self) -> impl Iterator<Item = (&EndpointKey, u32)> {
         self.all_loads().map(|(key, load)| (key, load.active.load(Ordering::SeqCst)))
     }
 
-    /// Returns the present and the former loads of each endpoint.
+    /// Returns the current and the former load counters of each endpoint.
     pub fn all_loads(&self) -> impl Iterator<Item = (&EndpointKey, &Arc<Load>)> {
         let current = self.endpoints.iter().map(|(key, endpoint)| (key, &endpoint.load));
         let former = self.former_loads.iter().flat_map(|(key, loads)| loads.iter().map(move |load| (key, load)));
         current.chain(former)
     }
 
-    /// Cuts the connections to all nodes whose pass `is_revoked`, also to those that have left: see [`Load::expel`].
+    /// Cuts the connections to all nodes whose pass `is_revoked`, including nodes that have left: see [`Load::expel`].
     pub fn expel(&self, is_revoked: impl Fn(&Pass) -> bool) {
         for (_, load) in self.all_loads() {
             if load.pass().is_some_and(|pass| is_revoked(&pass)) {
@@ -673,7 +684,8 @@ impl Pools {
         self.databases.get(internal_name(endpoint)?)
     }
 
-    /// Whether `endpoint` is a database whose connections must end. A drain takes its time while no other machine has one.
+    /// Whether `endpoint` is a database that must close its connections, because it is not the primary. While there is
+    /// no primary at all, an endpoint that already drains may finish its drain normally.
     fn is_deposed(&self, endpoint: &Endpoint) -> bool {
         self.database_of(endpoint).is_some_and(|database| match &database.primary {
             Some(primary) => *primary != endpoint.node_name,
@@ -687,6 +699,7 @@ impl Pools {
         if let Some(app) = internal_name(endpoint) {
             return self.internal.get(app).is_some_and(is_served);
         }
+
         let routes = self.routes.iter().filter(|route| route.listen == endpoint.listen && is_served(&route.pool));
         routes.flat_map(|route| &route.pool.backends).any(|other| Arc::ptr_eq(other.load.app(), endpoint.load.app()))
     }
@@ -695,6 +708,7 @@ impl Pools {
     #[must_use]
     pub fn unreachable(&self) -> Vec<Unreachable> {
         let Some(from) = self.own_address else { return Vec::new() };
+
         let unreachable = |((app, address), endpoint): (&EndpointKey, &Endpoint)| match endpoint.condition.reason {
             HealthReason::CannotConnect { failure: ConnectFailure::NoTunnel, .. } => None,
             HealthReason::CannotConnect { failure, .. } if endpoint.condition.app_state == AppState::Ready => {
@@ -710,6 +724,7 @@ impl Pools {
             }
             _ => None,
         };
+
         let mut all: Vec<Unreachable> = self.endpoints.iter().filter_map(unreachable).collect();
         all.sort();
         all
@@ -721,7 +736,8 @@ impl Pools {
         self.update_some_loads(next, |(_, address)| !is_internal(*address));
     }
 
-    /// Like [`Pools::update_loads`], for internal applications. Their changes wait for neither the proxy nor nginx.
+    /// Like [`Pools::update_loads`], for internal applications. They are updated separately, because their changes need
+    /// not wait until the proxy or nginx uses the new pools.
     pub fn update_internal_loads(&self, next: &Self) {
         self.update_some_loads(next, |(_, address)| is_internal(*address));
     }
@@ -746,6 +762,7 @@ impl Pools {
             let drain = next.drain_of(endpoint);
             endpoint.load.set_drain(drain);
             endpoint.load.set_condition(&endpoint.condition);
+
             for former in next.former_loads.get(key).into_iter().flatten() {
                 former.set_drain(drain.map(|drain| Drain { is_last: false, ..drain }));
             }
@@ -819,7 +836,7 @@ fn exposed_endpoints(
     exposed
 }
 
-/// Returns the name of an endpoint's application if that is internal.
+/// Returns the name of an endpoint's application, or `None` if the application is not internal.
 fn internal_name(endpoint: &Endpoint) -> Option<&AppName> {
     let target = endpoint.tunnel.as_ref()?;
     (endpoint.listen == INTERNAL_LISTEN).then_some(&target.app)

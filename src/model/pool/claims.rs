@@ -18,12 +18,15 @@ use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 
 /// How long an HTTP route stays without any member that offers it.
 const ROUTE_KEPT: Duration = Duration::from_secs(60);
-/// Like [`ROUTE_KEPT`], for a route in maintenance. Its machines may be off.
+
+/// How long a route in maintenance stays without any member that offers it. Its machines may be switched off.
 pub(super) const MAINTENANCE_KEPT: Duration = Duration::from_hours(7 * 24);
-/// How long an application gets back a route that another one has taken while all of its members were gone.
+
+/// For how long an application can reclaim a route that another application took over while all of its members were
+/// gone.
 const RETURN_MAX: Duration = Duration::from_secs(600);
 
-/// Remedy for two applications that claim the same route.
+/// The hint for two applications that claim the same route.
 const SHARE: &str = "give one of the two applications another listen port, domain or path";
 
 /// Listen port, transport, host and path prefix of a route.
@@ -43,24 +46,25 @@ pub(super) struct Claim {
     pub(super) draining: Vec<ReadyBackend>,
     /// The nodes that make the claim and are not down.
     pub(super) nodes: Vec<NodeId>,
-    /// The names of these nodes.
+    /// The names of the nodes that make the claim and are not down.
     pub(super) names: BTreeSet<NodeName>,
-    /// Whether the user has not drained one of these nodes.
+    /// Whether at least one node that makes the claim is neither down nor drained by the user.
     pub(super) is_in_service: bool,
-    /// Whether service discovery makes the claim, or a node that is not limited, even if it is down.
+    /// Whether the claim comes from service discovery, or from a node whose pass is not limited to certain domains.
+    /// Nodes that are down count too.
     pub(super) has_unlimited: bool,
-    /// The first of all domains that the limited nodes offer the application for.
+    /// The alphabetically first domain for which limited nodes offer the application.
     pub(super) first_domain: Option<DomainPattern>,
-    /// See [`Pool::drained_since`].
+    /// The time since which the user has drained all backends: see [`Pool::drained_since`].
     drained_since: Option<Instant>,
 }
 
-/// The right of a claim to decide the transport of its port, the strongest first. It does not depend on the order of
-/// arrival, so a limited backend gains nothing while others restart.
+/// The precedence of a claim when HTTP and TCP applications compete for a port, the strongest first. It does not depend
+/// on the order of arrival, so a limited backend cannot take a port while the other backends restart.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Unlimited,
-    /// Also an HTTP route that is kept after its members have left.
+    /// An HTTP claim of limited backends, or an HTTP route that is kept after its members have left.
     LimitedHttp,
     LimitedTcp,
 }
@@ -98,11 +102,11 @@ impl Claim {
 #[derive(Clone)]
 pub(super) struct ReadyBackend {
     pub(super) health: BackendHealth,
-    /// The time since which it is ready with this health.
+    /// The time since which the backend has been ready, with its current health.
     pub(super) since: Instant,
-    /// See [`Member::distance`](crate::member::Member::distance).
+    /// The network latency to the backend's node: see [`Member::distance`].
     pub(super) distance: Option<Duration>,
-    /// Whether it comes from service discovery.
+    /// Whether the backend comes from service discovery.
     pub(super) is_listed: bool,
     pub(super) backend: Arc<Backend>,
 }
@@ -238,6 +242,7 @@ impl<'a> Assignment<'a> {
     /// Adds a route for each claim that this balancer can serve, and refuses the others.
     pub(super) fn add_routes(&mut self, claims: BTreeMap<RouteKey, Claims>, local_ports: &LocalPorts) {
         let transports = self.transports(&claims);
+
         for (key, claims) in claims {
             let (listen, transport, ..) = key;
             if let Some(local) = local_ports.get(&(listen, transport.ip_protocol())) {
@@ -283,14 +288,14 @@ impl<'a> Assignment<'a> {
         pools
     }
 
+    /// Reports `refusal` for each node that makes one of the `claims` and is not down.
     pub(super) fn refuse(&mut self, claims: &Claims, refusal: &Refusal) {
         for (app, claim) in claims {
             self.refused.extend(claim.nodes.iter().map(|node| refusal.clone().of(*node, app)));
         }
     }
 
-    /// Chooses HTTP or TCP for each claimed port. The criteria in this order: the [`Rank`], a node that is not down claims
-    /// it, the port has this transport now, the application has the smallest name.
+    /// Chooses HTTP or TCP for each claimed port: the smallest [`TransportBid`] wins.
     fn transports(&self, claims: &BTreeMap<RouteKey, Claims>) -> BTreeMap<Port, Transport> {
         // An HTTP route that has lost its members still bids for its port.
         let mut best_bids: BTreeMap<Port, TransportBid<'_>> = BTreeMap::new();
@@ -331,6 +336,7 @@ impl<'a> Assignment<'a> {
         best_bids.into_iter().map(|(listen, bid)| (listen, bid.transport)).collect()
     }
 
+    /// Gives a route to one of the applications that claim it, and refuses the other claims.
     fn add_route(&mut self, key: RouteKey, mut claims: Claims) {
         let now = self.now;
         let last = self.known.get(&key).copied();
@@ -408,6 +414,7 @@ impl<'a> Assignment<'a> {
     pub(super) fn orphans(&self) -> Vec<&'a Route> {
         let now = self.now;
         let refused: HashSet<_> = self.refused.iter().map(|refused| (&refused.app, refused.node)).collect();
+
         let is_withdrawn = |route: &Route| {
             let app = &route.pool.app;
             let is_refused = |node| refused.contains(&(app, node));
@@ -426,8 +433,8 @@ impl<'a> Assignment<'a> {
         self.known.values().copied().filter(|route| !is_withdrawn(route) && may_stay(route)).collect()
     }
 
-    /// Keeps the [`Self::orphans`], unless something else needs their port. They count for the budget of their first
-    /// node, which could otherwise multiply it by changing its offer.
+    /// Keeps the routes that no member claims any more ([`Self::orphans`]) for a while, without backends. Skips those whose
+    /// port is needed for something else.
     pub(super) fn keep_routes(&mut self, roster: &Roster, local_ports: &LocalPorts) {
         let mut orphans = self.orphans();
         orphans.retain(|route| !local_ports.contains_key(&(route.listen, route.transport.ip_protocol())));
@@ -533,6 +540,7 @@ impl<'a> Assignment<'a> {
         if !claim.offered.iter().any(|settings| settings.needs_rule_table()) {
             return None;
         }
+
         let ready = claim.ready.iter().filter(|ready| ready.health != BackendHealth::Down);
         let ready = ready.map(|ready| Arc::clone(&ready.backend.settings)).collect();
         let sources = RuleSources { path: path.clone(), offered: claim.offered.clone(), ready };
@@ -585,6 +593,7 @@ impl<'a> Assignment<'a> {
         if let Some(same) = pools.iter().find(|pool| is_same(pool)) {
             return Arc::clone(same);
         }
+
         let last_pools = self.last_pools.get(&app).map(Vec::as_slice).unwrap_or_default();
         let pool = match last_pools.iter().find(|pool| is_same(pool)) {
             Some(same) => Arc::clone(same),
@@ -608,6 +617,7 @@ impl<'a> Assignment<'a> {
                 })
             }
         };
+
         pools.push(Arc::clone(&pool));
         pool
     }
@@ -668,8 +678,10 @@ impl<'a> Assignment<'a> {
     /// measured distance, and count as near.
     fn mark_far(&self, app: &AppName, ready: &mut [ReadyBackend]) {
         let Some(nearest) = ready.iter().filter_map(|ready| ready.distance).min() else { return };
+
         let last = self.last_pools.get(app).into_iter().flatten().flat_map(|pool| &pool.backends);
         let were_far: HashSet<&NodeName> = last.filter(|last| last.is_far).map(|last| &last.node_name).collect();
+
         for ReadyBackend { distance, backend, .. } in ready.iter_mut().filter(|ready| !ready.is_listed) {
             if distance::is_far(*distance, nearest, were_far.contains(&backend.node_name)) {
                 *backend = Arc::new(Backend { is_far: true, ..Backend::clone(backend) });
@@ -677,16 +689,18 @@ impl<'a> Assignment<'a> {
         }
     }
 
-    /// Reduces the shares of backends that are new in their pool. If they are more than half of it, they get their full
-    /// shares: the few old ones could not do the work of all, for example at the end of a deployment. For the
-    /// same reason, the shares stay large enough to relieve the largest old backend.
+    /// Reduces the shares of backends that are new in their pool, but not so far that the largest old backend is
+    /// overloaded. If more than half of the pool is new, nothing is reduced: the few old backends could not do all the
+    /// work, for example at the end of a deploy.
     fn slow_start(&mut self, ready: Vec<&mut ReadyBackend>) {
         let Some(oldest) = ready.iter().map(|ready| ready.since).min() else { return };
+
         let now = self.now;
         let is_new = |ready: &ReadyBackend| slow_start::share(ready.since, oldest, now).1.is_some();
         if ready.iter().filter(|ready| is_new(ready)).count() * 2 > ready.len() {
             return;
         }
+
         let least = slow_start::least_share(ready.iter().map(|ready| (ready.backend.weight, is_new(ready))));
         for ReadyBackend { since, backend, .. } in ready {
             let (tenths, grows_at) = slow_start::share(*since, oldest, now);

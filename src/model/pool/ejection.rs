@@ -10,26 +10,28 @@ use crate::backend::{Backend, Lease, Section};
 use crate::balance::Cookie;
 use crate::outlier::{Findings, Split, SplitRequest};
 
-/// The part that outlier detection has in one pool.
+/// The effect of outlier detection on one pool.
 #[derive(Debug, Default, PartialEq)]
 pub struct Ejection {
     /// The outliers that get no requests. They are at most half of the healthy backends with the smallest priority
     /// number, so the last one stays unless a backup can take its place.
     pub ejected: Vec<Arc<Backend>>,
-    /// The splits, each with the address of its suspect.
+    /// The running splits, each with the address of its suspect. A split sends some of a suspect's requests to a
+    /// reference backend, to compare their errors.
     splits: Vec<(SocketAddr, Arc<Split>)>,
-    /// Whether clients have sticky sessions. Set only while there are findings.
+    /// Whether the pool's policy gives clients sticky sessions. Always `false` if the pool has neither outliers nor
+    /// splits.
     is_sticky: bool,
 }
 
 /// The backend for an HTTP request.
 #[derive(Debug)]
 pub struct Choice {
-    /// The use of the backend.
+    /// The chosen backend. The request counts as open there while the lease exists.
     pub lease: Lease,
     /// Whether the response must set the backend's cookie, so that the client stays there.
     pub sets_cookie: bool,
-    /// The request's part in a split.
+    /// The side that the request takes in a split, or `None` if it takes part in no split.
     pub split: Option<SplitRequest>,
 }
 
@@ -58,7 +60,8 @@ impl Ejection {
         Self { ejected, splits, is_sticky: policy.is_sticky() }
     }
 
-    /// Whether requests must be picked with their section: see [`Pool::pick_for_request`].
+    /// Whether the pool has a running split. The caller must then pass the request's section to
+    /// [`Pool::pick_for_request`].
     #[inline]
     #[must_use]
     pub fn has_splits(&self) -> bool {
@@ -71,8 +74,11 @@ impl Ejection {
 }
 
 impl Pool {
-    /// Like [`Pool::pick`], but prefers the backend that `cookie` names. With a `section`, the request can take part in that
-    /// backend's split. So a split never gives a suspect more than its share, and moves no client for good.
+    /// Like [`Pool::pick`], but prefers the backend that `cookie` identifies. With a `section`, the request can take
+    /// part in the split of the chosen backend.
+    ///
+    /// The normal choice comes first. So a split never gives a suspect more than its share, and moves no client
+    /// permanently.
     pub fn pick_for_request(
         &self,
         client: IpAddr,
@@ -87,12 +93,14 @@ impl Pool {
         if let Some(choice) = section.and_then(|section| self.pick_in_split(usual, client, section)) {
             return Some(choice);
         }
+
         let lease = Lease::within_limit(usual).or_else(|| self.pick_with_room(client, tried, usual.address))?;
         let sets_cookie = lease.backend().cookie.is_some_and(|own| Some(own) != cookie);
         Some(Choice { lease, sets_cookie, split: None })
     }
 
-    /// Returns `None` if the request takes no part. Both sides must have room, so that only the coin decides.
+    /// Sends a request to `suspect` or to a reference backend, at random. Returns `None` if the request takes part in
+    /// no split. Both backends must be below their connection limits, so that load does not bias the comparison.
     fn pick_in_split(&self, suspect: &Arc<Backend>, client: IpAddr, section: &Section) -> Option<Choice> {
         let split = self.ejection.split_of(suspect)?;
         if !suspect.has_room() {

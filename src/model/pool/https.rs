@@ -1,7 +1,7 @@
 //! Automatic HTTPS: a route on port 80 is also served on port 443 as soon as there is a certificate for its host.
 //!
-//! No application claims these copies, the redirects on port 80 or the ACME challenges. They are defended here against
-//! the claims of other applications, so that no newcomer makes a site fall back to clear text.
+//! No application claims these copies, the redirects on port 80 or the ACME challenges. So this module defends them
+//! against the claims of other applications, which could otherwise make a site fall back to clear text.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -19,7 +19,7 @@ use crate::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix, Por
 struct Site {
     key: RouteKey,
     app: AppName,
-    /// Whether only limited backends offer it.
+    /// Whether only limited backends offer the route.
     is_limited: bool,
 }
 
@@ -43,7 +43,7 @@ pub struct SecureHosts {
     pub has_address: bool,
     /// The names that already have a certificate from ACME.
     pub issued: BTreeSet<CertificateName>,
-    /// The names in certificates from files. `names` has them too.
+    /// The names in certificates from files. [`SecureHosts::names`] includes them too.
     pub in_files: BTreeSet<String>,
     /// The names whose certificate every balancer has. Port 80 redirects their clients to HTTPS.
     pub everywhere: BTreeSet<String>,
@@ -63,7 +63,7 @@ impl Default for SecureHosts {
     }
 }
 
-/// How a route takes part in HTTPS that needs no setting.
+/// The role of a route in automatic HTTPS.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AutoHttps {
@@ -72,13 +72,14 @@ pub enum AutoHttps {
     None,
     /// A copy on port 443 of a route of port 80.
     Copy,
-    /// Port 80 redirects the clients of the route's host to port 443. The route is one of port 80, or one of port 443 if
-    /// the host has none there.
+    /// Port 80 redirects the clients of the route's host to port 443. The host's routes on port 80 have this mark, or
+    /// its route on port 443 if it has none on port 80.
     Redirect,
 }
 
 impl SecureHosts {
-    /// Removes and refuses the claims that would take HTTPS from a site. `last` are the present pools.
+    /// Removes and refuses the claims and local applications that would take HTTPS from a site. `last` are the current
+    /// pools.
     pub(super) fn refuse_rivals(
         &self,
         last: &Pools,
@@ -131,6 +132,7 @@ impl SecureHosts {
             app: route.pool.app.clone(),
             is_limited: route.is_limited,
         });
+
         let is_site = |Site { key: (listen, transport, domain, _), .. }: &Site| {
             let is_web = *transport == Transport::Http && [self.clear_port, self.tls_port].contains(listen);
             is_web && (self.has(domain) || self.is_issued(domain))
@@ -166,6 +168,7 @@ impl SecureHosts {
             let key = copy.key();
             let app = &copy.pool.app;
             let site = |is_limited| Site { key: with_port(copy, self.clear_port), app: app.clone(), is_limited };
+
             if let Some(claims) = claims.get_mut(&key)
                 && (sites.contains(&site(false)) || sites.contains(&site(true)))
             {
@@ -177,37 +180,42 @@ impl SecureHosts {
 
     /// Whether a site needs `port` for HTTP.
     fn uses_port(&self, (listen, _, domain, _): &RouteKey, port: Port, may_redirect: bool) -> bool {
-        // A certificate from a file needs no ACME challenge on port 80.
+        // Every site needs port 443 and its own port. Port 80 is also needed for redirects, and for ACME challenges
+        // unless the certificate comes from a file.
         port == self.tls_port || port == *listen || may_redirect || !self.is_in_file(domain)
     }
 
-    /// Whether a site keeps the TCP applications of unlimited backends from `port`. With a certificate, it does so in any
-    /// order of arrival, because a restarted balancer does not know that order. While it waits for its first one, it only
-    /// keeps newcomers out.
+    /// Whether a site wins `port` against the TCP applications of unlimited backends. A site with a certificate wins in
+    /// any order of arrival, because a restarted balancer does not know that order. A site that waits for its first
+    /// certificate wins only if the port does not serve TCP yet.
     fn beats_unlimited(&self, site: &Site, port: Port, last: &Pools) -> bool {
         let serves_tcp = matches!(last.stream(port), Some(PortRoutes::Tcp(_)));
         !site.is_limited && (self.is_issued(site.domain()) || !serves_tcp)
     }
 
-    /// Copies the routes of port 80 for these hosts to port 443. Routes that applications have there themselves stay, and
-    /// so does a port 443 that is not for HTTP.
+    /// Copies the routes of the secure hosts from port 80 to port 443. Never replaces a route that an application
+    /// claims on port 443. Copies nothing if a TCP application or a local application has that port.
     pub(super) fn add_copies(&self, routes: &mut Vec<Route>, local_ports: &LocalPorts) {
         let is_tcp = |route: &Route| route.listen == self.tls_port && route.transport == Transport::Tcp;
         if local_ports.contains_key(&(self.tls_port, IpProtocol::Tcp)) || routes.iter().any(is_tcp) {
             return;
         }
-        // An application that has moved to port 80 must not wait for its kept route on port 443 to end.
+
+        // If an application has moved from port 443 to port 80, drop its old route that is kept for a maintenance. That
+        // route would block the copy until it expires.
         let offered: HashMap<RouteKey, AppName> = http_routes(routes, self.clear_port)
             .filter(|route| route.ends_at.is_none() && self.has(&route.domain))
             .map(|route| (with_port(route, self.tls_port), route.pool.app.clone()))
             .collect();
         let is_retired = |route: &Route| route.ends_at.is_some() && route.pool.is_in_maintenance();
         routes.retain(|route| !is_retired(route) || offered.get(&route.key()) != Some(&route.pool.app));
+
         let claimed: HashSet<RouteKey> = http_routes(routes, self.tls_port).map(Route::key).collect();
         let mut copies: Vec<Route> = http_routes(routes, self.clear_port)
             .filter(|route| self.has(&route.domain) && !claimed.contains(&with_port(route, self.tls_port)))
             .map(|route| Route { listen: self.tls_port, https: AutoHttps::Copy, ..route.clone() })
             .collect();
+
         if !copies.is_empty() {
             routes.append(&mut copies);
             routes.sort_by_cached_key(Route::key);
@@ -222,9 +230,11 @@ impl SecureHosts {
         let clear_hosts: HashSet<Option<DomainPattern>> =
             http_routes(routes, self.clear_port).map(|route| route.domain.clone()).collect();
         let mut refused = Vec::new();
+
         for route in routes {
             let key = with_port(route, self.tls_port);
             let Some(owner) = owners.get(&key) else { continue };
+
             if route.listen == self.clear_port && self.is_everywhere(&route.domain) {
                 route.https = AutoHttps::Redirect;
                 let hidden = route.pool.all_backends().filter(|backend| backend.app != *owner);
@@ -233,14 +243,16 @@ impl SecureHosts {
                 && !clear_hosts.contains(&route.domain)
                 && self.is_whole_secure_host(route)
             {
-                // Like a claim for its host, this redirect beats applications for wildcards and for any host.
+                // The host has no route on port 80. Redirect its clients anyway, even if an application for a wildcard
+                // or for any host could serve them there.
                 route.https = AutoHttps::Redirect;
             }
         }
+
         refused
     }
 
-    /// Whether a route has all paths of one host, whose certificate every balancer has.
+    /// Whether a route covers all paths of one exact host, and every balancer has a certificate for that host.
     fn is_whole_secure_host(&self, Route { domain, path, .. }: &Route) -> bool {
         matches!(domain, Some(DomainPattern::Exact(_)))
             && *path == PathPrefix::root()
@@ -252,7 +264,7 @@ impl SecureHosts {
         if domain.is_some() { covers(&self.names, domain) } else { self.has_address }
     }
 
-    /// Whether the balancer has a certificate for a host now.
+    /// Whether the balancer already has a certificate for a host. `None` stands for the balancer's own address.
     fn is_issued(&self, domain: &Option<DomainPattern>) -> bool {
         match domain {
             Some(host) => self.is_in_file(domain) || self.issued.contains(&CertificateName::Host(host.clone())),

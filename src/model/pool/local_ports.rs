@@ -1,7 +1,8 @@
 //! Ports of the balancer's own machine that belong to applications there.
 //!
-//! The balancer does not open these ports. Otherwise the application could not start again, and the balancer would
-//! answer its health checks. A limited backend reserves no port, because it could close those of other sites.
+//! The balancer does not open these ports. Otherwise the application could not start again, and its health checks would
+//! reach the balancer instead. A limited backend reserves no port, because it could thereby close the ports of other
+//! sites.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -23,12 +24,12 @@ pub type LocalPorts = BTreeMap<(Port, IpProtocol), LocalApp>;
 /// An application that a backend on the balancer's own machine offers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LocalApp {
-    /// Its name.
+    /// The application's name.
     pub name: AppName,
-    /// The node that offers it; `None` after that is gone.
+    /// The node that offers the application; `None` after that node is gone.
     #[serde(skip)]
     pub(super) node: Option<NodeId>,
-    /// Time at which its backend was first found gone; `None` while it is there.
+    /// The time at which the application's backend was first found missing; `None` while it is there.
     #[serde(skip)]
     gone_since: Option<Instant>,
 }
@@ -45,7 +46,7 @@ pub(super) fn find(last: &LocalPorts, roster: &Roster, map: &ClusterMap<'_>, now
     let is_up = |member: &&Member| {
         member.state != MemberState::Left && HealthReason::of(member).health() != BackendHealth::Down
     };
-    // Another machine behind the same router has the same address.
+    // Skip members behind NAT: another machine behind the same router has the same address as this one.
     let is_here =
         |member: &&Member| member.id == roster.me || (!member.is_behind_nat && map.is_here(member.address.ip()));
 
@@ -56,11 +57,14 @@ pub(super) fn find(last: &LocalPorts, roster: &Roster, map: &ClusterMap<'_>, now
             ports.insert(port, LocalApp { name: app.name.clone(), node: Some(member.id), gone_since: None });
         }
     }
+
+    // The port of an application that is gone stays reserved for a while, so that the application can restart.
     for (port, app) in last {
         let app = LocalApp { node: None, gone_since: app.gone_since.or(Some(now)), ..app.clone() };
         if app.free_at().is_some_and(|free_at| now < free_at) {
             ports.entry(*port).or_insert(app);
         }
     }
+
     ports
 }

@@ -21,7 +21,7 @@ use crate::name::{AppName, DomainPattern, NodeName, PathPrefix, Port};
 /// The two programs of an application during `scrimp restart --watch`.
 #[derive(Debug, Clone)]
 pub struct ProgramPair {
-    /// The announcement of their node.
+    /// The node's announcement that the new program takes over from the old one.
     pub takeover: Takeover,
     /// The old program.
     pub old: Arc<Backend>,
@@ -150,6 +150,7 @@ impl OfferReader<'_> {
             let (Some(name), Some(offer)) = (&member.name, &member.offer) else { continue };
             let verdict_of = verdicts.of(member);
             let mut backends = Vec::new();
+
             for (app, state) in &offer.apps {
                 let refusal = match verdict_of(app) {
                     Some(Verdict::Excluded(refusal)) => {
@@ -159,11 +160,13 @@ impl OfferReader<'_> {
                     Some(Verdict::Unusable(refusal)) => Some(refusal),
                     None => None,
                 };
+
                 let offered = OfferedApp { member, node_name: name, app, state: *state, source: Source::Gossip };
                 if let Some(backend) = self.add_app(offered, refusal) {
                     backends.push((app.port, *state, backend));
                 }
             }
+
             self.watched.extend(pair_programs(&member.deploys.watched, &backends));
         }
     }
@@ -171,7 +174,7 @@ impl OfferReader<'_> {
     /// Adds the applications from service discovery. `me` is this balancer.
     fn add_listed(&mut self, listed: &[ListedApp], me: NodeId) {
         for ListedApp { app, backends } in listed {
-            // The routes also exist without a backend, so that clients get 503 and not 404.
+            // Claim the routes even if the list has no backend, so that clients get 503 and not 404.
             let offered = offered_settings(app, true);
             for (host, path) in claimed_routes(app) {
                 let claim = self.claim(app, host, path);
@@ -179,6 +182,7 @@ impl OfferReader<'_> {
                 claim.offered.push(Arc::clone(&offered));
                 claim.nodes.push(me);
             }
+
             for ListedBackend { member, priority } in backends {
                 let (Some(name), Some(offer)) = (&member.name, &member.offer) else { continue };
                 let source = Source::Listed { priority: *priority };
@@ -387,6 +391,7 @@ impl OfferReader<'_> {
         }
     }
 
+    /// Returns the claim of `app` for one route, and creates it if it is new.
     fn claim(&mut self, app: &App, host: Option<DomainPattern>, path: PathPrefix) -> &mut Claim {
         let key = (app.listen, app.protocol.transport(), host, path);
         self.claims.entry(key).or_default().entry(app.name.clone()).or_default()
@@ -400,8 +405,8 @@ impl OfferReader<'_> {
     }
 }
 
-/// Lets each watched program answer what the other one fails. `backends` are those of one member, with their offered ports.
-/// After the watch, that holds on for the open requests of the program that drains.
+/// Pairs the old and the new program of each watched restart, so that a request which fails at one can be retried at
+/// the other. `backends` are those of one member, with their offered ports and states.
 fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>)]) -> Vec<ProgramPair> {
     let at = |wanted: Port| backends.iter().filter(move |(port, ..)| *port == wanted).map(|(.., backend)| backend);
     let pair = |takeover: &Takeover| {
@@ -409,32 +414,41 @@ fn pair_programs(watched: &[Takeover], backends: &[(Port, AppState, Arc<Backend>
         let old = at(takeover.old).find(|old| old.app == new.app && old.address != new.address)?;
         Some(ProgramPair { takeover: *takeover, old: Arc::clone(old), new: Arc::clone(new) })
     };
+
     let pairs: Vec<ProgramPair> = watched.iter().filter_map(pair).collect();
+
     for (_, state, backend) in backends {
         let mut both_ways = pairs.iter().flat_map(|ProgramPair { old, new, .. }| [(old, new), (new, old)]);
         let other = both_ways.find(|(one, _)| Arc::ptr_eq(one, backend)).map(|(_, other)| Arc::clone(other));
+
+        // After the watch, a program that drains keeps its partner for the requests that are still open.
         if other.is_some() || !state.is_draining() {
             backend.load.set_other_program(other);
         }
     }
+
     pairs
 }
 
-/// Returns the settings with which an application claims its routes. Of an unusable one, only the protections count.
+/// Returns the settings with which an application claims its routes. If this balancer cannot use the application, only
+/// the settings that restrict access count.
 fn offered_settings(app: &App, is_usable: bool) -> Arc<AppSettings> {
     let mut settings = if is_usable { Arc::clone(&app.settings) } else { Arc::new(app.settings.protections()) };
     let clients = app.clients();
-    // The default protects a route like a list that is written out.
+    // If the default of `clients` restricts access, write it into the settings. It then protects the route like an
+    // explicit list.
     if !clients.is_any() && settings.root.clients.is_none() {
         Arc::make_mut(&mut settings).root.clients = Some(clients);
     }
+
     settings
 }
 
-/// Returns the members whose offers count, the healthiest first: of two runs at one address, that one decides.
+/// Returns the members whose offers count, the healthiest first. If two runs of a node have the same address, the
+/// healthier one thus defines the endpoint.
 ///
-/// The routes of a node that went down stay, so that clients are told to try again. They end when a
-/// node with the same name is there, perhaps with another offer, or has left since.
+/// A node that is down still counts, so that its routes stay and clients are told to try again. It stops counting when
+/// a node with the same name is up, perhaps with another offer, or has left the cluster since.
 fn members(roster: &Roster) -> Vec<&Member> {
     let health = |member: &Member| HealthReason::of(member).health();
     let (left, mut members): (Vec<&Member>, Vec<&Member>) =
@@ -445,21 +459,26 @@ fn members(roster: &Roster) -> Vec<&Member> {
         .filter(|member| health(member) != BackendHealth::Down)
         .filter_map(|member| member.name.as_ref())
         .collect();
+
     let mut left_at: HashMap<&NodeName, SystemTime> = HashMap::new();
     for (name, since) in left.iter().filter_map(|member| Some((member.name.as_ref()?, member.since))) {
         let latest = left_at.entry(name).or_insert(since);
         *latest = since.max(*latest);
     }
+
     let is_replaced = |name: &NodeName, member: &Member| {
         up_names.contains(name) || left_at.get(name).is_some_and(|left| *left >= member.since)
     };
     members.retain(|member| {
         health(member) != BackendHealth::Down || member.name.as_ref().is_some_and(|name| !is_replaced(name, member))
     });
+
     members.sort_by_key(|member| health(member));
     members
 }
 
+/// Creates the backend of an application with neutral values: the application's whole limits, priority 0 and a full
+/// share.
 fn backend(member: &Member, node_name: &NodeName, app: &App, way: &Way, load: Arc<Load>) -> Backend {
     let exact = |domain: &DomainPattern| match domain {
         DomainPattern::Exact(name) => Some(name.clone()),
@@ -493,9 +512,11 @@ pub(super) fn claimed_routes(app: &App) -> Vec<(Option<DomainPattern>, PathPrefi
     if app.is_internal() {
         return Vec::new();
     }
+
     if !app.has_domains() {
         return vec![(None, PathPrefix::root())];
     }
+
     let paths = || app.paths.iter().take(PATHS_MAX).map(PathPrefix::trimmed);
     match app.domains.as_slice() {
         [] => paths().map(|path| (None, path)).collect(),

@@ -1,6 +1,6 @@
 //! Keeps port 80 open for the ready path while the failover is on.
 //!
-//! Balancers take a peer for unreachable if that path does not answer. So no application may take the port from it.
+//! Balancers consider a peer unreachable if it does not respond at its ready path. So no application may take port 80.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +25,7 @@ pub(super) fn refuse_rivals(
         assignment.refuse(&rivals, &refusal);
     }
     assignment.http_ports.push(PORT);
+
     if let Some(local) = local_ports.remove(&(PORT, IpProtocol::Tcp)) {
         let refusal = Refusal { remedy: "run the application at another port", ..refusal };
         assignment.refused.extend(local.node.map(|node| refusal.of(node, &local.name)));

@@ -21,7 +21,7 @@ pub struct Route {
     pub listen: Port,
     /// The transport of that port: HTTP, TCP or UDP.
     pub transport: Transport,
-    /// The host. `None` stands for any host. Always `None` for UDP.
+    /// The host that the route serves. `None` stands for any host. Always `None` for UDP.
     pub domain: Option<DomainPattern>,
     /// The path prefix.
     pub path: PathPrefix,
@@ -29,13 +29,13 @@ pub struct Route {
     pub pool: Arc<Pool>,
     /// The names of the nodes that offer the route, or did when the last one left. Unlike ids, they stay after a restart.
     pub nodes: Arc<BTreeSet<NodeName>>,
-    /// Whether all of these nodes are [limited](crate::member::Member::is_limited).
+    /// Whether only [limited](crate::member::Member::is_limited) nodes offer the route.
     pub is_limited: bool,
-    /// When the route ends, if no member offers its application any more.
+    /// The time at which the route expires. `None` while a member offers it.
     pub ends_at: Option<Instant>,
     /// When a balancer last saw a member begin to offer the route, or begin or end its maintenance. A snapshot has `None`.
     pub confirmed_at: Option<Instant>,
-    /// The application that had the route until all of its members were gone, and until when it gets the route back.
+    /// The application that lost the route while all of its members were gone, and until when it can reclaim the route.
     pub former: Option<(AppName, Instant)>,
     /// Whether the route is a copy from port 80 to port 443, or redirects clients there.
     pub https: AutoHttps,
@@ -80,7 +80,8 @@ pub struct HttpRoutes {
     pub any: PathRoutes,
     /// Hosts with routes whose clients must use HTTPS.
     pub redirected: FastSet<String>,
-    /// Wildcards whose clients must use HTTPS, by the name after `*.`. Their certificates cover hosts one label below it.
+    /// Wildcards whose clients must use HTTPS, by the name after `*.`. A wildcard certificate covers only one label, so
+    /// only hosts directly below that name are redirected.
     pub redirected_below: FastSet<String>,
 }
 
@@ -106,17 +107,19 @@ impl HttpRoutes {
             }
             parents(host).find_map(|parent| self.wildcard.get(parent)?.find(path))
         };
+
         exact().or_else(wildcard).or_else(|| self.any.find(path))
     }
 
     /// Finds the pool for a request by its host, as [`HttpRoutes::find`] does, and its target.
     ///
-    /// # Errors
-    /// The host has path rules, and another server could read the path as one of another application or rule.
+    /// If the path is ambiguous: the host routes by path, and a backend could read the path as one that belongs to
+    /// another application or rule.
     pub fn route(&self, host: &str, path: &RequestPath<'_>) -> Result<Option<&Arc<Pool>>, UnclearPath> {
         if path.is_plain() {
             return Ok(self.find(host, path.resolved()));
         }
+
         let depth = self.depth(host);
         if depth == 0 {
             return Ok(self.find(host, "/"));
@@ -131,6 +134,7 @@ impl HttpRoutes {
         if path.is_unclear(depth) || as_written.map(ptr::from_ref) != route.map(ptr::from_ref) {
             return Err(UnclearPath);
         }
+
         let pool = route.map(|(_, pool)| pool);
         match pool.and_then(|pool| pool.rules.as_ref()) {
             Some(rules) if rules.is_unclear(path) => Err(UnclearPath),
@@ -163,7 +167,7 @@ impl HttpRoutes {
         for (prefix, pool) in self.layers(host).flat_map(|routes| &routes.0) {
             depth = depth.max(pool.rules.as_ref().map_or(0, |rules| rules.depth));
             match prefix.segments().count() {
-                // A route for `/` is the last of its host, and covers all that is left.
+                // A route for `/` matches every path, so no later route is ever tried.
                 0 => break,
                 segments => depth = depth.max(segments),
             }
@@ -208,7 +212,7 @@ pub struct TcpRoutes {
     pub exact: FastMap<String, Arc<Pool>>,
     /// Pools for wildcards, by the name after `*.`. The longest match wins.
     pub wildcard: FastMap<String, Arc<Pool>>,
-    /// The pool for all other clients.
+    /// The pool for clients whose SNI matches no name, or that send none.
     pub any: Option<Arc<Pool>>,
 }
 
@@ -247,7 +251,7 @@ fn parents(name: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(name.split_once('.'), |(_, parent)| parent.split_once('.')).map(|(_, parent)| parent)
 }
 
-/// Groups routes by listen port. With `keeps_port_80`, that port is listed even if it has no route.
+/// Groups routes by listen port. With `keeps_port_80`, port 80 is listed even if it has no route.
 pub(super) fn by_port(routes: &[Route], keeps_port_80: bool) -> BTreeMap<(Port, IpProtocol), PortRoutes> {
     let mut http: BTreeMap<Port, HttpRoutes> = BTreeMap::new();
     let mut tcp: BTreeMap<Port, TcpRoutes> = BTreeMap::new();
@@ -255,6 +259,7 @@ pub(super) fn by_port(routes: &[Route], keeps_port_80: bool) -> BTreeMap<(Port, 
     if keeps_port_80 {
         http.entry(ready_path::PORT).or_default();
     }
+
     for route in routes {
         match route.transport {
             Transport::Http => http.entry(route.listen).or_default().add(route),

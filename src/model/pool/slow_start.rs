@@ -1,8 +1,8 @@
 //! Slow start: a backend that joins others gets its full share of requests only after [`WARM_UP`].
 //!
 //! In that time it fills its caches and compiles its code. Its share grows by a tenth each second. Backends that became
-//! ready within [`WARM_UP`] after the oldest one of their pool get their full share at once: then the whole cluster is
-//! new, or this balancer is. While more than half of a pool is new, all get their full share.
+//! ready within [`WARM_UP`] after the oldest one of their pool get their full share at once, because then either the
+//! whole cluster or this balancer has just started. While more than half of a pool is new, all get their full share.
 //!
 //! Slow start never pushes a backend above 60 % of the requests. So the last old backend of a rolling deployment is not
 //! overloaded, whether the others drain, restart or are gone.
@@ -18,7 +18,8 @@ const WARM_UP: Duration = Duration::from_secs(10);
 /// The largest part of all requests that slow start gives to one backend, in percent.
 const PERCENT_MAX: u64 = 60;
 
-/// Returns the tenths that new backends get at least. `pool` lists the weight of each backend, and whether it is new.
+/// Returns the smallest share for new backends, in tenths, at which no old backend gets more than [`PERCENT_MAX`] of
+/// the requests. `pool` lists the weight of each backend, and whether it is new.
 pub(super) fn least_share(pool: impl Iterator<Item = (Weight, bool)>) -> u8 {
     let mut new = 0;
     let mut old = 0;
@@ -32,6 +33,7 @@ pub(super) fn least_share(pool: impl Iterator<Item = (Weight, bool)>) -> u8 {
             largest_old = weight.max(largest_old);
         }
     }
+
     let full = u64::from(FULL_SHARE);
     let is_enough = |tenths: &u8| {
         let total = old * full + new * u64::from(*tenths);
@@ -40,13 +42,15 @@ pub(super) fn least_share(pool: impl Iterator<Item = (Weight, bool)>) -> u8 {
     (1..FULL_SHARE).find(is_enough).unwrap_or(FULL_SHARE)
 }
 
-/// Returns the tenths of its full share for a backend that has been ready since `since`, and when they change next.
-/// `oldest` is the time since which the oldest backend of the pool has been ready.
+/// Returns the share of a backend that has been ready since `since`, in tenths, and the time at which it grows next.
+/// The time is `None` once slow start is over. `oldest` is the time since which the oldest backend of the pool has been
+/// ready.
 pub(super) fn share(since: Instant, oldest: Instant, now: Instant) -> (u8, Option<Instant>) {
     let age = now.saturating_duration_since(since);
     if age >= WARM_UP || since.saturating_duration_since(oldest) < WARM_UP {
         return (FULL_SHARE, None);
     }
+
     let tenths = u8::try_from(age.as_secs()).unwrap_or(FULL_SHARE).max(1);
     (tenths, Some(since + Duration::from_secs(u64::from(tenths) + 1)))
 }

@@ -17,7 +17,7 @@ use crate::ready_path::Identity;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Snapshot {
     routes: Vec<SavedRoute>,
-    /// Each pool once, although up to 1,024 routes can share it.
+    /// The distinct pools. Routes refer to them by index, because up to 1,024 routes can share one pool.
     pools: Vec<SavedPool>,
     local_ports: Vec<((Port, IpProtocol), LocalApp)>,
     #[serde(default)]
@@ -34,7 +34,7 @@ struct SavedRoute {
     domain: Option<DomainPattern>,
     path: PathPrefix,
     https: AutoHttps,
-    /// The position in [`Snapshot::pools`].
+    /// The index of the route's pool in [`Snapshot::pools`].
     pool: usize,
 }
 
@@ -73,6 +73,7 @@ impl Pools {
             let Route { listen, transport, domain, path, https, .. } = route.clone();
             routes.push(SavedRoute { listen, transport, domain, path, https, pool });
         }
+
         Snapshot {
             routes,
             pools,
@@ -91,6 +92,7 @@ impl Snapshot {
     /// If the snapshot was edited, so that the pool of a route is missing.
     pub fn restore(self) -> Result<Pools, MissingPool> {
         let pools: Vec<Arc<Pool>> = self.pools.into_iter().map(SavedPool::restore).map(Arc::new).collect();
+
         let mut routes = Vec::new();
         for SavedRoute { listen, transport, domain, path, https, pool } in self.routes {
             let pool = Arc::clone(pools.get(pool).ok_or(MissingPool(pool))?);
@@ -108,6 +110,7 @@ impl Snapshot {
                 https,
             });
         }
+
         let local_ports = self.local_ports.into_iter().collect();
         let Self { members, identity, keeps_port_80, .. } = self;
         let ports = routes::by_port(&routes, keeps_port_80);
