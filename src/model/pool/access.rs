@@ -1,6 +1,6 @@
 //! Access control by IP address: applies the setting `clients` of a pool to a client.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::destination::{ClusterMap, forbidden};
 use super::{Pool, Pools, PortRoutes, Route};
-use crate::app::{Case, Clients, PathValues};
+use crate::app::{Case, Clients, PathValues, RuleTable};
 use crate::backend::{Backend, BackendHealth, HealthReason};
 use crate::member::{Member, MemberState, Roster};
 use crate::name::{Hostname, NodeName, PathPrefix};
@@ -25,9 +25,12 @@ impl Pools {
     /// Notes on `backend` if a member at another site has connected to its plain TCP port. Behind NAT, that may be a person
     /// at the same address, so a port for all clients does not count there.
     pub fn note_plain_tcp(&self, pool: &Pool, backend: &Backend, client: IpAddr, now: fn() -> Instant) {
+        let Some(member) = self.remote_members.get(&client.to_canonical()) else { return };
+
+        // Behind NAT, the client of a public port may be a person who only shares the member's address.
         let is_public = pool.settings.root.clients.as_ref().is_none_or(Clients::is_any);
-        let member = self.remote_members.get(&client.to_canonical()).filter(|_| !backend.has_domains);
-        if let Some(member) = member.filter(|member| !member.is_behind_nat || !is_public) {
+        let may_be_visitor = member.is_behind_nat && is_public;
+        if !backend.has_domains && !may_be_visitor {
             backend.load.record_remote_member(&member.name, now());
         }
     }
@@ -47,14 +50,13 @@ impl Pools {
     /// Whether a program of this host may believe identity headers: one of its machines has an application with `auth`.
     #[must_use]
     pub fn has_auth(&self, host: &str) -> bool {
-        let with_auth =
-            self.routes.iter().filter(|route| route.pool.rules.as_ref().is_some_and(|rules| rules.has_auth));
-        let nodes: std::collections::HashSet<_> =
+        let has_auth = |pool: &Pool| pool.rules.as_ref().is_some_and(|rules| rules.has_auth);
+        let with_auth = self.routes.iter().filter(|route| has_auth(&route.pool));
+        let nodes: HashSet<_> =
             with_auth.flat_map(|route| route.pool.all_backends()).map(|backend| backend.node).collect();
-        let is_affected = |pool: &Pool| {
-            pool.rules.as_ref().is_some_and(|rules| rules.has_auth)
-                || pool.all_backends().any(|backend| nodes.contains(&backend.node))
-        };
+        let is_affected =
+            |pool: &Pool| has_auth(pool) || pool.all_backends().any(|backend| nodes.contains(&backend.node));
+
         self.ports.values().any(|routes| {
             let PortRoutes::Http(routes) = routes else { return false };
             routes.layers(host).flat_map(|paths| &paths.0).any(|(_, pool)| is_affected(pool))
@@ -72,26 +74,36 @@ impl Pools {
     #[must_use]
     pub fn still_admits(&self, backend: &Backend, client: IpAddr, target: Option<&str>) -> bool {
         let path = target.map(RequestPath::read);
-        let is_its = |route: &&Route| route.pool.app == backend.app && route.nodes.contains(&backend.node_name);
+        let is_of_backend = |route: &&Route| route.pool.app == backend.app && route.nodes.contains(&backend.node_name);
         let covers = |route: &&Route| {
             route.path.is_root() || path.as_ref().is_none_or(|path| route.path.covers(path.resolved()))
         };
-        let mut routes = self.routes.iter().filter(is_its).filter(covers).peekable();
+
+        let mut routes = self.routes.iter().filter(is_of_backend).filter(covers).peekable();
+        if routes.peek().is_none() {
+            return true;
+        }
+
+        routes.any(|route| match &route.pool.rules {
+            Some(rules) => self.rules_admit(rules, path.as_ref(), client),
+            None => self.admits(&route.pool, client),
+        })
+    }
+
+    /// Whether `rules` admit a client whose request for `path` is already open. With `None`, any path counts.
+    fn rules_admit(&self, rules: &RuleTable, path: Option<&RequestPath<'_>>, client: IpAddr) -> bool {
         let admits = |values: &PathValues| values.clients.as_ref().is_none_or(|list| self.is_listed(list, client));
-        routes.peek().is_none()
-            || routes.any(|route| match (&route.pool.rules, &path) {
-                (None, _) => self.admits(&route.pool, client),
-                (Some(rules), None) => rules.entries().any(admits),
-                // The request may be older than the rules, so that nothing has refused its unclear path.
-                (Some(rules), Some(path)) if path.is_unclear(rules.depth) || rules.is_unclear(path) => {
-                    rules.entries().all(admits)
-                }
-                // The method is not known any more.
-                (Some(rules), Some(path)) => {
-                    let named = rules.entries().filter_map(|values| values.case.methods.first());
-                    named.map(String::as_str).chain([""]).any(|method| admits(rules.find(method, path, false).guard))
-                }
-            })
+        let Some(path) = path else { return rules.entries().any(admits) };
+
+        // The request may be older than the rules, so an ambiguous path was not rejected. Any rule could apply to it, so
+        // all of them must admit the client.
+        if path.is_unclear(rules.depth) || rules.is_unclear(path) {
+            return rules.entries().all(admits);
+        }
+
+        // The request's method is no longer known. So try the methods that have rules, and "" for all other methods.
+        let methods = rules.entries().filter_map(|values| values.case.methods.first());
+        methods.map(String::as_str).chain([""]).any(|method| admits(rules.find(method, path, false).guard))
     }
 }
 
@@ -100,14 +112,15 @@ impl Pools {
 /// role is known only from other members, so its address is not proved. A limited backend is trusted only by its
 /// own site.
 pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
-    let is_up = |member: &&Member| {
+    let is_trusted = |member: &&Member| {
         member.role.is_some()
             && !member.is_limited()
             && !member.is_behind_nat
             && member.state != MemberState::Left
             && HealthReason::of(member).health() != BackendHealth::Down
     };
-    let addresses = roster.members.iter().filter(is_up).map(|member| member.address.ip().to_canonical());
+
+    let addresses = roster.members.iter().filter(is_trusted).map(|member| member.address.ip().to_canonical());
     addresses.filter(|ip| forbidden(*ip).is_none()).collect()
 }
 
@@ -125,8 +138,11 @@ pub(super) fn remote_members(roster: &Roster, map: &ClusterMap<'_>, direct: &[Ip
     let remote = |member: &Member| {
         let ip = member.address.ip().to_canonical();
         let is_near = ip.is_loopback() || map.is_here(ip) || direct.iter().any(|network| network.contains(&ip));
-        let name = member.name.clone().filter(|_| member.state.is_active() && !is_near)?;
-        Some((ip, RemoteMember { name, is_behind_nat: member.is_behind_nat }))
+        if is_near || !member.state.is_active() {
+            return None;
+        }
+
+        Some((ip, RemoteMember { name: member.name.clone()?, is_behind_nat: member.is_behind_nat }))
     };
     roster.members.iter().filter_map(remote).collect()
 }

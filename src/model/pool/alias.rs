@@ -59,7 +59,9 @@ impl Aliases {
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut aliases = Self::default();
-        text.lines().filter_map(parse_line).for_each(|(holder, number)| aliases.insert(holder, number));
+        for (holder, number) in text.lines().filter_map(parse_line) {
+            aliases.insert(holder, number);
+        }
         aliases
     }
 
@@ -83,7 +85,8 @@ impl Aliases {
 
     /// Returns the alias of `target`, or `None` if none is free. Replaces a shared table only if the alias is new.
     pub(super) fn assign(self: &mut Arc<Self>, inputs: &PoolInputs, target: &TunnelTarget) -> Option<SocketAddr> {
-        let (machine, holder) = (&inputs.machine, holder(target));
+        let machine = &inputs.machine;
+        let holder = holder(target);
         let is_usable = |number: &u16| !inputs.taken_aliases.contains(&numbered(machine, *number));
         let last = self.numbers.get(&holder).copied();
         if let Some(number) = last.filter(is_usable) {
@@ -107,12 +110,14 @@ impl Aliases {
     /// Notes which aliases are in use. Forgets the oldest of the others while the table is too large.
     pub(super) fn trim<'a>(&mut self, used: impl Iterator<Item = &'a TunnelTarget>) {
         let used: HashSet<Holder> = used.map(holder).collect();
-        let (last, mut first): (Vec<_>, Vec<_>) = self.holders.drain(..).partition(|holder| used.contains(holder));
-        let surplus = self.numbers.len().saturating_sub(RESERVED_MAX).min(first.len());
-        for number in first.drain(..surplus).filter_map(|holder| self.numbers.remove(&holder)) {
+        let (in_use, mut unused): (Vec<_>, Vec<_>) = self.holders.drain(..).partition(|holder| used.contains(holder));
+
+        let surplus = self.numbers.len().saturating_sub(RESERVED_MAX).min(unused.len());
+        for number in unused.drain(..surplus).filter_map(|holder| self.numbers.remove(&holder)) {
             self.taken.remove(&number);
         }
-        self.holders.extend(first.into_iter().chain(last));
+
+        self.holders.extend(unused.into_iter().chain(in_use));
     }
 }
 
@@ -124,7 +129,8 @@ impl fmt::Display for Aliases {
 }
 
 fn numbered(machine: &Machine, number: u16) -> SocketAddr {
-    let ([a, b], [c, d]) = (ALIAS_PREFIX, number.to_be_bytes());
+    let [a, b] = ALIAS_PREFIX;
+    let [c, d] = number.to_be_bytes();
     SocketAddr::from((Ipv4Addr::new(a, b, c, d), alias_port(machine.has_low_ports)))
 }
 
@@ -133,7 +139,8 @@ mod tests {
     use super::*;
 
     fn target(node: u128) -> TunnelTarget {
-        let (node, node_address) = (PassDigest(node.to_be_bytes()), ([10, 0, 0, 1], 80).into());
+        let node = PassDigest(node.to_be_bytes());
+        let node_address = ([10, 0, 0, 1], 80).into();
         TunnelTarget { node, app: "web".parse().unwrap(), port: Port::new(80).unwrap(), node_address }
     }
 

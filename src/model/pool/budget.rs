@@ -23,7 +23,11 @@ use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 /// The memory that one key may take, in bytes. That includes the rules in its offers, but not their other parts.
 const BUDGET_BYTES: usize = 10 << 20;
 
-/// The bytes that each part takes on a balancer, also while the next pools or the next file are computed.
+/// The size of the table in which the built-in proxy remembers the paths of one site that have worked.
+const SITE_TABLE_BYTES: usize = 16 * 1024;
+
+/// The bytes that each part of an offer takes on a balancer. They include the peak while the next pools or the next
+/// generated file are computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Prices {
     /// An application at one port, with its counters.
@@ -80,21 +84,28 @@ impl Prices {
         apps: impl Iterator<Item = (NodeId, &'a App)>,
     ) -> HashSet<(NodeId, &'a AppName, Port)> {
         let apps: Vec<Offered<'a>> = apps.map(|(node, app)| self.offered(node, app)).collect();
-        let room = BUDGET_BYTES.saturating_sub(apps.iter().map(|one| Self::of_decoded(&one.app.settings)).sum());
+        let decoded: usize = apps.iter().map(|offered| Self::of_decoded(&offered.app.settings)).sum();
+        let room = BUDGET_BYTES.saturating_sub(decoded);
         if self.of_apps(&apps) <= room {
             return HashSet::new();
         }
         let mut programs: BTreeMap<Port, Vec<Offered<'a>>> = BTreeMap::new();
-        apps.into_iter().for_each(|one| programs.entry(one.app.port).or_default().push(one));
+        for offered in apps {
+            programs.entry(offered.app.port).or_default().push(offered);
+        }
         let mut programs: Vec<_> = programs.into_values().collect();
         programs.sort_by_cached_key(|apps| self.of_apps(apps));
-        let (mut apps, mut counts) = (Vec::new(), Vec::new());
+
+        let mut apps = Vec::new();
+        let mut program_ends = Vec::new();
         for program in programs {
             apps.extend(program);
-            counts.push(apps.len());
+            program_ends.push(apps.len());
         }
-        let programs = counts.partition_point(|count| self.of_apps(&apps[..*count]) <= room);
-        let fitting = counts[..programs].last().copied().unwrap_or(0);
+
+        // Find by binary search how many of the cheapest programs fit together.
+        let fitting_programs = program_ends.partition_point(|end| self.of_apps(&apps[..*end]) <= room);
+        let fitting = program_ends[..fitting_programs].last().copied().unwrap_or(0);
         apps[fitting..].iter().map(|Offered { node, app, .. }| (*node, &app.name, app.port)).collect()
     }
 
@@ -144,19 +155,22 @@ impl Prices {
                 claims.entry((app.listen, host.as_ref(), path)).or_default().push(at);
             }
         }
-        // Routes with the same path and the same applications share a pool.
+
+        let sites: BTreeSet<_> = apps.iter().map(|offered| (&offered.app.name, &offered.app.domains)).collect();
+        let site_tables = if self.zone.is_none() { sites.len() * SITE_TABLE_BYTES } else { 0 };
+        let mut sum = apps.len() * self.endpoint + site_tables;
+
+        // Routes with the same path and the same applications share a pool, so price each pool only once.
         let mut pools: HashMap<(&PathPrefix, &[usize]), (usize, usize)> = HashMap::new();
-        let (mut placed, mut rates) = (Vec::new(), HashMap::new());
-        // In the proxy, each site has a table of 16 KiB for the paths that have worked.
-        let sites: BTreeSet<_> = apps.iter().map(|one| (&one.app.name, &one.app.domains)).collect();
-        let tables = if self.zone.is_none() { sites.len() * 16 * 1024 } else { 0 };
-        let mut sum = apps.len() * self.endpoint + tables;
+        let mut placed = Vec::new();
+        let mut rates = HashMap::new();
         for (&(listen, host, path), claimants) in &claims {
             let next = pools.len();
             let (pool, price) = *pools.entry((path, claimants)).or_insert_with(|| {
                 let variants: BTreeMap<&AppSettings, &Offered<'_>> =
                     claimants.iter().map(|at| (&*apps[*at].app.settings, &apps[*at])).collect();
-                rates.insert(claimants, variants.values().map(|one| one.rates).sum::<usize>());
+                rates.insert(claimants, variants.values().map(|offered| offered.rates).sum::<usize>());
+
                 let is_tls = claimants.iter().any(|at| apps[*at].app.protocol.is_tls());
                 let price = self.of_merged(path, &variants, if is_tls { self.bundle * variants.len() } else { 0 });
                 let weights: Vec<u16> = claimants.iter().map(|at| apps[*at].app.weight.get()).collect();
@@ -178,16 +192,18 @@ impl Prices {
             return self.block + extra;
         }
         let rules: Vec<_> = variants.keys().flat_map(|settings| settings.rules.iter().take(RULES_MAX)).collect();
-        let values: usize = variants.values().map(|one| one.values).sum();
-        let each = self.rule + extra + values + (variants.len() - 1) * self.item + path.as_str().len() * self.byte;
-        self.block + count_cases(path, &rules, BUDGET_BYTES / each).map_or(BUDGET_BYTES, |entries| entries * each)
+        let values: usize = variants.values().map(|offered| offered.values).sum();
+        let per_entry = self.rule + extra + values + (variants.len() - 1) * self.item + path.as_str().len() * self.byte;
+        self.block
+            + count_cases(path, &rules, BUDGET_BYTES / per_entry).map_or(BUDGET_BYTES, |entries| entries * per_entry)
     }
 
     /// Returns the price of a pool, and the number of its rates.
     fn of_pool(self, pool: &Pool) -> (usize, usize) {
         let entries = || pool.rules.iter().flat_map(|table| table.entries());
         let prices = entries().map(|values| {
-            let (own, case) = (values.of_backend(None), &values.case);
+            let own = values.of_backend(None);
+            let case = &values.case;
             self.rule
                 + self.of_headers(own.headers.as_slice().iter().chain(own.request_headers.as_slice()))
                 + self.of_lists(
@@ -195,7 +211,11 @@ impl Prices {
                     values.clients.as_ref(),
                     case.extensions.len() + case.methods.len(),
                 )
-                + self.of_texts(&values.path, values.redirect.as_ref().map(|one| &one.to), values.respond.as_ref())
+                + self.of_texts(
+                    &values.path,
+                    values.redirect.as_ref().map(|redirect| &redirect.to),
+                    values.respond.as_ref(),
+                )
         });
         let rates: BTreeSet<_> = entries().filter_map(|values| values.rate.as_ref()).collect();
         (self.block + prices.sum::<usize>(), rates.len())
@@ -251,9 +271,11 @@ impl Prices {
         // Hosts with the same locations share a server block.
         let mut servers = HashMap::new();
         for ((listen, host), Layer { locations, price }) in &hosts {
-            // A route for `/` hides those of the wildcards. But it may be refused later, while other paths stay.
-            let open = host.filter(|_| !locations.iter().all(|(path, _)| path.is_root()));
-            let parents = std::iter::successors(open.and_then(|host| name(host).split_once('.')), |(_, rest)| {
+            // A host inherits the locations of its wildcards. A route for `/` hides them, but it may be refused later
+            // while other paths stay. So skip the wildcards only if the host has no other path.
+            let has_only_root = locations.iter().all(|(path, _)| path.is_root());
+            let heir = if has_only_root { None } else { *host };
+            let parents = std::iter::successors(heir.and_then(|host| name(host).split_once('.')), |(_, rest)| {
                 rest.split_once('.')
             });
             let above: Vec<_> = parents.filter_map(|(_, parent)| wildcards.get_key_value(&(*listen, parent))).collect();

@@ -82,17 +82,20 @@ impl<'a> ClusterMap<'a> {
         // A balancer that is down may come back at any time. One that has left is not expected.
         let is_balancer = |member: &&Member| member.role == Some(Role::Balancer) && member.state != MemberState::Left;
         let active = roster.members.iter().filter(|member| member.state.is_active() && !member.is_behind_nat);
-        let trusted = active.filter(|member| member.role.is_some() && !member.is_limited());
-        let gossip = |member: &Member| {
+        let mut gossip = HashSet::new();
+        for member in active.filter(|member| member.role.is_some() && !member.is_limited()) {
             let address = SocketAddr::new(ip(member), member.address.port());
-            let tcp = (member.role != Some(Role::Backend)).then_some((address, IpProtocol::Tcp));
-            tcp.into_iter().chain([(address, IpProtocol::Udp)])
-        };
+            gossip.insert((address, IpProtocol::Udp));
+            if member.role != Some(Role::Backend) {
+                gossip.insert((address, IpProtocol::Tcp));
+            }
+        }
+
         Self {
             me: roster.this_node().map(ip),
             machine,
             balancers: roster.members.iter().filter(is_balancer).map(ip).collect(),
-            gossip: trusted.flat_map(gossip).collect(),
+            gossip,
         }
     }
 
@@ -118,8 +121,9 @@ impl<'a> ClusterMap<'a> {
     fn is_own_socket(&self, ip: IpAddr, app: &App) -> bool {
         // An advertised address without an interface is a router's, which may forward to any address of this machine.
         let is_forwarded = self.me == Some(ip) && !ip.is_loopback() && !self.machine.addresses.contains(&ip);
-        (ip.is_loopback() || self.is_here(ip))
-            && self.own_binds(app).any(|bound| receives(bound, ip) || is_forwarded && !bound.is_loopback())
+        let is_this_machine = ip.is_loopback() || self.is_here(ip);
+        is_this_machine
+            && self.own_binds(app).any(|bound| receives(bound, ip) || (is_forwarded && !bound.is_loopback()))
     }
 
     /// Returns the validated address at which `member` offers `app`.
@@ -140,12 +144,16 @@ impl<'a> ClusterMap<'a> {
         // The offer of a local-only application does not say to which address of its machine the tunnel leads.
         let is_scrimp = self.gossip.contains(&(address, app.protocol.transport().ip_protocol()))
             || self.is_own_socket(ip, app)
-            || app.settings.is_local_only && self.is_here(ip) && self.own_binds(app).next().is_some();
-        // Behind a router, the application's port is not that of `ip`.
+            || (app.settings.is_local_only && self.is_here(ip) && self.own_binds(app).next().is_some());
+        // Behind NAT, `ip` is the router's address and the application's port is on another machine, so there is no
+        // conflict.
         if is_scrimp && !member.is_behind_nat {
             return refuse(format!("{address} is a port of scrimp itself, for gossip or the admin API"), NAME_PORT);
         }
-        if let Some(reason) = alias_conflict(address, app).filter(|_| !app.is_internal()) {
+
+        if !app.is_internal()
+            && let Some(reason) = alias_conflict(address, app)
+        {
             return refuse(reason, CHOOSE_OWN_PORT);
         }
         if app.port == app.listen && self.balancers.contains(&ip) {
@@ -186,12 +194,17 @@ pub fn forbidden(ip: IpAddr) -> Option<&'static str> {
         IpAddr::V4(ip) => (ip.octets()[0] == 0, ip.is_link_local()),
         IpAddr::V6(ip) => (ip.is_unspecified(), ip.is_unicast_link_local()),
     };
-    match () {
-        () if is_cloud_service(ip) => Some("is a service that a cloud has for its machines"),
-        () if is_unspecified => Some("is not the address of a machine"),
-        () if ip.is_multicast() || ip == IpAddr::V4(Ipv4Addr::BROADCAST) => Some("is an address of many machines"),
-        () if is_link_local => Some("is a link-local address, which may be another machine on each network"),
-        () => None,
+
+    if is_cloud_service(ip) {
+        Some("is a service that a cloud has for its machines")
+    } else if is_unspecified {
+        Some("is not the address of a machine")
+    } else if ip.is_multicast() || ip == IpAddr::V4(Ipv4Addr::BROADCAST) {
+        Some("is an address of many machines")
+    } else if is_link_local {
+        Some("is a link-local address, which may be another machine on each network")
+    } else {
+        None
     }
 }
 
@@ -230,8 +243,9 @@ fn is_cloud_service(ip: IpAddr) -> bool {
 /// IPv4 too, which is the default of Linux.
 #[must_use]
 pub fn receives(bound: IpAddr, ip: IpAddr) -> bool {
-    let (bound, ip) = (bound.to_canonical(), ip.to_canonical());
-    bound == ip || bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4())
+    let bound = bound.to_canonical();
+    let ip = ip.to_canonical();
+    bound == ip || (bound.is_unspecified() && (bound.is_ipv6() || ip.is_ipv4()))
 }
 
 /// Returns the IPv4 address that an IPv6 address stands for: mapped, compatible, or translated by NAT64. Any other

@@ -65,8 +65,10 @@ type Site = Option<DomainPattern>;
 /// Returns the sites of an application. A new endpoint shares the [`AppLoad`] of one with the same name and a common site.
 /// The name alone is not enough: a staging copy, or a backend that was broken into, could use up the limits of another site.
 fn sites(member: &Member, app: &App) -> Vec<Site> {
-    let unlimited = (!member.is_limited() && app.domains.is_empty()).then_some(None);
-    unlimited.into_iter().chain(app.domains.iter().cloned().map(Some)).collect()
+    if app.domains.is_empty() && !member.is_limited() {
+        return vec![None];
+    }
+    app.domains.iter().cloned().map(Some).collect()
 }
 
 impl Endpoint {
@@ -134,7 +136,7 @@ impl Unreachable {
                 Failure::new("connection refused at the other end of the tunnel", "check that it runs")
             }
             ConnectFailure::NoAnswer if self.is_tunnelled => {
-                Failure::new("no answer through the tunnel", "check the load of its machine and its network")
+                Failure::new("no response through the tunnel", "check the load of its machine and its network")
             }
             failure => failure.explain(self.from, self.address),
         }
@@ -142,9 +144,9 @@ impl Unreachable {
 }
 
 impl From<&Unreachable> for Failure {
-    fn from(one: &Unreachable) -> Self {
-        let Unreachable { app, address, node_name, .. } = one;
-        one.reason().context(match one.failure {
+    fn from(unreachable: &Unreachable) -> Self {
+        let Unreachable { app, address, node_name, failure, .. } = unreachable;
+        unreachable.reason().context(match failure {
             ConnectFailure::Silent => format!("{app} of {node_name} at {address} does not answer in time"),
             _ => format!("cannot connect to {app} of {node_name} at {address}"),
         })
@@ -169,10 +171,12 @@ impl<'a> Endpoints<'a> {
         connect_failures: &'a ConnectFailures,
         now: Instant,
     ) -> Self {
-        let mut all =
+        let mut endpoints =
             Self { last, connect_failures, now, next: HashMap::new(), app_loads: HashMap::new(), recheck_at: None };
-        last.iter().for_each(|((app, _), endpoint)| all.share(app, &endpoint.sites, endpoint.load.app()));
-        all
+        for ((app, _), endpoint) in last {
+            endpoints.share(app, &endpoint.sites, endpoint.load.app());
+        }
+        endpoints
     }
 
     /// Makes `load` that of the application at those `sites` that have none yet.
@@ -211,11 +215,12 @@ impl<'a> Endpoints<'a> {
     /// end of that time. `age` selects the data that counts.
     fn is_serving(&mut self, key: &EndpointKey, age: fn(&Load, Instant) -> Option<Duration>) -> bool {
         let load = self.last.get(key).map(|last| &last.load).filter(|load| !load.is_removed());
-        let left = load.and_then(|load| EVIDENCE.checked_sub(age(load, self.now)?));
-        let Some(left) = left.filter(|left| !left.is_zero()) else {
+        let remaining = load.and_then(|load| EVIDENCE.checked_sub(age(load, self.now)?));
+        let Some(remaining) = remaining.filter(|remaining| !remaining.is_zero()) else {
             return false;
         };
-        let recheck_at = self.now + left.max(RECHECK_MIN);
+
+        let recheck_at = self.now + remaining.max(RECHECK_MIN);
         self.recheck_at = Some(self.recheck_at.map_or(recheck_at, |other| other.min(recheck_at)));
         true
     }

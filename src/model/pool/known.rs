@@ -51,9 +51,9 @@ pub fn read_known_routes(text: &str, roster: &Roster, start: Start, now: Instant
     let heard: BTreeSet<NodeName> = heard.filter_map(|member| member.name.clone()).collect();
     let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).take(ROUTES_MAX);
     let routes = lines.filter_map(|line| read_line(line, start, now));
-    routes
-        .filter(|route| is_outage(route) || route.pool.drained_since.is_some() || !route.nodes.is_subset(&heard))
-        .collect()
+    let is_informative =
+        |route: &Route| is_outage(route) || route.pool.drained_since.is_some() || !route.nodes.is_subset(&heard);
+    routes.filter(is_informative).collect()
 }
 
 /// A route that was read has no backends. It is a last resort if its writer could reach none.
@@ -64,39 +64,47 @@ fn is_outage(learned: &Route) -> bool {
 /// Adds the `learned` routes to a balancer's `own` ones. Of two maintenances, the earlier counts. An outage replaces a
 /// maintenance, unless this balancer sees that all of its machines are drained. If they are gone, the newer state counts.
 pub(super) fn merge<'a>(own: &'a [Route], learned: &'a [Route]) -> BTreeMap<RouteKey, &'a Route> {
-    let mut all: BTreeMap<RouteKey, &Route> = own.iter().map(|route| (route.key(), route)).collect();
+    let mut merged: BTreeMap<RouteKey, &Route> = own.iter().map(|route| (route.key(), route)).collect();
     for other in learned {
-        let known = all.entry(other.key()).or_insert(other);
-        let is_remembered = known.ends_at.is_some();
-        let is_better = match (known.pool.drained_since, other.pool.drained_since) {
-            (Some(since), Some(earlier)) => is_before(earlier, since),
-            (Some(since), None) if is_remembered => other.confirmed_at.is_some_and(|at| is_before(since, at)),
-            (Some(_), None) => is_outage(other) && !other.nodes.is_subset(&known.nodes),
-            // A maintenance of fewer machines could hide the outage of the others.
-            (None, Some(since)) => {
-                is_remembered
-                    && known.confirmed_at.is_none_or(|at| is_before(at, since))
-                    && known.nodes.is_subset(&other.nodes)
-            }
-            (None, None) => false,
-        };
-        if is_better && known.pool.app == other.pool.app {
+        let known = merged.entry(other.key()).or_insert(other);
+        if known.pool.app == other.pool.app && supersedes(other, known) {
             *known = other;
         }
     }
-    all
+    merged
 }
 
-/// Compares two times of which the text has kept only whole seconds.
+/// Whether a `learned` route knows better than the `known` one if, and since when, the route is in maintenance.
+fn supersedes(learned: &Route, known: &Route) -> bool {
+    let is_unclaimed = known.ends_at.is_some();
+    match (known.pool.drained_since, learned.pool.drained_since) {
+        // Of two maintenances, the earlier one counts.
+        (Some(known_since), Some(learned_since)) => is_before(learned_since, known_since),
+        // The drained machines are gone, so the newer state counts.
+        (Some(since), None) if is_unclaimed => learned.confirmed_at.is_some_and(|at| is_before(since, at)),
+        // An outage replaces a maintenance if it involves a machine that this balancer does not see as drained.
+        (Some(_), None) => is_outage(learned) && !learned.nodes.is_subset(&known.nodes),
+        // A newer maintenance must cover all known machines. Otherwise it could hide the outage of the remaining ones.
+        (None, Some(since)) => {
+            is_unclaimed
+                && known.confirmed_at.is_none_or(|at| is_before(at, since))
+                && known.nodes.is_subset(&learned.nodes)
+        }
+        (None, None) => false,
+    }
+}
+
+/// Whether `one` is more than a second before `other`. A smaller difference may be a rounding error, because saved
+/// routes have only whole seconds.
 fn is_before(one: Instant, other: Instant) -> bool {
     one + Duration::from_secs(1) < other
 }
 
 fn write_time(time: Instant, (start, wall): Start) -> String {
     let base = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    (base + time.saturating_duration_since(start).as_secs())
-        .saturating_sub(start.saturating_duration_since(time).as_secs())
-        .to_string()
+    let after_start = time.saturating_duration_since(start).as_secs();
+    let before_start = start.saturating_duration_since(time).as_secs();
+    (base + after_start).saturating_sub(before_start).to_string()
 }
 
 fn read_time(word: &str, (start, wall): Start) -> Option<Instant> {
@@ -131,7 +139,7 @@ pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route>
     let nodes: BTreeSet<NodeName> = nodes.split(',').filter_map(|name| name.parse().ok()).take(NODES_MAX).collect();
     let pool = Pool {
         app: app.parse().ok()?,
-        site: domain.clone().filter(|_| is_limited),
+        site: if is_limited { domain.clone() } else { None },
         settings: Arc::default(),
         rules: None,
         backends: Vec::new(),
@@ -145,7 +153,7 @@ pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route>
         listen: listen.parse().ok()?,
         transport: [Transport::Http, Transport::Tcp, Transport::Udp]
             .into_iter()
-            .find(|one| one.as_str() == transport)?,
+            .find(|known| known.as_str() == transport)?,
         domain,
         path: path.parse().ok()?,
         pool: Arc::new(pool),

@@ -55,9 +55,14 @@ impl<'a> LimitedOffers<'a> {
             })
         };
         if let Some(part) = pass.forbidden(app).first() {
-            let public =
-                if pass.rights.lacks_internal(app) { "add internal = true to the application" } else { INVITE };
-            return refuse(&format!("not for {part}"), if app.is_internal() { INVITE_TO_OFFER } else { public });
+            let remedy = if app.is_internal() {
+                INVITE_TO_OFFER
+            } else if pass.rights.lacks_internal(app) {
+                "add internal = true to the application"
+            } else {
+                INVITE
+            };
+            return refuse(&format!("not for {part}"), remedy);
         }
         if !member.is_limited() || app.is_internal() {
             return Ok(());

@@ -49,25 +49,28 @@ impl Origin {
     #[must_use]
     pub fn validity(&self, pools: &Pools) -> Validity {
         let Backend { node, node_name, settings, load, .. } = &*self.backend;
-        let of_machine = pools.endpoints.values().filter(|one| one.node_name == *node_name);
-        if of_machine.map(|one| &one.load).chain([load]).any(|load| load.expelled.is_cancelled()) {
+        let of_machine = pools.endpoints.values().filter(|endpoint| endpoint.node_name == *node_name);
+        let is_removed =
+            of_machine.map(|endpoint| &endpoint.load).chain([load]).any(|load| load.expelled.is_cancelled());
+        if is_removed {
             return Validity::Purged;
         }
         if self.is_watched(pools) {
             return Validity::Stale;
         }
-        let is_unchanged =
-            |now: &Endpoint| Arc::ptr_eq(&now.load, load) && (now.node, &now.settings) == (*node, settings);
-        if pools.endpoints.get(&self.backend.key()).is_some_and(|now| is_ready(now) && is_unchanged(now)) {
+
+        let is_unchanged = |current: &Endpoint| {
+            Arc::ptr_eq(&current.load, load) && current.node == *node && current.settings == *settings
+        };
+        if pools.endpoints.get(&self.backend.key()).is_some_and(|current| is_ready(current) && is_unchanged(current)) {
             return Validity::Current;
         }
         let (own, others): (Vec<_>, Vec<_>) = self.ready_peers(pools).partition(|peer| peer.node_name == *node_name);
         let differs = |peer: &&Endpoint| peer.settings.release != settings.release;
-        let is_replaced = match own.is_empty() {
-            false => own.iter().all(differs),
-            true => {
-                others.iter().all(differs) && others.iter().any(|peer| !self.releases.contains(&peer.settings.release))
-            }
+        let is_replaced = if own.is_empty() {
+            others.iter().all(differs) && others.iter().any(|peer| !self.releases.contains(&peer.settings.release))
+        } else {
+            own.iter().all(differs)
         };
         if is_replaced { Validity::Purged } else { Validity::Stale }
     }

@@ -30,19 +30,23 @@ impl OfferPace {
     /// Replaces the offers that must wait with the earlier ones. Returns when the first of them may pass.
     pub fn admit(&mut self, roster: &mut Arc<Roster>, now: Instant) -> Option<Instant> {
         self.full_at.retain(|_, full_at| *full_at > now);
-        let mut waits = Vec::new();
+
+        let mut delayed = Vec::new();
         for (index, member) in roster.members.iter().enumerate().filter(|(_, member)| member.id != roster.me) {
             let last = self.in_use.get(&member.id);
             if member.offer.is_none() || member.offer.as_ref() == last {
                 continue;
             }
             match self.full_at.get(&member.owner()).filter(|full_at| **full_at > now + BURST) {
-                Some(full_at) => waits.push((*full_at - BURST, index, last.cloned())),
-                None => drop(self.changed.insert(member.owner())),
+                Some(full_at) => delayed.push((*full_at - BURST, index, last.cloned())),
+                None => {
+                    self.changed.insert(member.owner());
+                }
             }
         }
-        let due = waits.iter().map(|(due, ..)| *due).min();
-        for (_, index, last) in waits {
+
+        let due = delayed.iter().map(|(due, ..)| *due).min();
+        for (_, index, last) in delayed {
             Arc::make_mut(roster).members[index].offer = last;
         }
         self.in_use = roster.members.iter().filter_map(|member| Some((member.id, member.offer.clone()?))).collect();

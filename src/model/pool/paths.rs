@@ -95,7 +95,9 @@ impl<'a> Paths<'a> {
             Arc::new(TunnelTarget { node: pass.digest(), app: app.name.clone(), port: app.port, node_address: address })
         });
         let path = if self.me.is_some_and(|me| me.id == member.id) {
-            if let Some(address) = self.own_address(member, app, address).filter(|_| !app.is_internal()) {
+            if !app.is_internal()
+                && let Some(address) = self.own_address(member, app, address)
+            {
                 return Ok(Some(Way { address, tunnel: None, path: Path::Direct { fallback: None } }));
             }
             Path::Tunnel { is_public: false }
@@ -125,8 +127,9 @@ impl<'a> Paths<'a> {
     pub(super) fn listed(&self, map: &ClusterMap<'_>, app: &App, destination: Destination) -> Way {
         let address = destination.address();
         let ip = address.ip().to_canonical();
-        // The clients of a TCP application with a domain speak TLS themselves.
-        let has_tls = app.protocol.is_tls() || app.protocol == Protocol::Tcp && !app.domains.is_empty();
+
+        // A TCP application with a domain is routed by SNI, so its clients already speak TLS with it.
+        let has_tls = app.protocol.is_tls() || (app.protocol == Protocol::Tcp && !app.domains.is_empty());
         let is_safe = has_tls || ip.is_loopback() || map.is_here(ip) || self.allows_clear_text(ip);
         Way { address, tunnel: None, path: if is_safe { Path::Direct { fallback: None } } else { Path::Unencrypted } }
     }
@@ -161,16 +164,27 @@ impl<'a> Paths<'a> {
     /// Whether only the tunnel reaches an application that could be direct. A new port of a node with a firewall counts as
     /// blocked until it is probed, so that no request waits for it during a restart. UDP cannot be probed.
     fn is_blocked(&self, target: &TunnelTarget, protocol: Protocol) -> bool {
-        let direct = (target.app.clone(), target.node_address);
-        let alias = self.aliases.get(&self.inputs.machine, target).map(|alias| (target.app.clone(), alias));
-        match alias.filter(|key| self.last.endpoints.get(key).is_some_and(|last| last.path == Path::Blocked)) {
-            _ if protocol == Protocol::Udp => false,
-            Some(key) => !self.inputs.open_ports.contains(&key),
-            None if self.last.endpoints.contains_key(&direct) => {
-                self.inputs.connect_failures.get(&direct) == Some(&ConnectFailure::Blocked)
-            }
-            None => self.firewalled.contains(&target.node),
+        // UDP cannot be probed, so it never counts as blocked.
+        if protocol == Protocol::Udp {
+            return false;
         }
+
+        // An endpoint that was blocked stays so until a probe finds its port open.
+        if let Some(alias) = self.aliases.get(&self.inputs.machine, target) {
+            let key = (target.app.clone(), alias);
+            if self.last.endpoints.get(&key).is_some_and(|last| last.path == Path::Blocked) {
+                return !self.inputs.open_ports.contains(&key);
+            }
+        }
+
+        let direct = (target.app.clone(), target.node_address);
+        if self.last.endpoints.contains_key(&direct) {
+            return self.inputs.connect_failures.get(&direct) == Some(&ConnectFailure::Blocked);
+        }
+
+        // A new port of a node with a firewall counts as blocked until it is probed. So during a restart, no request waits
+        // for a direct connect that will fail.
+        self.firewalled.contains(&target.node)
     }
 }
 

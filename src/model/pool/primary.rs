@@ -54,7 +54,8 @@ impl Candidate {
 
     /// Whether it asks for connections. A standby that fails its check does not.
     fn competes(&self) -> bool {
-        !self.app.settings.stays_drained && (!self.has_check() || self.state == AppState::Ready && !self.is_down())
+        let passes_check = self.state == AppState::Ready && !self.is_down();
+        !self.app.settings.stays_drained && (!self.has_check() || passes_check)
     }
 }
 
@@ -108,10 +109,14 @@ impl Election {
     /// Whether an offer may become the primary.
     fn is_eligible(&self, offer: &Candidate, offers: &[Candidate]) -> bool {
         let has_given_up = |name: &NodeName| offers.iter().any(|other| other.name == *name && other.is_drained());
-        let has_won = self.former.is_none() && self.stale.iter().all(|name| *name == offer.name || has_given_up(name));
-        let is_current = match self.stale.len() < STALE_MAX {
-            true => has_won || !self.stale.contains(&offer.name),
-            false => self.former.as_ref() == Some(&offer.name),
+        let is_uncontested =
+            self.former.is_none() && self.stale.iter().all(|name| *name == offer.name || has_given_up(name));
+
+        // A full list may lack some stale machines, so then only the former primary is known to have current data.
+        let is_current = if self.stale.len() < STALE_MAX {
+            is_uncontested || !self.stale.contains(&offer.name)
+        } else {
+            self.former.as_ref() == Some(&offer.name)
         };
         is_current || offer.app.settings.promotion != Promotion::None || offer.has_check()
     }
@@ -143,36 +148,69 @@ impl Election {
         if self.is_balanced(offers) {
             return None;
         }
+
+        let successor = self.sole_contender(offers);
+        let Some(primary) = &self.primary else { return successor.map(|offer| offer.name.clone()) };
+
+        let primary_offers = self.offers_of_primary(offers);
+        let is_released =
+            if primary_offers.is_empty() { is_given_up } else { primary_offers.iter().all(|offer| offer.is_drained()) };
+        if is_released {
+            return None;
+        }
+
+        let Some(successor) = successor else { return Some(primary.clone()) };
+        let primary_is_up =
+            roster.members.iter().any(|member| member.state.is_active() && member.name.as_ref() == Some(primary));
+        let has_failed = |offer: &&Candidate| offer.is_down() || offer.state == AppState::Starting;
+        let checks_show_failover = self.has_check && successor.has_check() && primary_offers.iter().all(has_failed);
+        let is_promoted = match successor.app.settings.promotion {
+            Promotion::None => false,
+            Promotion::Asked => primary_offers.is_empty() && primary_is_up,
+            Promotion::Forced => primary_offers.iter().all(|offer| offer.is_down()),
+        };
+
+        let chosen = if checks_show_failover || is_promoted { &successor.name } else { primary };
+        Some(chosen.clone())
+    }
+
+    /// Returns the offer of the only eligible machine that competes to be the primary. Returns `None` if there are several,
+    /// or if none is up. A machine that is down still counts as a rival, unless the user forces a promotion.
+    fn sole_contender<'a>(&self, offers: &'a [Candidate]) -> Option<&'a Candidate> {
         let is_forced =
             offers.iter().any(|offer| offer.competes() && offer.app.settings.promotion == Promotion::Forced);
-        let rivals: Vec<&Candidate> = offers
+        let contenders: Vec<&Candidate> = offers
             .iter()
             .filter(|offer| offer.competes() && !(is_forced && offer.is_down()))
             .filter(|offer| self.is_eligible(offer, offers))
             .collect();
-        let only = rivals
-            .iter()
-            .find(|offer| !offer.is_down())
-            .filter(|first| rivals.iter().all(|other| other.name == first.name));
-        let successor = only.map(|only| only.name.clone());
-        let Some(primary) = &self.primary else { return successor };
-        let own = self.offers_of_primary(offers);
-        let is_released = match own.is_empty() {
-            true => is_given_up,
-            false => own.iter().all(|offer| offer.is_drained()),
-        };
-        if is_released {
-            return None;
+
+        let first = *contenders.iter().find(|offer| !offer.is_down())?;
+        contenders.iter().all(|other| other.name == first.name).then_some(first)
+    }
+
+    /// Returns this balancer's vote for the primary. `peers` are the states of the other running balancers, and `removed`
+    /// the machines that the user has just removed.
+    fn next_vote(
+        &self,
+        offers: &[Candidate],
+        roster: &Roster,
+        peers: &[Self],
+        removed: &BTreeSet<NodeName>,
+    ) -> Option<NodeName> {
+        // A balancer that reaches none of the machines follows a peer's vote for a change, so that it does not block it.
+        let proposal = peers.iter().find(|peer| peer.term == self.term && peer.vote != peer.primary);
+        if let Some(peer) = proposal
+            && offers.iter().all(Candidate::is_down)
+        {
+            return peer.vote.clone();
         }
-        let is_up = roster.members.iter().any(|one| one.state.is_active() && one.name.as_ref() == Some(primary));
-        let has_failed = |offer: &&Candidate| offer.is_down() || offer.state == AppState::Starting;
-        let takes_over = only.is_some_and(|only| match only.app.settings.promotion {
-            _ if self.has_check && only.has_check() && own.iter().all(has_failed) => true,
-            Promotion::None => false,
-            Promotion::Asked => own.is_empty() && is_up,
-            Promotion::Forced => own.iter().all(|offer| offer.is_down()),
-        });
-        if takes_over { successor } else { Some(primary.clone()) }
+
+        // Any vote for no primary in this term also gives the primary up. The reason may no longer be visible: a removal is
+        // reported only once, and a drained machine may leave before all balancers have voted.
+        let is_removed = self.primary.as_ref().is_some_and(|primary| removed.contains(primary));
+        let has_empty_vote = peers.iter().chain([self]).any(|state| state.term == self.term && state.vote.is_none());
+        self.choose(offers, roster, is_removed || has_empty_vote)
     }
 }
 
@@ -222,7 +260,8 @@ impl Elections {
             let ["primary", app, term, primary, former, vote, has_check, stale, ..] = words[..] else { return None };
             let [primary, former, vote] = [primary, former, vote].map(|name| name.parse().ok());
             let stale = stale.split(',').filter_map(|name| name.parse().ok()).take(STALE_MAX).collect();
-            let (term, has_check) = (term.parse().ok()?, has_check.parse().ok()?);
+            let term = term.parse().ok()?;
+            let has_check = has_check.parse().ok()?;
             Some((app.parse().ok()?, Election { term, primary, former, vote, has_check, stale }))
         };
         Self(text.split_inclusive('\n').filter_map(read_line).collect())
@@ -236,15 +275,15 @@ impl Elections {
         votes: &Votes,
         removed: &BTreeSet<NodeName>,
     ) -> (Self, BTreeMap<AppName, Database>) {
-        let mut all = self.0.clone();
+        let mut elections = self.0.clone();
         for (app, other) in votes.learned.iter().chain(&votes.peers).flat_map(|other| &other.0) {
-            all.entry(app.clone()).or_default().learn(other);
+            elections.entry(app.clone()).or_default().learn(other);
         }
         for app in offers.keys() {
-            all.entry(app.clone()).or_default();
+            elections.entry(app.clone()).or_default();
         }
         let mut databases = BTreeMap::new();
-        for (app, election) in &mut all {
+        for (app, election) in &mut elections {
             let offers = offers.get(app).map(Vec::as_slice).unwrap_or_default();
             let peers: Vec<Election> =
                 votes.peers.iter().map(|peer| peer.0.get(app).cloned().unwrap_or_default()).collect();
@@ -253,15 +292,7 @@ impl Elections {
             };
             // A single balancer ends one term and begins the next at once.
             for _ in 0..2 {
-                // A removal is reported only once, and a drained machine may leave before all have voted.
-                let is_given_up = election.primary.as_ref().is_some_and(|primary| removed.contains(primary))
-                    || peers.iter().chain([&*election]).any(|one| one.term == election.term && one.vote.is_none());
-                election.vote = match peers.iter().find(|peer| peer.term == election.term && peer.vote != peer.primary)
-                {
-                    // A balancer that reaches none of the machines must not block the others.
-                    Some(peer) if offers.iter().all(Candidate::is_down) => peer.vote.clone(),
-                    _ => election.choose(offers, roster, is_given_up),
-                };
+                election.vote = election.next_vote(offers, roster, &peers, removed);
                 if election.vote != election.primary && agree(election) {
                     election.begin_term(election.vote.clone());
                 }
@@ -272,30 +303,34 @@ impl Elections {
                 databases.insert(app.clone(), Database::new(election, offers, is_settled));
             }
         }
-        let has_room = all.len() <= DATABASES_MAX;
-        all.retain(|app, election| *election != Election::default() && (has_room || offers.contains_key(app)));
-        (Self(all), databases)
+
+        let has_room = elections.len() <= DATABASES_MAX;
+        elections.retain(|app, election| *election != Election::default() && (has_room || offers.contains_key(app)));
+        (Self(elections), databases)
     }
 }
 
 impl Database {
     fn new(election: &Election, offers: &[Candidate], is_settled: bool) -> Self {
-        let own = election.offers_of_primary(offers);
-        let healthy = own.iter().filter(|offer| offer.health == BackendHealth::Healthy && !offer.is_drained());
-        // The copy of a disk has the same name and key.
+        // A machine started from a copy of the primary's disk has the same name and key. If the primary is healthy at two
+        // addresses, neither gets new connections.
+        let primary_offers = election.offers_of_primary(offers);
+        let healthy =
+            primary_offers.iter().filter(|offer| offer.health == BackendHealth::Healthy && !offer.is_drained());
         let is_cloned = healthy.map(|offer| offer.ip).collect::<BTreeSet<_>>().len() > 1;
         let is_other = |offer: &Candidate| election.primary.as_ref() != Some(&offer.name);
         let has_rival = offers.iter().any(|offer| is_other(offer) && offer.competes() && !offer.is_down());
         let is_open = !is_cloned && (is_settled || !has_rival);
-        let behind = election.primary.clone().filter(|_| is_settled && is_open);
-        let waits = |offer: &&Candidate| match offer.competes() {
-            true => is_other(offer) || !is_open,
-            false => {
-                is_other(offer)
-                    && behind.is_some()
-                    && !offer.has_check()
-                    && election.former.as_ref() != Some(&offer.name)
+
+        let behind = if is_settled && is_open { election.primary.clone() } else { None };
+        let waits = |offer: &&Candidate| {
+            if offer.competes() {
+                return is_other(offer) || !is_open;
             }
+
+            // A standby with a health check and a drained former primary are idle on purpose, so do not report them.
+            let is_idle_on_purpose = offer.has_check() || election.former.as_ref() == Some(&offer.name);
+            is_other(offer) && behind.is_some() && !is_idle_on_purpose
         };
         let waiting = offers.iter().filter(|offer| !offer.is_down()).filter(waits).map(|offer| WaitingOffer {
             node: offer.node,
@@ -374,10 +409,15 @@ mod tests {
         /// In each step, one of two balancers may hear of an offer, and of the other's state.
         #[test]
         fn late_news_never_split_a_database(steps in prop::collection::vec((0..2_usize, 0..8_u8, any::<bool>()), 0..40)) {
-            let (mut states, mut heard): ([Elections; 2], [Elections; 2]) = Default::default();
-            let (mut seen, mut used) = ([Vec::new(), Vec::new()], BTreeSet::new());
+            let mut states: [Elections; 2] = Default::default();
+            let mut heard: [Elections; 2] = Default::default();
+            let mut seen = [Vec::new(), Vec::new()];
+            let mut used = BTreeSet::new();
+
             for (at, machine, has_news) in steps {
-                seen[at].extend((machine < 2).then_some(machine));
+                if machine < 2 {
+                    seen[at].push(machine);
+                }
                 if has_news {
                     heard[at] = states[1 - at].clone();
                 }

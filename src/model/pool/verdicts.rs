@@ -29,55 +29,69 @@ pub(super) enum Verdict {
     Unusable(Refusal),
 }
 
-/// The offers of one key's runs.
-type Offers = BTreeMap<NodeId, Arc<Offer>>;
+/// The offers of all runs that use one backend key.
+type KeyOffers = BTreeMap<NodeId, Arc<Offer>>;
+
+/// The verdict about each application that is not served, by node, name and port.
 type Refusals = HashMap<(NodeId, AppName, Port), Verdict>;
 
-/// The verdicts about all keys, each with its prices and offers.
+/// The verdicts about one backend key, with the prices and offers from which they follow.
+#[derive(Debug)]
+struct Judged {
+    prices: Prices,
+    offers: KeyOffers,
+    refusals: Arc<Refusals>,
+}
+
+/// The verdicts about the offers of all backend keys.
 #[derive(Debug, Default)]
-pub struct Verdicts(HashMap<Owner, (Prices, Offers, Arc<Refusals>)>);
+pub struct Verdicts(HashMap<Owner, Judged>);
 
 impl Verdicts {
     /// Returns the verdicts about `members`. Only keys whose applications have changed are judged; states do not matter.
     pub(super) fn next(&self, members: &[&Member], prices: Prices) -> Self {
-        let mut keys: HashMap<(Owner, bool), Offers> = HashMap::new();
+        let mut keys: HashMap<(Owner, bool), KeyOffers> = HashMap::new();
         for member in members {
             let offer = member.offer.clone().map(|offer| (member.id, offer));
             keys.entry((member.owner(), member.is_limited())).or_default().extend(offer);
         }
         let judged = keys.into_iter().map(|((key, is_limited), offers)| {
             let refusals = match self.0.get(&key) {
-                Some((last_prices, last, same)) if *last_prices == prices && apps(last).eq(apps(&offers)) => {
-                    Arc::clone(same)
+                Some(last) if last.prices == prices && apps(&last.offers).eq(apps(&offers)) => {
+                    Arc::clone(&last.refusals)
                 }
                 _ => Arc::new(judge(&offers, prices, is_limited)),
             };
-            (key, (prices, offers, refusals))
+            (key, Judged { prices, offers, refusals })
         });
         Self(judged.collect())
     }
 
     /// Returns a function that finds the verdict about an application of `member`.
     pub(super) fn of(&self, member: &Member) -> impl Fn(&App) -> Option<Verdict> {
-        let refusals = self.0.get(&member.owner()).map(|(.., refusals)| refusals);
+        let refusals = self.0.get(&member.owner()).map(|judged| &judged.refusals);
         move |app| refusals?.get(&(member.id, app.name.clone(), app.port)).cloned()
     }
 }
 
-fn apps(offers: &Offers) -> impl Iterator<Item = (NodeId, &App)> {
+fn apps(offers: &KeyOffers) -> impl Iterator<Item = (NodeId, &App)> {
     offers.iter().flat_map(|(node, offer)| offer.apps.iter().map(|(app, _)| (*node, app)))
 }
 
-fn judge(offers: &Offers, prices: Prices, is_limited: bool) -> Refusals {
+/// Returns a verdict for each application in the `offers` of one backend key that cannot be served.
+fn judge(offers: &KeyOffers, prices: Prices, is_limited: bool) -> Refusals {
     let excess = prices.excess(apps(offers));
-    let generated = || apps(offers).filter(|_| prices != Prices::PROXY);
-    let slow: Vec<_> = generated().filter(|(_, app)| is_limited && has_slow_hash(app)).collect();
-    let with_auth: Vec<_> = generated().filter(|(_, app)| app.settings.has_auth()).collect();
+
+    // Slow password hashes and forged identity headers are a danger only with nginx or HAProxy.
+    let is_generated = prices != Prices::PROXY;
+    let slow: Vec<_> = apps(offers).filter(|(_, app)| is_generated && is_limited && has_slow_hash(app)).collect();
+    let with_auth: Vec<_> = apps(offers).filter(|(_, app)| is_generated && app.settings.has_auth()).collect();
+
     let verdict = |node: NodeId, app: &App| {
         let has_port = |(owner, other): &(NodeId, &App)| *owner == node && other.port == app.port;
-        // All Unix sockets have the same port in an offer.
-        let is_same_program = |one: &(NodeId, &App)| {
-            has_port(one) && (app.port != SOCKET_PORT || app.domains.iter().any(|own| one.1.domains.contains(own)))
+        // All Unix sockets have the same port in an offer. So they count as one program only if they share a domain.
+        let is_same_program = |other: &(NodeId, &App)| {
+            has_port(other) && (app.port != SOCKET_PORT || app.domains.iter().any(|own| other.1.domains.contains(own)))
         };
         if slow.iter().any(has_port) {
             let reason = format!("a bcrypt cost above {WORKER_COST_MAX} at its port would stall nginx or HAProxy");
