@@ -22,8 +22,8 @@ impl Pools {
         pool.settings.root.clients.as_ref().is_none_or(|clients| clients.admits(client, &self.members))
     }
 
-    /// Notes on `backend` if a member at another site has connected to its plain TCP port. Behind NAT, that may be a person
-    /// at the same address, so a port for all clients does not count there.
+    /// Records on `backend` that a member has connected to its plain TCP port from outside of `lb.direct`. Does nothing
+    /// if `client` is no such member.
     pub fn note_plain_tcp(&self, pool: &Pool, backend: &Backend, client: IpAddr, now: fn() -> Instant) {
         let Some(member) = self.remote_members.get(&client.to_canonical()) else { return };
 
@@ -43,11 +43,13 @@ impl Pools {
             PortRoutes::Http(routes) => routes.exact.get(domain.as_str()),
             PortRoutes::Tcp(_) | PortRoutes::Udp(_) => None,
         });
+
         let servers = hosts.flat_map(|paths| &paths.0).map(|(_, pool)| pool);
         servers.filter(|pool| pool.settings.auth_path.is_some()).min_by_key(|pool| pool.backends.is_empty())
     }
 
-    /// Whether a program of this host may believe identity headers: one of its machines has an application with `auth`.
+    /// Whether a program that serves `host` may trust identity headers, because its machine has an application with
+    /// `auth`.
     #[must_use]
     pub fn has_auth(&self, host: &str) -> bool {
         let has_auth = |pool: &Pool| pool.rules.as_ref().is_some_and(|rules| rules.has_auth);
@@ -63,14 +65,15 @@ impl Pools {
         })
     }
 
-    /// Whether a client is in a list, such as that of a rule.
+    /// Whether the list `clients`, such as that of a rule, admits the address `client`.
     #[must_use]
     pub fn is_listed(&self, clients: &Clients, client: IpAddr) -> bool {
         clients.admits(client, &self.members)
     }
 
-    /// Whether a client may keep its open connection to a backend. It may if a route of that backend admits it, or if the
-    /// backend has no route any more. `target` is that of its HTTP request. Without one, any path that admits it is enough.
+    /// Whether a client may keep its open connection to a backend. It may if a route of that backend admits it, or if
+    /// the backend has no route any more. `target` is the target of the client's HTTP request. With `None`, it is
+    /// enough that any one path admits the client.
     #[must_use]
     pub fn still_admits(&self, backend: &Backend, client: IpAddr, target: Option<&str>) -> bool {
         let path = target.map(RequestPath::read);
@@ -107,10 +110,13 @@ impl Pools {
     }
 }
 
-/// Returns the addresses of the members that are up. Each stands for one address, never for a network. The address of
-/// a member that is gone may soon belong to a stranger. Strangers may share the address of a NAT router. A member without a
-/// role is known only from other members, so its address is not proved. A limited backend is trusted only by its
-/// own site.
+/// Returns the addresses that the entry `members` of the setting `clients` admits: one for each trusted member, never a
+/// network. These members are left out:
+///
+/// - one that is down or has left, because its address may soon belong to someone else;
+/// - one behind NAT, because others may share the router's address;
+/// - one without a role, because it is known only from other members, so its address is not verified;
+/// - a limited backend, because only its own site trusts it.
 pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
     let is_trusted = |member: &&Member| {
         member.role.is_some()
@@ -124,12 +130,12 @@ pub(super) fn member_addresses(roster: &Roster) -> BTreeSet<IpAddr> {
     addresses.filter(|ip| forbidden(*ip).is_none()).collect()
 }
 
-/// A member at another site.
+/// A member whose connections to this balancer cross a network outside of `lb.direct`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemoteMember {
-    /// Its name.
+    /// The member's name.
     pub name: NodeName,
-    /// See [`Member::is_behind_nat`].
+    /// Whether the member's address is that of a NAT router: see [`Member::is_behind_nat`].
     pub is_behind_nat: bool,
 }
 
@@ -144,12 +150,14 @@ pub(super) fn remote_members(roster: &Roster, map: &ClusterMap<'_>, direct: &[Ip
 
         Some((ip, RemoteMember { name: member.name.clone()?, is_behind_nat: member.is_behind_nat }))
     };
+
     roster.members.iter().filter_map(remote).collect()
 }
 
-/// Whether two routing tables differ in the routes that have a list of clients, or in these lists. Those of rules count.
+/// Whether the setting `clients` differs between two routing tables, for any route or any of its rules.
 pub(super) fn lists_differ(last: &[Route], next: &[Route]) -> bool {
     type Lists<'a> = Vec<(&'a PathPrefix, Option<&'a Case>, Option<&'a Clients>)>;
+
     fn lists(route: &Route) -> Option<(super::claims::RouteKey, Lists<'_>)> {
         let lists: Lists<'_> = match &route.pool.rules {
             Some(rules) => {
@@ -157,7 +165,9 @@ pub(super) fn lists_differ(last: &[Route], next: &[Route]) -> bool {
             }
             None => vec![(&route.path, None, Some(route.pool.settings.root.clients.as_ref()?))],
         };
+
         lists.iter().any(|(.., clients)| clients.is_some()).then(|| (route.key(), lists))
     }
+
     last.iter().filter_map(lists).ne(next.iter().filter_map(lists))
 }

@@ -3,10 +3,12 @@
 //! Two homes can have the same private address, and two machines the same router. So the node's address cannot identify
 //! such an endpoint.
 //!
-//! nginx may still have an old file, so an alias must not pass to another endpoint. It stays reserved after its endpoint
-//! has gone, and the node saves the table for its next process. A new endpoint gets the first free address from a point
-//! that follows from its pass, application and port, and from a secret of the balancer. So a balancer that has lost the
-//! table gives the same aliases again unless two collide, and a backend cannot aim at a collision.
+//! nginx may still have an old file, so an alias must not pass to another endpoint. It stays reserved after its
+//! endpoint has gone, and the node saves the table for its next process.
+//!
+//! The search for a new alias starts at a hash of the endpoint's pass, application and port, keyed with a secret of the
+//! balancer. So a balancer that has lost the table gives the same aliases again unless two collide, and a backend
+//! cannot provoke a collision.
 //!
 //! If another process listens at an alias, its endpoint gets the next one.
 
@@ -23,25 +25,29 @@ use crate::tunnel::{ALIAS_PREFIX, TunnelTarget, alias_port};
 
 /// Maximum number of addresses that are tried for one endpoint, of 65,536.
 const CANDIDATES_MAX: usize = 1024;
-/// Number of free addresses at which an endpoint looks for one that no other process has. A process that listens at all
-/// addresses of the machine has each of them.
+
+/// Maximum number of unassigned addresses that an endpoint tries while another process listens at each of them. The
+/// limit is needed because a process that listens at all addresses of the machine occupies every alias.
 const ATTEMPTS_MAX: usize = 4;
-/// Size of the table from which it forgets the aliases that have been unused for longest. Its text then has about 400 KB.
+
+/// The number of aliases above which the table forgets those that have been unused for longest. The saved table then
+/// has about 400 KB.
 const RESERVED_MAX: usize = 8192;
 
-/// A [`TunnelTarget`] without the node's address, which may change.
+/// The identity of an alias's endpoint: a [`TunnelTarget`] without the node's address, which may change.
 type Holder = (PassDigest, AppName, Port);
 
 fn holder(target: &TunnelTarget) -> Holder {
     (target.node, target.app.clone(), target.port)
 }
 
-/// The aliases of present and former endpoints. Its text has one line for each: number, pass, application and port.
+/// The aliases of current and former endpoints. As text, the table has one line for each: number, pass, application and
+/// port.
 #[derive(Debug, Clone, Default)]
 pub struct Aliases {
-    /// The last 16 bits of each address.
+    /// The last 16 bits of each endpoint's alias.
     numbers: HashMap<Holder, u16>,
-    /// The one that has been unused for longest comes first.
+    /// All endpoints in the table, ordered so that the one that has been unused for longest comes first.
     holders: Vec<Holder>,
     taken: HashSet<u16>,
 }
@@ -83,21 +89,26 @@ impl Aliases {
         self.numbers.get(&holder(target)).map(|number| numbered(machine, *number))
     }
 
-    /// Returns the alias of `target`, or `None` if none is free. Replaces a shared table only if the alias is new.
+    /// Returns the alias of `target`, and assigns one if necessary. Returns `None` if none is free. A shared table is
+    /// copied only if an alias is assigned.
     pub(super) fn assign(self: &mut Arc<Self>, inputs: &PoolInputs, target: &TunnelTarget) -> Option<SocketAddr> {
         let machine = &inputs.machine;
         let holder = holder(target);
         let is_usable = |number: &u16| !inputs.taken_aliases.contains(&numbered(machine, *number));
+
         let last = self.numbers.get(&holder).copied();
         if let Some(number) = last.filter(is_usable) {
             return Some(numbered(machine, number));
         }
+
+        // Search for a free alias, starting at a keyed hash of the endpoint.
         let names = format!("{} {} {}", target.node, target.app, target.port);
         let [high, low, ..] = derive(&machine.alias_secret.to_be_bytes(), "alias", &[names.as_bytes()]);
         let first = u16::from_be_bytes([high, low]);
         let candidates = (first..=u16::MAX).chain(0..first).take(CANDIDATES_MAX);
         let free = candidates.filter(|number| last == Some(*number) || !self.taken.contains(number));
         let number = free.take(ATTEMPTS_MAX).find(is_usable)?;
+
         let table = Arc::make_mut(self);
         if let Some(last) = table.numbers.remove(&holder) {
             table.taken.remove(&last);
@@ -107,7 +118,8 @@ impl Aliases {
         Some(numbered(machine, number))
     }
 
-    /// Notes which aliases are in use. Forgets the oldest of the others while the table is too large.
+    /// Marks the aliases of `used` as recently used. If the table is too large, forgets the aliases that have been
+    /// unused for longest.
     pub(super) fn trim<'a>(&mut self, used: impl Iterator<Item = &'a TunnelTarget>) {
         let used: HashSet<Holder> = used.map(holder).collect();
         let (in_use, mut unused): (Vec<_>, Vec<_>) = self.holders.drain(..).partition(|holder| used.contains(holder));
@@ -128,6 +140,7 @@ impl fmt::Display for Aliases {
     }
 }
 
+/// Returns the alias whose last 16 bits are `number`.
 fn numbered(machine: &Machine, number: u16) -> SocketAddr {
     let [a, b] = ALIAS_PREFIX;
     let [c, d] = number.to_be_bytes();
@@ -149,9 +162,11 @@ mod tests {
         let targets: Vec<TunnelTarget> = (0..=RESERVED_MAX as u128).map(target).collect();
         let mut aliases = Arc::<Aliases>::default();
         assert!(targets.iter().all(|target| aliases.assign(&PoolInputs::default(), target).is_some()));
+
         let mut aliases = Aliases::parse(&format!("damaged\n{aliases}"));
         aliases.trim(targets.iter());
         assert_eq!(aliases.taken.len(), RESERVED_MAX + 1, "all are in use");
+
         aliases.trim(targets[..1].iter());
         assert_eq!([0, 1, 2].map(|at| aliases.get(&Machine::default(), &targets[at]).is_some()), [true, false, true]);
         assert_eq!([aliases.taken.len(), aliases.holders.len()], [RESERVED_MAX; 2]);
@@ -162,6 +177,7 @@ mod tests {
         use crate::testing::{Growth, check_text};
         let mut aliases = Aliases::default();
         aliases.insert((PassDigest([3; 16]), "shop".parse().unwrap(), Port::new(8080).unwrap()), 7);
+
         check_text("state-aliases", Growth::Lines, &aliases.to_string(), |text| {
             Aliases::parse(text).numbers.into_iter().next()
         });

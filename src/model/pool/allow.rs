@@ -19,8 +19,8 @@ pub struct Allow {
 pub struct AllowRule {
     /// Domains that may be claimed. If empty: all domains, and applications for any host too.
     pub domains: Vec<DomainPattern>,
-    /// Listen ports that may be claimed. If empty: 80 and 443, and for backends whose pass names no domains, all from
-    /// 1024 on.
+    /// Listen ports that may be claimed. If empty: 80 and 443, and for backends whose pass is not limited to domains,
+    /// also all ports from 1024 on.
     pub ports: Vec<Port>,
     /// Networks of the backends that the rule applies to. If empty: all backends.
     pub networks: Vec<IpNet>,
@@ -45,13 +45,14 @@ impl Allow {
         self.rules.iter().any(covers)
     }
 
-    /// Like [`Allow::allows`], but the rule must list the port.
+    /// Whether a rule lets the backend at `ip` claim `domain`, and lists the port `listen` explicitly.
     pub(super) fn lists_port(&self, ip: IpAddr, listen: Port, domain: &DomainPattern) -> bool {
         let mut listing = self.rules.iter().filter(|rule| rule.ports.contains(&listen));
         listing.any(|rule| rule.covers_backend(ip) && rule.covers_domain(Some(domain)))
     }
 
-    /// Describes the refusal of a claim by the backend at `ip`. Names the address only if a rule has networks.
+    /// Describes the refusal of a claim by the backend at `ip`. Mentions the address only if a rule depends on
+    /// networks.
     pub(super) fn refusal(&self, ip: IpAddr, claim: &str) -> Refusal {
         let has_networks = self.rules.iter().any(|rule| !rule.networks.is_empty());
         let backends = if has_networks { format!("a backend at {ip}") } else { "backends".to_owned() };

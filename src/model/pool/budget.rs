@@ -1,9 +1,10 @@
 //! Limits the memory that one backend's key can take on a balancer.
 //!
-//! An offer has at most 64 KiB, but a balancer expands it. Each path of an application gets a table, and each entry of that
-//! table has all inherited headers. In generate mode, each group of hosts gets a copy of all its tables, and of those of
-//! its wildcards. This module estimates the result before anything is expanded, for all runs of a key together.
-//! It stops counting at the budget, because an exact count of hostile rules could take minutes.
+//! An offer has at most 64 KiB, but a balancer expands it. Each path of an application gets a table, and each entry of
+//! that table has all inherited headers. In generate mode, each group of hosts gets a copy of all its tables, and of
+//! the tables of its wildcards. This module estimates the result (the *price*, in bytes) before anything is expanded,
+//! for all runs of a key together. It stops counting at the budget, because an exact count of hostile rules could take
+//! minutes.
 //!
 //! The prices are measured: `tests/offer_cost.rs` fails if an offer takes more than they allow.
 
@@ -20,7 +21,8 @@ use crate::balance::schedule_bytes;
 use crate::member::NodeId;
 use crate::name::{AppName, DomainPattern, PathPrefix, Port};
 
-/// The memory that one key may take, in bytes. That includes the rules in its offers, but not their other parts.
+/// The memory that the offers of one backend key may take, in bytes. The decoded rules in the offers count too, but
+/// their other decoded parts do not.
 const BUDGET_BYTES: usize = 10 << 20;
 
 /// The size of the table in which the built-in proxy remembers the paths of one site that have worked.
@@ -30,23 +32,27 @@ const SITE_TABLE_BYTES: usize = 16 * 1024;
 /// generated file are computed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Prices {
-    /// An application at one port, with its counters.
+    /// The price of an application at one port, with its counters.
     endpoint: usize,
-    /// One host and path of an application. That includes a route of an earlier offer, which stays for a while.
+    /// The price of one host and path of an application. It allows for a route of an earlier offer, which is kept for a
+    /// while.
     route: usize,
-    /// A pool, a `server` block or a `location` block, without its rules.
+    /// The price of a pool, a `server` block or a `location` block, without its rules.
     block: usize,
-    /// An entry of a table.
+    /// The price of one entry in a rule table.
     rule: usize,
-    /// A header, a user, an extension or a method in an entry. Also each further backend whose settings differ.
+    /// The price of a header, a user, an extension or a method in an entry of a rule table. Each further backend with
+    /// different settings costs the same.
     item: usize,
-    /// A network of `clients` in an entry.
+    /// The price of one network of `clients` in an entry of a rule table.
     network: usize,
-    /// A byte of a name, a path or a header.
+    /// The price of each byte of a name, a path or a header.
     byte: usize,
-    /// The counters of one `rate` in nginx or HAProxy. `None` for the proxy, which has one table for all, and no copies.
+    /// The price of the counters for one `rate` in nginx or HAProxy. `None` for the built-in proxy, which has one table
+    /// for all rates, and does not copy pools for each host.
     zone: Option<usize>,
-    /// A block that verifies its backends: see [`PoolSettings::copies_ca_bundle`](super::PoolSettings::copies_ca_bundle).
+    /// The price of the CA bundle in a block that verifies its backends: see
+    /// [`PoolSettings::copies_ca_bundle`](super::PoolSettings::copies_ca_bundle).
     bundle: usize,
 }
 
@@ -62,6 +68,7 @@ impl Prices {
         zone: None,
         bundle: 0,
     };
+
     pub(super) const GENERATE: Self = Self {
         endpoint: 8000,
         route: 3200,
@@ -73,12 +80,16 @@ impl Prices {
         zone: Some(256 << 10),
         bundle: 0,
     };
-    /// A system's CA bundle takes about 1 MiB in nginx. Each block is counted twice: in its pool and in its server.
+
+    /// The prices for nginx, which loads the system's CA bundle (about 1 MiB) for each block. Each block is counted
+    /// twice, in its pool and in its server, so the price is only about half of that size.
     pub(super) const GENERATE_WITH_BUNDLE: Self = Self { bundle: 400 << 10, ..Self::GENERATE };
 
-    /// Returns the applications of one key that do not fit into its budget. The most expensive ones go first.
+    /// Returns the applications of one backend key that do not fit into its budget. The most expensive ones are
+    /// excluded first.
     ///
-    /// Applications at one port go together. They are one program, and one of them may protect a path of another.
+    /// Applications at one port are excluded together. They are one program, and one of them may protect a path of
+    /// another.
     pub(super) fn excess<'a>(
         self,
         apps: impl Iterator<Item = (NodeId, &'a App)>,
@@ -89,6 +100,8 @@ impl Prices {
         if self.of_apps(&apps) <= room {
             return HashSet::new();
         }
+
+        // Group the applications into programs, the cheapest first.
         let mut programs: BTreeMap<Port, Vec<Offered<'a>>> = BTreeMap::new();
         for offered in apps {
             programs.entry(offered.app.port).or_default().push(offered);
@@ -109,7 +122,7 @@ impl Prices {
         apps[fitting..].iter().map(|Offered { node, app, .. }| (*node, &app.name, app.port)).collect()
     }
 
-    /// Whether routes that exist already fit into one budget.
+    /// Whether these existing routes, with their pools, fit into the budget of one backend key.
     pub(super) fn allows(self, routes: &[&Route]) -> bool {
         let mut pools = HashMap::new();
         let placed = routes.iter().map(|route| {
@@ -118,9 +131,11 @@ impl Prices {
             Placed { listen: route.listen, host: route.domain.as_ref(), path: &route.path, pool, price }
         });
         let routes = self.of_routes(&placed.collect::<Vec<_>>());
+
         routes + pools.values().map(|(price, rates)| price + self.of_rates(*rates)).sum::<usize>() <= BUDGET_BYTES
     }
 
+    /// Prices the parts of an application that do not depend on other applications.
     fn offered(self, node: NodeId, app: &App) -> Offered<'_> {
         let own = &app.settings.root;
         let rules = || app.settings.rules.iter().take(RULES_MAX);
@@ -129,6 +144,7 @@ impl Prices {
             let covering = rules().zip(&prices).filter(|(rule, _)| rule.path.covers_any_case(inner.path.as_str()));
             covering.map(|(_, price)| price).sum()
         };
+
         Offered {
             node,
             app,
@@ -140,14 +156,16 @@ impl Prices {
         }
     }
 
-    /// Returns the price of rules as they are in an offer. They take that in any mode, and also if they are refused.
+    /// Returns the price of an application's rules as they are decoded from an offer. They take this memory in every
+    /// mode, even if the application is refused.
     fn of_decoded(settings: &AppSettings) -> usize {
         let values: usize = settings.rules.iter().chain([&settings.root]).map(|rule| Self::PROXY.of_rule(rule)).sum();
-        // The last pools still have the rules of the offer before.
+        // Count the list of rules twice, because the last pools still hold the rules of the previous offer.
         values + 2 * size_of_val(settings.rules.as_slice())
     }
 
-    /// Returns the price of applications. Above the budget, it is only a lower bound.
+    /// Returns the total price of `apps`. Counting stops at the budget, so a result above the budget is only a lower
+    /// bound.
     fn of_apps(self, apps: &[Offered<'_>]) -> usize {
         let mut claims: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (at, Offered { app, routes, .. }) in apps.iter().enumerate() {
@@ -173,16 +191,19 @@ impl Prices {
 
                 let is_tls = claimants.iter().any(|at| apps[*at].app.protocol.is_tls());
                 let price = self.of_merged(path, &variants, if is_tls { self.bundle * variants.len() } else { 0 });
+
+                // Count the balancer's schedule twice, because the last pool and the next one each have one.
                 let weights: Vec<u16> = claimants.iter().map(|at| apps[*at].app.weight.get()).collect();
-                // The last pool and the next one each have a schedule.
                 sum += price + 2 * schedule_bytes(&weights);
                 (next, price)
             });
+
             if sum > BUDGET_BYTES {
                 return sum;
             }
             placed.push(Placed { listen, host, path, pool, price });
         }
+
         sum + self.of_routes(&placed) + self.of_rates(rates.values().sum())
     }
 
@@ -191,6 +212,7 @@ impl Prices {
         if !variants.keys().any(|settings| settings.needs_rule_table()) {
             return self.block + extra;
         }
+
         let rules: Vec<_> = variants.keys().flat_map(|settings| settings.rules.iter().take(RULES_MAX)).collect();
         let values: usize = variants.values().map(|offered| offered.values).sum();
         let per_entry = self.rule + extra + values + (variants.len() - 1) * self.item + path.as_str().len() * self.byte;
@@ -198,7 +220,7 @@ impl Prices {
             + count_cases(path, &rules, BUDGET_BYTES / per_entry).map_or(BUDGET_BYTES, |entries| entries * per_entry)
     }
 
-    /// Returns the price of a pool, and the number of its rates.
+    /// Returns the price of an existing pool, and the number of its distinct rate limits.
     fn of_pool(self, pool: &Pool) -> (usize, usize) {
         let entries = || pool.rules.iter().flat_map(|table| table.entries());
         let prices = entries().map(|values| {
@@ -217,13 +239,14 @@ impl Prices {
                     values.respond.as_ref(),
                 )
         });
+
         let rates: BTreeSet<_> = entries().filter_map(|values| values.rate.as_ref()).collect();
         (self.block + prices.sum::<usize>(), rates.len())
     }
 
     fn of_rule(self, rule: &Rule) -> usize {
         let words = rule.extensions.len() + rule.methods.len();
-        // The name of a login server has at most 253 bytes.
+        // `auth` holds the name of a login server, which has at most 253 bytes. Two items cover that.
         let auth = if rule.auth.is_some() { 2 * self.item } else { 0 };
         self.of_headers(rule.headers.as_slice().iter().chain(rule.request_headers.as_slice()))
             + self.of_lists(rule.users.as_ref().and_then(Switch::on), rule.clients.as_ref(), words)
@@ -235,7 +258,7 @@ impl Prices {
         headers.map(|header| self.item + (header.name().len() + header.value().len()) * self.byte).sum()
     }
 
-    /// `words` is the number of extensions and methods.
+    /// Returns the price of the lists in a rule: its users, its client networks, and `words` extensions and methods.
     fn of_lists(self, users: Option<&Users>, clients: Option<&Clients>, words: usize) -> usize {
         let users = users.map_or(0, |users| users.as_slice().len());
         (users + words) * self.item + clients.map_or(0, |clients| clients.ranges().len()) * self.network
@@ -250,24 +273,29 @@ impl Prices {
         count * self.zone.unwrap_or(0)
     }
 
-    /// Returns the price of routes without their pools, but with the copies of these in generate mode.
+    /// Returns the price of `routes` without their pools. In generate mode, it includes the copies of the pools in each
+    /// `server` block.
     fn of_routes(self, routes: &[Placed<'_>]) -> usize {
         let bytes = |route: &Placed<'_>| route.host.map_or(0, |host| name(host).len()) + route.path.as_str().len();
         let own: usize = routes.iter().map(|route| self.route + bytes(route) * self.byte).sum();
+
         if self.zone.is_none() {
             return own;
         }
+
         let mut hosts: HashMap<(Port, Option<&DomainPattern>), Layer<'_>> = HashMap::new();
         for route in routes {
             let layer = hosts.entry((route.listen, route.host)).or_default();
             layer.locations.push((route.path, route.pool));
             layer.price += route.price;
         }
+
         let wildcards = hosts.iter().filter_map(|((listen, host), layer)| match host {
             Some(DomainPattern::Wildcard(parent)) => Some(((*listen, parent.as_str()), layer.price)),
             _ => None,
         });
         let wildcards: HashMap<(Port, &str), usize> = wildcards.collect();
+
         // Hosts with the same locations share a server block.
         let mut servers = HashMap::new();
         for ((listen, host), Layer { locations, price }) in &hosts {
@@ -279,14 +307,16 @@ impl Prices {
                 rest.split_once('.')
             });
             let above: Vec<_> = parents.filter_map(|(_, parent)| wildcards.get_key_value(&(*listen, parent))).collect();
+
             let inherited: usize = above.iter().map(|(_, price)| **price).sum();
             servers.insert((listen, locations, above.first().map(|(key, _)| **key)), self.block + price + inherited);
         }
+
         own + servers.values().sum::<usize>()
     }
 }
 
-/// Returns the refusal for an application of [`Prices::excess`].
+/// Returns the refusal for an application that does not fit into the memory budget of its backend key.
 pub(super) fn refusal() -> Refusal {
     Refusal {
         reason: format!("the applications of its node would take more than {} MiB on the balancer", BUDGET_BYTES >> 20),
@@ -299,13 +329,14 @@ fn name(host: &DomainPattern) -> &str {
     name.as_str()
 }
 
-/// An application of a member, with the parts of its price that depend on no other.
+/// An application of a member, with the parts of its price that do not depend on other applications.
 struct Offered<'a> {
     node: NodeId,
     app: &'a App,
     routes: Vec<(Option<DomainPattern>, PathPrefix)>,
-    /// The price of the values in its largest entry, with the inherited ones.
+    /// The price of the values in the application's largest rule, including those that the rule inherits.
     values: usize,
+    /// The number of the application's rate limits.
     rates: usize,
 }
 
@@ -314,7 +345,7 @@ struct Placed<'a> {
     listen: Port,
     host: Option<&'a DomainPattern>,
     path: &'a PathPrefix,
-    /// Identifies the pool.
+    /// A number that is equal for routes which share a pool.
     pool: usize,
     /// The price of the pool.
     price: usize,

@@ -19,9 +19,10 @@ use crate::tunnel::{ALIAS_PORTS, is_alias};
 pub struct Machine {
     /// The addresses of its network interfaces.
     pub addresses: Vec<IpAddr>,
-    /// The bound addresses at which this node itself answers, for gossip and the admin API.
+    /// The addresses that this node has bound for gossip and the admin API.
     pub sockets: Vec<(SocketAddr, IpProtocol)>,
-    /// The number from which the aliases of tunnelled endpoints are derived. No backend may know it.
+    /// The secret from which the aliases of tunnelled endpoints are derived. No backend may know it, or it could cause
+    /// collisions.
     pub alias_secret: u128,
     /// Whether this balancer may open ports below 1024.
     pub has_low_ports: bool,
@@ -37,7 +38,7 @@ impl Destination {
     }
 }
 
-/// The reason for a refusal, and its remedy, as text for the user.
+/// The reason for a refusal and a hint for the fix, as text for the user.
 #[derive(Debug, Clone)]
 pub(super) struct Refusal {
     pub(super) reason: String,
@@ -45,42 +46,46 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    /// Names the node and the application whose offer is refused.
+    /// Adds the node and the application whose offer is refused.
     pub(super) fn of(self, node: NodeId, app: &AppName) -> Refused {
         Refused { node, app: app.clone(), reason: self.reason, remedy: self.remedy }
     }
 }
 
-/// Remedy for an application whose port conflicts with a listen port.
+/// The hint for an application whose port conflicts with a listen port.
 pub(super) const CHOOSE_PORT: &str = "choose another `listen` or `port` for one of the two";
+
 const CHOOSE_OWN_PORT: &str = "choose another `listen` or `port` for the application";
 const NAME_PORT: &str = "set `port` to the port at which the application runs";
 const ADVERTISE: &str =
     "set node.advertise of that node to an address at which balancers reach it (`scrimp addresses` lists them)";
 
-/// Returns the reason for a refusal if the application at `address` needs the port of the aliases.
+/// Returns the reason for a refusal if the application at `address` needs a port that is reserved for the aliases of
+/// the tunnel.
 fn alias_conflict(address: SocketAddr, app: &App) -> Option<String> {
     let port = if is_alias(address) { address.port() } else { app.listen.get() };
     ALIAS_PORTS.contains(&port).then(|| format!("port {port} is reserved for the tunnel"))
 }
 
-/// Addresses in a cluster that decide where offers may lead.
+/// The addresses of this machine and of the cluster's nodes, against which the destinations of offers are validated.
 pub(super) struct ClusterMap<'a> {
     /// The address that this balancer advertises.
     me: Option<IpAddr>,
     machine: &'a Machine,
     /// Addresses of all balancers.
     balancers: HashSet<IpAddr>,
-    /// Gossip sockets of all members that are not behind NAT. A backend has one only for UDP. A limited
-    /// backend, or an entry without a role, could name the address of another site's application, so these are left out.
+    /// The gossip sockets of the members, to which no offer may lead. A backend has one only for UDP. Members behind
+    /// NAT are left out. So are limited backends and members without a role, which could block another site's
+    /// application by announcing its address.
     gossip: HashSet<(SocketAddr, IpProtocol)>,
 }
 
 impl<'a> ClusterMap<'a> {
     pub(super) fn new(roster: &Roster, machine: &'a Machine) -> Self {
         let ip = |member: &Member| plain(member.address.ip());
-        // A balancer that is down may come back at any time. One that has left is not expected.
+        // Count a balancer that is down, because it may come back at any time. Do not count one that has left.
         let is_balancer = |member: &&Member| member.role == Some(Role::Balancer) && member.state != MemberState::Left;
+
         let active = roster.members.iter().filter(|member| member.state.is_active() && !member.is_behind_nat);
         let mut gossip = HashSet::new();
         for member in active.filter(|member| member.role.is_some() && !member.is_limited()) {
@@ -119,7 +124,8 @@ impl<'a> ClusterMap<'a> {
 
     /// Whether the port of `app` at the [`plain`] address `ip` leads to a socket of this node.
     fn is_own_socket(&self, ip: IpAddr, app: &App) -> bool {
-        // An advertised address without an interface is a router's, which may forward to any address of this machine.
+        // If no interface has the advertised address, it belongs to a router, which may forward to any address of this
+        // machine.
         let is_forwarded = self.me == Some(ip) && !ip.is_loopback() && !self.machine.addresses.contains(&ip);
         let is_this_machine = ip.is_loopback() || self.is_here(ip);
         is_this_machine
@@ -134,14 +140,18 @@ impl<'a> ClusterMap<'a> {
         let ip = plain(member.address.ip());
         let address = SocketAddr::new(ip, app.port.get());
         let refuse = |reason: String, remedy| Err(Refusal { reason, remedy });
+
         if let Some(kind) = forbidden(ip) {
             return refuse(format!("{ip} {kind}"), ADVERTISE);
         }
-        // The demo and most tests have the whole cluster on one machine.
+
+        // Accept a loopback address only if this balancer advertises one too, as in the demo and most tests.
         if ip.is_loopback() && !self.me.is_some_and(|me| me.is_loopback()) {
             return refuse(format!("{ip} is a loopback address, which leads each machine to itself"), ADVERTISE);
         }
-        // The offer of a local-only application does not say to which address of its machine the tunnel leads.
+
+        // A local-only application does not say at which address of its machine it listens. So on this machine, its
+        // port must differ from all ports that this node has bound.
         let is_scrimp = self.gossip.contains(&(address, app.protocol.transport().ip_protocol()))
             || self.is_own_socket(ip, app)
             || (app.settings.is_local_only && self.is_here(ip) && self.own_binds(app).next().is_some());
@@ -160,17 +170,19 @@ impl<'a> ClusterMap<'a> {
             let reason = format!("the application and the balancer on {ip} both need port {}", app.listen);
             return refuse(reason, CHOOSE_OWN_PORT);
         }
+
         Ok(Destination(SocketAddr::new(member.address.ip(), app.port.get())))
     }
 
-    /// Returns the validated address of a backend from service discovery. It may be on this machine: discovery
-    /// passes such an address on only from a source on this machine.
+    /// Returns the validated address of a backend from service discovery. A local address is allowed, because service
+    /// discovery accepts one only from a source on this machine.
     ///
     /// # Errors
     /// If the address leads to a cloud's metadata service, to scrimp itself, or back to this balancer.
     pub(super) fn listed_destination(&self, member: &Member, app: &App) -> Result<Destination, Refusal> {
         let ip = plain(member.address.ip());
         let is_own = ip.is_loopback() || self.is_here(ip);
+
         let reason = match forbidden(ip) {
             Some(kind) => format!("{ip} {kind}"),
             None if let Some(reason) = alias_conflict(SocketAddr::new(ip, app.port.get()), app) => reason,
@@ -182,11 +194,13 @@ impl<'a> ClusterMap<'a> {
             }
             None => return Ok(Destination(SocketAddr::new(member.address.ip(), app.port.get()))),
         };
+
         Err(Refusal { reason, remedy: "correct the list in `backends`" })
     }
 }
 
-/// Returns why no backend can be at an address, wherever the balancer is. The text follows the address in a message.
+/// Returns why no backend can ever be at `ip`, or `None` if the address is acceptable. The reason is worded to follow
+/// the address in a message.
 #[must_use]
 pub fn forbidden(ip: IpAddr) -> Option<&'static str> {
     let ip = plain(ip);
@@ -211,7 +225,7 @@ pub fn forbidden(ip: IpAddr) -> Option<&'static str> {
 /// Whether this is the address of a cloud's metadata service, which may hand out credentials.
 fn is_cloud_service(ip: IpAddr) -> bool {
     const V4: [Ipv4Addr; 4] = [
-        // Most clouds.
+        // The metadata service of most clouds.
         Ipv4Addr::new(169, 254, 169, 254),
         // Alibaba Cloud.
         Ipv4Addr::new(100, 100, 100, 200),
@@ -220,6 +234,7 @@ fn is_cloud_service(ip: IpAddr) -> bool {
         // Oracle Cloud.
         Ipv4Addr::new(192, 0, 0, 192),
     ];
+
     const V6: [Ipv6Addr; 5] = [
         // Google Cloud.
         Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
@@ -232,9 +247,10 @@ fn is_cloud_service(ip: IpAddr) -> bool {
         // Alibaba Cloud.
         Ipv6Addr::new(0xfd00, 0x100, 0, 0, 0, 0, 0x100, 0x200),
     ];
+
     match ip {
         IpAddr::V4(ip) => V4.contains(&ip),
-        // Amazon has all of fd00:ec2::/32.
+        // Amazon uses all of `fd00:ec2::/32` for its services.
         IpAddr::V6(ip) => V6.contains(&ip) || ip.segments()[..2] == [0xfd00, 0xec2],
     }
 }

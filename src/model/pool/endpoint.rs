@@ -15,10 +15,11 @@ use crate::name::{AppName, DomainPattern, NodeName, Port};
 use crate::smoke::SmokeTest;
 use crate::tunnel::TunnelTarget;
 
-/// Time for which data from a backend outweighs gossip and probes.
+/// For how long data from a backend proves that it is alive, even if gossip or probes say otherwise.
 pub const EVIDENCE: Duration = Duration::from_secs(1);
+
 /// Minimum delay until the pools are recomputed because [`EVIDENCE`] expires. With many backends, it expires for one
-/// after another.
+/// after another, and each expiry would otherwise cause a computation of its own.
 pub(super) const RECHECK_MIN: Duration = Duration::from_millis(20);
 
 /// An application and the address at which it runs.
@@ -30,36 +31,38 @@ pub type ConnectFailures = HashMap<EndpointKey, ConnectFailure>;
 /// One application at one address.
 #[derive(Debug, Clone)]
 pub struct Endpoint {
-    /// The node that offers it.
+    /// The node that offers the application.
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
-    /// The application behind its address if that is an alias for the tunnel. `None` on the direct path.
+    /// The application that the tunnel leads to, if the endpoint's address is an alias. `None` on the direct path.
     pub tunnel: Option<Arc<TunnelTarget>>,
-    /// The kind of path to it.
+    /// The kind of path on which this balancer reaches the endpoint.
     pub path: Path,
     /// The protocol that the application speaks.
     pub protocol: Protocol,
-    /// The port at which its clients connect.
+    /// The balancer's port at which the application's clients connect.
     pub listen: Port,
-    /// The settings that its backend offers.
+    /// The application's settings, as this backend offers them.
     pub settings: Arc<AppSettings>,
-    /// Its smoke test, if it has one.
+    /// The application's smoke test, if it has one.
     pub smoke_test: Option<Arc<SmokeTest>>,
-    /// Whether this balancer uses it, why, and since when.
+    /// Whether this balancer sends requests to the endpoint, why, and since when.
     pub condition: Condition,
     /// The load counters of this balancer for the endpoint.
     pub load: Arc<Load>,
-    /// Whether `load` is new since the node went down. A tunnelled backend that is down is still a last resort. Each
-    /// response then makes it healthy for [`EVIDENCE`]. Requests are not cut whenever such a time ends.
+    /// Whether `load` has already been replaced since the node went down. Replacing it cuts the open requests, which
+    /// must happen only once: a tunnelled backend that is down still serves as a last resort, and alternates between
+    /// healthy and down as its [`EVIDENCE`] comes and goes.
     is_load_renewed: bool,
     /// The value of [`Load::failures`] when `condition` began.
     former_failures: u64,
-    /// See [`sites`].
+    /// The sites that the application serves here. They decide with which endpoints it shares its limits: see
+    /// [`sites`].
     sites: Vec<Site>,
 }
 
-/// A domain, or `None` for the backends that have none and are not limited.
+/// A site: a domain, or `None` for all unlimited backends without a domain.
 type Site = Option<DomainPattern>;
 
 /// Returns the sites of an application. A new endpoint shares the [`AppLoad`] of one with the same name and a common site.
@@ -72,37 +75,39 @@ fn sites(member: &Member, app: &App) -> Vec<Site> {
 }
 
 impl Endpoint {
-    /// Whether both serve a common domain, or have none.
+    /// Whether both endpoints serve a common domain, or are both unlimited and have no domain.
     pub(super) fn shares_site(&self, other: &Self) -> bool {
         self.sites.iter().any(|site| other.sites.contains(site))
     }
 
-    /// Returns the address that people see: that of the node if `address`, the one in its key, is an alias.
+    /// Returns the address to show to users. `address` is the one in the endpoint's key; if that is an alias, the
+    /// node's address is returned instead.
     #[must_use]
     pub fn shown_address(&self, address: SocketAddr) -> SocketAddr {
         self.tunnel.as_ref().map_or(address, |target| target.node_address)
     }
 
-    /// Returns the `Host` for a probe: one of its domains, because frameworks log others as attacks.
+    /// Returns the `Host` header for a probe. It is one of the application's domains if possible, because frameworks
+    /// log unknown hosts as attacks.
     #[must_use]
     pub fn probe_host(&self) -> String {
         let exact = self.sites.iter().flatten().find(|domain| !matches!(domain, DomainPattern::Wildcard(_)));
         exact.map_or_else(|| "localhost".to_owned(), ToString::to_string)
     }
 
-    /// Whether it needs the tunnel, and its node answers but has none.
+    /// Whether the endpoint needs the tunnel, and its node is up but has no tunnel to this balancer.
     #[must_use]
     pub fn lacks_tunnel(&self) -> bool {
         matches!(self.condition.reason, HealthReason::CannotConnect { failure: ConnectFailure::NoTunnel, .. })
     }
 
-    /// Returns the number of failures since its present condition began.
+    /// Returns the number of failures since the endpoint's current condition began.
     #[must_use]
     pub fn failures_in_condition(&self) -> u64 {
         self.load.failures.load(Ordering::Relaxed).saturating_sub(self.former_failures)
     }
 
-    /// Whether it is suspected or down. A busy backend is still there.
+    /// Whether the endpoint is suspected or down. A busy one does not count as gone.
     pub(super) fn seems_gone(&self) -> bool {
         matches!(self.condition.health(), BackendHealth::Suspected | BackendHealth::Down)
     }
@@ -113,11 +118,11 @@ impl Endpoint {
 pub struct Unreachable {
     /// The application.
     pub app: AppName,
-    /// Its address, never an alias.
+    /// The application's real address, never an alias.
     pub address: SocketAddr,
     /// Whether the connect through the tunnel fails.
     pub is_tunnelled: bool,
-    /// The node that offers it.
+    /// The node that offers the application.
     pub node: NodeId,
     /// The node's name.
     pub node_name: NodeName,
@@ -128,7 +133,7 @@ pub struct Unreachable {
 }
 
 impl Unreachable {
-    /// Returns the error, its likely cause and the remedy.
+    /// Returns the error, with its likely cause and a hint for the fix.
     #[must_use]
     pub fn reason(&self) -> Failure {
         match self.failure {
@@ -159,7 +164,7 @@ pub(super) struct Endpoints<'a> {
     connect_failures: &'a ConnectFailures,
     now: Instant,
     next: HashMap<EndpointKey, Endpoint>,
-    /// The load of each application at all its addresses, under each of its sites.
+    /// The load counter that all endpoints of an application share, by application and site.
     app_loads: HashMap<AppName, HashMap<Site, Arc<AppLoad>>>,
     /// Time at which the first endpoint stops being healthy if its backend sends nothing until then.
     recheck_at: Option<Instant>,
@@ -179,7 +184,7 @@ impl<'a> Endpoints<'a> {
         endpoints
     }
 
-    /// Makes `load` that of the application at those `sites` that have none yet.
+    /// Registers `load` as the application's shared load counter for each of the `sites` that has none yet.
     fn share(&mut self, app: &AppName, sites: &[Site], load: &Arc<AppLoad>) {
         let loads = self.app_loads.entry(app.clone()).or_default();
         for site in sites {
@@ -194,9 +199,10 @@ impl<'a> Endpoints<'a> {
         let reason = HealthReason::of(member);
         let failure =
             if lacks_tunnel { Some(ConnectFailure::NoTunnel) } else { self.connect_failures.get(key).copied() };
+
         match (reason.health(), failure) {
             (BackendHealth::Healthy, None) => reason,
-            // The backend has answered a request since the probe.
+            // The probe got no response, but a request has succeeded recently. So ignore the probe.
             (BackendHealth::Healthy, Some(ConnectFailure::Silent)) if self.is_serving(key, Load::since_success) => {
                 reason
             }
@@ -211,8 +217,8 @@ impl<'a> Endpoints<'a> {
         }
     }
 
-    /// Returns whether the endpoint has sent data within the time [`EVIDENCE`]. If so, it must be judged again at the
-    /// end of that time. `age` selects the data that counts.
+    /// Returns whether the endpoint has sent data within the last [`EVIDENCE`]. If so, schedules a new judgement for
+    /// the time when that evidence expires. `age` returns the age of the kind of data that counts.
     fn is_serving(&mut self, key: &EndpointKey, age: fn(&Load, Instant) -> Option<Duration>) -> bool {
         let load = self.last.get(key).map(|last| &last.load).filter(|load| !load.is_removed());
         let remaining = load.and_then(|load| EVIDENCE.checked_sub(age(load, self.now)?));
@@ -238,21 +244,27 @@ impl<'a> Endpoints<'a> {
     ) -> Option<(Arc<Load>, Instant)> {
         let key = (app.name.clone(), way.address);
         let last = self.last.get(&key);
+
+        // Another run of the node has already added this address.
         if let Some(Endpoint { condition, load, .. }) = self.next.get_mut(&key) {
             if condition.health() != reason.health() {
                 return None;
             }
-            // A run that was just killed still counts as healthy. While either run is ready, requests go to this address.
+
+            // A run that was just killed still counts as healthy, so it is unclear which run has the address. Send
+            // requests there while either run is ready.
             if app_state == AppState::Ready {
                 condition.app_state = app_state;
                 condition.since = since(last, condition, self.now);
             }
             return Some((Arc::clone(load), condition.since));
         }
+
         let is_renewed =
             last.is_some_and(|last| last.is_load_renewed) && HealthReason::of(member).health() == BackendHealth::Down;
-        // The old load is cancelled once, when the node goes down. This cuts the requests that it will not answer.
+        // Replace the load once, when the node goes down. That cuts the open requests, which will get no response.
         let goes_down = !is_renewed && reason.health() == BackendHealth::Down;
+
         let sites = sites(member, app);
         let load = match last.filter(|last| !goes_down && !last.load.is_removed()) {
             Some(last) => Arc::clone(&last.load),
@@ -263,6 +275,7 @@ impl<'a> Endpoints<'a> {
         };
         self.share(&app.name, &sites, load.app());
         load.set_pass(member.pass.clone());
+
         let mut condition = Condition { app_state, reason, since: self.now };
         condition.since = since(last, &condition, self.now);
         let is_load_renewed = is_renewed || goes_down;
@@ -272,6 +285,7 @@ impl<'a> Endpoints<'a> {
             }
             _ => load.failures.load(Ordering::Relaxed),
         };
+
         let endpoint = Endpoint {
             node: member.id,
             node_name: node_name.clone(),

@@ -1,7 +1,8 @@
 //! The routes that a balancer knows, as text for its next process, the other balancers and the seed stores.
 //!
-//! A new process knows no offer of a backend that does not answer. It keeps these routes without backends, so that their
-//! clients wait and then get 503. They would otherwise get 404, or the answer of an application with a broader route.
+//! A new process knows no offer of a backend that does not respond. It keeps the saved routes without backends, so that
+//! their clients wait and then get 503. They would otherwise get 404, or the response of an application with a broader
+//! route.
 //!
 //! Each route is one line: port, transport, host, path, application, trust, end, nodes, state and [`Route::confirmed_at`].
 //! Times are Unix times. The end is `-` for a route that a member offers. The state is `served`, `outage`, or the time at which
@@ -22,33 +23,39 @@ use crate::balance::Balancer;
 use crate::member::Roster;
 use crate::name::{AppName, DomainPattern, NodeName};
 
-/// Time for which a route stays while its nodes are not heard. The routes of a node that is down stay as long.
+/// How long a route stays while this balancer has not heard from its nodes. The routes of a node that is down stay
+/// equally long.
 pub(super) const KEPT: Duration = Duration::from_secs(3600);
-/// Maximum number of routes in the text.
+
+/// Maximum number of routes that are written or read.
 const ROUTES_MAX: usize = 10_000;
-/// Maximum number of nodes in a line.
+
+/// Maximum number of node names in the line of one route.
 const NODES_MAX: usize = 8;
 
 /// The start of this process, by the monotonic clock and by the wall clock.
 type Start = (Instant, SystemTime);
 
 impl Pools {
-    /// Returns the databases and the routes of members as text. Those of service discovery come from the configuration.
+    /// Serializes the elections of databases and the routes of members. Leaves out the routes of service discovery,
+    /// because they come from each balancer's configuration.
     #[must_use]
     pub fn known_routes(&self, start: Start) -> String {
         let listed: HashSet<&AppName> = self.listed.iter().map(|listed| &listed.app.name).collect();
         let is_saved = |route: &&Route| route.https != AutoHttps::Copy && !listed.contains(&route.pool.app);
+
         let routes = self.routes.iter().filter(is_saved).take(ROUTES_MAX).map(|route| write_line(self, route, start));
         std::iter::once(self.elections.to_string()).chain(routes).collect()
     }
 }
 
-/// Reads the result of [`Pools::known_routes`], for [`Pools::next_with`]. Skips invalid lines, and the routes that are served by
-/// members whose offers are in `roster`.
+/// Parses the result of [`Pools::known_routes`], for [`Pools::next_with`]. Skips invalid lines. Also skips a route if
+/// `roster` has the offers of all its nodes, unless the route is in an outage or a maintenance.
 #[must_use]
 pub fn read_known_routes(text: &str, roster: &Roster, start: Start, now: Instant) -> Vec<Route> {
     let heard = roster.members.iter().filter(|member| member.offer.is_some());
     let heard: BTreeSet<NodeName> = heard.filter_map(|member| member.name.clone()).collect();
+
     let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).take(ROUTES_MAX);
     let routes = lines.filter_map(|line| read_line(line, start, now));
     let is_informative =
@@ -56,13 +63,14 @@ pub fn read_known_routes(text: &str, roster: &Roster, start: Start, now: Instant
     routes.filter(is_informative).collect()
 }
 
-/// A route that was read has no backends. It is a last resort if its writer could reach none.
+/// Whether the balancer that wrote a learned route could reach none of its backends. A parsed route has no backends,
+/// and records that state in `is_last_resort`.
 fn is_outage(learned: &Route) -> bool {
     learned.pool.is_last_resort
 }
 
-/// Adds the `learned` routes to a balancer's `own` ones. Of two maintenances, the earlier counts. An outage replaces a
-/// maintenance, unless this balancer sees that all of its machines are drained. If they are gone, the newer state counts.
+/// Adds the `learned` routes to a balancer's `own` ones. If both have a route for the same application, [`supersedes`]
+/// decides which one counts.
 pub(super) fn merge<'a>(own: &'a [Route], learned: &'a [Route]) -> BTreeMap<RouteKey, &'a Route> {
     let mut merged: BTreeMap<RouteKey, &Route> = own.iter().map(|route| (route.key(), route)).collect();
     for other in learned {
@@ -100,6 +108,7 @@ fn is_before(one: Instant, other: Instant) -> bool {
     one + Duration::from_secs(1) < other
 }
 
+/// Formats `time` as a Unix time in seconds. It may lie before or after the start of this process.
 fn write_time(time: Instant, (start, wall): Start) -> String {
     let base = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let after_start = time.saturating_duration_since(start).as_secs();
@@ -107,6 +116,7 @@ fn write_time(time: Instant, (start, wall): Start) -> String {
     (base + after_start).saturating_sub(before_start).to_string()
 }
 
+/// Parses a Unix time in seconds. Returns `None` if `word` is not a number, or out of range.
 fn read_time(word: &str, (start, wall): Start) -> Option<Instant> {
     let base = wall.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     start.checked_add(Duration::from_secs(word.parse().ok()?))?.checked_sub(Duration::from_secs(base))
@@ -120,23 +130,30 @@ fn write_line(pools: &Pools, route: &Route, start: Start) -> String {
     let [end, confirmed] =
         [route.ends_at, route.confirmed_at].map(|time| time.map_or_else(|| "-".to_owned(), |at| write_time(at, start)));
     let nodes: Vec<&str> = route.nodes.iter().take(NODES_MAX).map(NodeName::as_str).collect();
+
     let state = match pool.drained_since {
         Some(since) => write_time(since, start),
         None if pool.backends.iter().all(|backend| pools.seems_gone(backend)) => "outage".to_owned(),
         None => "served".to_owned(),
     };
+
     format!("{listen} {transport} {host} {path} {} {trust} {end} {} {state} {confirmed}\n", pool.app, nodes.join(","))
 }
 
+/// Parses the line of one route into a route without backends. Returns `None` if the line is invalid or the route has
+/// expired.
 pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route> {
     let fields: Vec<&str> = line.split(' ').collect();
     let [listen, transport, host, path, app, trust, end, nodes, state, confirmed, ..] = fields[..] else { return None };
+
     let domain: Option<DomainPattern> = if host == "*" { None } else { Some(host.parse().ok()?) };
     let is_limited = trust != "unlimited";
+
     let drained_since = read_time(state, start).map(|since| since.min(now));
     let latest = now + if drained_since.is_some() { MAINTENANCE_KEPT } else { KEPT };
     let end = if end == "-" { latest } else { read_time(end, start).filter(|end| *end > now)?.min(latest) };
     let nodes: BTreeSet<NodeName> = nodes.split(',').filter_map(|name| name.parse().ok()).take(NODES_MAX).collect();
+
     let pool = Pool {
         app: app.parse().ok()?,
         site: if is_limited { domain.clone() } else { None },
@@ -149,6 +166,7 @@ pub(super) fn read_line(line: &str, start: Start, now: Instant) -> Option<Route>
         ejection: Ejection::default(),
         balancer: Balancer::new(PolicyName::default(), &[]),
     };
+
     Some(Route {
         listen: listen.parse().ok()?,
         transport: [Transport::Http, Transport::Tcp, Transport::Udp]
@@ -178,6 +196,7 @@ mod tests {
             Pools { elections: crate::pool::Elections::read(text), ..Pools::with_known_routes(text, start) }
                 .known_routes(start)
         };
+
         let written = read(
             "primary db 3 db-2 db-1 db-2 false db-1,db-3\n80 http shop.example /api shop unlimited 60 web-1,web-2 outage 0\n",
         );

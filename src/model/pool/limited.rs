@@ -1,10 +1,11 @@
-//! The rules for a limited backend: one whose pass names domains. After a break-in, it must not disturb other sites.
+//! The rules for a limited backend: one whose pass lists domains. If an attacker takes it over, it must not disturb
+//! other sites.
 //!
 //! - It offers only applications that are routed by its domains.
 //! - Its listen port is 80 or 443, or one that a rule of `lb.allow` lists.
-//! - It keeps no port from an unlimited backend, and its TCP applications keep none from HTTP (`claims`, `https`). It
-//!   reserves no port of a balancer's machine (`local_ports`).
-//! - It is none of the `members` in the setting `clients` (`access`).
+//! - It cannot take a port from an unlimited backend, and its TCP applications cannot take one from HTTP (`claims`,
+//!   `https`). It reserves no port of a balancer's machine (`local_ports`).
+//! - It does not count as one of the `members` in the setting `clients` (`access`).
 //! - It shares an application's limits only with backends that have one of its domains (`endpoint`,
 //!   [`Pool::scope`](super::Pool::scope)).
 
@@ -25,27 +26,30 @@ const OTHER_PORT: &str = "run the application at another port";
 /// Checks the applications of limited backends.
 pub(super) struct LimitedOffers<'a> {
     allow: &'a Allow,
-    /// 80 and 443, except in tests.
+    /// The ports for HTTP and HTTPS: 80 and 443, except in tests.
     web_ports: [Port; 2],
     /// The TCP ports that balancers may have open.
     listen_ports: HashSet<Port>,
 }
 
 impl<'a> LimitedOffers<'a> {
-    /// `members` are those whose offers count.
+    /// Collects the listen ports that balancers may open. `members` are the members whose offers count.
     pub(super) fn new(inputs: &'a PoolInputs, members: &[&Member]) -> Self {
         let allow = &inputs.settings.allow;
         let web_ports = [inputs.secure_hosts.clear_port, inputs.secure_hosts.tls_port];
+
         let offers = members.iter().filter(|member| !member.is_limited()).filter_map(|member| member.offer.as_ref());
         let offered = offers.flat_map(|offer| &offer.apps).map(|(app, _)| app);
         let apps = offered.chain(inputs.listed.iter().map(|listed| &listed.app));
         let claimed =
             apps.filter(|app| app.protocol.transport().ip_protocol() == IpProtocol::Tcp).map(|app| app.listen);
+
         let allowed = allow.rules.iter().flat_map(|rule| rule.ports.iter().copied());
         Self { allow, web_ports, listen_ports: claimed.chain(allowed).chain(web_ports).collect() }
     }
 
-    /// Accepts the applications that the pass allows. Those of a limited backend must also follow the rules.
+    /// Checks that the member's pass allows `app`. For a limited backend, also checks the application's listen port and
+    /// its own port.
     pub(super) fn check(&self, map: &ClusterMap<'_>, member: &Member, app: &App) -> Result<(), Refusal> {
         let Some(pass) = &member.pass else { return Ok(()) };
         let refuse = |what: &str, remedy| {
@@ -54,6 +58,7 @@ impl<'a> LimitedOffers<'a> {
                 remedy,
             })
         };
+
         if let Some(part) = pass.forbidden(app).first() {
             let remedy = if app.is_internal() {
                 INVITE_TO_OFFER
@@ -64,15 +69,19 @@ impl<'a> LimitedOffers<'a> {
             };
             return refuse(&format!("not for {part}"), remedy);
         }
+
         if !member.is_limited() || app.is_internal() {
             return Ok(());
         }
+
         let ip = plain(member.address.ip());
         let is_listed = |domain| self.allow.lists_port(ip, app.listen, domain);
         if !self.web_ports.contains(&app.listen) && !app.domains.iter().all(is_listed) {
             return refuse(&format!("and lb.allow does not list port {} for that", app.listen), LIST_PORT);
         }
-        // The balancer does not give up that port, so it would connect to itself.
+
+        // A balancer does not give up a listen port for a limited application on its machine. Requests for that
+        // application would thus loop back to the balancer.
         if self.listen_ports.contains(&app.port) && !member.is_behind_nat && map.has_balancer(ip) {
             return refuse(&format!("and {} is a listen port of the balancer on its machine", app.port), OTHER_PORT);
         }

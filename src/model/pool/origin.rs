@@ -1,4 +1,5 @@
-//! Decides from the pools alone whether the cached responses of a backend still count. So a deploy needs no purge message.
+//! Decides whether the cached responses of a backend are still valid. It needs only the pools for that, so a deploy
+//! does not have to send a purge message.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,41 +12,45 @@ use crate::name::Release;
 /// The validity of a backend's cached responses, the best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Validity {
-    /// The backend is ready, with the same settings.
+    /// The backend is still ready, and its settings have not changed.
     Current,
-    /// They may answer only while no backend can.
+    /// The responses may be served only while no backend can respond.
     Stale,
-    /// Their release was replaced, or their machine was removed from the cluster.
+    /// The responses must be dropped: their release was replaced, or their machine was removed from the cluster.
     Purged,
 }
 
 /// A backend at the time when it made a response.
 #[derive(Debug)]
 pub struct Origin {
-    /// The backend.
+    /// The backend that made the response.
     pub backend: Arc<Backend>,
     endpoint: Endpoint,
-    /// The releases of the application at that time. Machines may have different names for one release.
+    /// The releases that the application's ready backends had when the response was made. There can be several, because
+    /// machines may have different names for one release.
     releases: BTreeSet<Option<Release>>,
 }
 
 impl Origin {
-    /// Returns `None` if the backend is gone, or if a deploy of its application is watched.
+    /// Records the current state of `backend`. Returns `None` if the backend is gone, or if a deploy of its application
+    /// is being watched.
     #[must_use]
     pub fn new(backend: &Arc<Backend>, pools: &Pools) -> Option<Self> {
         let endpoint = pools.endpoints.get(&backend.key())?.clone();
         let mut origin = Self { backend: Arc::clone(backend), endpoint, releases: BTreeSet::new() };
         origin.releases = origin.ready_peers(pools).map(|peer| peer.settings.release.clone()).collect();
+
         (!origin.is_watched(pools)).then_some(origin)
     }
 
-    /// Whether both are one backend with the same settings.
+    /// Whether both origins are the same backend, with the same settings.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.backend.load, &other.backend.load) && self.backend.settings == other.backend.settings
     }
 
-    /// Returns the validity in these pools. The caller keeps the worst one that it has seen.
+    /// Returns the validity of this origin's cached responses, judged by `pools`. The caller keeps the worst result
+    /// that it has seen.
     #[must_use]
     pub fn validity(&self, pools: &Pools) -> Validity {
         let Backend { node, node_name, settings, load, .. } = &*self.backend;
@@ -55,6 +60,7 @@ impl Origin {
         if is_removed {
             return Validity::Purged;
         }
+
         if self.is_watched(pools) {
             return Validity::Stale;
         }
@@ -65,6 +71,9 @@ impl Origin {
         if pools.endpoints.get(&self.backend.key()).is_some_and(|current| is_ready(current) && is_unchanged(current)) {
             return Validity::Current;
         }
+
+        // The backend's own machine shows best whether the release was replaced. Other machines may only have another name
+        // for the same release, so they must also show a release that did not exist when the response was made.
         let (own, others): (Vec<_>, Vec<_>) = self.ready_peers(pools).partition(|peer| peer.node_name == *node_name);
         let differs = |peer: &&Endpoint| peer.settings.release != settings.release;
         let is_replaced = if own.is_empty() {

@@ -1,7 +1,8 @@
-//! Limits how often the offers of one key reach the pools, so that no key can spend a balancer's processor.
+//! Limits how often the changed offers of one backend key reach the pools, so that no backend can use up a balancer's
+//! CPU.
 //!
-//! Each key has a token bucket of time. A change takes 20 times the processor time that it has cost, and at least 200 ms. While
-//! the bucket is empty, the key's earlier offers stay in use.
+//! Each key has a token bucket, measured in time. A change takes 20 times the CPU time that it has cost, and at least
+//! 200 ms. While the bucket is empty, the key's earlier offers stay in use.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,13 +11,17 @@ use std::time::{Duration, Instant};
 use crate::app::Offer;
 use crate::member::{NodeId, Owner, Roster};
 
-/// The size of a bucket. A deploy makes about ten changes.
+/// The capacity of a key's token bucket. It must allow for a deploy, which makes about ten changes.
 const BURST: Duration = Duration::from_secs(10);
+
+/// The least that one change takes from a bucket.
 const CHANGE_MIN: Duration = Duration::from_millis(200);
-/// One key gets a twentieth of a processor.
+
+/// The factor by which CPU time is multiplied before it is taken from a bucket. So one key gets at most a twentieth of
+/// a CPU.
 const COST_FACTOR: u32 = 20;
 
-/// The offers in use, and the buckets of their keys.
+/// The rate limiter for changes of offers: the offers in use, and a token bucket for each backend key.
 #[derive(Debug, Default)]
 pub struct OfferPace {
     in_use: HashMap<NodeId, Arc<Offer>>,
@@ -27,7 +32,8 @@ pub struct OfferPace {
 }
 
 impl OfferPace {
-    /// Replaces the offers that must wait with the earlier ones. Returns when the first of them may pass.
+    /// Replaces each changed offer in `roster` with the member's earlier one if the bucket of its key is empty. Returns
+    /// when the first delayed offer may pass, or `None` if none is delayed.
     pub fn admit(&mut self, roster: &mut Arc<Roster>, now: Instant) -> Option<Instant> {
         self.full_at.retain(|_, full_at| *full_at > now);
 
@@ -37,6 +43,8 @@ impl OfferPace {
             if member.offer.is_none() || member.offer.as_ref() == last {
                 continue;
             }
+
+            // A bucket is empty if it needs more than its capacity to refill.
             match self.full_at.get(&member.owner()).filter(|full_at| **full_at > now + BURST) {
                 Some(full_at) => delayed.push((*full_at - BURST, index, last.cloned())),
                 None => {
@@ -49,12 +57,13 @@ impl OfferPace {
         for (_, index, last) in delayed {
             Arc::make_mut(roster).members[index].offer = last;
         }
+
         self.in_use = roster.members.iter().filter_map(|member| Some((member.id, member.offer.clone()?))).collect();
         due
     }
 
-    /// Charges the keys that have caused new pools. The one with the emptiest bucket pays for the processor time, so that a
-    /// small change beside an attack stays cheap.
+    /// Charges the keys whose changes have caused new pools. Only the key with the emptiest bucket pays for the CPU
+    /// time `cost`, so that a small change during another key's attack stays cheap.
     pub fn charge(&mut self, cost: Duration, now: Instant) {
         let payer = self.changed.iter().max_by_key(|key| self.full_at.get(*key)).copied();
         for key in self.changed.drain() {

@@ -7,9 +7,9 @@
 //! - The backend is not behind NAT, and the application listens at its address.
 //! - No probe has found that the direct connect fails while the tunnel works.
 //!
-//! A failing tunnel never makes a path direct. Listed backends have no tunnel. A balancer needs none for its own
-//! applications, except for a Unix socket and for TCP and UDP at a loopback address. Such programs may trust a client
-//! at 127.0.0.1, and the tunnel connects from 127.0.0.2.
+//! A failing tunnel never makes a path direct. Listed backends have no tunnel. A balancer reaches its own applications
+//! directly, with two exceptions: a Unix socket, and TCP or UDP at a loopback address. Such a program may trust every
+//! client at 127.0.0.1, so its connections go through the tunnel, which connects from 127.0.0.2.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -30,16 +30,17 @@ use crate::tunnel::{LocalAddress, SOCKET_PORT, TunnelTarget, alias_port};
 pub enum Path {
     /// The balancer connects to the application.
     Direct {
-        /// The tunnel to try if that fails. `None` while the node has no tunnel.
+        /// The tunnel to try if the direct connect fails. `None` while the node has no tunnel.
         fallback: Option<Arc<TunnelTarget>>,
     },
     /// Like `Direct`, to a listed backend outside of `lb.direct` that speaks no TLS.
     Unencrypted,
-    /// The tunnel, until a direct connect succeeds again. Most likely a firewall blocks the port.
+    /// The tunnel, because the direct connect fails, most likely at a firewall. The path becomes direct again when a
+    /// probe succeeds.
     Blocked,
     /// The tunnel, because the direct path is not allowed or not possible.
     Tunnel {
-        /// Whether the application would be open to the internet if it answered at its node's address.
+        /// Whether the application would be open to the internet if it accepted connections at its node's address.
         is_public: bool,
     },
 }
@@ -47,7 +48,7 @@ pub enum Path {
 /// The address of each offered application that has an endpoint.
 pub type Addresses = HashMap<(NodeId, AppName, Port), SocketAddr>;
 
-/// The way to one application.
+/// How this balancer reaches one application: the address to connect to, and the kind of path.
 pub(super) struct Way {
     /// The application's address, or its alias.
     pub(super) address: SocketAddr,
@@ -61,19 +62,20 @@ pub(super) struct Paths<'a> {
     inputs: &'a PoolInputs,
     me: Option<&'a Member>,
     aliases: Arc<Aliases>,
-    /// The nodes that had an endpoint with [`Path::Blocked`].
+    /// The nodes that had an endpoint with [`Path::Blocked`] in the last pools.
     firewalled: HashSet<PassDigest>,
 }
 
 impl<'a> Paths<'a> {
-    /// `me` is this balancer.
+    /// Starts from the aliases and the blocked paths of the `last` pools. `me` is this balancer.
     pub(super) fn new(last: &'a Pools, inputs: &'a PoolInputs, me: Option<&'a Member>) -> Self {
         let blocked = last.endpoints.values().filter(|endpoint| endpoint.path == Path::Blocked);
         let firewalled = blocked.filter_map(|endpoint| Some(endpoint.tunnel.as_ref()?.node)).collect();
         Self { last, inputs, me, aliases: Arc::clone(&last.aliases), firewalled }
     }
 
-    /// Returns the aliases of the next pools, which have these endpoints.
+    /// Returns the alias table for the next pools. If the table has changed, it is trimmed; the aliases of `endpoints`
+    /// stay.
     pub(super) fn finish(mut self, endpoints: &HashMap<EndpointKey, Endpoint>) -> Arc<Aliases> {
         if !Arc::ptr_eq(&self.aliases, &self.last.aliases) {
             Arc::make_mut(&mut self.aliases).trim(endpoints.values().filter_map(|endpoint| endpoint.tunnel.as_deref()));
@@ -94,6 +96,7 @@ impl<'a> Paths<'a> {
         let target = member.pass.as_ref().map(|pass| {
             Arc::new(TunnelTarget { node: pass.digest(), app: app.name.clone(), port: app.port, node_address: address })
         });
+
         let path = if self.me.is_some_and(|me| me.id == member.id) {
             if !app.is_internal()
                 && let Some(address) = self.own_address(member, app, address)
@@ -102,8 +105,9 @@ impl<'a> Paths<'a> {
             }
             Path::Tunnel { is_public: false }
         } else if app.is_internal() || !self.may_be_direct(member, app) {
-            // Skip the test behind NAT: the router may forward this port elsewhere. A connect to this machine passes no
-            // firewall.
+            // A public port gets probed, to warn the user if it is open. Skip that for a local-only application behind
+            // NAT, because the router may forward its port elsewhere. Also skip it on this machine, where a connect
+            // passes no firewall.
             let is_elsewhere = member.is_behind_nat && app.settings.is_local_only;
             let can_test = !is_elsewhere && !map.is_here(address.ip()) && app.port != SOCKET_PORT;
             Path::Tunnel { is_public: can_test && is_public(address.ip()) }
@@ -113,12 +117,14 @@ impl<'a> Paths<'a> {
             let fallback = target.filter(|target| self.has_tunnel(target));
             return Ok(Some(Way { address, tunnel: None, path: Path::Direct { fallback } }));
         };
+
         let Some(target) = target else { return Ok(None) };
         let port = alias_port(self.inputs.machine.has_low_ports);
         let address = self.aliases.assign(self.inputs, &target).ok_or_else(|| Refusal {
             reason: format!("it needs the tunnel, but another program has port {port} on the balancer's machine"),
             remedy: "find that program with `ss -ltunp`, and stop it",
         })?;
+
         let address = if app.is_internal() { SocketAddr::new(address.ip(), 0) } else { address };
         Ok(Some(Way { address, tunnel: Some(target), path }))
     }
@@ -144,6 +150,7 @@ impl<'a> Paths<'a> {
         if !app.settings.is_local_only && !me.is_behind_nat {
             return Some(advertised);
         }
+
         match &self.inputs.local_apps.get(&(app.name.clone(), app.port))?.location.address {
             LocalAddress::Ip(address) => {
                 Some(*address).filter(|at| !at.ip().is_loopback() || app.protocol.transport() == Transport::Http)
@@ -161,8 +168,7 @@ impl<'a> Paths<'a> {
         self.inputs.settings.direct.iter().any(|network| network.contains(&ip.to_canonical()))
     }
 
-    /// Whether only the tunnel reaches an application that could be direct. A new port of a node with a firewall counts as
-    /// blocked until it is probed, so that no request waits for it during a restart. UDP cannot be probed.
+    /// Whether an application that could be direct must use the tunnel, because a firewall blocks its port.
     fn is_blocked(&self, target: &TunnelTarget, protocol: Protocol) -> bool {
         // UDP cannot be probed, so it never counts as blocked.
         if protocol == Protocol::Udp {
@@ -188,7 +194,8 @@ impl<'a> Paths<'a> {
     }
 }
 
-/// Whether strangers can send packets to an address. Providers and VPNs keep 100.64.0.0/10 to themselves (RFC 6598).
+/// Whether an address can be reached from the internet. 100.64.0.0/10 cannot: providers and VPNs use it internally (RFC
+/// 6598).
 fn is_public(ip: IpAddr) -> bool {
     let ip = ip.to_canonical();
     let is_shared = matches!(ip, IpAddr::V4(ip) if matches!(ip.octets(), [100, 64..128, ..]));

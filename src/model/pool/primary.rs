@@ -20,9 +20,11 @@ use crate::backend::BackendHealth;
 use crate::member::{NodeId, Roster};
 use crate::name::{AppName, NodeName};
 
-/// Maximum number of databases that are remembered without an offer.
+/// Maximum number of databases for which the state is remembered even while no node offers them.
 const DATABASES_MAX: usize = 1024;
-/// Maximum number of stale machines that are remembered for one database. With so many, each other one counts as stale.
+
+/// Maximum number of stale machines that are remembered for one database. If the list is full, every machine except the
+/// former primary counts as stale.
 const STALE_MAX: usize = 16;
 
 /// The offer of an internal application by one node.
@@ -33,7 +35,7 @@ pub(super) struct Candidate {
     pub(super) ip: IpAddr,
     pub(super) app: App,
     pub(super) state: AppState,
-    /// The health of its node.
+    /// The health of the node that makes the offer.
     pub(super) health: BackendHealth,
 }
 
@@ -42,17 +44,18 @@ impl Candidate {
         self.health == BackendHealth::Down
     }
 
-    /// Whether the user has drained it, and it gets no new connections.
+    /// Whether the user has drained this offer, and it no longer gets new connections.
     fn is_drained(&self) -> bool {
         self.app.settings.stays_drained && matches!(self.state, AppState::Draining | AppState::Closing)
     }
 
-    /// Whether its health check says which machine is the primary.
+    /// Whether the offer has a health check that reports if its machine is the primary.
     fn has_check(&self) -> bool {
         self.app.settings.has_health_port
     }
 
-    /// Whether it asks for connections. A standby that fails its check does not.
+    /// Whether the offer competes to be the primary. A drained offer does not, nor does a standby that fails its health
+    /// check.
     fn competes(&self) -> bool {
         let passes_check = self.state == AppState::Ready && !self.is_down();
         !self.app.settings.stays_drained && (!self.has_check() || passes_check)
@@ -62,22 +65,27 @@ impl Candidate {
 /// One balancer's state of one database.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Election {
+    /// Counts the changes of the primary. When balancers disagree, the later term wins.
     term: u64,
     primary: Option<NodeName>,
-    /// The primary before this one. It may stay drained after a move.
+    /// The previous primary. It may stay drained after the database has moved, without being reported as waiting.
     former: Option<NodeName>,
+    /// The machine that this balancer wants as the primary.
     vote: Option<NodeName>,
-    /// Whether a health check says if the primary is one.
+    /// Whether the primary's offer has a health check that reports if its machine is the primary.
     has_check: bool,
-    /// The machines that may have old data: they had a rival. Only `scrimp undrain NAME` makes one of them the primary.
+    /// The machines that may have outdated data, because another machine offered the database too. Only `scrimp undrain
+    /// NAME` makes one of them the primary.
     stale: BTreeSet<NodeName>,
 }
 
 impl Election {
+    /// Starts the next term with `primary`, or with no primary. A machine that is replaced becomes stale.
     fn begin_term(&mut self, primary: Option<NodeName>) {
         self.term = self.term.saturating_add(1);
         self.former = self.primary.take().or_else(|| self.former.take());
         self.vote.clone_from(&primary);
+
         if let Some(primary) = &primary {
             self.stale.remove(primary);
             self.mark_stale(self.former.clone().filter(|former| former != primary));
@@ -93,12 +101,15 @@ impl Election {
         }
     }
 
-    /// Remembers facts about the offers, for the time in which their machines are away.
+    /// Records which machines are stale, and whether the primary has a health check. These facts are needed later, when
+    /// the machines may be gone.
     fn observe(&mut self, offers: &[Candidate]) {
         self.has_check = self.offers_of_primary(offers).first().map_or(self.has_check, |offer| offer.has_check());
+
         let rivals: BTreeSet<NodeName> =
             offers.iter().filter(|offer| offer.competes()).map(|offer| offer.name.clone()).collect();
         let last = self.primary.clone().or_else(|| self.former.clone());
+
         if self.is_balanced(offers) {
             self.stale.clear();
         } else if self.primary.is_some() || rivals.len() > 1 {
@@ -118,9 +129,12 @@ impl Election {
         } else {
             self.former.as_ref() == Some(&offer.name)
         };
+
         is_current || offer.app.settings.promotion != Promotion::None || offer.has_check()
     }
 
+    /// Adopts another balancer's state if it has a later term. If both have the same term but different primaries, both
+    /// machines become stale, and a term without a primary begins.
     fn learn(&mut self, other: &Self) {
         if other.term > self.term {
             *self = Self { vote: other.primary.clone(), ..other.clone() };
@@ -136,14 +150,17 @@ impl Election {
         offers.iter().filter(|offer| self.primary.as_ref() == Some(&offer.name)).collect()
     }
 
-    /// Whether all offers ask for several machines. A primary that is away has not asked for that.
+    /// Whether the application is load balanced and so needs no primary: none of its offers is a database. While the
+    /// current primary has no offer, the result is `false`, because that machine has not agreed to share the
+    /// connections.
     fn is_balanced(&self, offers: &[Candidate]) -> bool {
         !offers.is_empty()
             && offers.iter().all(|offer| !offer.app.is_database())
             && (self.primary.is_none() || !self.offers_of_primary(offers).is_empty())
     }
 
-    /// Returns the machine that should be the primary. `is_given_up` says that the present one will not return.
+    /// Returns the machine that should be the primary, or `None` if there should be none. `is_given_up` says that the
+    /// current primary will not return.
     fn choose(&self, offers: &[Candidate], roster: &Roster, is_given_up: bool) -> Option<NodeName> {
         if self.is_balanced(offers) {
             return None;
@@ -214,7 +231,7 @@ impl Election {
     }
 }
 
-/// One balancer's state of all databases. It is displayed as the lines that [`Elections::read`] reads.
+/// One balancer's election state for all databases. `Display` writes the lines that [`Elections::read`] parses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Elections(BTreeMap<AppName, Election>);
 
@@ -225,14 +242,15 @@ pub struct Votes {
     pub learned: Vec<Elections>,
     /// The last state of each other running balancer.
     pub peers: Vec<Elections>,
-    /// Whether a running balancer or a store is not heard yet. It may know a later term.
+    /// Whether a running balancer or a seed store has not been heard from yet. It may know a later term, so no primary
+    /// may change.
     pub is_incomplete: bool,
 }
 
-/// The use of the machines that offer a database.
+/// Which of the machines that offer a database gets its connections, and which ones wait.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Database {
-    /// The machine that the balancers have chosen. Only that keeps its connections.
+    /// The machine that the balancers have chosen. The connections to all other machines are closed.
     pub primary: Option<NodeName>,
     /// Whether the primary gets new connections.
     pub is_open: bool,
@@ -243,31 +261,35 @@ pub struct Database {
 /// An offer of a database that gets no connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WaitingOffer {
-    /// The node that makes it.
+    /// The node that makes the offer.
     pub node: NodeId,
     /// The node's name.
     pub name: NodeName,
-    /// The primary. `None` while the balancers do not agree on one.
+    /// The primary that gets the connections instead. `None` while the balancers do not agree on one.
     pub behind: Option<NodeName>,
 }
 
 impl Elections {
-    /// Reads the lines of databases in a text of known routes. Skips all other lines.
+    /// Parses the `primary` lines in the result of [`Pools::known_routes`](super::Pools::known_routes). Skips all other
+    /// lines.
     #[must_use]
     pub fn read(text: &str) -> Self {
         let read_line = |line: &str| {
             let words: Vec<&str> = line.strip_suffix('\n')?.split(' ').collect();
             let ["primary", app, term, primary, former, vote, has_check, stale, ..] = words[..] else { return None };
+
             let [primary, former, vote] = [primary, former, vote].map(|name| name.parse().ok());
             let stale = stale.split(',').filter_map(|name| name.parse().ok()).take(STALE_MAX).collect();
             let term = term.parse().ok()?;
             let has_check = has_check.parse().ok()?;
             Some((app.parse().ok()?, Election { term, primary, former, vote, has_check, stale }))
         };
+
         Self(text.split_inclusive('\n').filter_map(read_line).collect())
     }
 
-    /// Returns the next state, and the use of each internal application that has only one machine.
+    /// Runs one round of the elections. Returns the next state, and a [`Database`] for each offered application of
+    /// which only one machine may get connections.
     pub(super) fn next(
         &self,
         offers: &BTreeMap<AppName, Vec<Candidate>>,
@@ -282,6 +304,7 @@ impl Elections {
         for app in offers.keys() {
             elections.entry(app.clone()).or_default();
         }
+
         let mut databases = BTreeMap::new();
         for (app, election) in &mut elections {
             let offers = offers.get(app).map(Vec::as_slice).unwrap_or_default();
@@ -290,13 +313,16 @@ impl Elections {
             let agree = |own: &Election| {
                 !votes.is_incomplete && peers.iter().all(|peer| (peer.term, &peer.vote) == (own.term, &own.vote))
             };
-            // A single balancer ends one term and begins the next at once.
+
+            // Vote twice. So a balancer without peers can release the old primary and elect the new one in a single
+            // round.
             for _ in 0..2 {
                 election.vote = election.next_vote(offers, roster, &peers, removed);
                 if election.vote != election.primary && agree(election) {
                     election.begin_term(election.vote.clone());
                 }
             }
+
             election.observe(offers);
             if !offers.is_empty() && !election.is_balanced(offers) {
                 let is_settled = election.vote == election.primary && agree(election);
@@ -311,6 +337,7 @@ impl Elections {
 }
 
 impl Database {
+    /// Derives the use of a database's machines. `is_settled` says that all balancers vote for the current primary.
     fn new(election: &Election, offers: &[Candidate], is_settled: bool) -> Self {
         // A machine started from a copy of the primary's disk has the same name and key. If the primary is healthy at two
         // addresses, neither gets new connections.
@@ -318,6 +345,7 @@ impl Database {
         let healthy =
             primary_offers.iter().filter(|offer| offer.health == BackendHealth::Healthy && !offer.is_drained());
         let is_cloned = healthy.map(|offer| offer.ip).collect::<BTreeSet<_>>().len() > 1;
+
         let is_other = |offer: &Candidate| election.primary.as_ref() != Some(&offer.name);
         let has_rival = offers.iter().any(|offer| is_other(offer) && offer.competes() && !offer.is_down());
         let is_open = !is_cloned && (is_settled || !has_rival);
@@ -332,6 +360,7 @@ impl Database {
             let is_idle_on_purpose = offer.has_check() || election.former.as_ref() == Some(&offer.name);
             is_other(offer) && behind.is_some() && !is_idle_on_purpose
         };
+
         let waiting = offers.iter().filter(|offer| !offer.is_down()).filter(waits).map(|offer| WaitingOffer {
             node: offer.node,
             name: offer.name.clone(),
@@ -380,6 +409,7 @@ mod tests {
         let offers = BTreeMap::from([(app.name.clone(), machines.iter().map(offer).collect())]);
         let votes = Votes { peers: vec![Elections::read(&peer.to_string())], ..Votes::default() };
         let roster = Roster { cluster: "test".parse().unwrap(), me: NodeId(0), members: Vec::new() };
+
         let (next, databases) = own.next(&offers, &roster, &votes, &BTreeSet::new());
         *own = next;
         databases.into_values().next().filter(|database| database.is_open)?.primary
@@ -389,6 +419,7 @@ mod tests {
     fn choices_of_a_partition_are_both_unused() {
         let [mut own, peer] =
             ["primary db 1 db-1 - db-1 false \n", "primary db 1 db-2 - db-2 false \n"].map(Elections::read);
+
         assert_eq!(step(&mut own.clone(), &own, &[1, 2]), "db-1".parse().ok());
         assert_eq!(step(&mut own, &peer, &[1, 2]), None);
     }
@@ -396,17 +427,19 @@ mod tests {
     #[test]
     fn machine_that_had_a_rival_does_not_win_by_its_absence() {
         let alone = |own: &mut Elections, machines: &[u8]| (0..3).find_map(|_| step(own, &own.clone(), machines));
+
         let mut own = Elections::default();
         assert_eq!(alone(&mut own.clone(), &[2]), "db-2".parse().ok());
         assert_eq!([alone(&mut own, &[1, 2]), alone(&mut own, &[2])], [None, None]);
         assert_eq!([alone(&mut own, &Vec::from_iter(10..40)), alone(&mut own, &[39])], [None, None]);
-        // db-2 has replaced db-1, and is drained now.
+
+        // The state after db-2 has replaced db-1 and was then drained: db-1 is stale, and only db-2 may return.
         let mut own = Elections::read("primary db 3 - db-2 - false db-1\n");
         assert_eq!([alone(&mut own, &[1]), alone(&mut own, &[1, 2])], [None, "db-2".parse().ok()]);
     }
 
     proptest! {
-        /// In each step, one of two balancers may hear of an offer, and of the other's state.
+        /// In each step, one of two balancers may learn of a new offer, and of the other balancer's state.
         #[test]
         fn late_news_never_split_a_database(steps in prop::collection::vec((0..2_usize, 0..8_u8, any::<bool>()), 0..40)) {
             let mut states: [Elections; 2] = Default::default();

@@ -1,4 +1,5 @@
-//! Prices and checks the offers of each key once, when they change. That can take a large part of a second.
+//! Validates offers and checks their memory budget. That can take a large part of a second, so the result is cached for
+//! each backend key until its offers change.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -10,14 +11,16 @@ use crate::member::{Member, NodeId, Owner};
 use crate::name::{AppName, Port};
 use crate::tunnel::SOCKET_PORT;
 
-/// The remedy for an application that requires a setting of a newer version.
+/// The hint for an application that requires a setting of a newer version.
 pub const UPGRADE: &str = "upgrade scrimp on the balancer, or remove the newer setting from the application";
-/// Remedy for an application whose keys do not fit together.
+
+/// The hint for an application whose settings contradict each other.
 const CORRECT: &str = "run `scrimp check` on that node, and use the same version of scrimp there and on the balancer";
 
-/// The highest bcrypt cost for a limited backend in generate mode. A worker serves no other site while it verifies a
-/// password, and this cost takes about 60 ms.
+/// The highest bcrypt cost that a limited backend may use in generate mode. A worker of nginx or HAProxy serves no
+/// other site while it verifies a password, which takes about 60 ms at this cost.
 const WORKER_COST_MAX: u32 = 10;
+
 const HASH_AGAIN: &str = "make the lines of `users` again with `scrimp password`";
 
 /// Why an application is not served.
@@ -25,7 +28,7 @@ const HASH_AGAIN: &str = "make the lines of `users` again with `scrimp password`
 pub(super) enum Verdict {
     /// The application claims no route.
     Excluded(Refusal),
-    /// Its routes stay, without this backend.
+    /// The application still claims its routes, but this backend gets no requests.
     Unusable(Refusal),
 }
 
@@ -48,13 +51,15 @@ struct Judged {
 pub struct Verdicts(HashMap<Owner, Judged>);
 
 impl Verdicts {
-    /// Returns the verdicts about `members`. Only keys whose applications have changed are judged; states do not matter.
+    /// Returns the verdicts about the offers of `members`. Judges a backend key again only if its applications or the
+    /// prices have changed. A new state of an application does not count.
     pub(super) fn next(&self, members: &[&Member], prices: Prices) -> Self {
         let mut keys: HashMap<(Owner, bool), KeyOffers> = HashMap::new();
         for member in members {
             let offer = member.offer.clone().map(|offer| (member.id, offer));
             keys.entry((member.owner(), member.is_limited())).or_default().extend(offer);
         }
+
         let judged = keys.into_iter().map(|((key, is_limited), offers)| {
             let refusals = match self.0.get(&key) {
                 Some(last) if last.prices == prices && apps(&last.offers).eq(apps(&offers)) => {
@@ -64,6 +69,7 @@ impl Verdicts {
             };
             (key, Judged { prices, offers, refusals })
         });
+
         Self(judged.collect())
     }
 
@@ -93,6 +99,7 @@ fn judge(offers: &KeyOffers, prices: Prices, is_limited: bool) -> Refusals {
         let is_same_program = |other: &(NodeId, &App)| {
             has_port(other) && (app.port != SOCKET_PORT || app.domains.iter().any(|own| other.1.domains.contains(own)))
         };
+
         if slow.iter().any(has_port) {
             let reason = format!("a bcrypt cost above {WORKER_COST_MAX} at its port would stall nginx or HAProxy");
             Some(Verdict::Excluded(Refusal { reason, remedy: HASH_AGAIN }))
@@ -105,6 +112,7 @@ fn judge(offers: &KeyOffers, prices: Prices, is_limited: bool) -> Refusals {
             unusable(&app.as_balanced()).map(Verdict::Unusable)
         }
     };
+
     apps(offers).filter_map(|(node, app)| Some(((node, app.name.clone(), app.port), verdict(node, app)?))).collect()
 }
 
@@ -112,12 +120,13 @@ fn has_slow_hash(app: &App) -> bool {
     app.settings.user_lists().flat_map(Users::as_slice).any(|user| user.hash.cost() > WORKER_COST_MAX)
 }
 
-/// Returns the reason why this balancer cannot apply all that an application requires.
+/// Returns a refusal if `app` requires a setting that this version does not know, or if its settings are not valid.
 pub(super) fn unusable(app: &App) -> Option<Refusal> {
     if let Some(tag) = app.settings.unknown_tags(true).next() {
         let reason = format!("it requires a setting that this balancer's version does not know (tag {tag})");
         return Some(Refusal { reason, remedy: UPGRADE });
     }
+
     app.check()
         .first()
         .map(|error| Refusal { reason: format!("its settings are not valid ({error})"), remedy: CORRECT })
