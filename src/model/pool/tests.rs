@@ -101,7 +101,9 @@ impl Node {
     }
 
     fn with(mut self, state: AppState) -> Self {
-        self.apps.iter_mut().for_each(|(_, old)| *old = state);
+        for (_, old) in &mut self.apps {
+            *old = state;
+        }
         self
     }
 }

@@ -44,7 +44,9 @@ fn member_is_admitted_only_at_its_address_while_it_is_up() {
 
 #[test]
 fn any_backend_protects_the_route_and_a_kept_route_stays_protected() {
-    let (open, closed) = (node(1, &[app("a", &[], "/")]), node(2, &[only(app("a", &[], "/"), "private")]));
+    let open = node(1, &[app("a", &[], "/")]);
+    let closed = node(2, &[only(app("a", &[], "/"), "private")]);
+
     let first = pools(std::slice::from_ref(&open));
     let both = next(&first, &[open, closed.with(AppState::Starting)]);
     let kept = next(&both, &[]);

@@ -26,9 +26,11 @@ fn node_is_down_only_if_gossip_and_probes_agree() {
         let of_one = both.endpoints.iter().filter(|((_, address), _)| address.ip() == one.ip);
         assert_eq!(of_one.map(|(_, endpoint)| endpoint.condition.health()).collect::<Vec<_>>(), [expected; 2]);
         assert_eq!(both.unhealthy(), if is_healthy { 0 } else { 2 });
-        // Without another backend, it serves as a last resort. The address of a node that is down may be a stranger's.
-        let (alone, octet) =
-            (pools(std::slice::from_ref(&one)), if expected == BackendHealth::Down { "" } else { " 1" });
+
+        // Without another backend, a suspected one serves as a last resort. One that is down serves only through the tunnel,
+        // because its address may belong to someone else by now.
+        let alone = pools(std::slice::from_ref(&one));
+        let octet = if expected == BackendHealth::Down { "" } else { " 1" };
         assert_eq!((served(&alone, "h.com", "/"), tcp(&alone, 5000)), (format!("a{octet}"), format!("t{octet}")));
         assert_eq!(found(&alone, "h.com", "/").unwrap().is_last_resort, expected == BackendHealth::Suspected);
         let tunnelled = pools(&[Node { is_behind_nat: true, ..one }]);
@@ -85,8 +87,10 @@ fn istio_20135_last_resort_is_the_healthiest_that_is_left() {
         let is_last_resort = found(&pools, "h.com", "/").unwrap().is_last_resort;
         (served(&pools, "h.com", "/"), is_last_resort)
     };
-    let (fine, suspected, down) =
-        ((MemberState::Alive, Reach::Answers), (MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Silent));
+
+    let fine = (MemberState::Alive, Reach::Answers);
+    let suspected = (MemberState::Alive, Reach::Silent);
+    let down = (MemberState::Down, Reach::Silent);
     assert_eq!(seen([fine, suspected, down]), ("a 1".to_owned(), false));
     assert_eq!(seen([suspected, suspected, down]), ("a 1 2".to_owned(), true));
     assert_eq!(seen([down, suspected, down]), ("a 2".to_owned(), true));
@@ -108,7 +112,8 @@ fn recent_data_keeps_a_backend_healthy_for_a_second() {
     load.record_success(after(100));
     let down = [nodes[0].clone().is(MemberState::Down), nodes[1].clone()];
     let after_down = next_at(&first, &down, &PoolInputs::default(), after(100));
-    assert_eq!(served(&after_down, "h.com", "/"), "a 2", "a stranger may have sent the data");
+    assert_eq!(served(&after_down, "h.com", "/"), "a 2", "another machine may have sent the data");
+
     for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Suspect, Reach::Silent)] {
         let doubted = [nodes[0].clone().is(state).reached(reach), nodes[1].clone()];
         let at = |millis| next_at(&first, &doubted, &PoolInputs::default(), after(millis));
@@ -415,8 +420,9 @@ fn traefik_4845_new_backend_gets_its_full_share_after_10_s() {
     // A backend that was away is new again.
     let away = [nodes[0].clone().reached(Reach::Silent), nodes[1].clone(), nodes[2].clone()];
     assert_eq!(tenths(&at(&at(&pools, &away, 100), &nodes, 101)), [1, 10, 10]);
-    let beside_one_old = [nodes[0].clone(), nodes[1].clone().with(AppState::Finishing), nodes[2].clone()];
-    assert_eq!(tenths(&at(&at(&pools, &nodes[1..], 100), &beside_one_old, 101)), [7, 10], "none gets more than 60 %");
+    let with_one_old = [nodes[0].clone(), nodes[1].clone().with(AppState::Finishing), nodes[2].clone()];
+    assert_eq!(tenths(&at(&at(&pools, &nodes[1..], 100), &with_one_old, 101)), [7, 10], "none gets more than 60 %");
+
     // A deployment restarts one backend after the other. The last old one must not do the work of all.
     pools = at(&at(&pools, &nodes[1..], 200), &nodes, 202);
     assert_eq!(tenths(&pools), [1, 10, 10]);

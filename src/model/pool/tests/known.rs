@@ -20,7 +20,8 @@ fn saved(now: Instant) -> (String, [Node; 2]) {
 
 #[test]
 fn known_route_stays_for_an_hour_across_restarts() {
-    let (now, inputs) = (Instant::now(), PoolInputs::default());
+    let now = Instant::now();
+    let inputs = PoolInputs::default();
     let (text, nodes) = saved(now);
     // Neither would take all requests of `shop`.
     let others = [node(3, &[app("blog", &["blog.example"], "/"), app("old", &["shop.example"], "/api/v1")])];
@@ -36,7 +37,8 @@ fn known_route_stays_for_an_hour_across_restarts() {
 
 #[test]
 fn broader_route_gets_no_request_of_a_known_one_for_an_hour() {
-    let (now, inputs) = (Instant::now(), PoolInputs::default());
+    let now = Instant::now();
+    let inputs = PoolInputs::default();
     let (text, nodes) = saved(now);
     let second = next_at(&restart(&text, now, Duration::ZERO), &nodes[1..], &inputs, now);
     assert_eq!([served(&second, "shop.example", "/api"), served(&second, "shop.example", "/")], ["shop", "any 2"]);
@@ -47,7 +49,8 @@ fn broader_route_gets_no_request_of_a_known_one_for_an_hour() {
 
 #[test]
 fn known_route_ends_a_minute_after_its_node_is_back_without_it() {
-    let (now, inputs) = (Instant::now(), PoolInputs::default());
+    let now = Instant::now();
+    let inputs = PoolInputs::default();
     let (text, _) = saved(now);
     let back = next_at(&restart(&text, now, Duration::ZERO), &[node(1, &[])], &inputs, now);
     assert_eq!(served(&back, "shop.example", "/api"), "shop");
@@ -68,7 +71,8 @@ fn cut_text_gives_no_other_route() {
 
 #[test]
 fn restart_keeps_the_start_of_a_maintenance() {
-    let (began, inputs) = (Instant::now(), PoolInputs::default());
+    let began = Instant::now();
+    let inputs = PoolInputs::default();
     let mut drained = node(1, &[app("shop", &["shop.example"], "/")]);
     drained.apps[0].0.settings_mut().stays_drained = true;
     drained.apps[0].1 = AppState::Draining;
@@ -96,7 +100,8 @@ fn newer_of_two_remembered_states_counts() {
 
 #[test]
 fn death_beside_a_drained_backend_stays_an_outage() {
-    let (now, inputs) = (Instant::now(), PoolInputs::default());
+    let now = Instant::now();
+    let inputs = PoolInputs::default();
     let shop = [app("shop", &["shop.example"], "/")];
     let mut drained = node(1, &shop).with(AppState::Draining);
     drained.apps[0].0.settings_mut().stays_drained = true;
@@ -114,13 +119,16 @@ fn death_beside_a_drained_backend_stays_an_outage() {
 
 #[test]
 fn outage_outlasts_a_reboot_of_the_drained_backend() {
-    let (now, inputs) = (Instant::now(), PoolInputs::default());
+    let now = Instant::now();
+    let inputs = PoolInputs::default();
+
     for shop in [[app("shop", &["shop.example"], "/")], [stream("shop", Protocol::Tcp, 2222)]] {
         let mut drained = node(1, &shop).with(AppState::Draining);
         drained.apps[0].0.settings_mut().stays_drained = true;
         let text = pools(&[drained.clone(), node(2, &shop)]).known_routes((now, SystemTime::UNIX_EPOCH));
         let mut pools = restart(&text, now, Duration::ZERO);
-        let (up, off) = (MemberState::Alive, MemberState::Left);
+        let up = MemberState::Alive;
+        let off = MemberState::Left;
         for (minute, state) in [(0, up), (1, off), (5, off), (6, up)] {
             pools = next_at(&pools, &[drained.clone().is(state)], &inputs, now + minute * MINUTE);
             assert!(pools.routes.iter().any(|route| !route.pool.is_in_maintenance()), "minute {minute}: {text}");

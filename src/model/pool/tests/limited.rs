@@ -90,7 +90,9 @@ fn http_claim_keeps_no_port_from_an_unlimited_backend() {
 
 #[test]
 fn port_of_the_balancers_machine_is_not_reserved() {
-    let (lb, other) = (balancer(0, "10.0.0.9"), node(1, &[web("web"), stream("db", Protocol::Tcp, 5432)]));
+    let lb = balancer(0, "10.0.0.9");
+    let other = node(1, &[web("web"), stream("db", Protocol::Tcp, 5432)]);
+
     for own in [80, 5432] {
         let thief = thief(&[App { port: port(own), ..evil(Protocol::Http, 443) }]);
         let all = [lb.clone(), thief, other.clone()];
@@ -143,7 +145,8 @@ fn limited_backend_is_no_member_for_clients() {
 
 #[test]
 fn costly_changes_of_one_key_wait_and_those_of_another_do_not() {
-    let (mut pace, began) = (OfferPace::default(), Instant::now());
+    let mut pace = OfferPace::default();
+    let began = Instant::now();
     let mut passed = 0;
     for tick in 0..600 {
         let now = began + tick * Duration::from_millis(100);

@@ -53,7 +53,8 @@ fn only_near_backend_is_ejected_if_it_fails() {
 #[test]
 fn split_takes_half_of_one_section_and_spares_backups_and_a_broken_reference() {
     let moved = |priority, path, reference_fails: bool| {
-        let (mut nodes, split) = (nodes(2), Arc::new(Split::new(1)));
+        let mut nodes = nodes(2);
+        let split = Arc::new(Split::new(1));
         nodes[1].apps[0].0.settings_mut().priority = priority;
         split.open(&Section::of("POST", "/cart/1"), 0, None);
         let pool = pool_with(&nodes, Findings { splits: [(key(1), split)].into(), ..Findings::default() });
@@ -69,7 +70,10 @@ fn split_takes_half_of_one_section_and_spares_backups_and_a_broken_reference() {
 fn route_in_maintenance_outlasts_its_node_until_that_is_removed() {
     let mut drained = nodes(1).remove(0).with(AppState::Draining);
     drained.apps[0].0.settings_mut().stays_drained = true;
-    let (mut pools, mut inputs, mut now) = (pools(&[drained]), PoolInputs::default(), Instant::now());
+    let mut pools = pools(&[drained]);
+    let mut inputs = PoolInputs::default();
+    let mut now = Instant::now();
+
     for hours in [0, 24] {
         now += Duration::from_hours(hours);
         pools = next_at(&pools, &[], &inputs, now);

@@ -231,7 +231,9 @@ fn port_of_a_local_application_stays_reserved_for_its_restart() {
         let nodes: Vec<Node> = [&balancer(0, me)].into_iter().chain(nodes.iter().copied()).cloned().collect();
         next_at(last, &nodes, inputs, start + after)
     };
-    let (inputs, zero) = (PoolInputs::default(), Duration::ZERO);
+    let inputs = PoolInputs::default();
+    let zero = Duration::ZERO;
+
     // Balancers on other machines serve both applications.
     let elsewhere = at(&Pools::default(), "10.0.0.9", &inputs, &[&local, &other], zero);
     assert_eq!((served(&elsewhere, "h", "/"), tcp(&elsewhere, 8080)), ("shop 1".to_owned(), "other 2".to_owned()));

@@ -79,7 +79,8 @@ fn routes_with_the_same_backends_share_a_pool() {
 
 #[test]
 fn route_stays_with_its_first_application() {
-    let (a, b) = (app("a", &["h.com"], "/"), app("b", &["h.com"], "/"));
+    let a = app("a", &["h.com"], "/");
+    let b = app("b", &["h.com"], "/");
     let both = [node(1, std::slice::from_ref(&a)), node(2, std::slice::from_ref(&b))];
     let smallest = pools(&both);
     assert_eq!(served(&smallest, "h.com", "/"), "a 1");
@@ -97,8 +98,8 @@ fn route_stays_with_its_first_application() {
 #[test]
 fn node_that_is_down_loses_contested_routes() {
     let b_first = pools(&[node(2, &[app("b", &["h.com"], "/")])]);
-    let (down, other) =
-        (node(2, &[app("b", &["h.com"], "/")]).is(MemberState::Down), node(1, &[app("z", &["h.com"], "/")]));
+    let down = node(2, &[app("b", &["h.com"], "/")]).is(MemberState::Down);
+    let other = node(1, &[app("z", &["h.com"], "/")]);
     let after = next(&b_first, &[down.clone(), other.clone()]);
     assert_eq!(served(&after, "h.com", "/"), "z 1");
     assert!(after.refused.is_empty(), "{:?}", after.refused);
@@ -249,8 +250,10 @@ fn pools_can_have_900_routes() {
 
 #[test]
 fn http_route_outlives_its_last_backend_by_a_minute() {
-    let (web, db) = (app("web", &["h.com"], "/"), stream("db", Protocol::Tcp, 5432));
-    let (first, start) = (pools(&[node(1, &[web.clone(), db])]), Instant::now());
+    let web = app("web", &["h.com"], "/");
+    let db = stream("db", Protocol::Tcp, 5432);
+    let first = pools(&[node(1, &[web.clone(), db])]);
+    let start = Instant::now();
     let at = |last: &Pools, nodes: &[Node], seconds| {
         next_at(last, nodes, &PoolInputs::default(), start + Duration::from_secs(seconds))
     };
@@ -268,7 +271,8 @@ fn http_route_outlives_its_last_backend_by_a_minute() {
 
 #[test]
 fn route_outlives_its_last_backend_although_another_site_has_an_application_of_that_name() {
-    let (mine, other) = (node(1, &[app("web", &["a.com"], "/")]), node(2, &[app("web", &["b.com"], "/")]));
+    let mine = node(1, &[app("web", &["a.com"], "/")]);
+    let other = node(2, &[app("web", &["b.com"], "/")]);
     let both = pools(&[mine.clone(), other.clone()]);
     let gone = next(&both, std::slice::from_ref(&other));
     assert_eq!([served(&gone, "a.com", "/"), served(&gone, "b.com", "/")], ["web", "web 2"]);
@@ -277,8 +281,10 @@ fn route_outlives_its_last_backend_although_another_site_has_an_application_of_t
 
 #[test]
 fn route_returns_to_the_application_that_was_gone_for_some_minutes() {
-    let (owner, other) = (node(2, &[app("shop", &["h.com"], "/")]), node(1, &[app("a-test", &["h.com"], "/")]));
-    let (first, start) = (pools(std::slice::from_ref(&owner)), Instant::now());
+    let owner = node(2, &[app("shop", &["h.com"], "/")]);
+    let other = node(1, &[app("a-test", &["h.com"], "/")]);
+    let first = pools(std::slice::from_ref(&owner));
+    let start = Instant::now();
     let at = |last: &Pools, nodes: &[Node], seconds| {
         next_at(last, nodes, &PoolInputs::default(), start + Duration::from_secs(seconds))
     };
@@ -500,7 +506,8 @@ fn starting_backend_decides_policy_but_not_compression() {
 
 #[test]
 fn remembered_route_takes_no_port_that_the_balancer_needs() {
-    let (now, site) = (Instant::now(), node(1, &[app("web", &["a.com"], "/")]));
+    let now = Instant::now();
+    let site = node(1, &[app("web", &["a.com"], "/")]);
     let after = |route: &str, nodes: &[Node], inputs: &PoolInputs| {
         let known = Pools::with_known_routes(&format!("{route} - retired 0 0"), (now, SystemTime::UNIX_EPOCH));
         next_at(&known, nodes, inputs, now)

@@ -41,8 +41,9 @@ fn host_with_rules_refuses_unclear_paths() {
 
 #[test]
 fn unusable_backend_gets_no_requests_and_still_protects() {
-    let (mut newer, mut wrong) = (shop(), shop());
+    let mut newer = shop();
     newer.settings_mut().rules[0].unknown.push(RawField { tag: 900, is_required: true, value: Vec::new() });
+    let mut wrong = shop();
     wrong.settings_mut().canonical = "evil.example".parse().ok();
     for (unusable, reason) in [(newer, "(tag 900)"), (wrong, "canonical: evil.example")] {
         let alone = pools(&[node(1, &[unusable.clone(), app("site", &[], "/")])]);
