@@ -31,7 +31,7 @@ struct Node {
     distance: Option<Duration>,
     since: u64,
     is_behind_nat: bool,
-    /// The domains in its pass.
+    /// The domains to which the node's pass is limited. `None` for an unlimited node.
     domains: Option<&'static [&'static str]>,
     apps: Vec<(App, AppState)>,
 }
@@ -68,7 +68,7 @@ impl Node {
         }
     }
 
-    /// Two runs of a node have the same name and address, and so the same pass.
+    /// Returns a pass that depends on the node's name and address, so that two runs of one node have the same pass.
     fn pass(&self) -> Pass {
         Pass {
             id: crate::document::digest_of(self.ip.to_string().as_bytes()),
@@ -80,7 +80,7 @@ impl Node {
         }
     }
 
-    /// The node as a backend in a list.
+    /// Returns the node as a backend from service discovery.
     fn listed(&self) -> ListedBackend {
         ListedBackend { member: self.member(), priority: 0 }
     }
@@ -115,7 +115,7 @@ fn all_views() -> Vec<(MemberState, Reach)> {
     states.into_iter().flat_map(|state| reaches.map(|reach| (state, reach))).collect()
 }
 
-/// Creates a balancer at `ip`. Number 0 is the one that computes the pools.
+/// Creates a balancer at `ip`. The balancer with `id` 0 is the one that computes the pools.
 fn balancer(id: u8, ip: &str) -> Node {
     Node { role: Role::Balancer, name: format!("lb{id}"), ..node(id, &[]) }.at(ip)
 }

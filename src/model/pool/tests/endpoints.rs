@@ -8,6 +8,7 @@ use super::*;
 fn node_is_down_only_if_gossip_and_probes_agree() {
     let apps = [app("a", &["h.com"], "/"), stream("t", Protocol::Tcp, 5000)];
     let other = node(9, &apps);
+
     for (state, reach) in all_views() {
         let expected = match (state, reach) {
             (MemberState::Alive | MemberState::Suspect, Reach::Unknown | Reach::Answers) => BackendHealth::Healthy,
@@ -16,8 +17,10 @@ fn node_is_down_only_if_gossip_and_probes_agree() {
             (MemberState::Down, Reach::Unknown | Reach::Silent) => BackendHealth::Down,
             (MemberState::Left, _) => unreachable!(),
         };
+
         let one = node(1, &apps).is(state).reached(reach);
         let both = pools(&[one.clone(), other.clone()]);
+
         let is_healthy = expected == BackendHealth::Healthy;
         let octets = if is_healthy { " 1 9" } else { " 9" };
         assert_eq!(served(&both, "h.com", "/"), format!("a{octets}"), "{state:?} {reach:?}");
@@ -47,6 +50,7 @@ fn reported_state_counts_even_for_the_last_backend() {
             assert!(!found(&pools, "h.com", "/").unwrap().is_last_resort);
         }
     }
+
     for reach in [Reach::Unknown, Reach::Answers, Reach::Silent] {
         let left = pools(&[node(1, &[app("a", &["h.com"], "/")]).is(MemberState::Left).reached(reach)]);
         assert_eq!((left.routes.len(), left.ports.len(), left.endpoints.len(), left.unhealthy()), (0, 0, 0, 0));
@@ -63,11 +67,13 @@ fn last_backend_serves_while_it_finishes() {
         (other.clone().reached(Reach::Silent), "a 1"),
         (other.with(AppState::Finishing), "a 1 2"),
     ];
+
     for (other, expected) in others {
         let pools = pools(&[one.clone().with(AppState::Finishing), other]);
         assert_eq!(served(&pools, "h.com", "/"), expected);
         assert_eq!(pools.drain_of(&pools.endpoints[&key(1)]).unwrap().is_last, expected != "a 2");
     }
+
     for (state, without_hold) in [(AppState::Pausing, "a 1"), (AppState::Closing, "a 1"), (AppState::Draining, "a")] {
         let nodes = [one.clone().with(state)];
         assert_eq!(served(&pools(&nodes), "h.com", "/"), "a");
@@ -96,7 +102,8 @@ fn istio_20135_last_resort_is_the_healthiest_that_is_left() {
     assert_eq!(seen([down, suspected, down]), ("a 2".to_owned(), true));
     assert_eq!(seen([down, down, down]), ("a".to_owned(), false));
     assert_eq!(seen([down, (MemberState::Down, Reach::Answers), suspected]), ("a 2".to_owned(), false));
-    // A draining backend is never a last resort. A suspected one is, even beside a draining one.
+
+    // A draining backend is never a last resort, so the suspected one serves.
     let draining = all[0].clone().with(AppState::Draining);
     let rest = all[1].clone().reached(Reach::Silent);
     assert_eq!(served(&pools(&[draining, rest]), "h.com", "/"), "a 2");
@@ -110,6 +117,7 @@ fn recent_data_keeps_a_backend_healthy_for_a_second() {
     let load = Arc::clone(&found(&first, "h.com", "/").unwrap().backends[0].load);
     let after = |millis| start + Duration::from_millis(millis);
     load.record_success(after(100));
+
     let down = [nodes[0].clone().is(MemberState::Down), nodes[1].clone()];
     let after_down = next_at(&first, &down, &PoolInputs::default(), after(100));
     assert_eq!(served(&after_down, "h.com", "/"), "a 2", "another machine may have sent the data");
@@ -126,9 +134,11 @@ fn recent_data_keeps_a_backend_healthy_for_a_second() {
             assert!(again >= left.saturating_sub(Duration::from_millis(1)), "{again:?} {left:?}");
             assert!(again <= left.max(endpoint::RECHECK_MIN) + Duration::from_millis(1), "{again:?} {left:?}");
         }
+
         let over = at(1101);
         assert_eq!((served(&over, "h.com", "/"), over.recheck_at), ("a 2".to_owned(), None), "{state:?} {reach:?}");
     }
+
     // Healthy backends need no recheck. A state that the backend reports itself counts in spite of recent data.
     assert_eq!(next_at(&first, &nodes, &PoolInputs::default(), after(200)).recheck_at, None);
     let draining = [nodes[0].clone().with(AppState::Draining).reached(Reach::Silent), nodes[1].clone()];
@@ -143,16 +153,20 @@ fn backend_that_accepts_no_connection_is_the_last_resort() {
         connect_failures: Arc::new(octets.iter().map(|octet| (key(*octet), ConnectFailure::Refused)).collect()),
         ..PoolInputs::default()
     };
+
     let start = Instant::now();
     let first = next_at(&Pools::default(), &nodes, &PoolInputs::default(), start);
+
     let one = next_at(&first, &nodes, &inputs(&[1]), start);
     assert_eq!((served(&one, "h.com", "/"), one.unreachable().len()), ("a 2".to_owned(), 1));
     let sentence = crate::Failure::from(&one.unreachable()[0]).to_string();
     assert!(sentence.starts_with("cannot connect to a of n1 at 10.0.0.1:8080: connection refused. "), "{sentence}");
+
     let both = next_at(&one, &nodes, &inputs(&[1, 2]), start);
     assert_eq!(served(&both, "h.com", "/"), "a 1 2");
     assert!(found(&both, "h.com", "/").unwrap().is_last_resort);
-    // A backend that is not ready is expected to refuse connections.
+
+    // A backend that is not ready is expected to refuse connections, so it is not reported as unreachable.
     let starting = nodes.clone().map(|node| node.with(AppState::Starting));
     assert_eq!(next_at(&one, &starting, &inputs(&[1, 2]), start).unreachable(), []);
 }
@@ -164,9 +178,11 @@ fn websocket_data_outweighs_gossip_but_no_unanswered_probe() {
     let first = next_at(&Pools::default(), &nodes, &PoolInputs::default(), start);
     first.endpoints[&key(1)].load.record_upgraded_data(start);
     let health = |pools: &Pools| pools.endpoints[&key(1)].condition.health();
+
     let mut silent = nodes.clone();
     silent[0].reach = Reach::Silent;
     assert_eq!(health(&next_at(&first, &silent, &PoolInputs::default(), start)), BackendHealth::Healthy);
+
     let failures = [(key(1), ConnectFailure::Silent)].into();
     let inputs = PoolInputs { connect_failures: Arc::new(failures), ..PoolInputs::default() };
     assert_eq!(health(&next_at(&first, &nodes, &inputs, start)), BackendHealth::Busy);
@@ -177,13 +193,16 @@ fn open_requests_stay_while_only_new_connections_fail() {
     let nodes = [node(1, &[app("a", &["h.com"], "/")])];
     let failures = [(key(1), ConnectFailure::NoAnswer)].into();
     let inputs = PoolInputs { connect_failures: Arc::new(failures), ..PoolInputs::default() };
+
     let start = Instant::now();
     let first = next_at(&Pools::default(), &nodes, &PoolInputs::default(), start);
     let load = Arc::clone(&first.endpoints[&key(1)].load);
     load.record_success(start);
+
     let serving = next_at(&first, &nodes, &inputs, start);
     first.update_loads(&serving);
     assert_eq!((load.health(), serving.unhealthy()), (BackendHealth::Healthy, 1));
+
     let silent = next_at(&serving, &nodes, &inputs, serving.recheck_at.unwrap() + Duration::from_millis(1));
     serving.update_loads(&silent);
     assert_eq!((load.health(), silent.recheck_at), (BackendHealth::Suspected, None));
@@ -199,16 +218,19 @@ fn suspected_backend_keeps_its_load_and_turn() {
     };
     let pick = |pools: &Pools| pick(pools, "h.com");
     let health = |pools: &Pools| pools.endpoints[&key(2)].load.health();
+
     let first = pools(&nodes);
     let load = Arc::clone(&first.endpoints[&key(2)].load);
     assert_eq!([pick(&first), pick(&first), pick(&first), pick(&first)], [1, 2, 3, 1]);
+
     let suspected = next(&first, &with_second(MemberState::Alive, Reach::Silent));
     first.update_loads(&suspected);
     assert!(Arc::ptr_eq(&suspected.endpoints[&key(2)].load, &load));
     assert_eq!((health(&suspected), load.removed.is_cancelled()), (BackendHealth::Suspected, false));
     assert_eq!([pick(&suspected), pick(&suspected)], [3, 1]);
     let since = suspected.endpoints[&key(2)].condition.since;
-    // The suspicion continues. Then it ends.
+
+    // While the suspicion continues, the condition keeps its start time. When it ends, the backend keeps its load.
     let still = next(&suspected, &with_second(MemberState::Suspect, Reach::Silent));
     assert_eq!(still.endpoints[&key(2)].condition.since, since);
     let back = next(&still, &nodes);
@@ -216,6 +238,7 @@ fn suspected_backend_keeps_its_load_and_turn() {
     assert!(Arc::ptr_eq(&back.endpoints[&key(2)].load, &load) && back.unhealthy() == 0);
     assert_eq!(health(&back), BackendHealth::Healthy);
     assert_eq!([pick(&back), pick(&back), pick(&back)], [3, 1, 2]);
+
     // When the node goes down, the load is cancelled and renewed once.
     let down = next(&back, &with_second(MemberState::Down, Reach::Silent));
     back.update_loads(&down);
@@ -223,9 +246,11 @@ fn suspected_backend_keeps_its_load_and_turn() {
     let fresh = Arc::clone(&down.endpoints[&key(2)].load);
     assert!(!Arc::ptr_eq(&fresh, &load));
     assert_eq!((fresh.health(), fresh.removed.is_cancelled()), (BackendHealth::Down, false));
+
     let still = next(&down, &with_second(MemberState::Down, Reach::Unknown));
     down.update_loads(&still);
     assert!(Arc::ptr_eq(&still.endpoints[&key(2)].load, &fresh) && !fresh.removed.is_cancelled());
+
     // Requests that were sent there as a last resort continue when the node is back.
     let back = next(&still, &nodes);
     still.update_loads(&back);
@@ -239,16 +264,19 @@ fn load_is_renewed_once_when_a_node_goes_down() {
     let down = up.clone().is(MemberState::Down);
     let first = pools(std::slice::from_ref(&up));
     let key = first.endpoints.keys().next().unwrap().clone();
+
     let second = next(&first, std::slice::from_ref(&down));
     first.update_loads(&second);
     assert!(first.endpoints[&key].load.removed.is_cancelled());
     let pool = found(&second, "h.com", "/").unwrap();
     assert!(pool.is_last_resort && !pool.backends[0].load.removed.is_cancelled());
     let lease = pool.pick(client(), &[]).unwrap();
+
     // An unrelated change of the roster changes neither the pool nor the load.
     let third = next(&second, &[down.clone(), node(5, &[app("z", &["z.com"], "/")])]);
     second.update_loads(&third);
     assert!(Arc::ptr_eq(found(&third, "h.com", "/").unwrap(), pool) && !lease.backend().load.removed.is_cancelled());
+
     // Each response makes the backend healthy for a second. Open requests are not cut when that second ends.
     let mut last = third;
     for round in 0..3 {
@@ -264,6 +292,7 @@ fn load_is_renewed_once_when_a_node_goes_down() {
             last = pools;
         }
     }
+
     // The node comes back and goes down again: the load is renewed again.
     let back = next(&last, std::slice::from_ref(&up));
     let dead = next_at(&back, &[down], &PoolInputs::default(), Instant::now() + Duration::from_secs(60));
@@ -274,15 +303,18 @@ fn load_is_renewed_once_when_a_node_goes_down() {
 #[test]
 fn offer_of_a_node_that_is_down_ends_when_it_returns() {
     let down = Node { since: 10, ..node(1, &[app("a", &["h.com"], "/")]).is(MemberState::Down) };
-    // A new run has the same name and another offer.
+
+    // The node returns as a new run with another offer, which replaces the old offer.
     let back = Node { id: 7, ..node(1, &[app("a", &["other.com"], "/")]) };
     let after = pools(&[down.clone(), back]);
     assert_eq!((served(&after, "h.com", "/"), served(&after, "other.com", "/")), ("nobody".into(), "a 1".into()));
-    // A later run has left.
+
+    // A later run of the node has left the cluster, which ends the routes of the run that is down.
     let left = |since| Node { id: 7, since, ..node(1, &[app("a", &["h.com"], "/")]).is(MemberState::Left) };
     assert!(pools(&[down.clone(), left(20)]).routes.is_empty());
     assert_eq!(served(&pools(&[down.clone(), left(5)]), "h.com", "/"), "a", "an earlier run left");
-    // Another node has the same name. If both answer, both serve.
+
+    // Another node with the same name replaces the one that is down. If both respond to probes, both serve.
     let twin = Node { id: 8, name: "n1".to_owned(), ..node(2, &[app("a", &["h.com"], "/")]) };
     assert_eq!(served(&pools(&[down.clone(), twin.clone()]), "h.com", "/"), "a 2");
     assert_eq!(served(&pools(&[down.reached(Reach::Answers), twin]), "h.com", "/"), "a 1 2");
@@ -292,6 +324,7 @@ fn offer_of_a_node_that_is_down_ends_when_it_returns() {
 fn healthier_of_two_runs_at_one_address_counts() {
     let old = Node { id: 4, ..node(1, &[app("a", &["h.com"], "/")]) };
     let new = Node { id: 3, name: "renamed".to_owned(), ..node(1, &[app("a", &["h.com"], "/")]) };
+
     for (state, reach) in [(MemberState::Alive, Reach::Silent), (MemberState::Down, Reach::Unknown)] {
         let first = pools(std::slice::from_ref(&old));
         for both in
@@ -303,6 +336,7 @@ fn healthier_of_two_runs_at_one_address_counts() {
             assert_eq!((shown(pool), pool.is_last_resort, pool.backends[0].node), ("a 1".to_owned(), false, NodeId(3)));
             assert_eq!((pools.unhealthy(), pools.endpoints[&key(1)].load.health()), (0, BackendHealth::Healthy));
         }
+
         // If the new run drains, the offer of the old one does not count.
         let draining = new.clone().with(AppState::Draining);
         assert_eq!(served(&next(&first, &[old.clone().is(state).reached(reach), draining]), "h.com", "/"), "a");
@@ -316,6 +350,7 @@ fn only_ready_applications_get_requests() {
     let pools = pools(&[starting.clone(), ready, draining.clone()]);
     assert_eq!(served(&pools, "h", "/"), "a 2");
     assert_eq!(pools.endpoints.len(), 3, "a draining backend may still have connections");
+
     let none = next(&pools, &[starting, draining]);
     assert_eq!(served(&none, "h", "/"), "a");
     assert!(found(&none, "h", "/").unwrap().pick(client(), &[]).is_none());
@@ -347,6 +382,7 @@ fn load_is_kept_until_its_endpoint_is_gone() {
     let first = pools(&nodes);
     let leases: Vec<Lease> = (0..2).map(|_| found(&first, "h", "/").unwrap().pick(client(), &[]).unwrap()).collect();
     let is_removed = || leases.iter().map(|lease| lease.backend().load.removed.is_cancelled()).collect::<Vec<_>>();
+
     // A new weight and a drain do not change the load.
     let mut heavy = nodes.clone();
     heavy[0].apps[0].0.weight = Weight::try_from(300).unwrap();
@@ -355,22 +391,26 @@ fn load_is_kept_until_its_endpoint_is_gone() {
     assert_eq!(is_removed(), [false, false]);
     let open = |pools: &Pools| pools.loads().map(|load| load.active.load(Ordering::Relaxed)).sum::<u32>();
     assert_eq!(open(&heavy), 2);
+
     // One node goes down, then the other leaves.
     let one = next(&heavy, &[nodes[0].clone(), nodes[1].clone().is(MemberState::Down)]);
     heavy.update_loads(&one);
     assert_eq!(is_removed(), [false, true]);
     let lost = || heavy.loads().filter(|load| load.health() == BackendHealth::Down).count();
     assert_eq!(lost(), 1);
+
     let none = next(&one, &[nodes[0].clone().is(MemberState::Left)]);
     one.update_loads(&none);
     assert_eq!(is_removed(), [true, true]);
     assert_eq!((lost(), none.endpoints.len()), (1, 0), "only one went down");
+
     // Nodes that come back get new loads.
     let back = next(&none, &nodes);
     assert_eq!((back.endpoints.len(), open(&back)), (2, 0));
     let all = |pools: &Pools| pools.open().map(|(_, open)| open).sum::<u32>();
     assert_eq!([&none, &back].map(all), [2, 2], "their connections may still be open");
     assert!(back.loads().all(|load| !load.removed.is_cancelled()));
+
     drop(leases);
     assert_eq!((open(&back), all(&next(&back, &nodes))), (0, 0));
 }
@@ -388,7 +428,7 @@ fn new_port_is_a_new_endpoint() {
 fn load_is_cancelled_after_an_unpublished_absence() {
     let nodes = [node(1, &[app("a", &[], "/")])];
     let first = pools(&nodes);
-    // The pools without the node were never published.
+    // Compute pools without the node, but never publish them with `update_loads`.
     let back = next(&next(&first, &[]), &nodes);
     first.update_loads(&back);
     assert!(first.loads().all(|load| load.removed.is_cancelled()));
@@ -405,19 +445,23 @@ fn traefik_4845_new_backend_gets_its_full_share_after_10_s() {
     let tenths = |pools: &Pools| {
         found(pools, "h.com", "/").unwrap().backends.iter().map(|backend| backend.tenths).collect::<Vec<_>>()
     };
-    // All are new within 10 s: the cluster or this balancer has just started.
+
+    // Backends that all become ready within 10 s get their full shares, as when the cluster or this balancer starts.
     let mut pools = at(&at(&Pools::default(), &nodes[..1], 0), &nodes[..2], 9);
     assert_eq!((tenths(&pools), pools.recheck_at), (vec![10, 10], None));
+
     pools = at(&pools, &nodes, 60);
     assert_eq!(tenths(&pools), [10, 10, 1]);
     assert_eq!(tenths(&at(&pools, &nodes[2..], 61)), [10], "the only backend is not held back");
+
     let mut steps = Vec::new();
     while let Some(recheck_at) = pools.recheck_at {
         pools = next_at(&pools, &nodes, &PoolInputs::default(), recheck_at);
         steps.push(((recheck_at - start).as_secs() - 60, tenths(&pools)[2]));
     }
     assert_eq!(steps, [2, 3, 4, 5, 6, 7, 8, 9, 10].map(|second| (second, second as u8)));
-    // A backend that was away is new again.
+
+    // A backend that returns after it was suspected goes through slow start again.
     let away = [nodes[0].clone().reached(Reach::Silent), nodes[1].clone(), nodes[2].clone()];
     assert_eq!(tenths(&at(&at(&pools, &away, 100), &nodes, 101)), [1, 10, 10]);
     let with_one_old = [nodes[0].clone(), nodes[1].clone().with(AppState::Finishing), nodes[2].clone()];

@@ -4,7 +4,8 @@ use super::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Returns the pools with which a process begins that starts `after` the Unix epoch.
+/// Returns the pools with which a new process begins, given the saved routes in `text`. The process starts `after` the
+/// Unix epoch.
 fn restart(text: &str, now: Instant, after: Duration) -> Pools {
     Pools {
         routes: read_known_routes(text, &roster(&[]), (now, SystemTime::UNIX_EPOCH + after), now),
@@ -23,7 +24,8 @@ fn known_route_stays_for_an_hour_across_restarts() {
     let now = Instant::now();
     let inputs = PoolInputs::default();
     let (text, nodes) = saved(now);
-    // Neither would take all requests of `shop`.
+
+    // Neither of these applications would take all requests of `shop`, so they do not replace its route.
     let others = [node(3, &[app("blog", &["blog.example"], "/"), app("old", &["shop.example"], "/api/v1")])];
     let second = next_at(&restart(&text, now, Duration::ZERO), &others, &inputs, now);
     assert_eq!(served(&second, "shop.example", "/api"), "shop");
@@ -40,8 +42,10 @@ fn broader_route_gets_no_request_of_a_known_one_for_an_hour() {
     let now = Instant::now();
     let inputs = PoolInputs::default();
     let (text, nodes) = saved(now);
+
     let second = next_at(&restart(&text, now, Duration::ZERO), &nodes[1..], &inputs, now);
     assert_eq!([served(&second, "shop.example", "/api"), served(&second, "shop.example", "/")], ["shop", "any 2"]);
+
     let later = next_at(&second, &nodes[1..], &inputs, now + 59 * MINUTE);
     assert_eq!(served(&later, "shop.example", "/api"), "shop");
     assert_eq!(served(&next_at(&later, &nodes[1..], &inputs, now + 60 * MINUTE), "shop.example", "/api"), "any 2");
@@ -52,9 +56,11 @@ fn known_route_ends_a_minute_after_its_node_is_back_without_it() {
     let now = Instant::now();
     let inputs = PoolInputs::default();
     let (text, _) = saved(now);
+
     let back = next_at(&restart(&text, now, Duration::ZERO), &[node(1, &[])], &inputs, now);
     assert_eq!(served(&back, "shop.example", "/api"), "shop");
-    // The route of node 2 stays.
+
+    // After a minute, the requests go to the route for any host. That route stays, because its node 2 is still unheard.
     assert_eq!(served(&next_at(&back, &[node(1, &[])], &inputs, now + MINUTE), "shop.example", "/api"), "any");
 }
 
@@ -63,6 +69,7 @@ fn cut_text_gives_no_other_route() {
     let now = Instant::now();
     let (text, nodes) = saved(now);
     let keys: Vec<_> = pools(&nodes).routes.iter().map(Route::key).collect();
+
     for length in 0..text.len() {
         let routes = restart(&text[..length], now, Duration::ZERO).routes;
         assert!(routes.iter().all(|route| keys.contains(&route.key())), "{length}");
@@ -78,6 +85,7 @@ fn restart_keeps_the_start_of_a_maintenance() {
     drained.apps[0].1 = AppState::Draining;
     let nodes = [drained];
     let text = next_at(&Pools::default(), &nodes, &inputs, began).known_routes((began, SystemTime::UNIX_EPOCH));
+
     let now = began + 50 * MINUTE;
     assert_eq!(
         next_at(&restart(&text, now, 50 * MINUTE), &nodes, &inputs, now).routes[0].pool.drained_since,
@@ -90,6 +98,7 @@ fn newer_of_two_remembered_states_counts() {
     let now = Instant::now();
     let with = |state| restart(&format!("80 http shop.example / shop unlimited - a {state}\n"), now, MINUTE);
     let maintenance = "30 30";
+
     for (state, goes_on) in [("served 20", true), ("outage 20", true), ("served 40", false), ("outage 40", false)] {
         for (own, learned) in [(maintenance, state), (state, maintenance)] {
             let next = with(own).next_with(&with(learned).routes, &roster(&[]), &PoolInputs::default(), now);
@@ -105,12 +114,14 @@ fn death_beside_a_drained_backend_stays_an_outage() {
     let shop = [app("shop", &["shop.example"], "/")];
     let mut drained = node(1, &shop).with(AppState::Draining);
     drained.apps[0].0.settings_mut().stays_drained = true;
+
     for end in [MemberState::Left, MemberState::Down] {
         let before = pools(&[drained.clone(), node(2, &shop)]);
         let witness = next(&before, &[drained.clone(), node(2, &shop).is(end)]);
         let saved = restart(&witness.known_routes((now, SystemTime::UNIX_EPOCH)), now, Duration::ZERO);
         let rest = [drained.clone()];
         let late = pools(&rest).next_with(&saved.routes, &roster(&rest), &inputs, now);
+
         for (balancer, pools) in [("witness", witness), ("restarted", saved), ("late", late)] {
             assert!(!next(&pools, &rest).routes[0].pool.is_in_maintenance(), "{end:?}, {balancer}");
         }
@@ -126,6 +137,7 @@ fn outage_outlasts_a_reboot_of_the_drained_backend() {
         let mut drained = node(1, &shop).with(AppState::Draining);
         drained.apps[0].0.settings_mut().stays_drained = true;
         let text = pools(&[drained.clone(), node(2, &shop)]).known_routes((now, SystemTime::UNIX_EPOCH));
+
         let mut pools = restart(&text, now, Duration::ZERO);
         let up = MemberState::Alive;
         let off = MemberState::Left;

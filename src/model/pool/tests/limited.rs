@@ -1,13 +1,13 @@
-//! Attacks on other sites by a backend whose pass names domains.
+//! Attacks on other sites by a backend whose pass is limited to certain domains.
 
 use super::*;
 
-/// The backend that was invited for `evil.com`.
+/// Creates the attacker: a backend that was invited only for `evil.com`.
 fn thief(apps: &[App]) -> Node {
     Node { domains: Some(&["evil.com"]), ..node(9, apps) }
 }
 
-/// Its application. The name is the smallest, which wins a tie.
+/// Creates the attacker's application. It has the smallest name, which wins a tie between claims.
 fn evil(protocol: Protocol, listen: u16) -> App {
     App { protocol, listen: port(listen), ..app("a", &["evil.com"], "/") }
 }
@@ -36,7 +36,7 @@ fn with_certificates(issued: &[&str]) -> PoolInputs {
     inputs
 }
 
-/// Returns the pools after each of `rosters` has followed the one before.
+/// Computes pools for each of the `rosters` in turn, and returns the last ones.
 fn after(rosters: &[&[Node]], inputs: &PoolInputs) -> Pools {
     rosters.iter().fold(Pools::default(), |last, nodes| next_with(&last, nodes, inputs))
 }
@@ -49,9 +49,11 @@ fn other_ports_must_be_listed() {
             let pools = after(&[&nodes], &inputs);
             assert!(pools.ports.is_empty() && refused(&pools)[0].contains("lb.allow does not list port 9100"));
         }
+
         for inputs in [listing(9100, &["evil.com"]), listing(9100, &[])] {
             assert!(after(&[&nodes], &inputs).stream(port(9100)).is_some());
         }
+
         assert!(pools(&[thief(&[evil(protocol, 443)])]).stream(port(443)).is_some());
     }
 }
@@ -64,8 +66,10 @@ fn tcp_claim_keeps_no_port_from_a_site() {
         assert_eq!(served(&after(&[&all], &inputs), "h.com", "/"), "web 1", "the balancer restarts");
         assert_eq!(served(&after(&[&all[1..], &all], &inputs), "h.com", "/"), "web 1", "the thief was first");
         assert_eq!(served(&after(&[&all[..1], &all[1..]], &inputs), "h.com", "/"), "web", "the site restarts");
+
         let down = [site.clone().is(MemberState::Down), all[1].clone()];
         assert_eq!(served(&after(&[&all[..1], &down], &inputs), "h.com", "/"), "web", "the site is down");
+
         let all = [site, thief(&[evil(Protocol::Tcp, 443)])];
         let waiting = after(&[&all[1..], &all], &with_certificates(&[]));
         assert!(matches!(waiting.stream(port(443)), Some(PortRoutes::Http(_))), "before the first certificate");
@@ -76,13 +80,15 @@ fn tcp_claim_keeps_no_port_from_a_site() {
 fn http_claim_keeps_no_port_from_an_unlimited_backend() {
     let all = [node(1, &[stream("db", Protocol::Tcp, 5432)]), thief(&[evil(Protocol::Http, 5432)])];
     assert_eq!(tcp(&after(&[&all[1..], &all], &listing(5432, &[])), 5432), "db 1");
-    // A certificate does not help, also not after the thief has left.
+
+    // A certificate does not win the port for the attacker, not even for the route that is kept after it has left.
     let inputs = with_certificates(&["evil.com"]);
     for listen in [80, 443] {
         let all = [node(1, &[stream("mail", Protocol::Tcp, listen)]), thief(&[evil(Protocol::Http, 80)])];
         assert_eq!(tcp(&after(&[&all[1..], &all], &inputs), listen), "mail 1");
         assert_eq!(tcp(&after(&[&all[1..], &all[..1]], &inputs), listen), "mail 1");
     }
+
     let local = node(1, &[App { port: port(443), ..stream("mail", Protocol::Tcp, 4430) }]);
     let all = [balancer(0, "10.0.0.1"), local, thief(&[evil(Protocol::Http, 80)])];
     assert!(after(&[&all], &inputs).stream(port(443)).is_none());
@@ -100,6 +106,7 @@ fn port_of_the_balancers_machine_is_not_reserved() {
         assert_eq!((served(&pools, "h.com", "/"), tcp(&pools, 5432)), ("web 1".into(), "db 1".into()));
         assert!(refused(&pools)[0].contains("is a listen port of the balancer"), "it would be a loop");
     }
+
     assert_eq!(served(&pools(&[lb, thief(&[evil(Protocol::Http, 80)])]), "evil.com", "/"), "a 9");
 }
 
@@ -108,6 +115,7 @@ fn gossip_address_blocks_no_application() {
     let site = node(1, &[web("web")]);
     let address = SocketAddr::new(site.ip, 8080);
     let made_up = Member { role: None, pass: None, offer: None, ..node(8, &[]).member() };
+
     for member in [thief(&[]).member(), made_up] {
         let members = vec![site.member(), Member { address, ..member }];
         let roster = Roster { cluster: "c".parse().unwrap(), me: NodeId(0), members };
@@ -126,6 +134,7 @@ fn same_name_shares_a_load_only_within_a_site() {
             let site = found(&pools, "h.com", "/").unwrap();
             let stolen = found(&pools, "evil.com", "/").unwrap().pick(client(), &[]).unwrap();
             assert!(site.app_uses() == 0 && !pools.has_healthy_besides(stolen.backend()));
+
             let _leases = [(); 3].map(|()| site.pick(client(), &[]).unwrap());
             assert_eq!(site.app_uses(), 3);
         }
@@ -139,6 +148,7 @@ fn limited_backend_is_no_member_for_clients() {
         node(2, &[]).at("203.0.113.2"),
         thief(&[]).at("203.0.113.9"),
     ]);
+
     let admits = |ip: &str| pools.admits(&pools.routes[0].pool, ip.parse().unwrap());
     assert!(admits("203.0.113.2") && !admits("203.0.113.9"));
 }
@@ -148,16 +158,19 @@ fn costly_changes_of_one_key_wait_and_those_of_another_do_not() {
     let mut pace = OfferPace::default();
     let began = Instant::now();
     let mut passed = 0;
+
     for tick in 0..600 {
         let now = began + tick * Duration::from_millis(100);
         let offer = |id, version: u32| node(id, &[app(&format!("a{version}"), &[], "/")]);
         let sent = Arc::new(roster(&[offer(1, tick), offer(2, tick / 10)]));
+
         let mut admitted = Arc::clone(&sent);
         let has_passed = pace.admit(&mut admitted, now).is_none();
         assert_eq!(admitted.members[1].offer, sent.members[1].offer);
         passed += u32::from(has_passed);
         pace.charge(Duration::from_millis(if has_passed && tick > 0 { 300 } else { 1 }), now);
     }
-    // A twentieth of the minute and of the burst.
+
+    // The key gets a twentieth of the minute and of the 10 s burst: 3.5 s of CPU time, or about 12 changes of 300 ms.
     assert!((11..=14).contains(&passed), "{passed}");
 }

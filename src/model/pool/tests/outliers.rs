@@ -46,6 +46,7 @@ fn only_near_backend_is_ejected_if_it_fails() {
         node.distance = Some(Duration::from_millis(ms));
         node.apps[0].0.settings_mut().policy = Some(PolicyName::Nearest);
     }
+
     let pool = with_outliers(&nodes, &[Severity::Requests]);
     assert!(shown(&pool) == "a 2 3" && pool.backends.iter().all(|backend| !backend.is_far));
 }
@@ -58,10 +59,12 @@ fn split_takes_half_of_one_section_and_spares_backups_and_a_broken_reference() {
         nodes[1].apps[0].0.settings_mut().priority = priority;
         split.open(&Section::of("POST", "/cart/1"), 0, None);
         let pool = pool_with(&nodes, Findings { splits: [(key(1), split)].into(), ..Findings::default() });
+
         let pick = |_| pool.pick_for_request(client(), None, Some(&Section::of("POST", path)), &[])?.split;
         let moved = (0..400).filter_map(pick).filter(|request| request.is_at_reference);
         moved.map(|request| request.finish(reference_fails)).fold(0, |count, ()| count + 1)
     };
+
     assert!((70..130).contains(&moved(0, "/cart?2", false)));
     assert_eq!([moved(0, "/", false), moved(1, "/cart", false), moved(0, "/cart", true)], [0, 0, 4]);
 }
@@ -79,6 +82,7 @@ fn route_in_maintenance_outlasts_its_node_until_that_is_removed() {
         pools = next_at(&pools, &[], &inputs, now);
         assert!(pools.routes[0].pool.is_in_maintenance());
     }
+
     inputs.removed.insert("n1".parse().unwrap());
     let removed = next_at(&pools, &[], &inputs, now);
     assert!(next_at(&removed, &[], &inputs, now + Duration::from_mins(1)).routes.is_empty());

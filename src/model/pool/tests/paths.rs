@@ -32,6 +32,7 @@ fn path_is_direct_only_within_lb_direct() {
     let at = |ip| node(1, &[web()]).at(ip);
     let [public, hidden] = [true, false].map(|is_public| Path::Tunnel { is_public });
     let direct = Path::Direct { fallback: None };
+
     for (lb, backend, networks, expected) in [
         ("10.0.0.9", at("10.0.0.1"), None, &direct),
         ("127.0.0.1", at("127.0.0.1"), None, &direct),
@@ -53,10 +54,12 @@ fn path_is_direct_only_within_lb_direct() {
             inputs.settings.direct = networks.split_whitespace().map(|network| network.parse().unwrap()).collect();
         }
         let real = SocketAddr::new(backend.ip, 8080);
+
         let pools = next_with(&Pools::default(), &[balancer(0, lb), backend], &inputs);
         let ((_, address), endpoint) = only(&pools);
         assert_eq!((&endpoint.path, endpoint.shown_address(*address)), (expected, real), "{lb} {real}");
-        // No node has a tunnel here, and that makes no path direct.
+
+        // No node has a tunnel in this test. A path that needs the tunnel must not become direct because of that.
         let is_tunnelled = *expected != direct;
         assert_eq!([is_alias(*address), endpoint.lacks_tunnel()], [is_tunnelled; 2], "{lb} {real}");
         assert_eq!(found(&pools, "h.com", "/").unwrap().backends[0].tunnel, endpoint.tunnel);
@@ -71,13 +74,16 @@ fn machines_with_one_address_have_their_own_endpoints() {
     let aliases = |pools: &Pools, nodes: &[Node]| -> Vec<SocketAddr> {
         nodes.iter().map(|node| pools.address_of(&node.member(), &web())).collect()
     };
+
     let first = next_with(&Pools::default(), &nodes, &inputs);
     assert_eq!((found(&first, "h.com", "/").unwrap().backends.len(), first.unhealthy()), (3, 0));
     let before = aliases(&first, &nodes);
+
     assert_eq!(aliases(&next_with(&Pools::default(), &nodes, &inputs), &nodes), before, "after a restart");
     let other = PoolInputs { machine: Machine { alias_secret: 1, ..Machine::default() }, ..inputs.clone() };
     assert_ne!(aliases(&next_with(&Pools::default(), &nodes, &other), &nodes), before, "with another secret");
-    // The second node with this name does not get the alias of the first, in whatever order they come.
+
+    // An endpoint keeps its alias when another one disappears, even if their nodes have the same name.
     nodes.remove(0);
     assert_eq!(aliases(&next_with(&first, &nodes, &inputs), &nodes), before[1..]);
 }
@@ -88,6 +94,7 @@ fn thousands_of_endpoints_keep_distinct_aliases() {
     let mut nodes: Vec<Node> = (1..=30).map(|id| node(id, &apps)).collect();
     let first = pools(&nodes);
     assert_eq!(first.endpoints.keys().map(|(_, alias)| alias).collect::<HashSet<_>>().len(), 3000);
+
     nodes.reverse();
     assert_eq!(next(&first, &nodes).addresses, first.addresses);
 }
@@ -98,8 +105,10 @@ fn alias_never_passes_to_another_endpoint() {
     let nodes: Vec<Node> = (1..=20).map(|id| node(id, &apps)).collect();
     let (early, late) = nodes.split_at(10);
     let aliases = |pools: &Pools| pools.addresses.values().copied().collect::<HashSet<_>>();
+
     let first = pools(early);
     assert!(!aliases(&first).is_disjoint(&aliases(&pools(late))), "some of these collide");
+
     let restarted = Pools { aliases: Arc::new(Aliases::parse(&first.aliases.to_string())), ..Pools::default() };
     for last in [&next(&first, &[]), &restarted] {
         let second = next(last, late);
@@ -114,19 +123,24 @@ fn alias_never_passes_to_another_endpoint() {
 fn blocked_port_uses_the_tunnel_until_it_opens() {
     let nodes = [node(1, &[web()])];
     let inputs = connected(&nodes);
+
     let direct = next_with(&Pools::default(), &nodes, &inputs);
     assert!(matches!(only(&direct).1.path, Path::Direct { fallback: Some(_) }));
     let lease = found(&direct, "h.com", "/").unwrap().pick(client(), &[]).unwrap();
+
     let connect_failures = Arc::new(HashMap::from([(key(1), ConnectFailure::Blocked)]));
     let blocked = next_with(&direct, &nodes, &PoolInputs { connect_failures, ..inputs.clone() });
     direct.update_loads(&blocked);
+
     let alias = only(&blocked).0.clone();
     assert_eq!((&only(&blocked).1.path, blocked.unhealthy()), (&Path::Blocked, 0));
     assert_eq!(lease.backend().load.health(), BackendHealth::Suspected);
     assert!(blocked.open().any(|open| open == (&alias, 1)), "a drain still waits for the open request");
     assert_eq!(only(&next(&blocked, &nodes)).1.path, Path::Blocked, "also without a tunnel");
+
     let new_port = [node(1, &[App { port: port(8081), ..web() }])];
     assert_eq!(only(&next_with(&blocked, &new_port, &inputs)).1.path, Path::Blocked);
+
     let open = next_with(&blocked, &nodes, &PoolInputs { open_ports: Arc::new([alias].into()), ..inputs });
     assert_eq!((only(&open).0, open.exposed.len()), (&key(1), 0));
 }
@@ -146,6 +160,7 @@ fn own_application_needs_no_tunnel() {
             crate::tunnel::LocalTarget { protocol: app.protocol, location: at.clone().into(), is_internal: false },
         )]));
         let me = Node { apps: vec![(app, AppState::Ready)], ..balancer(0, "203.0.113.9") };
+
         let pools = next_with(&Pools::default(), &[me], &PoolInputs { local_apps, ..PoolInputs::default() });
         let ((_, address), endpoint) = only(&pools);
         assert_eq!(endpoint.tunnel.is_none().then(|| address.to_string()).as_deref(), expected);
@@ -161,8 +176,10 @@ fn pass_limits_the_domains_of_applications() {
         app("any", &[], "/"),
         stream("udp", Protocol::Udp, 5000),
     ];
+
     let pools = pools(&[Node { domains: Some(&["a.com", "*.b.com"]), ..node(1, &apps) }]);
     assert_eq!((only(&pools).0.0.as_str(), pools.routes.len()), ("good", 3));
+
     let no_domain = "an application without a domain";
     let expected = [("any", no_domain), ("mixed", "evil.com"), ("udp", no_domain), ("wide", "*.a.com")]
         .map(|(app, claim)| format!("1 {app}: its node was invited only for a.com, *.b.com, not for {claim}"));
@@ -173,6 +190,7 @@ fn pass_limits_the_domains_of_applications() {
 fn nothing_may_name_an_alias() {
     let at_alias = node(1, &[App { port: port(7376), ..web() }]).at("127.77.1.2");
     let listed = |node: Node| Arc::new(vec![ListedApp { app: web(), backends: vec![node.listed()] }]);
+
     for (nodes, listed) in [
         (vec![at_alias.clone()], Arc::default()),
         (vec![node(1, &[stream("a", Protocol::Tcp, 7376)])], Arc::default()),
@@ -181,6 +199,7 @@ fn nothing_may_name_an_alias() {
     ] {
         let nodes = [vec![balancer(0, "127.0.0.1")], nodes].concat();
         let pools = next_with(&Pools::default(), &nodes, &PoolInputs { listed, ..PoolInputs::default() });
+
         assert_eq!(refused(&pools), ["1 a: port 7376 is reserved for the tunnel"]);
         assert!(pools.endpoints.is_empty());
     }
@@ -196,7 +215,7 @@ fn machine_behind_the_balancers_router_reserves_no_port() {
 #[test]
 fn open_requests_leave_the_former_address_of_a_node() {
     let first = pools(&[node(1, &[web()]).at("10.0.0.1")]);
-    // Its offer counts again only after it has answered at the new address.
+    // The node has moved and offers nothing yet: its offer counts again only after it has responded at the new address.
     first.update_loads(&next(&first, &[node(1, &[]).at("10.0.0.2")]));
     assert_eq!(only(&first).1.load.health(), BackendHealth::Suspected);
 }

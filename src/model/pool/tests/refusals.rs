@@ -7,6 +7,7 @@ fn claims_outside_of_lb_allow_are_refused() {
     let low = pools(&[node(1, &[stream("ssh", Protocol::Tcp, 22), stream("ok", Protocol::Tcp, 1024)])]);
     assert_eq!((tcp(&low, 22), tcp(&low, 1024)), ("nobody".to_owned(), "ok 1".to_owned()));
     assert_eq!(refused(&low), ["1 ssh: lb.allow does not let backends claim port 22"]);
+
     let rule = |domains: &[&str], ports: &[u16]| AllowRule {
         domains: domains.iter().map(|domain| domain.parse().unwrap()).collect(),
         ports: ports.iter().map(|number| port(*number)).collect(),
@@ -19,6 +20,7 @@ fn claims_outside_of_lb_allow_are_refused() {
         app("any", &[], "/"),
         stream("ssh", Protocol::Tcp, 22),
     ];
+
     let pools = next_with(&Pools::default(), &[node(1, &apps)], &inputs);
     let hosts: Vec<String> =
         pools.routes.iter().filter_map(|route| route.domain.as_ref().map(ToString::to_string)).collect();
@@ -46,6 +48,7 @@ fn allow_rule_applies_only_to_its_networks() {
     let inputs = PoolInputs { settings: PoolSettings { allow, ..PoolSettings::default() }, ..PoolInputs::default() };
     let apps = [app("a", &["a.com"], "/"), app("b", &["b.com"], "/")];
     let nodes = [node(1, &apps), node(2, &apps), node(3, &apps).at("fd00::3"), node(4, &apps).at("fd00:0:0:1::4")];
+
     let pools = next_with(&Pools::default(), &nodes, &inputs);
     assert_eq!((served(&pools, "a.com", "/"), served(&pools, "b.com", "/")), ("a 1".into(), "b fd00::3".into()));
     let refused = refused(&pools);
@@ -104,6 +107,7 @@ fn forbidden_address_is_never_used() {
             }
         }
     }
+
     let allowed = ["100.64.0.1", "192.168.0.1", "172.16.0.1", "fd00::1", "2001:db8::1", "203.0.113.1"];
     for ip in allowed {
         assert!(found(&pools(&[node(1, &[app("a", &["h.com"], "/")]).at(ip)]), "h.com", "/").is_some(), "{ip}");
@@ -121,18 +125,19 @@ fn offer_of_a_scrimp_port_is_refused() {
         ..Machine::default()
     };
     let inputs = PoolInputs { machine, ..PoolInputs::default() };
+
     for (ip, number, protocol, is_served) in [
-        // Ports of this balancer, at each of its addresses.
+        // The ports that this balancer has bound are refused at each of its addresses.
         ("10.0.0.9", 9377, Protocol::Tcp, false),
         ("10.1.0.9", 9377, Protocol::Tcp, false),
         ("10.1.0.9", 7377, Protocol::Udp, false),
         ("10.1.0.9", 9377, Protocol::Udp, true),
         ("10.1.0.9", 9378, Protocol::Tcp, true),
-        // Ports of another member. Only its gossip port is known.
+        // Of another member, only the gossip port is known, and so only that port is refused.
         ("10.0.0.8", 7377, Protocol::Tcp, false),
         ("10.0.0.8", 7377, Protocol::Udp, false),
         ("10.0.0.8", 9377, Protocol::Tcp, true),
-        // The gossip of a backend has no TCP port.
+        // A backend gossips only over UDP, so the same TCP port is free.
         ("10.0.0.1", 7377, Protocol::Udp, false),
         ("10.0.0.1", 7377, Protocol::Tcp, true),
     ] {
@@ -169,7 +174,7 @@ fn scrimp_port_is_refused_only_at_its_bound_address() {
         ("0.0.0.0", "10.0.0.1", true),
         ("::", "127.0.0.2", false),
         ("::", "fd00::9", false),
-        // A router has the advertised address.
+        // No interface has the advertised address, so it is a router's. It may forward to any address except loopback.
         ("10.0.0.9", "203.0.113.9", false),
         ("127.0.0.1", "203.0.113.9", true),
     ] {
@@ -199,11 +204,13 @@ fn application_on_its_listen_port_is_refused_beside_a_balancer() {
     let dns = App { port: port(53), listen: port(5353), ..stream("dns", Protocol::Udp, 53) };
     let other = App { port: port(5353), name: "other".parse().unwrap(), ..dns.clone() };
     let offers = [1, 2].map(|id| node(id, &[web.clone(), db.clone(), dns.clone(), other.clone()]));
-    // All balancers refuse it.
+
+    // Every balancer refuses the offers of node 1, not only the balancer on that node's machine.
     for me in ["10.0.0.9", "10.0.0.1"] {
         let mut nodes = vec![balancer(7, "10.0.0.1"), balancer(0, me)];
         nodes.extend(offers.clone());
         let pools = pools(&nodes);
+
         let own: Vec<String> = refused(&pools).into_iter().filter(|text| text.contains("both need port")).collect();
         assert_eq!(
             own,
@@ -214,7 +221,8 @@ fn application_on_its_listen_port_is_refused_beside_a_balancer() {
         let destinations = pools.endpoints.keys().map(|(app, address)| format!("{app} {address}"));
         assert!(destinations.clone().any(|one| one == "db 10.0.0.2:5432"), "{:?}", destinations.collect::<Vec<_>>());
     }
-    // A balancer that is down may come back at any time. One that has left is not expected.
+
+    // A balancer that is down still blocks the port, because it may come back at any time. One that has left does not.
     let with = |state| {
         let pools = pools(&[balancer(7, "10.0.0.1").is(state), node(1, std::slice::from_ref(&db))]);
         tcp(&pools, 5432)
@@ -237,14 +245,17 @@ fn port_of_a_local_application_stays_reserved_for_its_restart() {
     // Balancers on other machines serve both applications.
     let elsewhere = at(&Pools::default(), "10.0.0.9", &inputs, &[&local, &other], zero);
     assert_eq!((served(&elsewhere, "h", "/"), tcp(&elsewhere, 8080)), ("shop 1".to_owned(), "other 2".to_owned()));
+
     let here = at(&Pools::default(), "10.0.0.1", &inputs, &[&local, &other], zero);
     assert_eq!((served(&here, "h", "/"), tcp(&here, 8080)), ("shop 1".to_owned(), "nobody".to_owned()));
     assert!(here.ports.contains_key(&(port(8080), IpProtocol::Udp)), "the UDP port is free");
     assert_eq!(refused(&here), ["2 other: port 8080 is not opened on the balancer's machine: application shop has it"]);
-    // The backend may be at another address of the same machine.
+
+    // The port is also reserved if the backend uses another address of the balancer's machine.
     let machine = Machine { addresses: vec![local.ip], ..Machine::default() };
     let homed = PoolInputs { machine, ..PoolInputs::default() };
     assert_eq!(tcp(&at(&Pools::default(), "10.0.0.9", &homed, &[&local, &other], zero), 8080), "nobody");
+
     // When the backend is gone, its port stays reserved for 30 s.
     for gone in [None, Some(local.clone().is(MemberState::Left)), Some(local.clone().is(MemberState::Down))] {
         let nodes: Vec<&Node> = gone.iter().chain([&other]).collect();
@@ -254,7 +265,8 @@ fn port_of_a_local_application_stays_reserved_for_its_restart() {
         assert_eq!(tcp(&later, 8080), "nobody");
         let over = at(&later, "10.0.0.1", &inputs, &nodes, Duration::from_secs(31));
         assert_eq!(tcp(&over, 8080), "other 2");
-        // The route of the application that has left stays longer.
+
+        // Only the kept route of the application that has left may still need a recheck, when it expires.
         assert!(over.recheck_at.is_none_or(|at| at == start + Duration::from_secs(61)), "{:?}", over.recheck_at);
     }
 }
@@ -265,6 +277,7 @@ fn failover_keeps_port_80_from_tcp_and_local_applications() {
     let inputs = PoolInputs { settings, ..PoolInputs::default() };
     let local = App { port: port(80), listen: port(443), ..app("local", &[], "/") };
     let nodes = [balancer(0, "10.0.0.2"), node(1, &[stream("raw", Protocol::Tcp, 80)]), node(2, &[local])];
+
     let pools = next_with(&Pools::default(), &nodes, &inputs);
     let reason = "port 80 is needed for the readiness checks of balancers, because [lb.dns] or [lb.floating-ip] is set";
     assert_eq!(refused(&pools), [format!("1 raw: {reason}"), format!("2 local: {reason}")]);

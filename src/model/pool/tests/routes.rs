@@ -12,6 +12,7 @@ fn exact_host_wins_over_wildcard_and_any() {
         app("any", &[], "/"),
     ];
     let pools = pools(&[node(1, &apps)]);
+
     assert_eq!(served(&pools, "www.example.com", "/"), "exact 1");
     assert_eq!(served(&pools, "x.example.com", "/"), "wide 1");
     assert_eq!(served(&pools, "x.y.example.com", "/"), "wide 1");
@@ -32,6 +33,7 @@ fn longest_path_prefix_wins_within_a_host() {
         app("any", &[], "/only/any"),
     ];
     let pools = pools(&[node(1, &apps)]);
+
     assert_eq!(served(&pools, "a.com", "/api/v2"), "api 1");
     assert_eq!(served(&pools, "a.com", "/api/v2/x/y"), "deep 1");
     assert_eq!(served(&pools, "a.com", "/apix"), "wild 1", "the exact host has no such path");
@@ -58,6 +60,7 @@ fn backend_serves_only_routes_that_it_offers() {
     assert_eq!(served(&pools, "both.com", "/"), "a 1 2");
     assert_eq!(served(&pools, "new.com", "/"), "a 2");
     assert!(pools.refused.is_empty());
+
     // All routes of one application at one address share one load.
     let load = |host| Arc::as_ptr(&found(&pools, host, "/").unwrap().backends[0].load);
     assert_eq!(load("old.com"), load("both.com"));
@@ -72,6 +75,7 @@ fn routes_with_the_same_backends_share_a_pool() {
     };
     let apps = [of(0), of(1), of(2)];
     let pools = pools(&[node(1, &apps), node(2, &apps)]);
+
     let first = found(&pools, "d0.com", "/").unwrap();
     assert!((0..300).step_by(3).all(|i| Arc::ptr_eq(first, found(&pools, &format!("d{i}.com"), "/").unwrap())));
     assert!(!Arc::ptr_eq(first, found(&pools, "d1.com", "/").unwrap()));
@@ -82,13 +86,16 @@ fn route_stays_with_its_first_application() {
     let a = app("a", &["h.com"], "/");
     let b = app("b", &["h.com"], "/");
     let both = [node(1, std::slice::from_ref(&a)), node(2, std::slice::from_ref(&b))];
+
     let smallest = pools(&both);
     assert_eq!(served(&smallest, "h.com", "/"), "a 1");
     assert_eq!(refused(&smallest), ["2 b: h.com:80/ belongs to application a"]);
+
     let b_first = pools(&[node(2, &[b])]);
     let later = next(&b_first, &both);
     assert_eq!(served(&later, "h.com", "/"), "b 2");
     assert_eq!(refused(&later), ["1 a: h.com:80/ belongs to application b"]);
+
     // The first application keeps the route while a node offers it, even if that node is draining.
     let draining = next(&later, &[both[0].clone(), both[1].clone().with(AppState::Draining)]);
     assert_eq!(served(&draining, "h.com", "/"), "b");
@@ -103,7 +110,8 @@ fn node_that_is_down_loses_contested_routes() {
     let after = next(&b_first, &[down.clone(), other.clone()]);
     assert_eq!(served(&after, "h.com", "/"), "z 1");
     assert!(after.refused.is_empty(), "{:?}", after.refused);
-    // It also loses the choice between HTTP and TCP for a port.
+
+    // A node that is down also loses the choice between HTTP and TCP for a port.
     let tcp_first = pools(&[node(2, &[stream("b", Protocol::Tcp, 80)])]);
     let down = node(2, &[stream("b", Protocol::Tcp, 80)]).is(MemberState::Down);
     assert_eq!(served(&next(&tcp_first, &[down, other]), "h.com", "/"), "z 1");
@@ -125,6 +133,7 @@ fn http_and_tcp_cannot_share_a_port() {
     let smallest = pools(&both);
     assert_eq!(served(&smallest, "x", "/"), "h 2");
     assert_eq!(refused(&smallest), ["1 t: port 80 is already served with another protocol"]);
+
     let later = next(&pools(&both[..1]), &both);
     assert_eq!(tcp(&later, 80), "t 1");
     assert_eq!(refused(&later), ["2 h: port 80 is already served with another protocol"]);
@@ -140,6 +149,7 @@ fn udp_and_tcp_can_share_a_port_number() {
         matches!(pools_both.ports.get(&(port(5353), IpProtocol::Udp)), Some(PortRoutes::Udp(pool)) if shown(pool) == "dns-u 1")
     );
     assert_eq!(refused(&pools_both), ["2 other: UDP port 5353 belongs to application dns-u"]);
+
     let two = pools(&[node(1, &[stream("a", Protocol::Tcp, 5000)]), node(2, &[stream("b", Protocol::Tcp, 5000)])]);
     assert_eq!(refused(&two), ["2 b: TCP port 5000 belongs to application a"]);
 }
@@ -149,14 +159,17 @@ fn unchanged_pool_is_reused_and_continues_its_turn() {
     let nodes = [node(1, &[app("a", &["h.com", "i.com"], "/")]), node(2, &[app("a", &["h.com", "i.com"], "/")])];
     let first = pools(&nodes);
     assert_eq!(pick(&first, "h.com"), 1);
+
     let second = next(&first, &nodes);
     assert!(Arc::ptr_eq(found(&first, "h.com", "/").unwrap(), found(&second, "h.com", "/").unwrap()));
+
     // A new route with the same backends shares the pool, even if it sorts first.
     let more: Vec<Node> = [1, 2].map(|id| node(id, &[app("a", &["a.com", "h.com", "i.com"], "/")])).into();
     let third = next(&second, &more);
     assert!(Arc::ptr_eq(found(&first, "h.com", "/").unwrap(), found(&third, "a.com", "/").unwrap()));
     assert_eq!(pick(&third, "a.com"), 2);
-    // With one more backend, the pool is new but continues the turn.
+
+    // With one more backend, the pool is new, but round robin continues at its position.
     let three = [&more[..], &[node(3, &[app("a", &["h.com"], "/")])]].concat();
     let fourth = next(&third, &three);
     assert_eq!([pick(&fourth, "h.com"), pick(&fourth, "h.com"), pick(&fourth, "h.com")], [1, 2, 3]);
@@ -172,8 +185,10 @@ fn application_policy_wins_over_balancer_policy() {
     };
     let nodes = [node(1, &[named, app("plain", &["p.com"], "/")])];
     let pools = next_with(&Pools::default(), &nodes, &inputs);
+
     let policy = |pools: &Pools, host| found(pools, host, "/").unwrap().balancer.policy();
     assert_eq!((policy(&pools, "h.com"), policy(&pools, "p.com")), (PolicyName::Hash, PolicyName::TwoChoices));
+
     let changed = next(&pools, &nodes);
     assert_eq!(policy(&changed, "p.com"), PolicyName::RoundRobin);
 }
@@ -188,6 +203,7 @@ fn order_of_members_does_not_matter() {
             )
         })
         .collect();
+
     let forward = pools(&nodes);
     nodes.reverse();
     let backward = pools(&nodes);
@@ -201,6 +217,7 @@ fn domains_of_tls_and_udp_applications_are_ignored() {
     let odd = App { domains: domains.clone(), ..stream("t", Protocol::Tls, 5000) };
     let pools_odd = pools(&[node(1, &[odd])]);
     assert_eq!((pools_odd.routes.len(), tcp(&pools_odd, 5000)), (1, "t 1".to_owned()));
+
     let odd = App { domains, ..stream("u", Protocol::Udp, 5000) };
     assert_eq!(pools(&[node(1, &[odd])]).routes.len(), 1);
 }
@@ -217,18 +234,22 @@ fn tcp_applications_share_a_port_by_server_name() {
         Some(PortRoutes::Tcp(routes)) => routes.find(name).map(|pool| shown(pool)).unwrap_or_default(),
         _ => "not tcp".to_owned(),
     };
+
     assert_eq!(found(&by_name, Some("db.a.com")), "exact 1");
     assert_eq!(found(&by_name, Some("x.y.a.com")), "wide 1");
     assert_eq!(found(&by_name, Some("b.com")), "wide 1");
     for unknown in [Some("a.com"), Some("x.b.com"), None] {
         assert_eq!(found(&by_name, unknown), "", "{unknown:?}");
     }
+
     let with_any = next(&by_name, &[node(1, &apps), node(2, &[stream("any", Protocol::Tcp, 5000)])]);
     assert_eq!(found(&with_any, Some("db.a.com")), "exact 1");
     assert_eq!((found(&with_any, Some("c.com")), found(&with_any, None)), ("any 2".to_owned(), "any 2".to_owned()));
+
     let clash = next(&by_name, &[node(1, &apps), node(2, &[named("late", &["b.com"])])]);
     assert_eq!(refused(&clash), ["2 late: b.com on TCP port 5000 belongs to application wide"]);
     assert!(matches!(with_any.stream(port(5000)), Some(PortRoutes::Tcp(routes)) if routes.is_by_name()));
+
     let alone = pools(&[node(1, &[stream("any", Protocol::Tcp, 5000)])]);
     assert!(matches!(alone.stream(port(5000)), Some(PortRoutes::Tcp(routes)) if !routes.is_by_name()));
 }
@@ -242,6 +263,7 @@ fn pools_can_have_900_routes() {
         })
         .collect();
     let nodes: Vec<Node> = (1..=10).map(|id| node(id, &apps)).collect();
+
     let first = pools(&nodes);
     let second = next(&first, &nodes[..9]);
     assert_eq!(second.routes.len(), 900);
@@ -257,13 +279,17 @@ fn http_route_outlives_its_last_backend_by_a_minute() {
     let at = |last: &Pools, nodes: &[Node], seconds| {
         next_at(last, nodes, &PoolInputs::default(), start + Duration::from_secs(seconds))
     };
+
     let gone = at(&first, &[], 10);
     assert_eq!((served(&gone, "h.com", "/"), tcp(&gone, 5432)), ("web".to_owned(), "nobody".to_owned()));
     assert_eq!(gone.recheck_at, Some(start + Duration::from_secs(70)));
+
     let later = at(&gone, &[], 69);
     assert_eq!(served(&later, "h.com", "/"), "web");
     assert_eq!((at(&later, &[], 70).routes.len(), at(&later, &[], 70).ports.len()), (0, 0));
-    // The route continues if its application returns, and begins a new minute when that leaves again.
+
+    // The route continues if its application returns. When the application leaves again, the route stays for another
+    // minute.
     let back = at(&later, &[node(2, &[web])], 69);
     assert_eq!((served(&back, "h.com", "/"), back.routes.len()), ("web 2".to_owned(), 1));
     assert_eq!(served(&at(&back, &[], 100), "h.com", "/"), "web");
@@ -274,6 +300,7 @@ fn route_outlives_its_last_backend_although_another_site_has_an_application_of_t
     let mine = node(1, &[app("web", &["a.com"], "/")]);
     let other = node(2, &[app("web", &["b.com"], "/")]);
     let both = pools(&[mine.clone(), other.clone()]);
+
     let gone = next(&both, std::slice::from_ref(&other));
     assert_eq!([served(&gone, "a.com", "/"), served(&gone, "b.com", "/")], ["web", "web 2"]);
     assert_eq!(served(&next(&gone, &[mine, other]), "a.com", "/"), "web 1");
@@ -288,17 +315,20 @@ fn route_returns_to_the_application_that_was_gone_for_some_minutes() {
     let at = |last: &Pools, nodes: &[Node], seconds| {
         next_at(last, nodes, &PoolInputs::default(), start + Duration::from_secs(seconds))
     };
+
     let both = [owner, other.clone()];
     let taken = at(&at(&first, &both, 1), std::slice::from_ref(&other), 10);
     assert_eq!(served(&taken, "h.com", "/"), "a-test 1");
     let taken = at(&taken, std::slice::from_ref(&other), 20);
+
     let starting = [both[0].clone().with(AppState::Starting), other.clone()];
     assert_eq!(served(&at(&taken, &starting, 600), "h.com", "/"), "a-test 1");
     let down = both.clone().map(|node| node.is(MemberState::Down));
     assert_eq!(served(&at(&taken, &down, 600), "h.com", "/"), "a-test");
     assert_eq!(served(&at(&taken, &both, 609), "h.com", "/"), "shop 2");
     assert_eq!(served(&at(&taken, &both, 611), "h.com", "/"), "a-test 1");
-    // From then on, it keeps the route.
+
+    // Once the application has reclaimed its route, it keeps it.
     let back = at(&taken, &both, 609);
     assert_eq!(served(&at(&back, &both, 2000), "h.com", "/"), "shop 2");
 }
@@ -306,12 +336,15 @@ fn route_returns_to_the_application_that_was_gone_for_some_minutes() {
 #[test]
 fn routes_without_backends_give_way() {
     let first = pools(&[node(1, &[app("web", &["h.com"], "/"), app("api", &["h.com"], "/api")])]);
-    // The application is still there, without its route.
+
+    // The node still offers the application, but for another domain. So the old route is dropped at once.
     let moved = next(&first, &[node(1, &[app("web", &["i.com"], "/"), app("api", &["h.com"], "/api")])]);
     assert_eq!([served(&moved, "h.com", "/"), served(&moved, "h.com", "/api")], ["nobody", "api 1"]);
+
     // Another application takes the route.
     let taken = next(&first, &[node(2, &[app("new", &["h.com"], "/")])]);
     assert_eq!([served(&taken, "h.com", "/"), served(&taken, "h.com", "/api")], ["new 2", "api"]);
+
     // Another application takes the port for TCP.
     let tcp_port = next(&first, &[node(2, &[stream("db", Protocol::Tcp, 80)])]);
     assert_eq!((tcp(&tcp_port, 80), tcp_port.routes.len()), ("db 2".to_owned(), 1));
@@ -342,14 +375,18 @@ fn host_with_certificate_is_served_on_443_too() {
     ];
     let inputs = secure(&["a.com", "*.files.com"], &["a.com"]);
     let pools = next_with(&Pools::default(), &[node(1, &apps)], &inputs);
+
     assert_eq!(ports(&pools, "a.com", "/"), "80:web 443:web 8080:admin");
     assert_eq!(ports(&pools, "b.com", "/"), "80:web");
     assert_eq!(ports(&pools, "x.files.com", "/"), "80:files 443:files");
     assert_eq!(ports(&pools, "c.com", "/any"), "80:any");
+
     let redirects = |host| pools.redirects(port(80), port(443), host, &RequestPath::read("/x?y"));
     assert!(redirects("a.com") && !redirects("b.com") && !redirects("x.files.com"));
-    // The copies end with the certificates.
+
+    // Without the certificates, the routes are no longer copied to port 443.
     assert_eq!(ports(&next(&pools, &[node(1, &apps)]), "a.com", "/"), "80:web 8080:admin");
+
     // Clients without a host name need a certificate for the balancer's address.
     let has_address =
         PoolInputs { secure_hosts: SecureHosts { has_address: true, ..SecureHosts::default() }, ..inputs };
@@ -361,6 +398,7 @@ fn route_on_443_stays_with_its_first_application() {
     let own = node(2, &[App { listen: port(443), ..app("own", &["a.com"], "/") }]);
     let both = [node(1, &[app("web", &["a.com"], "/")]), own];
     let inputs = secure(&["a.com"], &["a.com"]);
+
     for (first, served, loser) in [(0, "80:web 443:web", "own"), (1, "80:web 443:own", "web")] {
         let pools = next_with(&next_with(&Pools::default(), &both[first..=first], &inputs), &both, &inputs);
         assert_eq!(ports(&pools, "a.com", "/"), served);
@@ -391,7 +429,9 @@ fn site_with_a_certificate_keeps_both_ports_in_any_order() {
             for first in [&both[..0], &both[..1], &both[1..]] {
                 let pools = next_with(&next_with(&Pools::default(), first, &issued()), &both, &issued());
                 assert!(ports(&pools, "a.com", "/").ends_with("443:web") && refused_apps(&pools) == ["mail"]);
-                // The site's backend restarts, and then stays away.
+
+                // While the site's backend restarts, the site keeps the port. After a minute without it, the TCP
+                // application gets the port.
                 let now = Instant::now();
                 let kept = next_at(&pools, &both[1..], &issued(), now);
                 assert_eq!(refused_apps(&kept), ["mail"]);
@@ -401,6 +441,7 @@ fn site_with_a_certificate_keeps_both_ports_in_any_order() {
             }
         }
     }
+
     let udp = [node(1, &[app("web", &["a.com"], "/"), stream("quic", Protocol::Udp, 443)])];
     assert!(next_with(&Pools::default(), &udp, &issued()).refused.is_empty());
 }
@@ -429,6 +470,7 @@ fn copied_route_is_kept_as_long_as_its_original() {
     let inputs = secure(&["a.com"], &["a.com"]);
     let present = next_with(&Pools::default(), &[node(1, &[app("web", &["a.com"], "/")])], &inputs);
     let now = Instant::now();
+
     let kept = next_at(&present, &[], &inputs, now);
     assert_eq!(ports(&kept, "a.com", "/"), "80:web 443:web");
     assert_eq!(ports(&next_at(&kept, &[], &PoolInputs::default(), now), "a.com", "/"), "80:web");
@@ -443,12 +485,15 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
         let inputs = PoolInputs { listed: Arc::new(vec![listed]), ..PoolInputs::default() };
         next_with(last, &[balancer(0, "10.0.0.9")], &inputs)
     };
-    // The route stands without a backend.
+
+    // The route of a listed application exists even without a backend.
     let empty = served(&Pools::default(), &[]);
     assert_eq!(tcp(&empty, 22), "a");
+
     let local = node(1, std::slice::from_ref(&ssh)).at("127.0.0.1");
     let pools = served(&empty, &[local, node(2, std::slice::from_ref(&ssh))]);
     assert_eq!((tcp(&pools, 22), refused(&pools)), ("a 2 1".to_owned(), vec![]));
+
     // A list must not lead back to the balancer.
     let own = node(1, &[App { port: port(22), ..ssh.clone() }]).at("127.0.0.1");
     let pools = served(&empty, &[own]);
@@ -458,7 +503,8 @@ fn listed_backends_need_no_permission_and_may_be_on_this_machine() {
 
 #[test]
 fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
-    // The example of unload: weights 30 and 20 with priority 1, and a backup with priority 10.
+    // Two backends with priority 1 and the weights 30 and 20, and two backups. The numbers follow an example of the
+    // project `unload`.
     let weighted = |id, weight: u16, priority| {
         let app = App { weight: weight.try_into().unwrap(), ..app("web", &[], "/") };
         (node(id, &[app]), priority)
@@ -474,16 +520,20 @@ fn backups_get_requests_that_no_backend_of_higher_priority_takes() {
         let inputs = PoolInputs { listed: Arc::new(vec![listed]), ..PoolInputs::default() };
         next_with(last, &[balancer(0, "10.0.0.9")], &inputs)
     };
+
     let pools = served(&Pools::default(), [true; 4]);
     let pool = Arc::clone(found(&pools, "h", "/").unwrap());
     let pick = |tried: &[SocketAddr]| pool.pick(client(), tried).map(|lease| lease.backend().address);
     let at = |id: u8| SocketAddr::from(([10, 0, 0, id], 8080));
+
     let picked: Vec<_> = (0..9).filter_map(|_| pick(&[])).collect();
     let count = |id| picked.iter().filter(|address| **address == at(id)).count();
     assert_eq!([1, 2, 3, 4].map(count), [5, 4, 0, 0], "{picked:?}");
+
     let tried = [at(1), at(2), at(3), at(4)];
     assert_eq!([1, 2, 3, 4].map(|tries| pick(&tried[..tries])), [Some(at(2)), Some(at(3)), Some(at(4)), None]);
-    // A backup that answers comes before a suspected backend of higher priority.
+
+    // A healthy backup comes before a suspected backend of higher priority.
     let pools = served(&pools, [false, false, true, true]);
     assert_eq!(shown(found(&pools, "h", "/").unwrap()), "web 3");
     assert!(!found(&pools, "h", "/").unwrap().is_last_resort);
@@ -496,6 +546,7 @@ fn starting_backend_decides_policy_but_not_compression() {
     let old = app("web", &[], "/");
     let mut new = old.clone();
     *new.settings_mut() = AppSettings { policy: Some(PolicyName::Hash), compress: true, ..AppSettings::default() };
+
     for (state, compress) in [(AppState::Starting, false), (AppState::Ready, true)] {
         let pools = pools(&[node(1, std::slice::from_ref(&old)), node(2, std::slice::from_ref(&new)).with(state)]);
         let pool = found(&pools, "h.com", "/").unwrap();
@@ -512,6 +563,7 @@ fn remembered_route_takes_no_port_that_the_balancer_needs() {
         let known = Pools::with_known_routes(&format!("{route} - retired 0 0"), (now, SystemTime::UNIX_EPOCH));
         next_at(&known, nodes, inputs, now)
     };
+
     let waiting = secure(&["a.com"], &[]);
     for (route, inputs, has_https) in [
         ("443 tcp * / mail unlimited", &issued(), true),
@@ -524,9 +576,11 @@ fn remembered_route_takes_no_port_that_the_balancer_needs() {
             assert_eq!(routes.iter().any(|route| route.https == AutoHttps::Copy), has_https, "{route}");
         }
     }
+
     let dead =
         Pools::with_known_routes("443 http a.com / web unlimited - dead outage 0", (now, SystemTime::UNIX_EPOCH));
     assert!(next_at(&dead, &[site], &issued(), now).routes.iter().all(|route| route.https != AutoHttps::Copy));
+
     let mut failover = PoolInputs::default();
     failover.settings.keeps_port_80 = true;
     assert!(after("80 tcp * / mail unlimited", &[], &failover).routes.is_empty());
