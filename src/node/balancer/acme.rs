@@ -14,14 +14,18 @@ use tracing::warn;
 use super::failover::Handle;
 use crate::Node;
 
-/// Prepares the ACME client. Returns `None` if automatic HTTPS is off or the cluster has no key: the balancers derive
-/// their common keys from it.
-pub(crate) fn prepare(config: &Config) -> Option<Https> {
+/// Prepares the ACME client. Returns `None` if automatic HTTPS is off, or if there is no cluster key, from which the
+/// balancers derive the keys that they share.
+pub(super) fn prepare(config: &Config) -> Option<Https> {
     let settings = config.lb.https.as_ref()?;
-    let generate = config.lb.generate.as_ref().filter(|_| config.lb.mode == scrimp_config::Mode::Generate);
-    let serves_https =
-        generate.is_none_or(|generate| matches!(generate.template, TemplateSource::Nginx | TemplateSource::Haproxy));
-    if settings.mode == Mode::Auto && (config.node.bind.ip().is_loopback() || !serves_https) {
+
+    let template = match &config.lb.generate {
+        Some(generate) if config.lb.mode == scrimp_config::Mode::Generate => Some(&generate.template),
+        _ => None,
+    };
+    let serves_https = matches!(template, None | Some(TemplateSource::Nginx | TemplateSource::Haproxy));
+    let is_local_only = config.node.bind.ip().is_loopback();
+    if settings.mode == Mode::Auto && (is_local_only || !serves_https) {
         return None;
     }
     if config.cluster.keys.is_empty() {
@@ -33,9 +37,9 @@ pub(crate) fn prepare(config: &Config) -> Option<Https> {
     Some(Https::new(settings, &config.cluster.keys, &config.cluster.name, &config.state))
 }
 
-/// Starts the tasks that order certificates, store them and exchange them with the other balancers. `files` are the
-/// certificates from files.
-pub(crate) fn start(
+/// Starts the tasks that order certificates, store them and exchange them with the other balancers. `files` describes
+/// the configured certificate files.
+pub(super) fn start(
     https: Https,
     node: &mut Node,
     sources: &mut scrimp_admin::Sources,
@@ -45,7 +49,9 @@ pub(crate) fn start(
 ) -> anyhow::Result<()> {
     sources.https = Some(https.report());
     sources.https_counters = Some(https.counters());
-    let (inbox, documents, closed) = (https.inbox(), https.documents(), node.closed.clone());
+
+    let inbox = https.inbox();
+    let documents = https.documents();
     if let Some(certificates) = node.old.as_ref().and_then(|(_, old)| old.certificates.as_ref()) {
         inbox
             .restore(certificates.as_bytes())
@@ -65,6 +71,6 @@ pub(crate) fn start(
     let roster = node.gossip.roster.clone();
     let records_added = failover.records_added.subscribe();
     let inputs = scrimp_acme::Sources { pools, files, roster, addresses, dns, records_added };
-    node.spawn(https.run(inputs, closed));
+    node.spawn(https.run(inputs, node.closed.clone()));
     Ok(())
 }

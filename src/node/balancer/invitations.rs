@@ -21,47 +21,71 @@ const REMOVALS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval in which old refusals are taken out of the status.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Starts to answer requests for invitations. Returns the channel for them.
-pub(crate) fn serve(node: &mut Node, seen: SeenInvitations) -> mpsc::Sender<InvitationRequest> {
-    let (requests, mut received) = mpsc::channel::<InvitationRequest>(REQUESTS_MAX);
-    let (inviter, mut credentials) = (Arc::clone(&node.gossip.inviter), node.gossip.credentials.subscribe());
-    node.spawn_until_closed(async move {
-        inviter.update();
-        while !matches!(timeout(UPDATE_INTERVAL, credentials.changed()).await, Ok(Err(_))) {
-            inviter.update();
-        }
-    });
-    let (inviter, mut state) = (Arc::clone(&node.gossip.inviter), node.balancers.own());
-    let is_known = CancellationToken::new();
-    let announce = is_known.clone();
-    node.spawn_until_closed(async move {
-        if state.wait_for(|state| state.knows_removals).await.is_ok() {
-            inviter.set_removals_known();
-            announce.cancel();
-        }
-    });
+/// Starts to handle requests for invitations. Returns the channel for them.
+pub(super) fn serve(node: &mut Node, seen: SeenInvitations) -> mpsc::Sender<InvitationRequest> {
+    update_inviter(node);
+    let removals_known = announce_removals(node);
+
+    let (sender, mut requests) = mpsc::channel(REQUESTS_MAX);
     let inviter = Arc::clone(&node.gossip.inviter);
-    // A configured address is the only one that an invitation names.
-    let bind = Some(node.config.node.bind).filter(|_| node.config.node.finds_address());
     let floating = node.floating.subscribe();
+
+    // An invitation lists the machine's reachable addresses, unless the user has configured the one to advertise.
+    let bind = node.config.node.finds_address().then_some(node.config.node.bind);
+
     node.spawn_until_closed(async move {
-        while let Some(request) = received.recv().await {
+        while let Some(request) = requests.recv().await {
             match request {
-                InvitationRequest::Create(terms, answer) => {
+                InvitationRequest::Create(terms, reply) => {
                     if let Terms::Reusable(name, ..) = &terms {
                         seen.add(name);
-                        let _ = timeout(REMOVALS_TIMEOUT, is_known.cancelled()).await;
+                        let _ = timeout(REMOVALS_TIMEOUT, removals_known.cancelled()).await;
                     }
-                    let local =
-                        bind.and_then(|bind| reachable_addresses(bind, &floating.get()).ok()).unwrap_or_default();
-                    let _ = answer.send(inviter.create(terms, &local).map(|invitation| invitation.to_string()));
+
+                    let addresses = bind.and_then(|bind| reachable_addresses(bind, &floating.get()).ok());
+                    let invitation = inviter.create(terms, &addresses.unwrap_or_default());
+                    let _ = reply.send(invitation.map(|invitation| invitation.to_string()));
                 }
-                InvitationRequest::List(answer) => drop(answer.send(inviter.list())),
-                InvitationRequest::Revoke(id, answer) => {
-                    let _ = answer.send(inviter.revoke(id.as_deref()));
+                InvitationRequest::List(reply) => {
+                    let _ = reply.send(inviter.list());
+                }
+                InvitationRequest::Revoke(id, reply) => {
+                    let _ = reply.send(inviter.revoke(id.as_deref()));
                 }
             }
         }
     });
-    requests
+    sender
+}
+
+/// Starts a task that updates the inviter after each change of the keys, and every [`UPDATE_INTERVAL`].
+fn update_inviter(node: &mut Node) {
+    let inviter = Arc::clone(&node.gossip.inviter);
+    let mut credentials = node.gossip.credentials.subscribe();
+
+    node.spawn_until_closed(async move {
+        loop {
+            inviter.update();
+            if let Ok(Err(_closed)) = timeout(UPDATE_INTERVAL, credentials.changed()).await {
+                break;
+            }
+        }
+    });
+}
+
+/// Starts a task that notifies the inviter when this balancer knows the list of removals. The returned token is cancelled
+/// right after that.
+fn announce_removals(node: &mut Node) -> CancellationToken {
+    let inviter = Arc::clone(&node.gossip.inviter);
+    let mut state = node.balancers.own();
+    let removals_known = CancellationToken::new();
+
+    let announcement = removals_known.clone();
+    node.spawn_until_closed(async move {
+        if state.wait_for(|state| state.knows_removals).await.is_ok() {
+            inviter.set_removals_known();
+            announcement.cancel();
+        }
+    });
+    removals_known
 }

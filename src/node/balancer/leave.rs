@@ -130,23 +130,31 @@ impl Task {
         shutdown: CancellationToken,
     ) {
         let mut others = self.balancers.others();
-        let (mut shown, mut announced, mut is_stopping) = (Stage::Staying, None, false);
+        let mut shown = Stage::Staying;
+        let mut announced = None;
+        let mut is_stopping = false;
+
         loop {
             let reaction = self.notices.get_and_update().reaction;
             let facts = self.facts(reaction, &others.get_and_update());
             let stage = leave.update(&facts, Instant::now());
-            // Without a failover, a notice still tells other health checks to send the clients elsewhere.
-            let is_leaving = stage.is_leaving() || stage == Stage::Unmanaged && reaction == Some(Reaction::Drain);
+
+            // Without a failover, a termination notice still makes the balancer not ready, so that an external health
+            // check sends the clients elsewhere.
+            let has_unmanaged_notice = stage == Stage::Unmanaged && reaction == Some(Reaction::Drain);
+            let is_leaving = stage.is_leaving() || has_unmanaged_notice;
             if announced.replace(is_leaving) != Some(is_leaving) {
                 self.announce(is_leaving).await;
             }
             self.closes_connections.send_if_new(stage.is_leaving());
             self.drain.send_if_new(leave.drain());
-            if std::mem::replace(&mut shown, stage) != stage {
+            if stage != shown {
+                shown = stage;
                 self.show(stage);
             }
             self.stopping.send_if_new(is_stopping.then_some(stage));
-            requests.answer(stage);
+            requests.reply_to_waiting(stage);
+
             tokio::select! {
                 () = shutdown.cancelled() => break,
                 () = self.stop.cancelled(), if !is_stopping => {
@@ -160,7 +168,9 @@ impl Task {
                 () = sleep_until(stage.waits_until()) => {}
             }
         }
-        [LEAVING, LEFT].into_iter().for_each(Kind::clear);
+
+        LEAVING.clear();
+        LEFT.clear();
         self.announce(true).await;
     }
 
@@ -196,12 +206,18 @@ impl Task {
             Stage::Staying => info!("this balancer stays"),
             Stage::Last => info!("{LAST_TEXT}"),
             Stage::Gone => info!("{GONE_TEXT}"),
-            _ => progress.iter().for_each(|text| info!("{text}")),
+            _ => {
+                if let Some(message) = &progress {
+                    info!("{message}");
+                }
+            }
         }
         LEAVING.set(progress.as_deref().map(problem));
-        let left = problem(GONE_TEXT);
-        let left =
-            if self.drain.get().is_some() { left.with_remedy("run `scrimp undrain` to bring it back") } else { left };
+
+        let mut left = problem(GONE_TEXT);
+        if self.drain.get().is_some() {
+            left = left.with_remedy("run `scrimp undrain` to bring it back");
+        }
         LEFT.set((stage == Stage::Gone).then_some(left));
         let stuck = problem(STUCK_TEXT).with_remedy("look at `scrimp status` on all balancers");
         STUCK.set((stage == Stage::Stuck).then_some(stuck));
@@ -228,10 +244,11 @@ impl super::Balancer {
                 }
                 NodeEvent::PartFailed(error) => return Err(error),
                 NodeEvent::Upgrade => warn!("USR2 is ignored, because this balancer is stopping"),
-                // It may correct the settings of the provider.
-                NodeEvent::Reload(answer) => {
+                // Allow a reload, because it may correct the provider settings that the failover needs to move the
+                // clients.
+                NodeEvent::Reload(reply) => {
                     let outcome = self.reload(read_config).await;
-                    self.node.finish_reload(answer, outcome);
+                    self.node.finish_reload(reply, outcome);
                 }
             }
         }

@@ -15,11 +15,11 @@ use scrimp_report::balancers::BalancerState;
 use scrimp_report::{GenerateCounters, GenerateReport, ProxyCounters};
 use scrimp_seed::KnownMembers;
 use scrimp_sys::inherited::PassedSocket;
-use scrimp_tunnel::Tunnels;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tracing::warn;
 
+use crate::Node;
 use crate::upgrade::FINISH_TIMEOUT;
 
 /// The proxy or the generator, checked and not yet running.
@@ -35,22 +35,29 @@ pub(super) enum Running {
 }
 
 pub(super) struct Generating {
-    pools: watch::Receiver<Arc<Pools>>,
-    managed: watch::Receiver<Arc<Managed>>,
-    report: watch::Sender<Arc<GenerateReport>>,
-    counters: Arc<GenerateCounters>,
-    /// See [`Generator::files_hash`].
+    channels: GeneratorChannels,
+    /// The hash of the files that the generated configuration refers to. If a reload changes it, nginx or HAProxy must reload too.
     files_hash: u64,
     /// The template in use. Only a reload reads its file again.
     template: Template,
     stop: CancellationToken,
-    /// Cancelled if the task ends although `stop` was not cancelled.
-    failed: CancellationToken,
     task: tokio::task::JoinHandle<()>,
+    /// Responds to requests for the ready path. `None` if the template has no ready path.
+    responder: Option<Responder>,
+}
+
+/// The connections of the generator to the other parts. They stay when a reload replaces the generator.
+#[derive(Clone)]
+struct GeneratorChannels {
+    pools: watch::Receiver<Arc<Pools>>,
+    /// The certificates from ACME.
+    managed: watch::Receiver<Arc<Managed>>,
     /// The state of this balancer, for the ready path.
     state: watch::Receiver<Arc<BalancerState>>,
-    /// `None` if the template has no ready path.
-    responder: Option<Responder>,
+    report: watch::Sender<Arc<GenerateReport>>,
+    counters: Arc<GenerateCounters>,
+    /// Cancelled if the generator's task exits although it was not stopped.
+    failed: CancellationToken,
 }
 
 impl Output {
@@ -72,44 +79,43 @@ impl Output {
 
     pub(super) fn start(
         self,
-        config: &Config,
+        node: &Node,
         pools: watch::Receiver<Arc<Pools>>,
-        managed: watch::Receiver<Arc<Managed>>,
-        tunnels: &Arc<Tunnels>,
         sources: &mut scrimp_admin::Sources,
     ) -> anyhow::Result<Running> {
-        let state = sources.balancers.clone().unwrap_or_default().own();
+        let managed = sources.managed.clone();
+        let state = node.balancers.own();
+
         match self {
             Self::Proxy => {
+                let settings = node.config.lb.proxy.clone();
+                let tunnels = Arc::clone(&node.gossip.tunnels);
                 let counters = Arc::<ProxyCounters>::default();
-                let proxy = Proxy::start(
-                    config.lb.proxy.clone(),
-                    pools,
-                    managed,
-                    state,
-                    Arc::clone(tunnels),
-                    Arc::clone(&counters),
-                )?;
+                let proxy = Proxy::start(settings, pools, managed, state, tunnels, Arc::clone(&counters))?;
+
                 sources.listeners = Some(proxy.listeners());
                 sources.proxy_counters = Some(counters);
                 Ok(Running::Proxy(proxy))
             }
             Self::Generate(mut generator, counters) => {
-                generator.expects_members = !KnownMembers::new(&config.state).read().is_empty();
+                generator.expects_members = !KnownMembers::new(&node.config.state).read().is_empty();
+
                 let (report, report_rx) = watch::channel(Arc::default());
                 sources.generate = Some(report_rx);
                 sources.generate_counters = Some(Arc::clone(&counters));
-                let failed = CancellationToken::new();
-                Ok(Running::Generate(Box::new(Generating::start(
-                    *generator, pools, managed, report, counters, failed, state, None,
-                ))))
+
+                let channels =
+                    GeneratorChannels { pools, managed, state, report, counters, failed: CancellationToken::new() };
+                Ok(Running::Generate(Box::new(Generating::start(*generator, channels, None))))
             }
         }
     }
 }
 
 fn log_ignored_keys(config: &Config, generator: Option<&Generator>) {
-    config.lb.ignored_keys(generator).iter().for_each(|sentence| warn!("{sentence}"));
+    for message in config.lb.ignored_keys(generator) {
+        warn!("{message}");
+    }
 }
 
 impl Running {
@@ -124,7 +130,7 @@ impl Running {
     pub(super) fn stopped(&self) -> WaitForCancellationFutureOwned {
         match self {
             Self::Proxy(proxy) => proxy.stopped(),
-            Self::Generate(generating) => generating.failed.clone().cancelled_owned(),
+            Self::Generate(generating) => generating.channels.failed.clone().cancelled_owned(),
         }
     }
 
@@ -137,7 +143,7 @@ impl Running {
             }
             Self::Generate(generating) => {
                 if let Some(generate) = &new.lb.generate {
-                    let generator = Generator::new(generate.clone(), Arc::clone(&generating.counters))
+                    let generator = Generator::new(generate.clone(), Arc::clone(&generating.channels.counters))
                         .map_err(|error| error.to_string())?;
                     log_ignored_keys(new, Some(&generator));
                     generating.replace(generator).await;
@@ -156,7 +162,8 @@ impl Running {
                     .map_err(|error| scrimp_report::list_errors(&error.0).unwrap_or_default())?;
             }
             (Self::Generate(generating), Some(generate)) => {
-                let (template, counters) = (generating.template.clone(), Arc::clone(&generating.counters));
+                let template = generating.template.clone();
+                let counters = Arc::clone(&generating.channels.counters);
                 let generator = Generator::with_template(generate.clone(), template, counters);
                 generating.replace(generator.map_err(|error| error.failure())?).await;
             }
@@ -219,34 +226,32 @@ impl Running {
 }
 
 impl Generating {
-    /// Starts the generator. The `last` responder stays if its address does, so that the ready path has no gap.
-    #[allow(clippy::too_many_arguments)]
-    fn start(
-        generator: Generator,
-        pools: watch::Receiver<Arc<Pools>>,
-        managed: watch::Receiver<Arc<Managed>>,
-        report: watch::Sender<Arc<GenerateReport>>,
-        counters: Arc<GenerateCounters>,
-        failed: CancellationToken,
-        state: watch::Receiver<Arc<BalancerState>>,
-        last: Option<Responder>,
-    ) -> Self {
+    /// Starts the generator. It reuses `old_responder` if the address is the same, so that the ready path has no gap.
+    fn start(generator: Generator, channels: GeneratorChannels, old_responder: Option<Responder>) -> Self {
+        let GeneratorChannels { pools, managed, state, report, failed, .. } = &channels;
+
         let responder = generator.ready_address().map(|address| {
-            let same = last.filter(|last| last.address() == address);
-            same.unwrap_or_else(|| Responder::start(address, pools.clone(), state.clone()))
+            let reusable = old_responder.filter(|old| old.address() == address);
+            reusable.unwrap_or_else(|| Responder::start(address, pools.clone(), state.clone()))
         });
-        let (stop, files_hash) = (CancellationToken::new(), generator.files_hash());
+
+        let files_hash = generator.files_hash();
         let template = generator.template().clone();
+        let stop = CancellationToken::new();
         let run = generator.run(pools.clone(), managed.clone(), report.clone(), stop.clone());
-        let (guard, stopped) = (failed.clone().drop_guard(), stop.clone());
+
+        // The guard reports a failure if the task panics, or exits without being stopped.
+        let failure_guard = failed.clone().drop_guard();
+        let stopped = stop.clone();
         let task = tokio::spawn(async move {
             tracing::trace!("started: generate");
             run.await;
             if stopped.is_cancelled() {
-                guard.disarm();
+                failure_guard.disarm();
             }
         });
-        Self { pools, managed, report, counters, files_hash, template, stop, failed, task, state, responder }
+
+        Self { channels, files_hash, template, stop, task, responder }
     }
 
     async fn replace(&mut self, mut generator: Generator) {
@@ -255,10 +260,8 @@ impl Generating {
         }
         self.stop.cancel();
         let _ = (&mut self.task).await;
-        let (report, counters) = (self.report.clone(), Arc::clone(&self.counters));
-        let (pools, managed) = (self.pools.clone(), self.managed.clone());
-        let (state, responder) = (self.state.clone(), self.responder.take());
-        *self = Self::start(generator, pools, managed, report, counters, self.failed.clone(), state, responder);
+
+        *self = Self::start(generator, self.channels.clone(), self.responder.take());
     }
 
     async fn end(self) {

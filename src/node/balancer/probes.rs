@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::failover::Handle;
+use super::pools::WitnessedAddresses;
 use crate::Node;
 
 /// How often the addresses are read.
@@ -74,13 +75,11 @@ impl Observations {
     }
 }
 
-/// Starts the search for the public addresses, and the probes.
-pub(super) fn start(
-    node: &mut Node,
-    failover: &Handle,
-    witnessed: watch::Sender<Vec<(IpAddr, IpAddr)>>,
-) -> Observations {
-    let (config, balancers) = (&node.config, node.balancers.clone());
+/// Starts to search for this balancer's public addresses, and to probe the other balancers.
+pub(super) fn start(node: &mut Node, failover: &Handle, witnessed: watch::Sender<WitnessedAddresses>) -> Observations {
+    let config = &node.config;
+    let balancers = node.balancers.clone();
+
     let finder = Finder {
         bind: (config.lb.mode == Mode::Proxy).then(|| config.lb.proxy.bind.clone()),
         cloud: config.node.notices.source().and_then(PublicAddress::new),
@@ -129,8 +128,8 @@ struct Finder {
     anchor: Option<Ipv4Addr>,
     roster: watch::Receiver<Arc<Roster>>,
     holders: watch::Receiver<Holders>,
-    /// See [`witness::update`].
-    witnessed: watch::Sender<Vec<(IpAddr, IpAddr)>>,
+    /// Takes the floating addresses that backends should probe: see [`witness::update`].
+    witnessed: watch::Sender<WitnessedAddresses>,
     balancers: Balancers,
     /// See [`FailoverFacts::addresses`].
     addresses: watch::Sender<Vec<IpAddr>>,
@@ -171,8 +170,8 @@ impl Finder {
         let mut ipv4 = local.iter().copied().find(IpAddr::is_ipv4);
         if let (None, Some(cloud)) = (ipv4, &mut self.cloud) {
             self.of_cloud = cloud.ask().await.unwrap_or(self.of_cloud);
-            let counts = |ip: &IpAddr| !floating.contains(ip) || settings.replacing_address() == Some(*ip);
-            ipv4 = self.of_cloud.map(IpAddr::V4).filter(counts);
+            let is_own = |ip: &IpAddr| !floating.contains(ip) || settings.replacing_address() == Some(*ip);
+            ipv4 = self.of_cloud.map(IpAddr::V4).filter(is_own);
         }
         Some(ipv4.into_iter().chain(local.into_iter().find(IpAddr::is_ipv6)).collect())
     }
@@ -191,7 +190,7 @@ impl Finder {
 
     /// Whether the balancer accepts clients at an address of this machine.
     fn listens_at(&self, ip: IpAddr) -> bool {
-        let receives = |bound: &IpAddr| *bound == ip || bound.is_unspecified() && bound.is_ipv4() == ip.is_ipv4();
+        let receives = |bound: &IpAddr| *bound == ip || (bound.is_unspecified() && bound.is_ipv4() == ip.is_ipv4());
         self.bind.as_ref().is_none_or(|all| all.iter().any(receives))
     }
 
@@ -199,7 +198,9 @@ impl Finder {
     fn check_floating(&self, settings: &Settings) {
         let found = settings.floating.iter().find_map(|floating| {
             let ip = floating.address;
-            let obstacle = if local_addresses().ok()?.iter().any(|local| local.ip == ip) {
+            let is_on_interface = local_addresses().ok()?.iter().any(|local| local.ip == ip);
+
+            let obstacle = if is_on_interface {
                 (!self.listens_at(ip)).then_some(Obstacle::NotBound(ip))
             } else if self.bind.as_ref().is_some_and(|bind| floating.misses_anchor(bind, self.anchor)) {
                 Some(Obstacle::NotAtAnchor(ip))

@@ -50,9 +50,15 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
     loop {
         let now = Instant::now();
         let all_losses = losses.get_and_update();
-        (std::mem::replace(&mut known_losses, all_losses)..all_losses).for_each(|_| check.lose_assignment(now));
-        let (newest_pools, of_failover) = (pools.get_and_update(), failover.facts());
-        let (newest_ports, generated) = (ports.get_and_update(), generate.get_and_update());
+        for _ in known_losses..all_losses {
+            check.lose_assignment(now);
+        }
+        known_losses = all_losses;
+
+        let newest_pools = pools.get_and_update();
+        let failover_facts = failover.facts();
+        let newest_ports = ports.get_and_update();
+        let generated = generate.get_and_update();
         let certificates = ServedNames::new(&managed.get_and_update(), &files.get_and_update());
         let facts = Facts {
             is_leaving: roster.get_and_update().this_node().is_some_and(|me| me.is_stopping || !me.state.is_active()),
@@ -61,7 +67,7 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
             https: Https::new(&newest_pools, &certificates, &newest_ports, &generated),
             certificates: &certificates,
             others: &others.get_and_update(),
-            failover: of_failover.as_ref(),
+            failover: failover_facts.as_ref(),
         };
         let outcome = check.update(&facts, now);
         UNREACHED.set(match &outcome {
@@ -73,11 +79,14 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
         });
         let readiness = outcome.map_or_else(Readiness::from, |()| Readiness::Ready);
         balancers.publish(|state| {
-            (state.readiness, state.certificates) = (readiness, check.announced(now));
-            // Until the first pools, the facts of the replaced process hold.
+            state.readiness = readiness;
+            state.certificates = check.announced(now);
+
+            // Provisional pools have no backends yet. Until the first real ones, keep the values that the old process
+            // has handed over.
             if !newest_pools.is_provisional {
                 state.failover.serves_https = facts.https == Https::Open;
-                state.failover.apps = failover.has_floating().then(|| reached_apps(&newest_pools)).flatten();
+                state.failover.apps = if failover.has_floating() { reached_apps(&newest_pools) } else { None };
             }
         });
         tokio::select! {
@@ -105,18 +114,23 @@ pub(super) async fn report_silences(
     let mut changes = balancers.others();
     let mut check = SilenceCheck::new(balancers.own().get().silences.clone());
     loop {
-        let (others, now, wall) = (changes.get_and_update(), Instant::now(), SystemTime::now());
+        let others = changes.get_and_update();
+        let now = Instant::now();
+        let wall = SystemTime::now();
         let ended = check.update(&others, &keys.get_and_update().expelled, now, wall);
-        let line = |problem: &Problem| match ended.iter().find(|(name, _)| name.as_str() == problem.subject())? {
-            (name, Ending::Returned) => Some(format!("balancer {name} is ready again")),
-            (name, Ending::Replaced(new)) => Some(format!("the new balancer {new} is ready in place of {name}")),
-            (name, Ending::Expelled) => {
-                Some(format!("balancer {name} is out of the cluster, because its key was deleted"))
-            }
-            (_, Ending::Expired) => None,
-        };
+
+        let recovery_message =
+            |problem: &Problem| match ended.iter().find(|(name, _)| name.as_str() == problem.subject())? {
+                (name, Ending::Returned) => Some(format!("balancer {name} is ready again")),
+                (name, Ending::Replaced(new)) => Some(format!("the new balancer {new} is ready in place of {name}")),
+                (name, Ending::Expelled) => {
+                    Some(format!("balancer {name} is out of the cluster, because its key was deleted"))
+                }
+                (_, Ending::Expired) => None,
+            };
+
         let problems = check.problems(&others, failover.get_and_update().is_on());
-        problem::board().set_with_endings(SILENT_BALANCER, problems, line);
+        problem::board().set_with_endings(SILENT_BALANCER, problems, recovery_message);
         balancers.publish(|state| state.silences.clone_from(check.silences()));
         tokio::select! {
             Ok(()) = changes.changed() => {}

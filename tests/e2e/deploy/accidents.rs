@@ -143,7 +143,7 @@ fn panic_in_a_part_ends_the_node() {
         ("lb", proxy, "reader of seeds"),
         ("lb", proxy, "admin listener"),
         ("lb", proxy, "report::changes::members::run"),
-        ("lb", proxy, "node::balancer::start_pools"),
+        ("lb", proxy, "node::balancer::routing::start_updater"),
         ("lb", proxy, "tunnel"),
         ("lb", proxy, "proxy manager"),
         ("lb", proxy, "proxy worker 0"),

@@ -37,17 +37,15 @@ impl Requests {
 
     /// Continues a drain that has waited in the process before an upgrade.
     pub(super) fn resume(&mut self) {
-        let (action, scope, answer) = (BackendAction::Drain, Scope::All, oneshot::channel().0);
-        let limit = DRAIN_TIMEOUT;
         self.waiting.push_back(BackendRequest {
             is_forced: false,
-            action,
-            scope,
+            action: BackendAction::Drain,
+            scope: Scope::All,
             apps: Vec::new(),
             program: None,
-            limit,
+            limit: DRAIN_TIMEOUT,
             watch: None,
-            answer,
+            answer: oneshot::channel().0,
         });
     }
 
@@ -80,8 +78,8 @@ impl Requests {
         }
     }
 
-    /// Answers the drains that wait, if their wait is over in this stage.
-    pub(super) fn answer(&mut self, stage: Stage) {
+    /// Replies to the waiting drain requests, unless `stage` says that the clients are still moving.
+    pub(super) fn reply_to_waiting(&mut self, stage: Stage) {
         while stage.waits_until().is_none()
             && let Some(request) = self.waiting.pop_front()
         {
@@ -114,19 +112,27 @@ impl Requests {
 
     /// Carries out a request for the applications, if it has any. Answers with their result, and then with `failover`.
     fn finish(&self, mut request: BackendRequest, failover: impl Future<Output = String> + Send + 'static) {
-        // An application may come back after `undrain`, so the end of a drain is noted without any.
-        let is_needed = self.offering.has_apps() || request.action == BackendAction::Undrain;
-        let apps = (request.scope == Scope::All && is_needed).then(|| self.apps.clone());
-        let is_shown = self.offering.has_apps();
-        let (sender, outcome) = oneshot::channel();
-        let answer = std::mem::replace(&mut request.answer, sender);
+        // Pass `undrain` on even without applications: it clears the saved drain of one that is added again later.
+        let has_apps = self.offering.has_apps();
+        let concerns_apps = request.scope == Scope::All && (has_apps || request.action == BackendAction::Undrain);
+        let apps = concerns_apps.then(|| self.apps.clone());
+
+        let (sender, apps_outcome) = oneshot::channel();
+        let reply = std::mem::replace(&mut request.answer, sender);
+
         tokio::spawn(async move {
-            let Some(apps) = apps else { return drop(answer.send(Ok(failover.await))) };
+            let Some(apps) = apps else {
+                let _ = reply.send(Ok(failover.await));
+                return;
+            };
+
+            // The channels close only when the node shuts down, so there is no result to report then.
             let _ = apps.send(request).await;
-            // Without an outcome, the node is shutting down.
-            let Ok(outcome) = outcome.await else { return };
+            let Ok(outcome) = apps_outcome.await else { return };
+
             let failover = failover.await;
-            let _ = answer.send(outcome.map(|text| if is_shown { format!("{text}\n{failover}") } else { failover }));
+            let _ =
+                reply.send(outcome.map(|message| if has_apps { format!("{message}\n{failover}") } else { failover }));
         });
     }
 }

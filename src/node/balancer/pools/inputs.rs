@@ -1,0 +1,88 @@
+//! The inputs of the pools, apart from the roster. Each input has a `watch` channel with one writer.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use scrimp_model::balance::CookieKey;
+use scrimp_model::outlier::Findings;
+use scrimp_model::pass::{Credentials, PassDigest};
+use scrimp_model::pool::{
+    ConnectFailures, EndpointKey, ListedApp, Machine, PoolInputs, PoolSettings, SecureHosts, Votes,
+};
+use scrimp_model::tunnel::LocalApps;
+use scrimp_replication::removals::Trust;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+
+/// The floating IP addresses that backends should probe for this balancer, each paired with one of its own addresses.
+pub(crate) type WitnessedAddresses = Vec<(IpAddr, IpAddr)>;
+
+/// The receiving ends of the channels that feed the pools.
+pub(crate) struct InputChannels {
+    /// The list of removed backends, whose offers must not be used.
+    pub(crate) trust: Trust,
+    /// The settings of the pools. A reload replaces them.
+    pub(crate) settings: watch::Receiver<PoolSettings>,
+    /// The keys of this node. They change when the cluster key is rotated.
+    pub(crate) credentials: watch::Receiver<Arc<Credentials>>,
+    /// The backends to which the connect probes cannot connect.
+    pub(crate) connect_failures: watch::Receiver<Arc<ConnectFailures>>,
+    /// The tunnelled applications whose port is also reachable without the tunnel.
+    pub(crate) open_ports: watch::Receiver<Arc<HashSet<EndpointKey>>>,
+    /// The backends that have a tunnel to this balancer, each identified by the digest of its pass.
+    pub(crate) tunnels: watch::Receiver<Arc<HashSet<PassDigest>>>,
+    /// The aliases at which another process listens, so that their backends need other ones.
+    pub(crate) taken_aliases: watch::Receiver<Arc<HashSet<SocketAddr>>>,
+    /// The applications on this balancer's own machine, as their health checks found them.
+    pub(crate) local_apps: watch::Receiver<Arc<LocalApps>>,
+    /// The results of outlier detection, such as the ejected backends.
+    pub(crate) findings: watch::Receiver<Arc<Findings>>,
+    /// The hosts that are served over HTTPS although their applications claim port 80.
+    pub(crate) secure_hosts: watch::Receiver<SecureHosts>,
+    /// The floating IP addresses that backends should probe. They go into the feedback, not into the pools.
+    pub(crate) witnessed: watch::Receiver<WitnessedAddresses>,
+    /// The backends that service discovery has found.
+    pub(crate) listed: watch::Receiver<Arc<Vec<ListedApp>>>,
+}
+
+impl InputChannels {
+    /// Returns the newest inputs, and marks them as seen.
+    pub(super) fn read(&mut self, machine: Machine) -> PoolInputs {
+        PoolInputs {
+            settings: self.settings.get_and_update(),
+            machine,
+            cookie_key: self.credentials.get_and_update().cluster_keys.first().map(CookieKey::of).unwrap_or_default(),
+            connect_failures: self.connect_failures.get_and_update(),
+            open_ports: self.open_ports.get_and_update(),
+            tunnels: self.tunnels.get_and_update(),
+            taken_aliases: self.taken_aliases.get_and_update(),
+            local_apps: self.local_apps.get_and_update(),
+            findings: self.findings.get_and_update(),
+            secure_hosts: self.secure_hosts.get_and_update(),
+            listed: self.listed.get_and_update(),
+            removed: self.trust.newly_removed(),
+            votes: Votes::default(),
+        }
+    }
+
+    /// Waits until an input changes. Returns `false` if all senders are dropped. An input keeps its last value after
+    /// its sender is dropped.
+    pub(super) async fn changed(&mut self) -> bool {
+        tokio::select! {
+            Ok(()) = self.trust.changed() => true,
+            Ok(()) = self.settings.changed() => true,
+            Ok(()) = self.credentials.changed() => true,
+            Ok(()) = self.connect_failures.changed() => true,
+            Ok(()) = self.open_ports.changed() => true,
+            Ok(()) = self.tunnels.changed() => true,
+            Ok(()) = self.taken_aliases.changed() => true,
+            Ok(()) = self.local_apps.changed() => true,
+            Ok(()) = self.findings.changed() => true,
+            Ok(()) = self.secure_hosts.changed() => true,
+            Ok(()) = self.listed.changed() => true,
+            Ok(()) = self.witnessed.changed() => true,
+            else => false,
+        }
+    }
+}

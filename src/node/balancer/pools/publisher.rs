@@ -1,0 +1,251 @@
+//! Computes one snapshot of the pools, publishes it, and saves the parts that must survive a restart.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use scrimp_model::member::Roster;
+use scrimp_model::name::NodeName;
+use scrimp_model::pool::{Aliases, Elections, PoolInputs, Pools, PortRoutes, Route, read_known_routes};
+use scrimp_model::ready_path::Identity;
+use scrimp_replication::routes::KnownRoutes;
+use scrimp_sys::state_file::{StateDirectory, StateFile};
+use scrimp_sys::time::processor_time;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+
+use crate::upgrade::check::Reached;
+
+/// The last line of the routes file if it has all routes of the cluster. Without it, the next process asks its peers.
+const LAST_LINE: &str = "end\n";
+
+/// Time after its start in which a balancer elects no machine for a database, because it may not have met all members yet.
+const ELECTION_DELAY: Duration = Duration::from_secs(3);
+
+/// Whether the pools of a new process reach all applications that the old process reached: see [`Reached::check`].
+/// `None` until the first pools are computed.
+pub(crate) type Verdict = Option<Result<(), String>>;
+
+/// Publishes the pools, and saves their aliases and routes for the next process.
+pub(crate) struct Publisher {
+    pools: watch::Sender<Arc<Pools>>,
+    aliases_file: StateFile,
+    routes_file: StateFile,
+    /// The routes as they were last saved, in the text format of the routes file.
+    saved_routes: String,
+    /// Exchanges the known routes with the other balancers and the seed stores.
+    pub(super) known_routes: KnownRoutes,
+    /// Whether this process knows all routes of the cluster: from the previous process, or from the other balancers.
+    pub(super) has_routes: bool,
+    /// The nodes that were removed and have made no offer since. Their routes are ignored if they come from a balancer that
+    /// has missed the removal.
+    removed: BTreeSet<NodeName>,
+    /// The start of this process on both clocks, to convert the times in saved routes.
+    start: (Instant, SystemTime),
+    /// In an upgrade, the applications that the pools must reach before they are published, and the channel for the result.
+    required: Option<(Reached, watch::Sender<Verdict>)>,
+}
+
+/// A snapshot that [`Publisher::update`] has computed.
+pub(super) struct Update {
+    pub(super) pools: Arc<Pools>,
+    /// The CPU time that the computation took.
+    pub(super) cost: Duration,
+}
+
+impl Publisher {
+    /// Creates the channel of the pools. Its first value is provisional: it has only the saved aliases and this balancer's
+    /// `identity`. `inherited_routes` come from the process that this one replaces in an upgrade.
+    pub(crate) fn new(
+        state: &StateDirectory,
+        identity: Identity,
+        inherited_routes: Option<String>,
+        known_routes: KnownRoutes,
+    ) -> (Self, watch::Receiver<Arc<Pools>>) {
+        let aliases_file = state.file("aliases");
+        let aliases = Arc::new(Aliases::parse(&aliases_file.load_lines(Aliases::is_line)));
+
+        let routes_file = state.file("routes");
+        let routes_in_file = routes_file.load_lines(is_routes_line);
+
+        // Prefer the file to an empty handover: the old process may have learned its routes after the upgrade began.
+        let inherited_routes = inherited_routes.filter(|text| !text.is_empty());
+
+        // Without a state directory there is no file, so the routes that the old process hands over count as complete.
+        let has_only_handover = routes_in_file.is_empty() && inherited_routes.is_some();
+        let has_routes = routes_in_file.ends_with(LAST_LINE) || has_only_handover;
+
+        let provisional = Pools {
+            aliases,
+            identity: Some(identity),
+            is_provisional: true,
+            may_lack_routes: !has_routes,
+            ..Pools::default()
+        };
+        let (pools, receiver) = watch::channel(Arc::new(provisional));
+
+        let publisher = Self {
+            pools,
+            aliases_file,
+            routes_file,
+            saved_routes: inherited_routes.unwrap_or(routes_in_file),
+            known_routes,
+            has_routes,
+            removed: BTreeSet::new(),
+            start: (Instant::now(), SystemTime::now()),
+            required: None,
+        };
+        (publisher, receiver)
+    }
+
+    /// Withholds all pools until they reach the applications in `reached`, so that a new process whose upgrade fails has
+    /// accepted no client. Returns the channel with the result of each check.
+    pub(crate) fn require(&mut self, reached: Option<Reached>) -> watch::Receiver<Verdict> {
+        let first_verdict = if reached.is_none() { Some(Ok(())) } else { None };
+        let (verdict, receiver) = watch::channel(first_verdict);
+        self.required = reached.map(|reached| (reached, verdict));
+        receiver
+    }
+
+    /// Returns whether the pools are still withheld because of [`Publisher::require`].
+    pub(super) fn is_withholding(&self) -> bool {
+        self.required.is_some()
+    }
+
+    /// Returns the pools that were published last.
+    pub(super) fn current(&self) -> Arc<Pools> {
+        self.pools.get()
+    }
+
+    /// Returns the time from which this balancer may elect the machine of a database.
+    pub(super) fn elects_at(&self) -> Instant {
+        self.start.0 + ELECTION_DELAY
+    }
+
+    /// Computes the next pools from the usable members in `roster`, and publishes them unless they are withheld. `source` is
+    /// the roster before the offers of removed backends were taken out. Returns `None` if the computation panicked.
+    pub(super) async fn update(
+        &mut self,
+        roster: Arc<Roster>,
+        source: Weak<Roster>,
+        mut inputs: PoolInputs,
+    ) -> Option<Update> {
+        let last = self.pools.get();
+        let start = self.start;
+        let may_lack_routes = !self.has_routes;
+
+        inputs.votes = self.known_routes.votes(&roster);
+        let route_texts = self.take_route_texts(&last);
+        inputs.votes.learned = route_texts.iter().map(|text| Elections::read(text)).collect();
+        inputs.votes.is_incomplete |=
+            may_lack_routes || self.known_routes.has_text() || Instant::now() < self.elects_at();
+
+        self.track_removed(&roster, &inputs);
+        let removed = self.removed.clone();
+        let tunnels = Arc::clone(&inputs.tunnels);
+
+        // Compute on a blocking thread, so that large offers do not delay the probes, the failover and the admin API.
+        let compute = move || {
+            let began = processor_time();
+            let now = Instant::now();
+
+            let learned: Vec<_> = route_texts
+                .iter()
+                .flat_map(|text| read_known_routes(text, &roster, start, now))
+                .filter(|route| route.nodes.is_empty() || !route.nodes.is_subset(&removed))
+                .filter(|route| last.may_lack_routes || !shadows_route(route, &last))
+                .collect();
+            let next = last.next_with(&learned, &roster, &inputs, now);
+            let pools = Arc::new(Pools { roster: source, may_lack_routes, ..next });
+
+            let routes = pools.known_routes(start);
+            let cost = processor_time().saturating_sub(began);
+            (Update { pools, cost }, routes)
+        };
+        let (update, routes) = tokio::task::spawn_blocking(compute).await.ok()?;
+
+        if let Some((reached, verdict)) = &self.required {
+            let outcome = reached.check(&update.pools, &tunnels);
+            verdict.send_replace(Some(outcome.clone()));
+            if outcome.is_err() {
+                return Some(update);
+            }
+            self.required = None;
+        }
+
+        self.publish(&update.pools, routes);
+        Some(update)
+    }
+
+    /// Returns the lists of routes from which the pools after `last` learn: those that other balancers have sent since, and
+    /// at the start the saved one.
+    fn take_route_texts(&mut self, last: &Pools) -> Vec<String> {
+        // Load this balancer's own routes in an update of their own, so that those of others can be compared with them.
+        let is_loading_own_routes = (last.is_provisional && !last.may_lack_routes) || self.is_withholding();
+        let mut texts = if is_loading_own_routes { Vec::new() } else { self.known_routes.take() };
+
+        if last.is_provisional {
+            texts.push(self.saved_routes.clone());
+        }
+        texts
+    }
+
+    /// Forgets the removed nodes that make an offer again, and adds those that were removed since the last update.
+    fn track_removed(&mut self, roster: &Roster, inputs: &PoolInputs) {
+        let has_offer = |name: &NodeName| {
+            roster.members.iter().any(|member| member.name.as_ref() == Some(name) && member.offer.is_some())
+        };
+        self.removed.retain(|name| !has_offer(name));
+        self.removed.extend(inputs.removed.iter().cloned());
+    }
+
+    /// Saves the aliases and `routes` of the `next` pools if they have changed, and then publishes the pools.
+    fn publish(&mut self, next: &Arc<Pools>, routes: String) {
+        let last = self.pools.get();
+
+        // Save new aliases before a generated file can use them, so that the next process listens at all of them.
+        if !Arc::ptr_eq(&last.aliases, &next.aliases) {
+            self.aliases_file.write(&next.aliases.to_string());
+        }
+
+        let have_routes_changed =
+            routes != self.saved_routes || last.is_provisional || last.may_lack_routes != next.may_lack_routes;
+        if have_routes_changed {
+            self.save_routes(&routes, next.elections != last.elections);
+            self.known_routes.publish(&routes);
+            self.saved_routes = routes;
+        }
+
+        let replaced = self.pools.send_replace(Arc::clone(next));
+        replaced.update_internal_loads(next);
+    }
+
+    /// Writes the routes file. Only a new election is synced to disk: after a power failure, routes can be learned again,
+    /// but the choice of a database's machine cannot.
+    fn save_routes(&self, routes: &str, has_new_election: bool) {
+        let last_line = if self.has_routes { LAST_LINE } else { "" };
+        let text = format!("{routes}{last_line}");
+
+        let is_synced = has_new_election && self.routes_file.write_durably(&text).is_ok();
+        if !is_synced {
+            self.routes_file.write(&text);
+        }
+    }
+}
+
+/// Returns whether this version understands a line of the routes file: a route, which begins with its port, an election,
+/// or [`LAST_LINE`].
+fn is_routes_line(line: &str) -> bool {
+    let first_word = line.split(' ').next().unwrap_or_default();
+    ["end", "primary"].contains(&first_word) || first_word.parse::<u16>().is_ok()
+}
+
+/// Returns whether `route` is new, and would take requests from a broader route in `pools`. A balancer that knows all routes
+/// ignores such a route from a peer: it may come from an old file, and would leave a working path without backends.
+fn shadows_route(route: &Route, pools: &Pools) -> bool {
+    let Some(PortRoutes::Http(routes)) = pools.stream(route.listen) else { return false };
+
+    let host = route.domain.as_ref().map(ToString::to_string).unwrap_or_default();
+    let is_same = |own: &Route| own.listen == route.listen && own.domain == route.domain && own.path == route.path;
+    routes.find(&host, route.path.as_str()).is_some() && !pools.routes.iter().any(is_same)
+}

@@ -1,0 +1,266 @@
+//! Starts the computation of the pools, and the sources of backends that are not in the gossip: service discovery, and the
+//! applications on the balancer's own machine.
+
+use std::collections::{HashMap, HashSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use scrimp_config::{AppConfig, Config, Mode};
+use scrimp_discovery::saved_lists::SavedLists;
+use scrimp_generate::workers::Program;
+use scrimp_judge::WatchReports;
+use scrimp_model::outlier::Findings;
+use scrimp_model::pool::{ConnectFailures, EndpointKey, ListedApp, PoolSettings, Pools, SecureHosts};
+use scrimp_model::ready_path::Identity;
+use scrimp_offer::feedback::{Feedback, OpenInOldProcesses};
+use scrimp_offer::listed;
+use scrimp_offer::offering::{Offering, OwnFeedback};
+use scrimp_replication::removals::Trust;
+use scrimp_replication::routes::KnownRoutes;
+use scrimp_report::{CountOldWorkers, ListReport, changes, problem};
+use scrimp_sys::inherited;
+use scrimp_sys::watch::Watched as _;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::pools::{self, InputChannels, Publisher, Updater, Verdict, WitnessedAddresses};
+use crate::Node;
+use crate::upgrade::sockets;
+
+/// How long a reload waits for an update of the pools. A balancer that still waits for the removals computes none.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Takes the aliases at which another process listens.
+pub(super) type TakenAliases = watch::Sender<Arc<HashSet<SocketAddr>>>;
+
+/// The pools of a balancer, with those of their inputs that a reload changes.
+pub(super) struct Routing {
+    pub(super) pools: watch::Receiver<Arc<Pools>>,
+    /// The applications on this balancer's own machine.
+    pub(super) offering: Offering,
+    /// The state of each list of backends that service discovery reads.
+    pub(super) list_reports: watch::Receiver<Arc<Vec<ListReport>>>,
+    /// The requests and connections that this balancer's processes from before an upgrade still have open.
+    pub(super) open_in_old_processes: watch::Receiver<OpenInOldProcesses>,
+    /// Counts the workers of nginx or HAProxy that still run an old configuration. `None` in proxy mode.
+    pub(super) count_old_workers: Option<CountOldWorkers>,
+    /// The settings of generate mode, from which `count_old_workers` knows the program to look for.
+    pub(super) generate: watch::Sender<Option<scrimp_generate::Config>>,
+    settings: watch::Sender<PoolSettings>,
+    /// The applications whose backends come from service discovery.
+    listed_apps: watch::Sender<Arc<Vec<AppConfig>>>,
+}
+
+/// The channels of the parts that read the pools and report back to them. These parts start after the pools.
+pub(super) struct Observers {
+    pub(super) backends: BackendFindings,
+    pub(super) taken_aliases: TakenAliases,
+    pub(super) secure_hosts: watch::Sender<SecureHosts>,
+    pub(super) witnessed: watch::Sender<WitnessedAddresses>,
+    pub(super) takeover: TakeoverChannels,
+}
+
+/// The channels on which the checks of the backends report their results.
+#[derive(Default)]
+pub(super) struct BackendFindings {
+    pub(super) connect_failures: watch::Sender<Arc<ConnectFailures>>,
+    pub(super) open_ports: watch::Sender<Arc<HashSet<EndpointKey>>>,
+    pub(super) outliers: watch::Sender<Arc<Findings>>,
+    /// The traffic of the deploys that are being watched. It goes to their backends as feedback.
+    pub(super) watch_reports: watch::Sender<WatchReports>,
+}
+
+/// The channels between the pools and the takeover from an old process.
+pub(super) struct TakeoverChannels {
+    pub(super) verdict: watch::Receiver<Verdict>,
+    /// Takes the number of requests and connections that the old process still has open.
+    pub(super) open_in_old_processes: watch::Sender<OpenInOldProcesses>,
+}
+
+/// The channels of service discovery.
+struct Discovery {
+    apps: watch::Sender<Arc<Vec<AppConfig>>>,
+    backends: watch::Receiver<Arc<Vec<ListedApp>>>,
+    reports: watch::Receiver<Arc<Vec<ListReport>>>,
+}
+
+impl Routing {
+    /// Starts the task that computes the pools. `trust` tells it which backends were removed.
+    ///
+    /// # Errors
+    /// In an upgrade, if a list of backends comes from standard input: the new process does not inherit that input.
+    pub(super) async fn start(node: &mut Node, trust: Trust) -> anyhow::Result<(Self, Observers)> {
+        let discovery = start_discovery(node)?;
+        let (offering, own_feedback) = start_offering(node).await;
+        let (publisher, pools, verdict) = start_publisher(node);
+
+        // In an upgrade, the number of open requests is unknown until the old process reports it.
+        let open_at_start = if node.old.is_some() { None } else { Some(HashMap::new()) };
+        let observers = Observers {
+            backends: BackendFindings::default(),
+            taken_aliases: watch::Sender::default(),
+            secure_hosts: watch::Sender::default(),
+            witnessed: watch::Sender::default(),
+            takeover: TakeoverChannels { verdict, open_in_old_processes: watch::Sender::new(open_at_start) },
+        };
+
+        let generate = watch::Sender::new(node.config.lb.generate.clone());
+        let is_generating = node.config.lb.mode == Mode::Generate;
+        let routing = Self {
+            pools,
+            offering,
+            list_reports: discovery.reports,
+            open_in_old_processes: observers.takeover.open_in_old_processes.subscribe(),
+            count_old_workers: is_generating.then(|| count_old_workers(generate.subscribe())),
+            generate,
+            settings: watch::Sender::new(node.config.lb.pools.clone()),
+            listed_apps: discovery.apps,
+        };
+
+        let inputs = InputChannels {
+            trust,
+            settings: routing.settings.subscribe(),
+            credentials: node.gossip.credentials.subscribe(),
+            tunnels: node.gossip.tunnels.connected(),
+            local_apps: routing.offering.local_apps(),
+            listed: discovery.backends,
+            connect_failures: observers.backends.connect_failures.subscribe(),
+            open_ports: observers.backends.open_ports.subscribe(),
+            findings: observers.backends.outliers.subscribe(),
+            taken_aliases: observers.taken_aliases.subscribe(),
+            secure_hosts: observers.secure_hosts.subscribe(),
+            witnessed: observers.witnessed.subscribe(),
+        };
+        let feedback = Feedback::new(
+            routing.count_old_workers.clone(),
+            routing.open_in_old_processes.clone(),
+            observers.backends.watch_reports.subscribe(),
+            problem::board(),
+        );
+        let updater = Updater {
+            gossip: Arc::clone(&node.gossip),
+            inputs,
+            machine: pools::machine(node),
+            publisher,
+            feedback,
+            own_feedback,
+            closed: node.closed.clone(),
+        };
+        start_updater(node, &routing, updater);
+
+        Ok((routing, observers))
+    }
+
+    /// Applies the pool settings and the applications of a reloaded configuration.
+    pub(super) async fn reload(&self, config: &Config, settings: PoolSettings) {
+        self.settings.send_replace(settings);
+        self.listed_apps.send_replace(Arc::new(listed_apps(config)));
+        self.offering.replace_apps(local_apps(config), Vec::new()).await;
+    }
+
+    /// Waits until the pools reflect the current inputs. That takes two updates, because one may already be running with
+    /// older inputs.
+    pub(super) async fn wait_for_pools(&mut self) {
+        for _ in 0..2 {
+            self.pools.mark_unchanged();
+
+            // Mark an input as changed, to cause an update.
+            self.settings.send_modify(|_| {});
+            let _ = timeout(UPDATE_TIMEOUT, self.pools.changed()).await;
+        }
+    }
+}
+
+/// Returns the applications whose backends run no scrimp, and come from service discovery.
+pub(super) fn listed_apps(config: &Config) -> Vec<AppConfig> {
+    config.apps.iter().filter(|app| !app.backends.is_empty()).cloned().collect()
+}
+
+/// Returns the applications on its own machine that the balancer can offer: those that need no program or file server.
+fn local_apps(config: &Config) -> Vec<AppConfig> {
+    config.apps.iter().filter(|app| app.backends.is_empty() && !app.needs_backend()).cloned().collect()
+}
+
+/// Returns a function that counts the old workers of the nginx or HAProxy in the newest `settings`.
+fn count_old_workers(settings: watch::Receiver<Option<scrimp_generate::Config>>) -> CountOldWorkers {
+    Arc::new(move || settings.get().map_or(0, |settings| Program::of(&settings).count_old_workers()))
+}
+
+/// Starts service discovery for the backends that run no scrimp.
+fn start_discovery(node: &mut Node) -> anyhow::Result<Discovery> {
+    let apps = listed_apps(&node.config);
+    listed::check_input(&apps, node.old.is_some())?;
+
+    let (apps, apps_rx) = watch::channel(Arc::new(apps));
+    let (backends_tx, backends) = watch::channel(Arc::default());
+    let (reports_tx, reports) = watch::channel(Arc::default());
+    let saved = SavedLists::new(&node.config.state);
+    node.spawn(listed::run(apps_rx, saved, backends_tx, reports_tx, node.closed.clone()));
+
+    Ok(Discovery { apps, backends, reports })
+}
+
+/// Starts to offer the applications of this machine. The returned sender takes this balancer's feedback about them, such
+/// as the number of open requests while they drain.
+async fn start_offering(node: &mut Node) -> (Offering, watch::Sender<OwnFeedback>) {
+    let (own_feedback, own_feedback_rx) = watch::channel(None);
+    let apps = local_apps(&node.config);
+    let offering = node.start_offering(apps, Some(own_feedback_rx));
+
+    // In an upgrade, other balancers keep using these applications. Check their health before the first offer, which
+    // would otherwise announce them as starting.
+    if let Some((_, old)) = &node.old {
+        offering.wait_until_checked().await;
+        if let Some(names) = &old.drained {
+            offering.continue_drain(names).await;
+        }
+    }
+
+    node.spawn(offering.clone().follow(node.closed.clone()));
+    node.spawn(offering.clone().defer_to_local_backend(node.closed.clone()));
+    node.spawn(changes::apps::run(offering.offered(), false, Arc::clone(&node.events), node.closed.clone()));
+    (offering, own_feedback)
+}
+
+/// Creates the publisher of the pools, and starts to exchange the known routes with the other balancers. Also returns the
+/// channels of the pools and of the verdict on an upgrade.
+fn start_publisher(node: &mut Node) -> (Publisher, watch::Receiver<Arc<Pools>>, watch::Receiver<Verdict>) {
+    let known_routes = KnownRoutes::default();
+    node.spawn_until_closed(known_routes.run(&node.gossip, &node.locations()));
+
+    let old = node.old.as_ref().map(|(_, old)| old);
+    let identity = Identity { cluster: node.config.cluster.name.clone(), node: node.config.node.name.clone() };
+    let inherited_routes = old.map(|old| old.routes.clone());
+    let (mut publisher, pools) = Publisher::new(&node.config.state, identity, inherited_routes, known_routes);
+
+    let verdict = publisher.require(old.and_then(|old| old.reached.clone().still_wanted(&node.config.apps)));
+    (publisher, pools, verdict)
+}
+
+/// Spawns the `updater`. After an upgrade or with sockets from systemd, clients may already be waiting, and incomplete pools
+/// would fail their requests. The first pools then wait until all applications are known.
+fn start_updater(node: &mut Node, routing: &Routing, updater: Updater) {
+    let old_members = node.old.as_ref().map(|(_, old)| old.members.clone());
+    let list_count = listed_apps(&node.config).iter().map(|app| app.backends.len()).sum();
+    let tunnels = node.gossip.tunnels.connected();
+    let list_reports = routing.list_reports.clone();
+    let offering = routing.offering.clone();
+
+    node.spawn(async move {
+        let may_have_clients = old_members.is_some() || !inherited::unused_ports().is_empty();
+        if may_have_clients {
+            let all_known = async {
+                tokio::join!(
+                    sockets::wait_for_offers(&updater.gossip, tunnels, old_members.as_deref()),
+                    offering.wait_until_offered(),
+                    updater.inputs.trust.wait_until_known(),
+                    listed::wait_until_read(list_reports, list_count),
+                )
+            };
+            let _ = updater.closed.run_until_cancelled(all_known).await;
+        }
+
+        updater.run().await;
+    });
+}

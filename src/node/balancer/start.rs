@@ -1,0 +1,281 @@
+//! Starts the parts of a balancer, and connects them.
+
+use std::sync::Arc;
+
+use scrimp_acme::certificate_files::{Snapshot, Watcher};
+use scrimp_acme::{Https, secure_hosts};
+use scrimp_admin::Sources;
+use scrimp_config::{Config, Mode};
+use scrimp_health::{connect_probes, open_ports, outliers};
+use scrimp_model::member::Role;
+use scrimp_model::pool::{Pools, SecureHosts};
+use scrimp_offer::offering::Offering;
+use scrimp_replication::removals;
+use scrimp_report::changes;
+use scrimp_report::requests::RemovalRequest;
+use scrimp_sys::watch::Watched as _;
+use scrimp_tunnel::{AliasListeners, Broker};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout_at};
+
+use super::output::{Output, Running};
+use super::pools::{Verdict, WitnessedAddresses};
+use super::routing::{BackendFindings, Routing, TakenAliases, TakeoverChannels};
+use super::{
+    Balancer, Certificates, Tunnel, acme, alerts, external_proxy, failover, invitations, leave, probes, readiness,
+    share_settings,
+};
+use crate::Node;
+use crate::upgrade::check::CHECK_TIMEOUT;
+use crate::upgrade::sockets;
+
+impl Balancer {
+    /// Starts a balancer. In an upgrade, it also takes over from the old process.
+    ///
+    /// Each stage needs the ones before it. All that can fail comes before the takeover, so that the old process keeps
+    /// serving after a failed upgrade.
+    pub(super) async fn start(config: Config) -> anyhow::Result<Self> {
+        // 1. Check the templates and certificates, so that a mistake in them stops the start before any socket is bound.
+        // The snapshot comes first: a certificate file that changes from here on is then loaded again.
+        let certificate_files = Snapshot::take(&config.lb.proxy.certificates, &config.lb.proxy.backend_tls).await;
+        let output = Output::prepare(&config)?;
+
+        // 2. Join the cluster. The removals come before the pools, which must not use the offer of a removed backend.
+        let mut node = Node::start(config, Role::Balancer).await?;
+        let is_successor = node.old.is_some();
+        let takeover_deadline = Instant::now() + CHECK_TIMEOUT;
+        share_settings(&node);
+        let removals = start_removals(&mut node);
+
+        // 3. Compute the pools. Every later stage reads them, and some report back to them through `observers`.
+        let (routing, observers) = Routing::start(&mut node, removals.trust).await?;
+        let mut startup = Startup::new(node, &routing);
+        startup.check_backends(observers.backends);
+        startup.serve_membership_commands(removals.invitations, removals.requests);
+
+        // 4. Serve the pools, with the proxy or a generated file. The output needs the channel of the ACME certificates.
+        let https = acme::prepare(&startup.node.config);
+        let output = startup.start_output(output, https.as_ref())?;
+        let leave = startup.start_leave(&routing.offering, &output);
+        startup.confirm_removals(&removals.effect, &routing);
+        startup.record_events();
+
+        // 5. Open the tunnel to nginx, HAProxy and the users of internal applications.
+        let tunnel = startup.start_tunnel(observers.taken_aliases);
+
+        // 6. Watch the certificate files, and order certificates for the routes.
+        let certificates = startup.start_certificates(certificate_files, https, observers.secure_hosts)?;
+
+        // 7. Publish this balancer's readiness, which depends on the pools, the output and the certificates.
+        startup.start_readiness(&certificates, observers.witnessed);
+
+        // 8. In an upgrade, take over as soon as this process can serve all that the old one does.
+        startup.take_over(observers.takeover, takeover_deadline).await?;
+
+        // 9. Start the alerts and the failover only now, because two processes of one balancer must not both run them.
+        let Startup { mut node, mut sources, failover, pools } = startup;
+        let alerts = alerts::start(&mut node, pools.clone());
+        failover::start(&mut node, &failover, pools, &mut sources);
+
+        // 10. Serve the admin API, which reads the reports of all other parts.
+        node.serve_admin(sources);
+        node.ready();
+
+        Ok(Self { node, routing, output, tunnel, certificates, leave, alerts, failover, is_successor })
+    }
+}
+
+/// Starts to store the list of removed backends, and to exchange it with the other balancers.
+fn start_removals(node: &mut Node) -> removals::Handles {
+    let (handles, tasks) = removals::start(&removals::Inputs {
+        gossip: Arc::clone(&node.gossip),
+        balancers: node.balancers.clone(),
+        seeds: node.seeds.clone(),
+        locations: node.locations(),
+    });
+    node.spawn_until_closed(tasks);
+    handles
+}
+
+/// A balancer that has its pools, and is starting the parts that read them.
+struct Startup {
+    node: Node,
+    /// The channels that the admin API will read. Each stage adds those of its parts.
+    sources: Sources,
+    /// The channels of the failover. Other parts subscribe to them before the failover itself starts.
+    failover: failover::Handle,
+    pools: watch::Receiver<Arc<Pools>>,
+}
+
+impl Startup {
+    fn new(node: Node, routing: &Routing) -> Self {
+        let mut sources = node.sources(Role::Balancer);
+        sources.lists = Some(routing.list_reports.clone());
+        sources.pools = Some(routing.pools.clone());
+        sources.local_apps = Some(routing.offering.offered());
+
+        let failover = failover::Handle::new(&node.config.lb.failover);
+        Self { node, sources, failover, pools: routing.pools.clone() }
+    }
+
+    fn is_generating(&self) -> bool {
+        self.node.config.lb.mode == Mode::Generate
+    }
+
+    /// Starts the probes of the backends and the outlier detection.
+    fn check_backends(&mut self, findings: BackendFindings) {
+        let is_generating = self.is_generating();
+        let Self { node, pools, .. } = self;
+        let tunnels = Arc::clone(&node.gossip.tunnels);
+        let closed = node.closed.clone();
+
+        let failures = findings.connect_failures;
+        node.spawn(connect_probes::run(pools.clone(), failures, Arc::clone(&tunnels), is_generating, closed.clone()));
+        node.spawn(open_ports::run(pools.clone(), findings.open_ports, closed.clone()));
+
+        // Outlier detection needs the results of requests, which scrimp does not see in generate mode.
+        if !is_generating {
+            node.spawn(outliers::run(pools.clone(), findings.outliers, findings.watch_reports, tunnels, closed));
+        }
+    }
+
+    /// Connects `scrimp invite` and `scrimp remove` to the tasks that carry them out.
+    fn serve_membership_commands(
+        &mut self,
+        seen_invitations: removals::SeenInvitations,
+        removal_requests: mpsc::Sender<RemovalRequest>,
+    ) {
+        self.sources.invitations = Some(invitations::serve(&mut self.node, seen_invitations));
+        self.sources.removals = Some(removal_requests);
+    }
+
+    /// Starts the proxy or the generator. The node exits if that part stops.
+    fn start_output(&mut self, output: Output, https: Option<&Https>) -> anyhow::Result<Running> {
+        if let Some(https) = https {
+            self.sources.managed = https.managed();
+        }
+        let output = output.start(&self.node, self.pools.clone(), &mut self.sources)?;
+        self.node.watch(output.name(), output.stopped());
+
+        let is_generating = self.is_generating();
+        self.node.balancers.publish(|state| state.generates = is_generating);
+        Ok(output)
+    }
+
+    /// Starts the task that moves this balancer's clients away after `scrimp drain`, a termination notice or a stop signal.
+    fn start_leave(&mut self, offering: &Offering, output: &Running) -> leave::Handle {
+        let (leave, drain_requests) = leave::start(&mut self.node, &self.failover, offering, output.leaving());
+        self.sources.backend = Some(drain_requests);
+        leave
+    }
+
+    /// Shows the removals which backends the output still uses. A removal is confirmed only when its backend is not among them.
+    fn confirm_removals(&self, effect: &removals::Effect, routing: &Routing) {
+        let generate = self.sources.generate.clone().zip(routing.count_old_workers.clone());
+        effect.follow(removals::Senders { pools: self.pools.clone(), generate });
+    }
+
+    /// Records the changes of routes and the deploys in the event log.
+    fn record_events(&mut self) {
+        let node = &mut self.node;
+        let listeners = self.sources.listeners.clone();
+
+        node.spawn(changes::routes::run(
+            self.pools.clone(),
+            listeners,
+            Arc::clone(&node.events),
+            node.stopping.clone(),
+        ));
+        node.spawn(changes::deploys::run(node.gossip.roster.clone(), Arc::clone(&node.events), node.closed.clone()));
+    }
+
+    /// Starts to listen at the aliases of tunnelled backends, and to relay connections to internal applications.
+    fn start_tunnel(&mut self, taken_aliases: TakenAliases) -> Tunnel {
+        let node = &mut self.node;
+
+        let udp_idle = node.config.lb.proxy.timeouts.udp_idle;
+        let aliases = AliasListeners::new(Arc::clone(&node.gossip.tunnels), node.relays.clone(), udp_idle);
+        aliases.set_external_proxy(external_proxy(&node.config.lb));
+        node.spawn_relay(aliases.clone().run(self.pools.clone(), taken_aliases));
+
+        let broker = Broker::new(Arc::clone(&node.gossip.tunnels), self.pools.clone(), node.stopping.clone());
+        self.sources.uses = Some(broker.reports());
+        node.spawn_relay(broker.clone().run());
+
+        Tunnel { aliases, broker }
+    }
+
+    /// Starts to watch the certificate files that were `loaded`, and starts the ACME client if automatic HTTPS is on.
+    fn start_certificates(
+        &mut self,
+        loaded: Snapshot,
+        https: Option<Https>,
+        secure_hosts: watch::Sender<SecureHosts>,
+    ) -> anyhow::Result<Certificates> {
+        let files = Watcher::new(loaded, self.is_generating());
+        let Self { node, sources, failover, pools } = self;
+        sources.certificates = Some(files.reports());
+
+        let managed = sources.managed.clone();
+        let events = Arc::clone(&node.events);
+        node.spawn(secure_hosts::watch(managed, files.reports(), secure_hosts, events, node.closed.clone()));
+
+        let inbox = https.as_ref().map(Https::inbox);
+        if let Some(https) = https {
+            acme::start(https, node, sources, pools.clone(), files.reports(), failover)?;
+        }
+        Ok(Certificates { files, inbox })
+    }
+
+    /// Starts to publish whether this balancer is ready, to probe the other balancers, and to report those that fall silent.
+    fn start_readiness(&mut self, certificates: &Certificates, witnessed: watch::Sender<WitnessedAddresses>) {
+        let Self { node, sources, failover, pools } = self;
+
+        let inputs = readiness::Inputs {
+            roster: node.gossip.roster.clone(),
+            pools: pools.clone(),
+            managed: sources.managed.clone(),
+            files: certificates.files.reports(),
+            ports: sources.listeners.clone(),
+            generate: sources.generate.clone(),
+            failover: probes::start(node, failover, witnessed),
+            losses: failover.losses.subscribe(),
+        };
+        node.spawn_until_closed(readiness::publish(node.balancers.clone(), inputs));
+
+        let keys = node.gossip.keys.clone();
+        node.spawn_until_closed(readiness::report_silences(
+            node.balancers.clone(),
+            keys,
+            failover.settings.subscribe(),
+        ));
+    }
+
+    /// In an upgrade, tells the old process to stop accepting clients, once this one serves the same applications and ports.
+    ///
+    /// # Errors
+    /// If this process does not reach those applications by the `deadline`, or if the old process cannot be told.
+    async fn take_over(&mut self, channels: TakeoverChannels, deadline: Instant) -> anyhow::Result<()> {
+        let Some((mut old_process, _)) = self.node.old.take() else { return Ok(()) };
+
+        wait_for_verdict(channels.verdict, deadline).await?;
+        sockets::wait_until_used().await;
+        old_process.finish().await?;
+
+        // A draining backend must also wait for the requests that the old process is still finishing.
+        tokio::spawn(old_process.follow(channels.open_in_old_processes, self.pools.clone()));
+        Ok(())
+    }
+}
+
+/// Waits until the pools reach all applications that those of the old process do, or until the `deadline`.
+async fn wait_for_verdict(mut verdict: watch::Receiver<Verdict>, deadline: Instant) -> anyhow::Result<()> {
+    // Wait for the first pools even past the deadline: without them, there is no reason to report.
+    verdict.wait_for(Option::is_some).await?;
+    let _ = timeout_at(deadline, verdict.wait_for(|verdict| *verdict == Some(Ok(())))).await;
+
+    match verdict.get() {
+        Some(Err(reason)) => Err(anyhow::Error::msg(reason)),
+        _ => Ok(()),
+    }
+}
