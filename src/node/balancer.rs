@@ -1,4 +1,7 @@
-//! Runs a balancer: computes the pools from the roster, and serves them with the proxy or through nginx.
+//! Runs a balancer: computes the pools from the roster, and serves them with the proxy or through nginx or HAProxy.
+//!
+//! [`start`] lists the parts of a balancer in the order in which they start. This file has the rest of its life: reloads,
+//! upgrades and the shutdown.
 
 mod acme;
 mod alerts;
@@ -38,7 +41,7 @@ use super::upgrade::{self, Executable, FINISH_TIMEOUT, OldNode, Successor, has_s
 use super::{Node, NodeEvent, ReadConfig};
 use crate::upgrade::check::Reached;
 
-/// Minimum time for other balancers to finish their requests to the applications of this machine.
+/// Minimum time that other balancers get at a shutdown to finish their requests to the applications of this machine.
 const DRAIN_MIN: Duration = Duration::from_secs(5);
 
 /// Timeout for nginx or HAProxy to load a new file. It includes the delay between reloads, and the check of the file.
@@ -47,10 +50,11 @@ const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// Runs a balancer until a stop signal, or until a new process replaces it.
 ///
 /// # Errors
-/// If it cannot start, or if a part of it has stopped.
+/// If it cannot start, or if one of its parts has stopped.
 pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> {
     let executable = Executable::current();
     let mut balancer = Balancer::start(config).await?;
+
     loop {
         let event = tokio::select! {
             event = balancer.node.next_event() => event,
@@ -62,7 +66,7 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
 
         let upgrade_reply = match event {
             NodeEvent::Stop => break,
-            // Do not drain: a quick restart serves the clients sooner.
+            // Exit without draining: the sooner the service manager restarts the balancer, the sooner clients are served.
             NodeEvent::PartFailed(error) => return Err(error),
             NodeEvent::Upgrade => None,
             // A reload also upgrades a service whose binary has been replaced on disk.
@@ -83,6 +87,7 @@ pub async fn run(config: Config, read_config: ReadConfig) -> anyhow::Result<()> 
             return balancer.finish_replaced(successor).await;
         }
     }
+
     balancer.hand_over(&read_config).await?;
     balancer.shut_down().await;
     Ok(())
@@ -99,7 +104,6 @@ struct Balancer {
     leave: leave::Handle,
     /// The settings of the alerts and the heartbeat.
     alerts: watch::Sender<scrimp_alert::Settings>,
-    /// The channels of the failover.
     failover: failover::Handle,
     /// Whether this process has replaced an older one in an upgrade.
     is_successor: bool,
@@ -257,10 +261,12 @@ impl Balancer {
     }
 }
 
-/// Gives the settings in which balancers must agree to the other balancers, and to the invitations.
+/// Publishes the settings in which all balancers must agree: to the other balancers, which compare them, and to the
+/// inviter, which hands them to a new balancer.
 fn share_settings(node: &Node) {
     let settings = node.config.lb.shared();
     node.balancers.publish(|state| state.settings = settings.iter().map(SharedSetting::brief).collect());
+
     let seeds = node.config.cluster.seeds.clone();
     node.gossip.inviter.set_handout(scrimp_gossip::Handout { seeds, settings });
 }

@@ -1,4 +1,4 @@
-//! Connects the part that gets certificates with the other parts of the balancer.
+//! Connects the ACME client with the other parts of the balancer.
 
 use std::sync::Arc;
 
@@ -28,12 +28,14 @@ pub(super) fn prepare(config: &Config) -> Option<Https> {
     if settings.mode == Mode::Auto && (is_local_only || !serves_https) {
         return None;
     }
+
     if config.cluster.keys.is_empty() {
         if settings.mode == Mode::On {
             warn!("lb.https is off, because it needs a cluster key: create one with `scrimp keygen`");
         }
         return None;
     }
+
     Some(Https::new(settings, &config.cluster.keys, &config.cluster.name, &config.state))
 }
 
@@ -57,8 +59,11 @@ pub(super) fn start(
             .restore(certificates.as_bytes())
             .map_err(|reason| anyhow::anyhow!("it cannot read the list of certificates: {reason}"))?;
     }
+
     node.spawn_until_closed(scrimp_replication::exchange(Arc::clone(&node.gossip), documents, inbox.clone()));
     node.spawn_until_closed(store::run(node.locations(), inbox));
+
+    // The ACME client gets two of the failover's settings, each on a channel of its own, and must see their reloads.
     let mut settings = failover.settings.subscribe();
     let (provider, dns) = watch::channel(settings.get().dns.map(|dns| dns.provider));
     let (public, addresses) = watch::channel(settings.get().public_addresses.unwrap_or_default());
@@ -68,6 +73,7 @@ pub(super) fn start(
             public.send_replace(settings.get().public_addresses.unwrap_or_default());
         }
     });
+
     let roster = node.gossip.roster.clone();
     let records_added = failover.records_added.subscribe();
     let inputs = scrimp_acme::Sources { pools, files, roster, addresses, dns, records_added };

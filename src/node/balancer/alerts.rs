@@ -9,8 +9,8 @@ use tokio::sync::watch;
 
 use crate::Node;
 
-/// Starts them, and returns the channel for the settings of a reload. In an upgrade, call this after the takeover: only
-/// one process of a balancer may send.
+/// Starts the alerts and the heartbeat, and returns the channel for their reloaded settings. In an upgrade, call this
+/// after the takeover, or two processes would send the same alert.
 pub(super) fn start(node: &mut Node, pools: watch::Receiver<Arc<Pools>>) -> watch::Sender<Settings> {
     let settings = watch::Sender::new(node.config.lb.alerts.clone());
     let inputs = Inputs {
@@ -25,6 +25,7 @@ pub(super) fn start(node: &mut Node, pools: watch::Receiver<Arc<Pools>>) -> watc
         stopping: node.stopping.clone(),
     };
     node.spawn(scrimp_alert::run(inputs, node.closed.clone()));
+
     let own = node.balancers.own();
     node.spawn_until_closed(heartbeat::run(settings.subscribe(), move || own.get().readiness.is_ready()));
     settings

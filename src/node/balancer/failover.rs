@@ -10,8 +10,8 @@ use tokio::sync::watch;
 
 use crate::Node;
 
-/// Starts it. In an upgrade, call this after the takeover: only one process of a balancer may call the providers. It runs
-/// until the node closes, so also during a planned leave.
+/// Starts the failover. In an upgrade, call this after the takeover: only one process of a balancer may call the
+/// providers. The failover runs until the node closes, so that it can move the clients during a planned leave.
 pub(super) fn start(
     node: &mut Node,
     handle: &Handle,
@@ -20,6 +20,7 @@ pub(super) fn start(
 ) {
     sources.failover = Some(handle.reports.subscribe());
     sources.failover_counters = Some(Arc::clone(&handle.counters));
+
     let driver = Driver {
         cluster: node.config.cluster.name.clone(),
         node: node.config.node.name.clone(),
@@ -27,6 +28,7 @@ pub(super) fn start(
         handle: handle.clone(),
     };
     node.spawn_until_closed(driver.run());
+
     let file = node.config.state.file("standby");
     node.spawn_until_closed(standby::run(node.balancers.clone(), handle.settings.subscribe(), file));
     node.spawn_until_closed(token_check::run(handle.settings.subscribe(), pools, node.config.node.name.clone()));

@@ -1,4 +1,4 @@
-//! Answers `scrimp invite`: creates, lists and revokes the invitations with which new machines join the cluster.
+//! Handles `scrimp invite`: creates, lists and revokes the invitations with which new machines join the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +14,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Node;
 
-/// Number of requests that can wait.
+/// Capacity of the channel for requests.
 const REQUESTS_MAX: usize = 4;
-/// How long a new reusable invitation waits for the removals, which decide its generation.
+
+/// How long the creation of a reusable invitation waits for the list of removals. That list decides the invitation's
+/// generation number, which keeps an earlier removal of the same name from revoking it.
 const REMOVALS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval in which old refusals are taken out of the status.
+
+/// Interval at which refused joins that have grown old are removed from the status.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts to handle requests for invitations. Returns the channel for them.

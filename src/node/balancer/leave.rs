@@ -1,5 +1,5 @@
-//! Carries out a planned leave, after a stop signal, `scrimp drain` or a termination notice. The balancer tells the
-//! others, and serves as before while its clients move. [`scrimp_failover::leave`] decides.
+//! Carries out a planned leave, after a stop signal, `scrimp drain` or a termination notice. The balancer notifies the
+//! other balancers, and keeps serving while its clients move to them. [`scrimp_failover::leave`] makes the decisions.
 
 mod requests;
 
@@ -27,14 +27,16 @@ use tracing::{info, warn};
 use super::failover;
 use crate::{Node, NodeEvent, ReadConfig, SAME_STOP, notify_systemd};
 
-/// Time that systemd must allow after the wait. It equals `TimeoutStopSec` of the service.
+/// Time that the shutdown needs after the clients have moved. It equals `TimeoutStopSec` in the systemd unit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval of the requests for more time. One request can ask for at most 71 min.
+
+/// Interval at which systemd is asked to extend its stop timeout. One request can extend it by at most 71 min.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The wait of a leave is over, and the balancer still runs.
+/// The clients have moved to other balancers, and this one still runs.
 const LEFT: Kind = Kind::new("left", Alerting::Never).not_logged();
-/// The assignment was not released in time.
+
+/// The floating IP or DNS record was not moved to another balancer in time.
 const STUCK: Kind = Kind::new("leave-stuck", Alerting::Never);
 
 const LAST_TEXT: &str = "this balancer keeps its floating IP or DNS record, because no other balancer is ready";
@@ -44,7 +46,7 @@ const GONE_TEXT: &str = "the floating IP or DNS record has moved away: no new cl
 /// Controls the leave of this balancer.
 pub(super) struct Handle {
     stop: CancellationToken,
-    /// The stage after a stop signal. `None` until the signal has taken effect.
+    /// The stage of the leave after a stop signal. `None` until the task has noticed the signal.
     stopping: watch::Receiver<Option<Stage>>,
     drain: watch::Receiver<Option<Drain>>,
 }
@@ -55,15 +57,17 @@ impl Handle {
         self.drain.get()
     }
 
-    /// Leaves because of a stop signal, and waits until the clients have moved. Asks systemd for the time. This is
-    /// cancellation safe.
+    /// Begins to leave because of a stop signal, and waits until the clients have moved. Meanwhile it extends systemd's
+    /// stop timeout. This is cancellation safe.
     pub(super) async fn stop(&mut self) {
         self.stop.cancel();
+
         while self.stopping.wait_for(Option::is_some).await.is_ok() {
             let Some(end) = self.stopping.get_and_update().and_then(Stage::waits_until) else { return };
             let needed = end.saturating_duration_since(Instant::now()) + STOP_TIMEOUT;
             let needed = u32::try_from(needed.as_micros()).unwrap_or(u32::MAX);
             notify_systemd(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(needed)]);
+
             if let Ok(Err(_)) = tokio::time::timeout(EXTEND_INTERVAL, self.stopping.changed()).await {
                 return;
             }
@@ -71,8 +75,8 @@ impl Handle {
     }
 }
 
-/// Starts the task of the leave. `closes_connections` is [`scrimp_proxy::Proxy::leaving`]. Also returns the channel for the
-/// requests of `scrimp drain` and `undrain`.
+/// Starts the task that carries out a leave. Returns its handle, and the channel for the requests of `scrimp drain` and
+/// `undrain`. `closes_connections` is the switch from [`scrimp_proxy::Proxy::leaving`].
 pub(super) fn start(
     node: &mut Node,
     failover: &failover::Handle,
@@ -82,12 +86,15 @@ pub(super) fn start(
     let (apps, app_requests) = mpsc::channel(REQUESTS_MAX);
     node.spawn(offering.clone().serve(app_requests, None, node.closed.clone()));
     let mut requests = Requests::new(offering.clone(), apps, node.balancers.clone());
+
+    // Continue a leave that was in progress before an upgrade.
     let old = node.old.as_ref().map(|(_, old)| old).filter(|old| old.state.is_leaving);
     let resumed = old.map(|old| Leave::resume(old.drain, ttl(&failover.settings.get()), Instant::now()));
     let leave = resumed.unwrap_or_default();
     if leave.drain() == Some(Drain::Waiting) {
         requests.resume();
     }
+
     let task = Task {
         name: node.config.node.name.clone(),
         gossip: Arc::clone(&node.gossip),
@@ -101,12 +108,13 @@ pub(super) fn start(
         drain: watch::Sender::new(leave.drain()),
     };
     let handle = Handle { stop: task.stop.clone(), stopping: task.stopping.subscribe(), drain: task.drain.subscribe() };
+
     let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
     node.spawn_until_closed(task.run(leave, requests, receiver, node.stopping.clone()));
     (handle, sender)
 }
 
-/// The inputs and outputs of the leave.
+/// The channels of the task that carries out a leave.
 struct Task {
     name: NodeName,
     gossip: Arc<Gossip>,
@@ -121,7 +129,8 @@ struct Task {
 }
 
 impl Task {
-    /// Follows the facts until `shutdown`, when the wait is over. From then on the balancer is leaving for good.
+    /// Updates the stage of the leave whenever a fact changes. When `shutdown` is cancelled, it announces the leave as
+    /// final.
     async fn run(
         mut self,
         mut leave: Leave,
@@ -146,6 +155,7 @@ impl Task {
             if announced.replace(is_leaving) != Some(is_leaving) {
                 self.announce(is_leaving).await;
             }
+
             self.closes_connections.send_if_new(stage.is_leaving());
             self.drain.send_if_new(leave.drain());
             if stage != shown {
@@ -175,21 +185,22 @@ impl Task {
     }
 
     fn facts(&mut self, reaction: Option<Reaction>, others: &[OtherBalancer]) -> Facts {
-        // `ServeOn` may be for the sake of this machine's applications. Other balancers can still use them.
+        // `ServeOn` counts as a notice too: it may only mean that this machine's applications must stay available. The
+        // clients can still move, because other balancers reach those applications.
         let has_notice = matches!(reaction, Some(Reaction::Drain | Reaction::ServeOn));
         Facts::new(self.assignment.get_and_update(), ttl(&self.settings.get()), has_notice, &self.name, others)
     }
 
-    /// Tells the other balancers whether this one is leaving. Its readiness follows the gossip.
+    /// Tells the other balancers whether this one is leaving. Its own readiness follows the flag in the gossip.
     ///
-    /// The flag in the gossip arrives without a fetch, and tells a planned end from a death. The one in the state
-    /// outlasts an upgrade, whose new process joins as a new member.
+    /// There are two flags. The one in the gossip arrives at once, and distinguishes a planned exit from a crash. The
+    /// one in the balancer's state survives an upgrade, whose new process joins the gossip as a new member.
     async fn announce(&self, is_leaving: bool) {
         self.balancers.publish(|state| state.is_leaving = is_leaving);
         self.gossip.set_stopping(is_leaving).await;
     }
 
-    /// Puts a new stage into the log and the status.
+    /// Logs a new stage, and shows it in the status.
     fn show(&self, stage: Stage) {
         let problem = |text: &str| Problem::new(&self.name, text);
         let progress = match stage {
@@ -202,6 +213,7 @@ impl Task {
             }
             _ => None,
         };
+
         match stage {
             Stage::Staying => info!("this balancer stays"),
             Stage::Last => info!("{LAST_TEXT}"),
@@ -219,13 +231,14 @@ impl Task {
             left = left.with_remedy("run `scrimp undrain` to bring it back");
         }
         LEFT.set((stage == Stage::Gone).then_some(left));
+
         let stuck = problem(STUCK_TEXT).with_remedy("look at `scrimp status` on all balancers");
         STUCK.set((stage == Stage::Stuck).then_some(stuck));
     }
 }
 
 impl super::Balancer {
-    /// Serves on after a stop signal, until the clients have moved or a second signal comes.
+    /// Keeps serving after a stop signal, until the clients have moved or a second signal arrives.
     ///
     /// # Errors
     /// If a part of the balancer has stopped.
@@ -236,6 +249,7 @@ impl super::Balancer {
                 () = self.leave.stop() => return Ok(()),
                 event = self.node.next_event() => event,
             };
+
             match event {
                 NodeEvent::Stop if began.elapsed() < SAME_STOP => {}
                 NodeEvent::Stop => {
@@ -255,7 +269,7 @@ impl super::Balancer {
     }
 }
 
-/// Returns how long clients may cache the records that follow the balancers, if there are any.
+/// Returns how long resolvers may cache the DNS records of the failover. Returns `None` if it manages no records.
 fn ttl(settings: &Settings) -> Option<Duration> {
     settings.dns.as_ref().filter(|dns| !dns.names.is_empty()).map(|dns| dns.provider.cache_time())
 }

@@ -34,12 +34,14 @@ pub(super) enum Running {
     Generate(Box<Generating>),
 }
 
+/// A running generator.
 pub(super) struct Generating {
     channels: GeneratorChannels,
     /// The hash of the files that the generated configuration refers to. If a reload changes it, nginx or HAProxy must reload too.
     files_hash: u64,
-    /// The template in use. Only a reload reads its file again.
+    /// The template in use. Only a reload of the configuration reads its file again.
     template: Template,
+    /// Stops `task`.
     stop: CancellationToken,
     task: tokio::task::JoinHandle<()>,
     /// Responds to requests for the ready path. `None` if the template has no ready path.
@@ -61,6 +63,7 @@ struct GeneratorChannels {
 }
 
 impl Output {
+    /// Checks the template and the certificates, without binding a socket or writing a file.
     pub(super) fn prepare(config: &Config) -> anyhow::Result<Self> {
         match &config.lb.generate {
             Some(generate) => {
@@ -77,6 +80,7 @@ impl Output {
         }
     }
 
+    /// Starts to serve the `pools`, and adds the reports of the proxy or the generator to `sources`. The certificates from ACME come from `sources` too.
     pub(super) fn start(
         self,
         node: &Node,
@@ -112,6 +116,7 @@ impl Output {
     }
 }
 
+/// Warns about each configured setting that has no effect in this mode, or with this template.
 fn log_ignored_keys(config: &Config, generator: Option<&Generator>) {
     for message in config.lb.ignored_keys(generator) {
         warn!("{message}");
@@ -182,7 +187,8 @@ impl Running {
         }
     }
 
-    /// See [`Proxy::leaving`]. In generate mode the switch does nothing: nginx and HAProxy keep their connections.
+    /// Returns the switch that makes the proxy close its client connections while this balancer leaves: see
+    /// [`Proxy::leaving`]. In generate mode the switch does nothing, so nginx and HAProxy keep their connections.
     pub(super) fn leaving(&self) -> watch::Sender<bool> {
         match self {
             Self::Proxy(proxy) => proxy.leaving(),
@@ -190,7 +196,8 @@ impl Running {
         }
     }
 
-    /// See [`Proxy::drain_notifier`]. In generate mode, this process has no connections.
+    /// Returns the function that tells the proxy's connections that a backend's drain has changed: see [`Proxy::drain_notifier`].
+    /// Returns `None` in generate mode, where this process has no client connections.
     pub(super) fn drain_notifier(&self) -> Option<impl Fn() + Send + use<>> {
         match self {
             Self::Proxy(proxy) => Some(proxy.drain_notifier()),
@@ -211,6 +218,7 @@ impl Running {
         }
     }
 
+    /// Stops accepting clients at a shutdown, and waits up to [`DRAIN_TIMEOUT`] for the open requests.
     pub(super) async fn end(self) {
         match self {
             Self::Proxy(proxy) => {
@@ -219,7 +227,7 @@ impl Running {
                     warn!("closed {cut} connections that were still open after {DRAIN_TIMEOUT:?}");
                 }
             }
-            // nginx keeps running with the last valid file.
+            // Only the generator stops. nginx or HAProxy keeps running with the last valid file.
             Self::Generate(generating) => generating.end().await,
         }
     }
@@ -254,10 +262,12 @@ impl Generating {
         Self { channels, files_hash, template, stop, task, responder }
     }
 
+    /// Stops the running generator, and starts `generator` in its place.
     async fn replace(&mut self, mut generator: Generator) {
         if generator.files_hash() != self.files_hash {
             generator.force_reload();
         }
+
         self.stop.cancel();
         let _ = (&mut self.task).await;
 

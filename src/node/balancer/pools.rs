@@ -1,4 +1,11 @@
-//! Computes the pools again whenever one of their inputs changes. Each input has a channel with one writer.
+//! Keeps the pools up to date. This task connects the gossip to the proxy and the generator.
+//!
+//! Each round of [`Updater::run`] takes these steps:
+//!
+//! 1. Read the newest roster from the gossip, and the other [`inputs`].
+//! 2. Let the [`publisher`] compute the next [`Pools`], and send them to the proxy or the generator.
+//! 3. Send feedback to the backends: which of their applications are refused, and how many requests are open during a drain.
+//! 4. Wait until the roster or an input changes, or until a timer of the pools expires.
 
 mod inputs;
 mod publisher;
@@ -242,6 +249,7 @@ mod tests {
             bind,
             is_auto: false,
         };
+
         let bound = Bound::bind(config).unwrap();
         let address = bound.address();
         bound.start(address, Arc::default()).unwrap()
@@ -266,6 +274,7 @@ mod tests {
             listed: watch::channel(Arc::default()).1,
             witnessed: watch::channel(Vec::new()).1,
         };
+
         let identity = Identity { cluster: "test".parse().unwrap(), node: "lb".parse().unwrap() };
         let state = StateDirectory { path: "/dev/null".into(), prefix: "lb".into() };
         let (publisher, mut pools) = Publisher::new(&state, identity, None, KnownRoutes::default());
@@ -288,16 +297,19 @@ mod tests {
         pools.changed().await.unwrap();
         let load = Arc::clone(pools.get_and_update().loads().next().unwrap());
         load.record_success(Instant::now());
+
         rosters.send_replace(roster(Reach::Silent));
         pools.changed().await.unwrap();
         let is_postponed = pools.get_and_update().unhealthy() == 0;
-        // On a busy machine the success may be old already.
+        // On a busy machine, the success may already be too old to postpone the suspicion.
         let is_old = load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE;
         assert!(is_postponed || is_old, "the recent success postpones the suspicion");
-        // No further roster arrives.
+
+        // The suspicion must take effect although no further roster arrives.
         let soon = timeout(Duration::from_secs(20), pools.wait_for(|pools| pools.unhealthy() > 0));
         assert!(soon.await.is_ok_and(|pools| pools.is_ok()));
         assert!(load.since_success(Instant::now()).unwrap() >= scrimp_model::pool::EVIDENCE);
+
         closed.cancel();
         task.await.unwrap();
     }

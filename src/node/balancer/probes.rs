@@ -1,4 +1,4 @@
-//! Finds the public addresses of this balancer, and starts the probes of the others.
+//! Finds the public addresses of this balancer, and starts to probe the other balancers.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -23,16 +23,18 @@ use super::failover::Handle;
 use super::pools::WitnessedAddresses;
 use crate::Node;
 
-/// How often the addresses are read.
+/// Interval at which the addresses of this machine are read again.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The balancer finds no public address. At AWS, the former holder of the floating address has none for some seconds.
+/// The balancer finds no public address. It is logged only after 10 s, because at AWS a machine has none for some
+/// seconds after it has lost the floating IP.
 const NO_ADDRESS: Kind =
     Kind::new("no-public-address", Alerting::Local("public address")).logged_after(Duration::from_secs(10));
-/// The balancer could not accept clients at a floating address.
+
+/// The balancer would not be able to accept clients at a floating IP address.
 const NOT_AT_FLOATING: Kind = Kind::new("floating-ip-interface", Alerting::Local("public address"));
 
-/// The channels from which the [`FailoverFacts`] of readiness come.
+/// The channels that provide the [`FailoverFacts`], on which the readiness of this balancer depends.
 pub(super) struct Observations {
     name: NodeName,
     settings: watch::Receiver<Settings>,
@@ -93,6 +95,7 @@ pub(super) fn start(node: &mut Node, failover: &Handle, witnessed: watch::Sender
         addresses: watch::Sender::default(),
         obstacle: watch::Sender::default(),
     };
+
     let observations = Observations {
         name: config.node.name.clone(),
         settings: failover.settings.subscribe(),
@@ -102,6 +105,7 @@ pub(super) fn start(node: &mut Node, failover: &Handle, witnessed: watch::Sender
         holders: failover.holders.subscribe(),
         state: balancers.own(),
     };
+
     let prober = Prober {
         cluster: config.cluster.name.clone(),
         balancers,
@@ -111,27 +115,31 @@ pub(super) fn start(node: &mut Node, failover: &Handle, witnessed: watch::Sender
         holders: failover.holders.subscribe(),
         probes: failover.probes.clone(),
     };
+
     node.spawn_until_closed(finder.run(failover.settings.subscribe()));
     node.spawn_until_closed(prober.run());
     observations
 }
 
-/// Follows the addresses of this machine.
+/// The task that tracks the public addresses of this machine.
 struct Finder {
-    /// The addresses at which the proxy listens. `None` in generate mode, which listens at all.
+    /// The addresses at which the proxy listens. `None` in generate mode, where nginx or HAProxy listens at all
+    /// addresses.
     bind: Option<Vec<IpAddr>>,
+    /// The client for the public address in the cloud's metadata service. `None` outside of a known cloud.
     cloud: Option<PublicAddress>,
-    /// The last answer of the cloud. It stays while the cloud does not answer.
+    /// The public address that the metadata service reported last. It is kept while the service does not respond.
     of_cloud: Option<Ipv4Addr>,
     metadata: Option<Source>,
-    /// A Droplet's anchor address, once it is known.
+    /// The anchor address of a DigitalOcean Droplet, at which the traffic for its floating IP arrives. `None` until it
+    /// is known.
     anchor: Option<Ipv4Addr>,
     roster: watch::Receiver<Arc<Roster>>,
     holders: watch::Receiver<Holders>,
     /// Takes the floating addresses that backends should probe: see [`witness::update`].
     witnessed: watch::Sender<WitnessedAddresses>,
     balancers: Balancers,
-    /// See [`FailoverFacts::addresses`].
+    /// Takes the addresses at which clients reach this machine: see [`FailoverFacts::addresses`].
     addresses: watch::Sender<Vec<IpAddr>>,
     obstacle: watch::Sender<Option<Obstacle>>,
 }
@@ -141,16 +149,19 @@ impl Finder {
     async fn run(mut self, mut changes: watch::Receiver<Settings>) {
         loop {
             let settings = changes.get_and_update();
+
             let needs_anchor = |bind: &Vec<IpAddr>| settings.floating.iter().any(|one| one.needs_anchor(bind));
             if self.anchor.is_none() && self.bind.as_ref().is_some_and(needs_anchor) {
                 self.anchor = droplet_anchor(self.metadata.clone()).await;
             }
             self.check_floating(&settings);
+
             let found = if settings.is_on() { self.find(&settings).await } else { Some(Vec::new()) };
-            // If the interfaces cannot be read, the known addresses stay.
+            // Keep the known addresses if the network interfaces cannot be read.
             if let Some(addresses) = found {
                 self.publish(addresses, &settings);
             }
+
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 () = sleep_until(settings.is_on().then(|| Instant::now() + INTERVAL)) => {}
@@ -158,21 +169,26 @@ impl Finder {
         }
     }
 
-    /// Returns the addresses at which clients reach this machine. They include the floating one only if it replaces the
-    /// machine's own.
+    /// Returns at most one IPv4 and one IPv6 address at which clients reach this machine, unless the user has
+    /// configured them. A floating IP counts only if it replaces the machine's own address. Returns `None` if the
+    /// interfaces cannot be read.
     async fn find(&mut self, settings: &Settings) -> Option<Vec<IpAddr>> {
         if let Some(given) = &settings.public_addresses {
             return Some(given.clone());
         }
+
         let floating = settings.floating_addresses();
         let mut local = public_addresses(&floating).ok()?;
         local.retain(|ip| self.listens_at(*ip));
+
+        // Behind a cloud's NAT, no interface has the public IPv4 address, so request it from the metadata service.
         let mut ipv4 = local.iter().copied().find(IpAddr::is_ipv4);
         if let (None, Some(cloud)) = (ipv4, &mut self.cloud) {
             self.of_cloud = cloud.ask().await.unwrap_or(self.of_cloud);
             let is_own = |ip: &IpAddr| !floating.contains(ip) || settings.replacing_address() == Some(*ip);
             ipv4 = self.of_cloud.map(IpAddr::V4).filter(is_own);
         }
+
         Some(ipv4.into_iter().chain(local.into_iter().find(IpAddr::is_ipv6)).collect())
     }
 
@@ -180,10 +196,12 @@ impl Finder {
         let floating = settings.floating_addresses();
         let own = addresses.iter().copied().filter(|ip| !floating.contains(ip)).collect();
         self.balancers.publish(|state| state.failover.public_addresses = own);
+
         NO_ADDRESS.set((settings.is_on() && addresses.is_empty()).then(|| {
             Problem::new("lb.public-addresses", "this balancer finds no public address of its own")
                 .with_remedy("set lb.public-addresses to the addresses at which clients reach this machine")
         }));
+
         self.witnessed.send_if_new(witness::update(&self.holders.get(), &addresses, &self.roster.get()));
         self.addresses.send_if_new(addresses);
     }
@@ -209,6 +227,7 @@ impl Finder {
             };
             Some((ip, obstacle?))
         });
+
         NOT_AT_FLOATING.set(found.as_ref().map(|(ip, obstacle)| Problem::new(ip, obstacle.failure())));
         self.obstacle.send_if_new(found.map(|(_, obstacle)| obstacle));
     }

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 
 use super::probes::Observations;
 
-/// The other balancers do not reach this one. They send the alert.
+/// The probes of the other balancers do not reach this one. This balancer sends no alert about it, because they do.
 const UNREACHED: Kind = Kind::new("unreached", Alerting::Never);
 
 /// The channels with the facts on which readiness depends.
@@ -35,15 +35,18 @@ pub(super) struct Inputs {
     /// The state of generate mode. `None` in proxy mode.
     pub(super) generate: Option<watch::Receiver<Arc<GenerateReport>>>,
     pub(super) failover: Observations,
-    /// Counts how often this balancer has lost its assignment without planning to.
+    /// Counts how often the floating IP or DNS record was taken from this balancer without a planned leave.
     pub(super) losses: watch::Receiver<u64>,
 }
 
 /// Keeps the readiness and the certificates in this balancer's state up to date. Never returns.
 pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
     let Inputs { mut roster, mut pools, mut managed, mut files, ports, generate, mut failover, mut losses } = inputs;
+
+    // Each mode lacks one of these channels. A closed channel with an empty report stands in for it.
     let mut ports = ports.unwrap_or_else(|| watch::channel(Arc::default()).1);
     let mut generate = generate.unwrap_or_else(|| watch::channel(Arc::default()).1);
+
     let mut others = balancers.others();
     let mut check = ReadinessCheck::new(&balancers.own().get(), Instant::now());
     let mut known_losses = 0;
@@ -60,6 +63,7 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
         let newest_ports = ports.get_and_update();
         let generated = generate.get_and_update();
         let certificates = ServedNames::new(&managed.get_and_update(), &files.get_and_update());
+
         let facts = Facts {
             is_leaving: roster.get_and_update().this_node().is_some_and(|me| me.is_stopping || !me.state.is_active()),
             reaches_backend: reaches_backend(&newest_pools),
@@ -70,6 +74,7 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
             failover: failover_facts.as_ref(),
         };
         let outcome = check.update(&facts, now);
+
         UNREACHED.set(match &outcome {
             Err(obstacle @ Obstacle::Unreached(address)) => Some(Problem::new(
                 address.ip(),
@@ -77,6 +82,7 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
             )),
             _ => None,
         });
+
         let readiness = outcome.map_or_else(Readiness::from, |()| Readiness::Ready);
         balancers.publish(|state| {
             state.readiness = readiness;
@@ -89,8 +95,9 @@ pub(super) async fn publish(balancers: Balancers, inputs: Inputs) {
                 state.failover.apps = if failover.has_floating() { reached_apps(&newest_pools) } else { None };
             }
         });
+
         tokio::select! {
-            // A channel without a sender disables its branch.
+            // `Ok(())` ignores a closed channel, which would otherwise wake the loop forever.
             Ok(()) = roster.changed() => {}
             Ok(()) = pools.changed() => {}
             Ok(()) = managed.changed() => {}
@@ -132,6 +139,7 @@ pub(super) async fn report_silences(
         let problems = check.problems(&others, failover.get_and_update().is_on());
         problem::board().set_with_endings(SILENT_BALANCER, problems, recovery_message);
         balancers.publish(|state| state.silences.clone_from(check.silences()));
+
         tokio::select! {
             Ok(()) = changes.changed() => {}
             Ok(()) = keys.changed() => {}

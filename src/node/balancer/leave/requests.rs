@@ -1,4 +1,5 @@
-//! Answers `scrimp drain` and `undrain` on a balancer. First its clients move, then its own applications drain.
+//! Handles `scrimp drain` and `undrain` on a balancer. First its clients move to other balancers, then its own
+//! applications drain.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,7 +16,8 @@ use super::{GONE_TEXT, LAST_TEXT, STUCK_TEXT};
 
 /// Maximum number of drains that wait for the clients to move. Beyond that, the oldest one fails.
 const WAITING_MAX: usize = 16;
-/// How long `undrain` waits until the balancer is ready. Readiness takes 3 s.
+
+/// How long `undrain` waits for the balancer to become ready, which normally takes 3 s.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const UNMANAGED_TEXT: &str = "warning: clients still come to this balancer, because it has neither [lb.floating-ip] nor \
@@ -35,7 +37,7 @@ impl Requests {
         Self { offering, apps, balancers, waiting: VecDeque::new() }
     }
 
-    /// Continues a drain that has waited in the process before an upgrade.
+    /// Continues a drain that was waiting in the old process at an upgrade. No command waits for its reply.
     pub(super) fn resume(&mut self) {
         self.waiting.push_back(BackendRequest {
             is_forced: false,
@@ -49,11 +51,13 @@ impl Requests {
         });
     }
 
-    /// Takes a new request. `must_leave` says whether a stop signal or a notice makes the balancer leave too.
+    /// Handles a new request. `must_leave` is true if a stop signal or a termination notice makes the balancer leave
+    /// anyway.
     pub(super) fn take(&mut self, request: BackendRequest, leave: &mut Leave, must_leave: bool) {
         match request.action {
             BackendAction::Drain if request.scope != Scope::Apps => {
                 leave.begin_drain(Instant::now());
+
                 let excess = (self.waiting.len() + 1).saturating_sub(WAITING_MAX);
                 self.fail(excess, "too many commands wait for this drain, which goes on");
                 self.waiting.push_back(request);
@@ -61,6 +65,7 @@ impl Requests {
             BackendAction::Undrain if request.scope != Scope::Apps && leave.drain().is_some() => {
                 leave.end_drain();
                 self.fail(self.waiting.len(), "the drain was ended in the meantime (`scrimp undrain`)");
+
                 if must_leave {
                     let text = "this balancer still leaves, because of a stop signal or a termination notice";
                     self.finish(request, async { text.to_owned() });
@@ -84,6 +89,7 @@ impl Requests {
             && let Some(request) = self.waiting.pop_front()
         {
             let has_nothing = request.scope == Scope::All && !self.offering.has_apps();
+
             let error = match stage {
                 Stage::Stuck => BackendError::Deadline(format!(
                     "not drained: {STUCK_TEXT}. It keeps leaving until `scrimp undrain`; `scrimp status` on the balancers says why"
@@ -104,13 +110,15 @@ impl Requests {
         }
     }
 
+    /// Fails the `count` oldest waiting requests with this error message.
     fn fail(&mut self, count: usize, text: &str) {
         for request in self.waiting.drain(..count) {
             let _ = request.answer.send(Err(BackendError::Failed(text.to_owned())));
         }
     }
 
-    /// Carries out a request for the applications, if it has any. Answers with their result, and then with `failover`.
+    /// Applies `request` to the applications of this machine, if it concerns them. The reply has their result, followed by
+    /// the message that `failover` returns.
     fn finish(&self, mut request: BackendRequest, failover: impl Future<Output = String> + Send + 'static) {
         // Pass `undrain` on even without applications: it clears the saved drain of one that is added again later.
         let has_apps = self.offering.has_apps();
@@ -137,10 +145,12 @@ impl Requests {
     }
 }
 
-/// Waits until this balancer is ready, so that another one can be drained next. Returns a sentence about the result.
+/// Waits until this balancer is ready, so that the user can safely drain another one next. Returns the message for the
+/// user.
 async fn wait_until_ready(balancers: Balancers) -> String {
     let mut own = balancers.own();
     let is_ready = async { own.wait_for(|state| !state.is_leaving && state.readiness.is_ready()).await.is_ok() };
+
     match timeout(READY_TIMEOUT, is_ready).await {
         Ok(true) => "this balancer is ready for clients again".to_owned(),
         _ => "this balancer takes clients again as soon as it is ready; `scrimp status` says what it waits for"
