@@ -125,7 +125,8 @@ async fn backend(args: args::Backend) -> ExitCode {
 }
 
 async fn php(args: &args::Php) -> ExitCode {
-    let (port, path) = (scrimp_cli::environment("PORT"), scrimp_cli::environment("PATH").unwrap_or_default());
+    let port = scrimp_cli::environment("PORT");
+    let path = scrimp_cli::environment("PATH").unwrap_or_default();
     let options = scrimp_php::Options {
         directory: &args.directory,
         scripts: &args.scripts,

@@ -48,18 +48,18 @@ pub(super) async fn follow_interface(
     setting: Advertise,
     bind: SocketAddr,
     floating: watch::Receiver<Vec<IpAddr>>,
-    mut present: SocketAddr,
+    mut current: SocketAddr,
     closed: CancellationToken,
 ) {
     while closed.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
-        let is_gone = local_addresses().is_ok_and(|all| all.iter().all(|address| address.ip != present.ip()));
+        let is_gone = local_addresses().is_ok_and(|all| all.iter().all(|address| address.ip != current.ip()));
         let floating = floating.get();
-        if (is_gone || floating.contains(&present.ip()))
-            && let Ok((address, reason)) = resolve(&setting, bind, &floating).await
-        {
-            info!("advertises {address} now instead of {present} ({reason})");
+        let is_unusable = is_gone || floating.contains(&current.ip());
+
+        if is_unusable && let Ok((address, reason)) = resolve(&setting, bind, &floating).await {
+            info!("advertises {address} now instead of {current} ({reason})");
             gossip.advertise(address).await;
-            present = address;
+            current = address;
         }
     }
 }
@@ -107,7 +107,9 @@ pub(super) async fn publish_addresses(
         let me = roster.get_and_update().this_node().map(|member| member.address);
         if let Some(advertised) = me {
             let stops_soon = notices.get_and_update().stops_soon;
-            let next = source.object(advertised, &local.get_and_update()).filter(|_| !stops_soon);
+            let object = source.object(advertised, &local.get_and_update());
+            let next = if stops_soon { None } else { object };
+
             publish.send_if_modified(|last| {
                 let is_new = last.as_ref().map(|last| &last.addresses) != next.as_ref().map(|next| &next.addresses);
                 if is_new {

@@ -91,7 +91,8 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWith
                 continue;
             }
         };
-        let answer = match event {
+
+        let upgrade_reply = match event {
             NodeEvent::Stop => break (None, None),
             // The programs still work, so drain and stop them as usual.
             NodeEvent::PartFailed(error) => {
@@ -103,45 +104,28 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWith
                 continue;
             }
             NodeEvent::Upgrade => None,
-            NodeEvent::Reload(answer)
-                if executable.is_replaced() && has_service_manager() && !backend.adds_or_removes() =>
+            // A reload also upgrades a service whose binary has been replaced on disk.
+            NodeEvent::Reload(reply)
+                if executable.is_replaced() && has_service_manager() && !backend.adds_or_removes_program() =>
             {
-                answer
+                reply
             }
-            NodeEvent::Reload(answer) => {
-                let outcome = backend.reload().await.map(|(done, report)| (done + &executable.note(), report));
-                backend.node.finish_reload(answer, outcome);
+            NodeEvent::Reload(reply) => {
+                let outcome = backend.reload().await.map(|(message, report)| (message + &executable.note(), report));
+                backend.node.finish_reload(reply, outcome);
                 continue;
             }
         };
-        if let Some(new) = backend.upgrade(&executable, answer).await {
+
+        if let Some(successor) = backend.upgrade(&executable, upgrade_reply).await {
             drop(deploy_requests);
-            tokio::spawn(new.follow_losses());
+            tokio::spawn(successor.follow_losses());
             backend.finish_replaced().await;
             return Ok(0);
         }
     };
     drop(deploy_requests);
-    let Backend { mut node, offering, programs, user, use_changes: uses, file_servers: _serving, .. } = backend;
-    node.begin_shutdown();
-    let needed = DRAIN_TIMEOUT + programs.stop_timeout() + STOP_MARGIN;
-    notify_systemd(&[NotifyState::ExtendTimeoutUsec(u32::try_from(needed.as_micros()).unwrap_or(u32::MAX))]);
-    let status = match status {
-        // Nothing answers any more, so there is nothing to wait for.
-        Some(status) => {
-            offering.set(&[], Some(AppState::Starting)).await;
-            let must_wait = !has_service_manager() && !uses.get().ports().is_empty();
-            let ended = async {
-                tokio::join!(node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT), programs.end_orphans(must_wait))
-            };
-            node.abort.run_until_cancelled(ended).await.map(|_| status)
-        }
-        // If the shutdown is aborted, dropping the programs kills them.
-        None => node.abort.run_until_cancelled(programs.stop()).await,
-    };
-    let Some(status) = status else { return Ok(1) };
-    user.finish().await;
-    node.finish_shutdown().await;
+    let Some(status) = backend.shut_down(status).await else { return Ok(1) };
     failure.map_or(Ok(status), Err)
 }
 
@@ -194,7 +178,8 @@ impl Backend {
         let read_config: ReadConfig = Arc::new(move || read(None));
         ports::take_stored().context("cannot take the sockets that systemd has kept (LISTEN_FDS)")?;
         let mut node = Node::start(config, Role::Backend).await?;
-        let (mut old, deadline) = (node.old.take(), Instant::now() + CHECK_TIMEOUT);
+        let mut old = node.old.take();
+        let takeover_deadline = Instant::now() + CHECK_TIMEOUT;
         let handover = old.as_mut().map(|(_, old)| std::mem::take(&mut old.programs)).unwrap_or_default();
         let launcher = Launcher::inherit().context("cannot use the launcher of the old process")?.or(launcher);
         let apps = handover.continue_in(&mut node.config).map_err(anyhow::Error::msg)?;
@@ -202,23 +187,30 @@ impl Backend {
         let offering = node.start_offering(apps, None);
         offering.note_users(&node.config.programs);
         offering.continue_runs(handover.runs.clone());
-        let (events, stopping) = (Arc::clone(&node.events), node.stopping.clone());
+
+        // 3. Open the ports of `[[use]]` before any program can connect to them, and prepare the supervisors.
         let uses = watch::Sender::new(UseListeners::default().next(&node.config.uses));
         let listeners = uses.subscribe();
         let shared = Shared {
             obstacle: Arc::new(move || listeners.get().error(&[])),
             offering: offering.clone(),
-            events,
+            events: Arc::clone(&node.events),
             read: Arc::clone(&read_config),
-            stopping,
+            stopping: node.stopping.clone(),
             turn: Arc::default(),
         };
         let (restarts, restart_requests) = mpsc::channel(offering::REQUESTS_MAX);
         let mut programs = Programs::new(shared, launcher, restart_requests);
+
+        let engine = watch::Sender::new(node.config.engine.clone());
+        let (container_lists_tx, mut container_lists) = watch::channel(Arc::default());
+        node.spawn(containers::run(engine.subscribe(), offering.clone(), container_lists_tx, node.stopping.clone()));
+
         let mut sources = node.sources(Role::Backend);
-        let (engine, lists) = (watch::Sender::new(node.config.engine.clone()), watch::Sender::default());
-        (sources.lists, sources.deploys) = (Some(lists.subscribe()), Some(deploys));
-        node.spawn(containers::run(engine.subscribe(), offering.clone(), lists, node.stopping.clone()));
+        sources.lists = Some(container_lists.clone());
+        sources.deploys = Some(deploys);
+
+        // 4. Start the programs, or take them over once the balancers can use this process.
         match old {
             None => {
                 inherited::close_unused();
@@ -226,20 +218,11 @@ impl Backend {
                 programs.start(&node.config)?;
             }
             Some((mut takeover, old)) => {
-                if let Some(lists) = sources.lists.as_mut().filter(|_| node.config.engine.is_some()) {
-                    let is_read = |lists: &Arc<Vec<ListReport>>| lists.iter().any(|list| list.read_at.is_some());
-                    let _ = timeout(CONTAINERS_TIMEOUT, lists.wait_for(is_read)).await;
+                if node.config.engine.is_some() {
+                    wait_for_containers(&mut container_lists).await;
                 }
-                // The balancers use the applications all the time, so they must not hear that these are starting.
-                offering.wait_until_checked().await;
-                old.offered.check_health(&offering.checked()).map_err(anyhow::Error::msg)?;
-                match &old.drained {
-                    Some(names) => offering.set(names, Some(AppState::Draining)).await,
-                    None => offering.publish().await,
-                }
-                sockets::wait_for_members(&node.gossip, Some(&old.members)).await;
-                offering.wait_until_confirmed().await;
-                wait_for_balancers(&old.offered, &offering, deadline).await.map_err(anyhow::Error::msg)?;
+                offer_like_old_process(&node, &offering, &old, takeover_deadline).await.map_err(anyhow::Error::msg)?;
+
                 inherited::close_unused();
                 takeover.finish().await?;
                 programs.take_over(handover, &node.config);
@@ -248,17 +231,14 @@ impl Backend {
         }
         let user = User::new(node.gossip.credentials.subscribe(), node.relays.clone());
         node.spawn_until_closed(user.clone().run(uses.clone(), node.gossip.roster.clone()));
-        node.spawn(offering.clone().follow(node.stopping.clone()));
-        node.spawn_until_closed(probe_floating(
-            Witness::new(node.config.cluster.name.clone(), node.gossip.join.clone()),
-            offering.clone(),
-        ));
-        let (has_programs, events) = (!node.config.programs.is_empty(), Arc::clone(&node.events));
-        node.spawn(changes::apps::run(offering.offered(), has_programs, events, node.stopping.clone()));
-        let (backend, requests) = mpsc::channel(offering::REQUESTS_MAX);
-        (sources.local_apps, sources.programs, sources.backend) =
-            (Some(offering.offered()), Some(programs.report()), Some(backend));
+        follow_offer(&mut node, &offering);
+
+        // 6. Serve the admin API, with the commands that drain and restart.
+        let (commands, requests) = mpsc::channel(offering::REQUESTS_MAX);
         node.spawn(offering.clone().serve(requests, Some(restarts), node.stopping.clone()));
+        sources.backend = Some(commands);
+        sources.local_apps = Some(offering.offered());
+        sources.programs = Some(programs.report());
         node.serve_admin(sources);
         node.ready();
         Ok(Self {
@@ -303,9 +283,13 @@ impl Backend {
 
     /// Counts the files as read in which only programs have changed, when restarts have applied all of that.
     fn accept_program_changes(&self) {
-        let (Ok(mut new), running) = ((self.read_config)(), self.programs.configs()) else { return };
+        let Ok(mut new) = (self.read_config)() else { return };
+        let running = self.programs.configs();
         new.keep_program_name(&running);
-        if new.programs.len() != running.len() || !new.programs.iter().all(|program| running.contains(program)) {
+
+        let are_all_running =
+            new.programs.len() == running.len() && new.programs.iter().all(|program| running.contains(program));
+        if !are_all_running {
             return;
         }
         self.node.files.send_modify(|report| {
@@ -317,8 +301,9 @@ impl Backend {
         });
     }
 
-    /// Whether the files add or remove a program. Only a reload checks and drains for that, so it comes before an upgrade.
-    fn adds_or_removes(&self) -> bool {
+    /// Returns whether the configuration files add or remove a program. An upgrade cannot apply that, because only a reload
+    /// checks the new program and drains the old one.
+    fn adds_or_removes_program(&self) -> bool {
         (self.read_config)().is_ok_and(|mut new| {
             new.keep_program_name(&self.programs.configs());
             !self.programs.has_names_of(&new)
@@ -338,12 +323,17 @@ impl Backend {
         let used = uses.get().uses();
         check_rights(&offering.apps(), &used, &new).map_err(Refusal::only_of_reload)?;
         let listeners = uses.get().next(&new.uses);
-        listeners.error(&used).map_or(Ok(()), |error| Err(Refusal::only_of_reload(error.to_string())))?;
+        if let Some(error) = listeners.error(&used) {
+            return Err(Refusal::only_of_reload(error.to_string()));
+        }
+
         let apps = programs.state().continue_in(&mut new).map_err(Refusal::only_of_reload)?;
         let retired = programs.check(&new, &apps).map_err(Refusal::only_of_reload)?;
         offering.check_apps(&[&apps[..], &retired[..]].concat())?;
         scrimp_offer::files::check_php(&apps)?;
-        Ok(Change { new, listeners, servers: file_servers.next(&apps)?, apps, retired })
+
+        let servers = file_servers.next(&apps)?;
+        Ok(Change { new, listeners, apps, retired, servers })
     }
 
     fn set_uses(&self, listeners: UseListeners) {
@@ -356,50 +346,64 @@ impl Backend {
     /// Checks and applies a configuration, and describes the result. Programs that run keep their settings.
     async fn apply(&mut self, new: Config) -> Result<String, Refusal> {
         let Change { new, listeners, apps, retired, servers } = self.check_change(new)?;
-        let (running, used) = (self.offering.apps(), self.uses.get().uses());
-        let keys = self.node.apply_keys(&new).await?;
+        let old_apps = self.offering.apps();
+        let old_uses = self.uses.get().uses();
+
+        let keys_note = self.node.apply_keys(&new).await?;
         self.set_uses(listeners);
         self.engine.send_if_new(new.engine.clone());
+
+        let summary = summarize_apps(&old_apps, &apps);
+        let mut remarks = self.remarks_on_apps(&old_apps, &apps);
+        let opened = new.uses.iter().filter(|used| !old_uses.contains(used));
+        remarks.extend(opened.map(|used| format!("{} leads to {}", used.address, used.app)));
+
         let Self { node, offering, programs, file_servers, .. } = self;
-        let word = if running == apps { "the same" } else { "now" };
-        let count = apps.len();
-        let is_running = |name: &&ProgramName| programs.configs().iter().any(|program| program.name == **name);
-        let is_new = |app: &&AppConfig| app.has_auto_port && running.iter().all(|old| old.app.port != app.app.port);
-        let without_port: BTreeSet<_> =
-            apps.iter().filter(is_new).filter_map(|app| app.program.as_ref().filter(is_running)).collect();
-        let mut remarks: Vec<String> = without_port
-            .iter()
-            .map(|name| format!("`scrimp restart {name}` gives that program its new port"))
-            .collect();
-        let has_domain = |domain: &&_| apps.iter().any(|app| app.app.domains.contains(*domain));
-        let ended: BTreeSet<_> =
-            running.iter().flat_map(|app| &app.app.domains).filter(|domain| !has_domain(domain)).collect();
-        remarks.extend(
-            (!ended.is_empty()).then(|| format!("no longer offered: {}", scrimp_report::list_names(ended.iter()))),
-        );
-        let opened = new.uses.iter().filter(|one| !used.contains(one));
-        remarks.extend(opened.map(|one| format!("{} leads to {}", one.address, one.app)));
         offering.note_users(&[programs.configs(), new.programs.clone()].concat());
         offering.hold_file_releases();
         offering.replace_apps(apps, retired.clone()).await;
-        remarks.extend(programs.apply(&new, &running, &retired));
-        let remarks = remarks.iter().fold(String::new(), |text, remark| text + "; " + remark);
-        let mut refused = feedback::refusals(&node.gossip).await;
-        // Only now do the balancers have the rules that protect a new directory.
+        remarks.extend(programs.apply(&new, &old_apps, &retired));
+        let mut refusals = feedback::refusals(&node.gossip).await;
+
+        // Serve new directories only after the balancers have confirmed the offer, which has the rules that protect them.
         file_servers.replace(servers);
         if offering.publish_file_releases().await {
-            refused = feedback::refusals(&node.gossip).await;
+            refusals = feedback::refusals(&node.gossip).await;
         }
-        let plural = if count == 1 { "" } else { "s" };
-        Ok(format!("{word} {count} application{plural} offered{keys}{remarks}{refused}"))
+
+        let remarks = remarks.iter().fold(String::new(), |message, remark| message + "; " + remark);
+        Ok(format!("{summary}{keys_note}{remarks}{refusals}"))
     }
 
-    /// Replaces this process with a new one, started from the same path. Returns `None` if nothing has changed.
-    async fn upgrade(&self, executable: &Executable, answer: Option<ReloadAnswer>) -> Option<Successor> {
+    /// Lists the consequences of a change of applications that the user may not expect: running programs that need a restart
+    /// to learn their new port, and domains that are no longer offered.
+    fn remarks_on_apps(&self, old_apps: &[AppConfig], new_apps: &[AppConfig]) -> Vec<String> {
+        let is_running = |name: &&ProgramName| self.programs.configs().iter().any(|program| program.name == **name);
+        let has_new_port =
+            |app: &&AppConfig| app.has_auto_port && old_apps.iter().all(|old| old.app.port != app.app.port);
+        let need_restart: BTreeSet<_> =
+            new_apps.iter().filter(has_new_port).filter_map(|app| app.program.as_ref().filter(is_running)).collect();
+        let mut remarks: Vec<String> = need_restart
+            .iter()
+            .map(|name| format!("`scrimp restart {name}` gives that program its new port"))
+            .collect();
+
+        let is_dropped = |domain: &&_| !new_apps.iter().any(|app| app.app.domains.contains(*domain));
+        let dropped: BTreeSet<_> = old_apps.iter().flat_map(|app| &app.app.domains).filter(is_dropped).collect();
+        if !dropped.is_empty() {
+            remarks.push(format!("no longer offered: {}", scrimp_report::list_names(dropped.iter())));
+        }
+        remarks
+    }
+
+    /// Replaces this process with a new one, started from the same path. Returns `None` if that fails, and this one keeps running.
+    async fn upgrade(&self, executable: &Executable, reply: Option<ReloadAnswer>) -> Option<Successor> {
         let start = async {
-            self.programs.obstacle_to_upgrade().map_or(Ok(()), |obstacle| Err(io::Error::other(obstacle)))?;
+            if let Some(obstacle) = self.programs.obstacle_to_upgrade() {
+                return Err(io::Error::other(obstacle).into());
+            }
             anyhow::ensure!(
-                !self.adds_or_removes(),
+                !self.adds_or_removes_program(),
                 "the configuration adds or removes a program: run `scrimp reload` first"
             );
             if let Ok(new) = (self.read_config)() {
@@ -418,7 +422,7 @@ impl Backend {
             };
             self.node.start_successor(executable, sockets, describe).await
         };
-        executable.upgrade(start, answer).await
+        executable.upgrade(start, reply).await
     }
 
     /// Finishes the open connections, after another process has become this node.
@@ -427,20 +431,102 @@ impl Backend {
         // A port that the new process closes later must become free.
         uses.send_replace(UseListeners::default());
         programs.abandon();
-        let parts = node.step_down();
+        let parts_stopped = node.step_down();
         node.stopping.cancel();
         let relays = node.relays.clone();
-        let relayed = async {
-            // Until they have ended, the parts can accept more connections.
-            parts.await;
+        let relays_finished = async {
+            // Wait for the parts to stop first: until then, they can accept more connections.
+            parts_stopped.await;
             timeout(FINISH_TIMEOUT, relays.wait()).await
         };
-        let finished = async { tokio::join!(file_servers.finish(), relayed) };
+        let all_finished = async { tokio::join!(file_servers.finish(), relays_finished) };
+
         tokio::select! {
-            _ = finished => info!("all connections have ended, exiting"),
-            () = node.wait_for_drain_deadline() => {}
+        _ = all_finished => info!("all connections have ended, exiting"),
+        () = node.wait_for_drain_deadline() => {}
         }
     }
+
+    /// Drains and stops the programs, and leaves the cluster. `exit_status` is that of the only program, if its exit has caused
+    /// the shutdown. Returns the status with which to exit, or `None` if a second stop signal has aborted the shutdown.
+    async fn shut_down(self, exit_status: Option<u8>) -> Option<u8> {
+        let Self { mut node, offering, programs, user, use_changes: uses, file_servers: _serving, .. } = self;
+        node.begin_shutdown();
+
+        let needed = DRAIN_TIMEOUT + programs.stop_timeout() + STOP_MARGIN;
+        notify_systemd(&[NotifyState::ExtendTimeoutUsec(u32::try_from(needed.as_micros()).unwrap_or(u32::MAX))]);
+
+        let status = match exit_status {
+            // The program is gone, so there are no requests to drain. Just withdraw its applications.
+            Some(status) => {
+                offering.set(&[], Some(AppState::Starting)).await;
+
+                // Without systemd, only this process keeps other users off the `[[use]]` ports while the program's children run.
+                let must_wait = !has_service_manager() && !uses.get().ports().is_empty();
+                let finished = async {
+                    tokio::join!(node.gossip.wait_for_delivery(ANNOUNCE_TIMEOUT), programs.end_orphans(must_wait))
+                };
+                node.abort.run_until_cancelled(finished).await?;
+                status
+            }
+            // If the shutdown is aborted, dropping the programs kills them.
+            None => node.abort.run_until_cancelled(programs.stop()).await?,
+        };
+
+        user.finish().await;
+        node.finish_shutdown().await;
+        Some(status)
+    }
+}
+
+/// Returns the start of the message for a reload, such as "now 2 applications offered".
+fn summarize_apps(old_apps: &[AppConfig], new_apps: &[AppConfig]) -> String {
+    let comparison = if old_apps == new_apps { "the same" } else { "now" };
+    let count = new_apps.len();
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{comparison} {count} application{plural} offered")
+}
+
+/// Starts the tasks that publish each change of the offer, and record it in the event log.
+fn follow_offer(node: &mut Node, offering: &Offering) {
+    node.spawn(offering.clone().follow(node.stopping.clone()));
+
+    let witness = Witness::new(node.config.cluster.name.clone(), node.gossip.join.clone());
+    node.spawn_until_closed(probe_floating(witness, offering.clone()));
+
+    let has_programs = !node.config.programs.is_empty();
+    node.spawn(changes::apps::run(offering.offered(), has_programs, Arc::clone(&node.events), node.stopping.clone()));
+}
+
+/// Waits up to [`CONTAINERS_TIMEOUT`] for the first list of containers, so that the first offer includes them.
+async fn wait_for_containers(lists: &mut watch::Receiver<Arc<Vec<ListReport>>>) {
+    let is_read = |lists: &Arc<Vec<ListReport>>| lists.iter().any(|list| list.read_at.is_some());
+    let _ = timeout(CONTAINERS_TIMEOUT, lists.wait_for(is_read)).await;
+}
+
+/// Publishes the first offer of the new process in an upgrade, and waits until the balancers use it like that of the `old` one.
+///
+/// # Errors
+/// If an application that worked fails its health check or is refused, or if a balancer is not reached by the `deadline`.
+async fn offer_like_old_process(
+    node: &Node,
+    offering: &Offering,
+    old: &OldNode,
+    deadline: Instant,
+) -> Result<(), String> {
+    // The balancers keep using the applications. Check their health before the first offer, which would otherwise announce
+    // them as starting.
+    offering.wait_until_checked().await;
+    old.offered.check_health(&offering.checked())?;
+
+    match &old.drained {
+        Some(names) => offering.set(names, Some(AppState::Draining)).await,
+        None => offering.publish().await,
+    }
+
+    sockets::wait_for_members(&node.gossip, Some(&old.members)).await;
+    offering.wait_until_confirmed().await;
+    wait_for_balancers(&old.offered, offering, deadline).await
 }
 
 /// Waits until the balancers can use this new process like the `old` one.
@@ -449,7 +535,9 @@ async fn wait_for_balancers(old: &Offered, offering: &Offering, deadline: Instan
     loop {
         let join = offering.join_report();
         old.check_feedback(&join)?;
-        match old.check_contact(&join, !offering.local_apps().get().is_empty() && !has_tunnel()) {
+
+        let lacks_tunnel = !offering.local_apps().get().is_empty() && !has_tunnel();
+        match old.check_contact(&join, lacks_tunnel) {
             Err(_) if Instant::now() < deadline => sleep(INTERVAL).await,
             outcome => return outcome,
         }

@@ -48,14 +48,19 @@ pub(super) fn bind_gossip(config: &Config, role: Role, has_admin: bool) -> anyho
     if config.node.is_default_bind && inherited::has(Type::DGRAM, &next.into()) {
         return Bound::bind(scrimp_gossip::Config { bind: next, ..first });
     }
-    let has_choice = config.node.is_default_bind && has_admin;
-    Bound::bind(first).or_else(|error| {
-        let second = scrimp_gossip::Config { bind: next, ..config.gossip(role) };
-        let bound = has_choice.then(|| Bound::bind(second).ok()).flatten().ok_or(error)?;
+
+    let error = match Bound::bind(first) {
+        Ok(bound) => return Ok(bound),
+        Err(error) => error,
+    };
+
+    let may_fall_back = config.node.is_default_bind && has_admin;
+    if may_fall_back && let Ok(bound) = Bound::bind(scrimp_gossip::Config { bind: next, ..config.gossip(role) }) {
         info!(
             "port {} is in use: the gossip uses {next}; open this port between the machines too",
             scrimp_config::GOSSIP_PORT
         );
-        Ok(bound)
-    })
+        return Ok(bound);
+    }
+    Err(error)
 }

@@ -74,18 +74,27 @@ const ABORT_DELAY: Duration = Duration::from_millis(100);
 struct Node {
     config: Config,
     gossip: Arc<Gossip>,
-    /// The address that this node has advertised at its start. A self-issued pass depends on it.
+    /// The state that this node shares with the other balancers, and their states. A backend does not use it.
+    balancers: Balancers,
+    /// The tasks without which the node must exit.
+    parts: Supervisor,
+
+    /// The address at which the gossip listens.
+    bind: SocketAddr,
+    /// The address that this node advertised at its start. A node with the cluster key derives its own pass from it.
     first_address: SocketAddr,
+    /// The floating IP addresses, which this node never advertises. A reload can change them.
+    floating: watch::Sender<Vec<IpAddr>>,
+    /// The bound addresses of the gossip and the admin API. A balancer refuses offers that would lead clients there.
+    own_sockets: Vec<(SocketAddr, IpProtocol)>,
+
     /// One task for each tunnel connection to an application of this node, and for each connection to an alias.
     relays: TaskTracker,
     /// The thread of the tunnel. On a balancer it does nothing else, so that no work for an offer delays a query.
     relay_thread: Handle,
-    /// The address at which the gossip listens.
-    bind: SocketAddr,
-    /// The floating addresses, which this node never advertises. A reload can change them.
-    floating: watch::Sender<Vec<IpAddr>>,
-    /// The state that this node shares with other balancers, and theirs. A backend does not use it.
-    balancers: Balancers,
+
+    /// The admin API, from the time it is bound until it serves.
+    admin: Option<Admin>,
     lifecycle: watch::Sender<Lifecycle>,
     seeds: watch::Receiver<Arc<SeedReport>>,
     seed_counters: Arc<SeedCounters>,
@@ -97,10 +106,11 @@ struct Node {
     events: Arc<EventLog>,
     /// Saves the history and the events for the next process. `None` until the node has started.
     recorder: Option<Arc<Recorder>>,
+
+    signals: Signals,
     reload: mpsc::Sender<ReloadAnswer>,
     reload_requests: mpsc::Receiver<ReloadAnswer>,
-    signals: Signals,
-    started: SystemTime,
+
     /// Cancelled when the graceful shutdown begins.
     stopping: CancellationToken,
     /// Cancelled at the second stop signal, which aborts the shutdown steps in progress.
@@ -109,16 +119,15 @@ struct Node {
     closed: CancellationToken,
     /// Cancelled when another process has become this node.
     replaced: CancellationToken,
-    parts: Supervisor,
-    admin: Option<Admin>,
+
+    /// When this process started.
+    started: SystemTime,
+    /// When the node started. After an upgrade, that is the start of its first process.
+    first_started: SystemTime,
+    /// In an upgrade, the connection to the old process and the state that it has handed over.
+    old: Option<(Takeover, OldNode)>,
     /// Copies of the admin sockets, for the process that replaces this one.
     admin_sockets: Vec<PassedSocket>,
-    /// The old process that this one replaces.
-    old: Option<(Takeover, OldNode)>,
-    /// The start of the first of all processes that have replaced each other.
-    first_started: SystemTime,
-    /// The bound addresses of the gossip and the admin API.
-    own_sockets: Vec<(SocketAddr, IpProtocol)>,
 }
 
 /// An event that the main loop of a node handles.
@@ -145,41 +154,26 @@ impl Node {
         let bind = bound.address();
         let floating = config.lb.failover.floating_addresses();
         let (advertise, reason) = resolve(&config.node.advertise, bind, &floating).await.context("node.advertise")?;
-        let counters = Arc::new(GossipCounters::default());
+
+        // In an upgrade, both processes have the gossip's socket, so the old one must pause before this one reads from it.
         let old = match takeover {
             Some(mut takeover) => {
-                let node = takeover.begin().await?;
-                Some((takeover, node))
+                let old_node = takeover.begin().await?;
+                Some((takeover, old_node))
             }
             None => None,
         };
-        let gossip = Arc::new(bound.start(advertise, counters)?);
-        scrimp_replication::removals::restore(
-            &gossip,
-            &config.state,
-            old.as_ref().and_then(|(_, node)| node.removals.clone()),
-        );
-        let balancers = Balancers::default();
-        if let Some((_, node)) = &old {
-            balancers.publish(|state| state.clone_from(&node.state));
-            gossip.remember(node.absent.iter().cloned().map(Into::into).collect()).await;
-            gossip.seeds(node.members.clone()).await;
-        }
+        let gossip = Arc::new(bound.start(advertise, Arc::<GossipCounters>::default())?);
+        let balancers = restore_cluster_state(&gossip, &config, old.as_ref().map(|(_, old_node)| old_node)).await;
+
         info!(
             "{} {} of cluster {} listens for gossip at {bind} and advertises {advertise} ({reason})",
             role.as_str(),
             config.node.name,
             config.cluster.name
         );
-        if let Some(ignored) = &config.node.ignored_name {
-            warn!(
-                "node.name {ignored} is ignored: this backend has joined as {}, and its key says so",
-                config.node.name
-            );
-        }
-        if !config.cluster.has_key() {
-            warn!("no cluster key: other users of this machine can read the gossip; it never leaves this machine");
-        }
+        warn_about_identity(&config);
+
         let own_sockets = own_sockets(bind, admin.as_ref());
         let (reload, reload_requests) = mpsc::channel(RELOADS_MAX);
         let (seeds_tx, seeds) = watch::channel(Arc::default());
@@ -219,18 +213,10 @@ impl Node {
             config,
         };
         node.watch("gossip", node.gossip.stopped());
-        let replaced = node.replaced.clone();
-        // systemd accepts notifications only from the newest process of a service.
-        node.spawn_until_closed(async move {
-            replaced.run_until_cancelled(watchdog::run()).await;
-        });
+        node.start_watchdog();
         node.start_seeds(role, bind, advertise, seeds_tx).await?;
-        let (roster, join) = (node.gossip.roster.clone(), node.gossip.join.clone());
-        node.spawn(changes::members::run(roster, join, Arc::clone(&node.events), node.closed.clone()));
-        if let Some(source) = node.config.node.notices.source() {
-            let (roster, report) = (node.gossip.roster.clone(), node.notices.clone());
-            node.spawn(notices::run(source, role, roster, report, node.closed.clone()));
-        }
+        node.start_member_events(role);
+
         if role == Role::Balancer {
             node.start_tunnels();
             node.spawn_until_closed(scrimp_replication::exchange_states(
@@ -241,7 +227,26 @@ impl Node {
         Ok(node)
     }
 
-    /// Starts a task. If it ends before the node does, the node exits with an error.
+    /// Feeds systemd's watchdog until this process is replaced: systemd accepts notifications only from the main process of a service.
+    fn start_watchdog(&mut self) {
+        let replaced = self.replaced.clone();
+        self.spawn_until_closed(async move {
+            replaced.run_until_cancelled(watchdog::run()).await;
+        });
+    }
+
+    /// Starts to record the members that join and leave, and to watch for a termination notice for this machine.
+    fn start_member_events(&mut self, role: Role) {
+        let roster = self.gossip.roster.clone();
+        let join = self.gossip.join.clone();
+        self.spawn(changes::members::run(roster.clone(), join, Arc::clone(&self.events), self.closed.clone()));
+
+        if let Some(source) = self.config.node.notices.source() {
+            self.spawn(notices::run(source, role, roster, self.notices.clone(), self.closed.clone()));
+        }
+    }
+
+    /// Starts a task. If it exits or panics before the node closes, the node exits with an error.
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.parts.spawn(task);
     }
@@ -349,7 +354,9 @@ impl Node {
 
     /// Saves the history and the events for the next process.
     fn save_history(&self) {
-        self.recorder.iter().for_each(|recorder| recorder.save());
+        if let Some(recorder) = &self.recorder {
+            recorder.save();
+        }
     }
 
     /// Reports to the admin API and to systemd that the node is ready.
@@ -362,7 +369,7 @@ impl Node {
     async fn next_event(&mut self) -> NodeEvent {
         tokio::select! {
             event = self.signals.next() => event,
-            Some(answer) = self.reload_requests.recv() => NodeEvent::Reload(Some(answer)),
+            Some(reply) = self.reload_requests.recv() => NodeEvent::Reload(Some(reply)),
             error = self.parts.failure() => NodeEvent::PartFailed(error),
         }
     }
@@ -378,7 +385,12 @@ impl Node {
         let abort = self.abort.clone();
         let began = Instant::now();
         tokio::spawn(async move {
-            while !matches!(signals.next().await, NodeEvent::Stop) || began.elapsed() < SAME_STOP {}
+            loop {
+                let is_stop = matches!(signals.next().await, NodeEvent::Stop);
+                if is_stop && began.elapsed() >= SAME_STOP {
+                    break;
+                }
+            }
             warn!("second stop signal: exiting immediately");
             abort.cancel();
             tokio::time::sleep(ABORT_DELAY).await;
@@ -403,6 +415,31 @@ impl Node {
     }
 }
 
+/// Restores what the node knew about its cluster: the removals, and in an upgrade the members and its own shared state.
+async fn restore_cluster_state(gossip: &Gossip, config: &Config, old_node: Option<&OldNode>) -> Balancers {
+    let inherited_removals = old_node.and_then(|old_node| old_node.removals.clone());
+    scrimp_replication::removals::restore(gossip, &config.state, inherited_removals);
+
+    let balancers = Balancers::default();
+    if let Some(old_node) = old_node {
+        balancers.publish(|state| state.clone_from(&old_node.state));
+        gossip.remember(old_node.absent.iter().cloned().map(Into::into).collect()).await;
+        gossip.seeds(old_node.members.clone()).await;
+    }
+    balancers
+}
+
+/// Warns about a configured name that has no effect, and about a cluster without a key.
+fn warn_about_identity(config: &Config) {
+    if let Some(ignored) = &config.node.ignored_name {
+        warn!("node.name {ignored} is ignored: this backend has joined as {}, and its key says so", config.node.name);
+    }
+    if !config.cluster.has_key() {
+        warn!("no cluster key: other users of this machine can read the gossip; it never leaves this machine");
+    }
+}
+
+/// Runs `task` until `closed` is cancelled. It does not return earlier, because the supervisor would take that for a failure.
 async fn until_closed(closed: CancellationToken, task: impl Future<Output = ()>) {
     closed.run_until_cancelled(task).await;
     closed.cancelled().await;

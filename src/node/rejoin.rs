@@ -24,10 +24,10 @@ pub(super) fn start(node: &mut Node, role: Role, is_isolated: watch::Receiver<bo
     let file = KnownMembers::new(&node.config.state);
     let (known, known_rx) = watch::channel(file.read());
     node.spawn(file.keep(known, node.gossip.roster.clone(), node.closed.clone()));
-    node.spawn_until_closed(ask(Arc::clone(&node.gossip), role, known_rx, is_isolated));
+    node.spawn_until_closed(request_joins(Arc::clone(&node.gossip), role, known_rx, is_isolated));
 }
 
-async fn ask(
+async fn request_joins(
     gossip: Arc<Gossip>,
     role: Role,
     known: watch::Receiver<Vec<KnownMember>>,
@@ -36,7 +36,8 @@ async fn ask(
     let mut last = Instant::now();
     loop {
         let is_isolated = is_isolated.get();
-        if is_isolated || (role == Role::Balancer && last.elapsed() >= BALANCER_INTERVAL) {
+        let seeks_balancers = role == Role::Balancer && last.elapsed() >= BALANCER_INTERVAL;
+        if is_isolated || seeks_balancers {
             let wanted = known.get().into_iter().filter(|member| is_isolated || member.role == Role::Balancer);
             gossip.request_join(wanted.map(|member| member.address).collect()).await;
             last = Instant::now();

@@ -117,32 +117,38 @@ impl Node {
 
     /// Logs and reports the outcome of a reload, and sends it to the client that has requested the reload. A refusal stays
     /// in the report until a reload succeeds.
-    pub(super) fn finish_reload(&self, answer: Option<ReloadAnswer>, outcome: Result<(String, ConfigReport), Refusal>) {
+    pub(super) fn finish_reload(&self, reply: Option<ReloadAnswer>, outcome: Result<(String, ConfigReport), Refusal>) {
         let outcome = match outcome {
-            Ok((done, report)) => {
-                info!("configuration read again: {done}");
+            Ok((message, report)) => {
+                info!("configuration read again: {message}");
                 self.files.send_replace(Arc::new(report));
-                Ok(done)
+                Ok(message)
             }
             Err(Refusal { reason, blocks_start }) => {
                 warn!("{NOT_RELOADED}: {}", reason.replace('\n', "; "));
                 self.files.send_modify(|report| {
                     let report = Arc::make_mut(report);
                     report.refused_at = Some(SystemTime::now().into());
-                    (report.error, report.blocks_start) = (Some(reason.clone()), blocks_start);
+                    report.error = Some(reason.clone());
+                    report.blocks_start = blocks_start;
                 });
                 Err(format!("{NOT_RELOADED}:\n{reason}"))
             }
         };
-        answer.map(|answer| answer.send(outcome));
+
+        if let Some(reply) = reply {
+            let _ = reply.send(outcome);
+        }
     }
 
     /// Returns the names of active members that have none of these keys, at most 20.
     fn lost_without(&self, keys: &[KeyId]) -> Vec<String> {
-        let (roster, report) = (self.gossip.roster.get(), self.gossip.keys.get());
+        let roster = self.gossip.roster.get();
+        let report = self.gossip.keys.get();
+
         let has_none = |member: &&Member| {
-            let known = report.members.get(&member.id).filter(|_| member.state.is_active());
-            known.is_some_and(|known| !known.opens.iter().any(|id| keys.contains(id)))
+            let Some(known) = report.members.get(&member.id) else { return false };
+            member.state.is_active() && !known.opens.iter().any(|id| keys.contains(id))
         };
         let name =
             |member: &Member| member.name.as_ref().map_or_else(|| member.address.to_string(), ToString::to_string);

@@ -1,12 +1,12 @@
 //! Connects the seed stores with the gossip: publishes this node's address, and passes on those of others.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use scrimp_gossip::Gossip;
 use scrimp_model::member::{Role, Roster};
 use scrimp_report::{JoinReport, SeedReport};
-use scrimp_seed::{Pace, SeedUrl, Seeker};
+use scrimp_seed::{Pace, SeedObject, SeedUrl, Seeker};
 use scrimp_sys::address::{Advertise, reachable_addresses};
 use scrimp_sys::watch::{SendIfNew as _, Watched as _};
 use tokio::sync::{mpsc, watch};
@@ -41,43 +41,68 @@ impl Node {
             counters: Arc::clone(&self.seed_counters),
             report,
         };
-        let is_auto = self.config.node.finds_address();
+
+        let local_addresses = self.watch_own_addresses(bind, advertise).await;
+
+        let (is_isolated_tx, is_isolated) = watch::channel(true);
+        let roster = self.gossip.roster.clone();
+        self.spawn(watch_isolation(role, roster, self.gossip.join.clone(), is_isolated_tx, self.closed.clone()));
+
+        let seed_object = match role {
+            Role::Balancer => self.publish_seed_object(advertise, local_addresses),
+            Role::Backend => watch::channel(None).1,
+        };
+
+        let (found, found_rx) = mpsc::channel(FOUND_MAX);
+        self.spawn(forward_seeds(Arc::clone(&self.gossip), found_rx, self.closed.clone()));
+        rejoin::start(self, role, is_isolated.clone());
+
+        // Cancel the seeker when this process is replaced. A normal stop would delete the seed object that the new process needs.
+        let stopping = self.stopping.clone();
+        let replaced = self.replaced.clone();
+        self.spawn(async move {
+            replaced.run_until_cancelled(seeker.run(seed_object, is_isolated, found, stopping)).await;
+        });
+        Ok(())
+    }
+
+    /// Starts to track the addresses of this machine, unless the user has configured a fixed one. Returns the channel with the
+    /// addresses at which other nodes may reach this one. It stays empty if the advertised address is configured.
+    async fn watch_own_addresses(&mut self, bind: SocketAddr, advertise: SocketAddr) -> watch::Receiver<Vec<IpAddr>> {
         let (local, local_rx) = watch::channel(Vec::new());
-        if is_auto {
+        if self.config.node.finds_address() {
             local.send_replace(reachable_addresses(bind, &self.floating.get()).unwrap_or_default());
             self.gossip.local_addresses(local.get()).await;
             let floating = self.floating.subscribe();
             self.spawn(watch_addresses(Arc::clone(&self.gossip), bind, floating, local, self.closed.clone()));
         }
         if let setting @ (Advertise::Interface(_) | Advertise::Ipv6) = self.config.node.advertise.clone() {
-            let (gossip, floating) = (Arc::clone(&self.gossip), self.floating.subscribe());
+            let gossip = Arc::clone(&self.gossip);
+            let floating = self.floating.subscribe();
             self.spawn(follow_interface(gossip, setting, bind, floating, advertise, self.closed.clone()));
         }
-        let source = SeedSource { node: self.config.node.name.clone(), started: self.first_started, is_auto };
+        local_rx
+    }
+
+    /// Starts to keep this balancer's seed object up to date, and returns its channel.
+    fn publish_seed_object(
+        &mut self,
+        advertise: SocketAddr,
+        local_addresses: watch::Receiver<Vec<IpAddr>>,
+    ) -> watch::Receiver<Option<SeedObject>> {
+        let source = SeedSource {
+            node: self.config.node.name.clone(),
+            started: self.first_started,
+            is_auto: self.config.node.finds_address(),
+        };
+
         // Create the object before the seeker starts, so that the seeker writes it before its first read.
-        let object = (role == Role::Balancer).then(|| source.object(advertise, &local_rx.get())).flatten();
-        let (publish, publish_rx) = watch::channel(object);
-        let (alone, alone_rx) = watch::channel(true);
-        let (found, found_rx) = mpsc::channel(FOUND_MAX);
-        self.spawn(watch_isolation(
-            role,
-            self.gossip.roster.clone(),
-            self.gossip.join.clone(),
-            alone,
-            self.closed.clone(),
-        ));
-        if role == Role::Balancer {
-            let (gossip, notices) = (Arc::clone(&self.gossip), self.notices.subscribe());
-            self.spawn(publish_addresses(gossip, source, local_rx, notices, publish, self.closed.clone()));
-        }
-        self.spawn(forward_seeds(Arc::clone(&self.gossip), found_rx, self.closed.clone()));
-        rejoin::start(self, role, alone_rx.clone());
-        let (stopping, replaced) = (self.stopping.clone(), self.replaced.clone());
-        self.spawn(async move {
-            // A new process keeps the seed object of this node.
-            replaced.run_until_cancelled(seeker.run(publish_rx, alone_rx, found, stopping)).await;
-        });
-        Ok(())
+        let (object, object_rx) = watch::channel(source.object(advertise, &local_addresses.get()));
+
+        let gossip = Arc::clone(&self.gossip);
+        let notices = self.notices.subscribe();
+        self.spawn(publish_addresses(gossip, source, local_addresses, notices, object, self.closed.clone()));
+        object_rx
     }
 }
 

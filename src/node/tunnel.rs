@@ -13,10 +13,14 @@ use crate::Node;
 impl Node {
     /// Starts the balancer's side: asks backends for spares, and cuts those that lose their right to a tunnel.
     pub(super) fn start_tunnels(&mut self) {
-        let (tunnels, gossip) = (Arc::clone(&self.gossip.tunnels), Arc::clone(&self.gossip));
+        let tunnels = Arc::clone(&self.gossip.tunnels);
+        let gossip = Arc::clone(&self.gossip);
         self.spawn_relay(tunnels.run(gossip.roster.clone(), move |requests| gossip.request_spares(requests)));
-        let (credentials, removals) = (self.gossip.credentials.subscribe(), self.gossip.removals.subscribe());
-        // A replaced process still has connections to cut.
+
+        // This task is not a part of the node, so that it keeps running after an upgrade: the replaced process still has open
+        // connections, and must close those of a removed backend.
+        let credentials = self.gossip.credentials.subscribe();
+        let removals = self.gossip.removals.subscribe();
         tokio::spawn(restrict(Arc::clone(&self.gossip.tunnels), credentials, removals));
     }
 

@@ -19,7 +19,8 @@ pub(crate) async fn report(state: StateDirectory) {
 }
 
 fn problem((file, copy): (PathBuf, PathBuf)) -> Problem {
-    let (file, copy) = (file.display(), copy.display());
+    let file = file.display();
+    let copy = copy.display();
     Problem::new(&copy, format!("{file} was unreadable: it is damaged, or {NEWER}"))
         .with_remedy(format!("see guides/upgrade.md, and then delete {copy}, which has its bytes"))
 }

@@ -70,7 +70,7 @@ impl Executable {
     pub(super) async fn upgrade(
         &self,
         start: impl Future<Output = anyhow::Result<(u32, Successor)>>,
-        answer: Option<ReloadAnswer>,
+        reply: Option<ReloadAnswer>,
     ) -> Option<Successor> {
         let path = self.0.display();
         info!("starting {path} to replace this process");
@@ -89,14 +89,17 @@ impl Executable {
                 (Err(format!("{problem}\nWhat to do: {remedy}")), None)
             }
         };
-        answer.map(|answer| answer.send(outcome));
+
+        if let Some(reply) = reply {
+            let _ = reply.send(outcome);
+        }
         new
     }
 
     /// Whether the file at the path differs from the running binary.
     pub(super) fn is_replaced(&self) -> bool {
-        let file = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-        file(&self.0).is_some_and(|found| Some(found) != file(Path::new("/proc/self/exe")))
+        let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+        identity(&self.0).is_some_and(|found| Some(found) != identity(Path::new("/proc/self/exe")))
     }
 
     /// Returns a note for users if the binary was replaced, or an empty string.
@@ -242,7 +245,9 @@ impl Successor {
         let mut last = None;
         loop {
             let open = count_all(&pools.get(), &older.get());
-            if let Some(counts) = open.as_ref().filter(|_| open != last) {
+            if open != last
+                && let Some(counts) = &open
+            {
                 let counts: Vec<String> = counts.iter().map(|(address, count)| format!("{address}={count}")).collect();
                 if self.link.send("open", &counts.join(" ")).await.is_err() {
                     return;
@@ -252,7 +257,9 @@ impl Successor {
             match timeout(COUNT_INTERVAL, self.link.receive()).await {
                 Ok(Ok(Some((word, text)))) if word == drains::WORD => {
                     drains::apply(&text, &pools.get(), Instant::now());
-                    notify.iter().for_each(|notify| notify());
+                    if let Some(notify) = &notify {
+                        notify();
+                    }
                 }
                 Ok(Ok(None) | Err(_)) => return,
                 Ok(Ok(Some(_))) | Err(_) => {}
@@ -263,7 +270,11 @@ impl Successor {
     /// Ends the internal connections to each balancer that the new process reports as lost.
     pub(super) async fn follow_losses(mut self) {
         while let Ok(Some((word, text))) = self.link.receive().await {
-            text.parse().into_iter().filter(|_| word == "lost").for_each(scrimp_tunnel::losses::declare);
+            if word == "lost"
+                && let Ok(balancer) = text.parse()
+            {
+                scrimp_tunnel::losses::declare(balancer);
+            }
         }
     }
 

@@ -12,15 +12,17 @@ use super::notify_systemd;
 
 /// A thread hangs if it has no heartbeat for this long. Even a machine that swaps is faster.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum interval between messages.
-const PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// Sends messages for as long as all threads respond.
+/// Maximum interval between two notifications to systemd.
+const INTERVAL_MAX: Duration = Duration::from_secs(15);
+
+/// Notifies systemd's watchdog regularly, but not while a thread hangs.
 pub(super) async fn run() {
-    let pause = limit().map_or(PAUSE_MAX, |limit| PAUSE_MAX.min(limit / 4));
+    let interval = limit().map_or(INTERVAL_MAX, |limit| INTERVAL_MAX.min(limit / 4));
     let mut was_hanging = false;
     loop {
-        sleep(pause).await;
+        sleep(interval).await;
+
         let hanging = hanging_thread(HANG_TIMEOUT);
         match &hanging {
             Some(thread) if !was_hanging => error!(

@@ -50,9 +50,12 @@ impl Deployment {
     fn open(name: &SiteName, limit: Duration) -> Result<Self, String> {
         let site = SiteFile::read(name, SiteFile::candidate_path(name))?;
         let file = scrimp_sys::paths::open(&site.path).map_err(|error| error.to_string())?;
-        Some(Self { site, file: Arc::new(file), limit })
-            .filter(|new| !new.is_abandoned())
-            .ok_or_else(|| INTERRUPTED.into())
+
+        let deployment = Self { site, file: Arc::new(file), limit };
+        if deployment.is_abandoned() {
+            return Err(INTERRUPTED.into());
+        }
+        Ok(deployment)
     }
 
     fn is_abandoned(&self) -> bool {
@@ -71,14 +74,16 @@ pub(super) async fn wait_until_abandoned(deployment: Option<&Deployment>) {
 /// Refuses a reload or an upgrade during a deploy.
 pub(super) fn refuse(event: NodeEvent) {
     match event {
-        NodeEvent::Reload(Some(answer)) => drop(answer.send(Err(IN_PROGRESS.to_owned()))),
+        NodeEvent::Reload(Some(reply)) => {
+            let _ = reply.send(Err(IN_PROGRESS.to_owned()));
+        }
         _ => warn!("the signal to reload or upgrade is ignored: {IN_PROGRESS}"),
     }
 }
 
 impl Backend {
-    /// Takes one step of a deploy, and answers the command.
-    pub(super) async fn deploy(&mut self, DeployRequest { site, step, limit, watch, answer }: DeployRequest) {
+    /// Takes one step of a deploy, and replies to the command.
+    pub(super) async fn deploy(&mut self, DeployRequest { site, step, limit, watch, answer: reply }: DeployRequest) {
         self.finish_abandoned().await;
         let outcome = match (step, self.deployment.clone()) {
             (_, Some(other)) if other.site.name != site => Err(IN_PROGRESS.to_owned()),
@@ -87,7 +92,7 @@ impl Backend {
             (DeployStep::Apply, None) => Err("the backend has started again in the meantime".to_owned()),
             (DeployStep::Finish, _) => self.finish(&site, limit).await,
         };
-        let _ = answer.send(outcome);
+        let _ = reply.send(outcome);
     }
 
     /// Takes the last step of a deploy whose command has ended.
@@ -104,7 +109,9 @@ impl Backend {
         let deployment = Deployment::open(name, limit)?;
         self.deployment = Some(deployment.clone());
         self.wait_for_programs(name).await?;
-        let (mut new, used) = (self.read_site(Some(&deployment.site))?, self.uses.get().uses());
+
+        let mut new = self.read_site(Some(&deployment.site))?;
+        let used = self.uses.get().uses();
         let running = self.offering.apps();
         check_deploy(name, &self.programs.configs(), &running, &used, &new)?;
         let has_same_uses = used == new.uses;
@@ -129,20 +136,25 @@ impl Backend {
     /// Restarts the programs that differ from the candidate, and then applies the rest of it. Returns a line for each.
     async fn apply_candidate(&mut self, deployment: &Deployment, watch: Option<Duration>) -> Result<String, String> {
         let Deployment { site, limit, .. } = deployment;
-        let (mut new, offering) = (self.read_site(Some(site))?, self.offering.clone());
+        let mut new = self.read_site(Some(site))?;
         self.keep_uses(&mut new);
-        let (old_apps, old_states) = (offering.apps(), offering.offered().get());
-        let were_refused = refusals(&self.node.gossip.join.get(), &[]);
+
+        // Remember the state before the deploy, so that only new failures count against it.
+        let offering = self.offering.clone();
+        let old_apps = offering.apps();
+        let old_states = offering.offered().get();
+        let old_refusals = refusals(&self.node.gossip.join.get(), &[]);
+
         self.file_servers.announce(&old_apps, &new.apps);
         offering.note_users(&[self.programs.configs(), new.programs.clone()].concat());
         let mut lines = Vec::new();
         for target in targets(&site.name, &new, false) {
             let names =
-                target.apps.iter().map(|app| app.app.name.clone()).filter(|name| !were_refused.contains_key(name));
+                target.apps.iter().map(|app| app.app.name.clone()).filter(|name| !old_refusals.contains_key(name));
             let refused = wait_for_refusal(self.node.gossip.join.clone(), names.collect(), &new.apps);
             tokio::select! {
-                line = self.restart(target, *limit, watch) => lines.extend(line?),
-                refusal = refused => return Err(refusal),
+            line = self.restart(target, *limit, watch) => lines.extend(line?),
+            refusal = refused => return Err(refusal),
             }
         }
         let is_removed =
@@ -153,17 +165,17 @@ impl Backend {
         // The user may start a program of another service later.
         let was_ready =
             |name: &AppName| old_states.iter().any(|old| old.app.name == *name && old.state == AppState::Ready);
-        let must_answer = |name: &AppName| {
+        let must_be_healthy = |name: &AppName| {
             changed
                 .iter()
                 .any(|app| app.app.name == *name && (app.program.is_some() || app.files.is_some() || was_ready(name)))
         };
-        self.supervise(offering.wait_until_healthy(must_answer, Instant::now() + *limit)).await??;
-        let is_new =
-            |name: &AppName| !were_refused.contains_key(name) && changed.iter().any(|app| app.app.name == *name);
-        if let Some((_, refusal)) =
-            refusals(&self.node.gossip.join.get(), &[]).into_iter().find(|(name, _)| is_new(name))
-        {
+        self.supervise(offering.wait_until_healthy(must_be_healthy, Instant::now() + *limit)).await??;
+
+        let is_newly_refused =
+            |name: &AppName| !old_refusals.contains_key(name) && changed.iter().any(|app| app.app.name == *name);
+        let new_refusals = refusals(&self.node.gossip.join.get(), &[]);
+        if let Some((_, refusal)) = new_refusals.into_iter().find(|(name, _)| is_newly_refused(name)) {
             return Err(refusal);
         }
         self.wait_for_programs(&site.name).await?;
@@ -179,7 +191,10 @@ impl Backend {
         let take_back = offering.give_up_databases(removed);
         let applied = match self.supervise(offering.drain(removed, AppState::Draining, limit)).await {
             Ok(drained) => {
-                drained.err().iter().for_each(|late| warn!("{late}"));
+                // A drain that times out does not stop the deploy.
+                if let Err(error) = drained {
+                    warn!("{error}");
+                }
                 self.apply(new).await.map_err(Refusal::into_reason)
             }
             Err(interruption) => Err(interruption),
@@ -194,24 +209,31 @@ impl Backend {
     async fn finish(&mut self, site: &SiteName, limit: Duration) -> Result<String, String> {
         self.deployment = None;
         self.wait_for_programs(site).await?;
-        let (running, mut failures) = (self.programs.configs(), Vec::new());
-        // The reload names an error in the files, and starts the programs that are missing.
+
+        // Restart the running programs that differ from the saved site. Ignore an unreadable configuration here: the reload
+        // below reports it. That reload also starts the missing programs.
+        let running = self.programs.configs();
         let saved = self.read_site(None).map(|saved| targets(site, &saved, true)).unwrap_or_default();
         let (present, missing): (Vec<_>, Vec<_>) =
             saved.into_iter().partition(|target| running.iter().any(|old| old.name == target.config.name));
+        let mut failures = Vec::new();
         for target in present {
-            failures.extend(self.restart(target, limit, None).await.err());
+            if let Err(failure) = self.restart(target, limit, None).await {
+                failures.push(failure);
+            }
         }
         self.wait_for_programs(site).await?;
-        let outcome = match failures.is_empty() {
-            true => self.reload().await,
-            // The old rules may not protect the new program.
-            false => Err(Refusal::only_of_reload(failures.join("\n"))),
-        };
+
+        // After a failed rollback, the new program still runs. Do not reload then: the saved rules may not protect its paths.
+        let outcome =
+            if failures.is_empty() { self.reload().await } else { Err(Refusal::only_of_reload(failures.join("\n"))) };
         let failure = outcome.as_ref().err().cloned().map(Refusal::into_reason);
         self.node.finish_reload(None, outcome);
         self.wait_for_programs(site).await?;
-        failure.map_or(Ok(()), Err)?;
+        if let Some(failure) = failure {
+            return Err(failure);
+        }
+
         let offering = self.offering.clone();
         let is_started =
             |name: &AppName| missing.iter().flat_map(|target| &target.apps).any(|app| app.app.name == *name);
@@ -233,10 +255,11 @@ impl Backend {
         if self.programs.runs(&target)? {
             return Ok(None);
         }
-        let answer = self.programs.deploy(target, limit, watch)?;
-        let text =
-            self.supervise(answer).await?.map_err(|_| STOPPING)?.map_err(|error| format!("program {name}: {error}"))?;
-        Ok(Some(format!("program {name}: {text}")))
+
+        let pending = self.programs.deploy(target, limit, watch)?;
+        let outcome = self.supervise(pending).await?.map_err(|_| STOPPING)?;
+        let message = outcome.map_err(|error| format!("program {name}: {error}"))?;
+        Ok(Some(format!("program {name}: {message}")))
     }
 
     /// Waits until no program of the site restarts or stops.
@@ -297,9 +320,13 @@ impl Backend {
 /// Returns the applications that a balancer refuses, each with the reason. A login server among the `coming`
 /// applications is not missed.
 fn refusals(report: &JoinReport, coming: &[AppConfig]) -> BTreeMap<AppName, String> {
-    let servers = || coming.iter().filter(|one| one.app.settings.auth_path.is_some()).flat_map(|one| &one.app.domains);
+    let is_coming_login_server = |domain: &str| {
+        let servers = coming.iter().filter(|app| app.app.settings.auth_path.is_some());
+        servers.flat_map(|app| &app.app.domains).any(|own| own.to_string() == domain)
+    };
+
     let refusals = report.offer_problems().filter_map(|(balancer, problem)| match problem {
-        OfferProblem::NoLoginServer(_, domain) if servers().any(|own| own.to_string() == domain.as_str()) => None,
+        OfferProblem::NoLoginServer(_, domain) if is_coming_login_server(domain.as_str()) => None,
         OfferProblem::Refused(app, _) | OfferProblem::NoLoginServer(app, _) => {
             Some((app.clone(), format!("balancer {balancer} {problem}")))
         }
@@ -329,8 +356,9 @@ fn targets(site: &SiteName, config: &Config, is_rollback: bool) -> Vec<Target> {
         apps: config.apps.iter().filter(|app| app.program.as_ref() == Some(&program.name)).cloned().collect(),
         is_rollback,
     };
-    let mut all: Vec<Target> =
-        config.programs.iter().filter(|one| one.site.as_ref() == Some(site)).map(target).collect();
-    all.sort_by_key(|target| target.apps.is_empty());
-    all
+
+    let mut targets: Vec<Target> =
+        config.programs.iter().filter(|program| program.site.as_ref() == Some(site)).map(target).collect();
+    targets.sort_by_key(|target| target.apps.is_empty());
+    targets
 }

@@ -27,7 +27,10 @@ pub(super) fn take_stored() -> std::io::Result<()> {
 /// Gives copies of the sockets to the launcher and to systemd, in place of the earlier ones.
 pub(super) fn share(listeners: &UseListeners, launcher: Option<&Launcher>) {
     let ports = listeners.ports();
-    launcher.iter().for_each(|launcher| launcher.hold(&ports));
+    if let Some(launcher) = launcher {
+        launcher.hold(&ports);
+    }
+
     crate::notify_systemd(&[FdStoreRemove, FdName(NAME)]);
     if !ports.is_empty()
         && let Err(error) = sd_notify::notify_with_fds(&[FdStore, FdName(NAME)], &ports)

@@ -32,10 +32,10 @@ pub(crate) struct Reached {
 impl Reached {
     /// Finds them in the pools of a balancer that has these tunnels, and these applications in its files.
     pub(crate) fn of(pools: &Pools, tunnels: &HashSet<PassDigest>, configured: &[AppConfig]) -> Self {
-        let works = |one: &Endpoint| {
-            matches!(one.condition.app_state, AppState::Ready | AppState::Busy)
-                && matches!(one.condition.health(), BackendHealth::Healthy | BackendHealth::Busy)
-                && one.tunnel.as_ref().is_none_or(|target| tunnels.contains(&target.node))
+        let works = |endpoint: &Endpoint| {
+            matches!(endpoint.condition.app_state, AppState::Ready | AppState::Busy)
+                && matches!(endpoint.condition.health(), BackendHealth::Healthy | BackendHealth::Busy)
+                && endpoint.tunnel.as_ref().is_none_or(|target| tunnels.contains(&target.node))
         };
         let mut sites = BTreeSet::new();
         for route in &pools.routes {
@@ -43,11 +43,15 @@ impl Reached {
                 sites.insert((route.pool.app.clone(), route.domain.as_ref().map(ToString::to_string)));
             }
         }
-        let internal = pools.endpoints.iter().filter(|(_, one)| one.listen == INTERNAL_LISTEN && works(one));
+
+        // Internal applications have no routes.
+        let internal =
+            pools.endpoints.iter().filter(|(_, endpoint)| endpoint.listen == INTERNAL_LISTEN && works(endpoint));
         sites.extend(internal.map(|((app, _), _)| (app.clone(), None)));
         let own = sites.extract_if(.., |(app, _)| is_own(configured, app)).map(|(app, _)| app).collect();
-        let remote = pools.endpoints.iter().filter(|((app, _), one)| works(one) && !is_own(configured, app));
-        Self { own, sites, tunnels: remote.filter_map(|(_, one)| Some(one.tunnel.as_ref()?.node)).collect() }
+        let remote = pools.endpoints.iter().filter(|((app, _), endpoint)| works(endpoint) && !is_own(configured, app));
+        let tunnels = remote.filter_map(|(_, endpoint)| Some(endpoint.tunnel.as_ref()?.node)).collect();
+        Self { own, sites, tunnels }
     }
 
     /// Leaves out the applications that the user has deleted from the files. Returns `None` if nothing is left.
@@ -61,13 +65,18 @@ impl Reached {
         let new = Self::of(pools, tunnels, &[]).sites;
         let own = self.own.iter().filter(|app| new.iter().all(|(other, _)| other != *app));
         let missing: BTreeSet<&AppName> = self.sites.difference(&new).map(|(app, _)| app).chain(own).collect();
-        if missing.is_empty() {
-            let has_tunnel = self.tunnels.is_empty() || !self.tunnels.is_disjoint(tunnels);
-            return has_tunnel.then_some(()).ok_or_else(|| "no backend has a tunnel to it".to_owned());
+
+        if !missing.is_empty() {
+            let refusal = pools.refused.iter().find(|refused| missing.contains(&refused.app));
+            let reason = refusal.map(|refused| format!(" ({})", refused.reason)).unwrap_or_default();
+            return Err(format!("it reaches no backend of {}{reason}", list_names(missing.iter())));
         }
-        let refusal = pools.refused.iter().find(|refused| missing.contains(&refused.app));
-        let reason = refusal.map(|refused| format!(" ({})", refused.reason)).unwrap_or_default();
-        Err(format!("it reaches no backend of {}{reason}", list_names(missing.iter())))
+
+        let has_lost_all_tunnels = !self.tunnels.is_empty() && self.tunnels.is_disjoint(tunnels);
+        if has_lost_all_tunnels {
+            return Err("no backend has a tunnel to it".to_owned());
+        }
+        Ok(())
     }
 }
 
@@ -88,11 +97,9 @@ impl Offered {
     pub(crate) fn of(reports: &[LocalAppReport], join: &JoinReport, has_tunnel: bool) -> Self {
         let ready = reports.iter().filter(|report| report.state == AppState::Ready).map(|report| &report.app.name);
         let apps = ready.filter(|app| obstacle(join, app).is_none()).cloned().collect();
-        Self {
-            apps,
-            has_tunnel,
-            balancers: join.has_offer.iter().filter(|_| !join.misses_balancers).cloned().collect(),
-        }
+
+        let balancers = if join.misses_balancers { BTreeSet::new() } else { join.has_offer.clone() };
+        Self { apps, balancers, has_tunnel }
     }
 
     /// Checks the health checks of the new process.

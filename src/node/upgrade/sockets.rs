@@ -74,7 +74,9 @@ pub(crate) async fn wait_for_offers(
 
 /// Waits until this node knows all members and their applications, for at most 3 s. See [`wait_for_offers`].
 pub(crate) async fn wait_for_members(gossip: &Gossip, expected: Option<&[SocketAddr]>) {
-    let (mut join, mut roster) = (gossip.join.clone(), gossip.roster.clone());
+    let mut join = gossip.join.clone();
+    let mut roster = gossip.roster.clone();
+
     let is_known = |member: &&Member| match member.role {
         Some(Role::Balancer) => true,
         Some(Role::Backend) => member.offer.is_some(),

@@ -50,13 +50,14 @@ pub fn detach() -> Option<ExitCode> {
         let mut command = Command::new(env::current_exe()?);
         command.arg0(arguments.next().unwrap_or_default()).args(arguments).env(VARIABLE, DETACHED).spawn()
     };
-    Some(start().map_or_else(
-        |error| {
+
+    match start() {
+        Ok(_) => Some(ExitCode::SUCCESS),
+        Err(error) => {
             log::complain(format_args!("scrimp: cannot start again: {error}"));
-            ExitCode::FAILURE
-        },
-        |_| ExitCode::SUCCESS,
-    ))
+            Some(ExitCode::FAILURE)
+        }
+    }
 }
 
 /// Tells the old process why this one cannot replace it. Does nothing if this process replaces none.
