@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-/// The allocator of the static build's C library is slow, and never returns memory to the kernel.
+/// mimalloc replaces the allocator of musl, the C library of the static build, which is slow and never returns memory
+/// to the kernel.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -1,7 +1,8 @@
 //! The start of the `scrimp` program. It reads the arguments and the configuration, and runs a node or a command.
 //!
-//! This is not in `main.rs`, because the crate that awaits an `async fn` compiles it. That crate is compiled for speed, and
-//! this one for size. See the release profile in `Cargo.toml`.
+//! This code is not in `main.rs`, to keep the binary small: an `async fn` is compiled in the crate that awaits it, and
+//! the binary's crate is optimized for speed, while this one is optimized for size. See the release profile in
+//! `Cargo.toml`.
 
 use std::fmt::Display;
 use std::process::ExitCode;
@@ -24,30 +25,37 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return wrong_usage(&error),
     };
+
+    // In an upgrade, connect to the old process first, so that it learns of any error from here on.
     if let Command::Lb(_) | Command::Backend(_) = cli.command {
         if let Some(status) = scrimp_node::detach() {
             return status;
         }
         scrimp_node::connect_old_process();
     }
-    // A program of another user must not get the files that root's shell has left open.
+
+    // Close inherited file descriptors: a program that runs as another user must not get files that root's shell has
+    // left open.
     if matches!(cli.command, Command::Launcher(_) | Command::Helper | Command::Run(_))
         && let Err(error) = scrimp_sys::descriptors::close_inherited()
     {
         return failed(format!("cannot list the open files in /proc: {error}"));
     }
+
     // One thread is enough here: the proxy's workers and the gossip have their own threads.
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return failed(format!("cannot start the runtime: {error}")),
     };
+
     let status = runtime.block_on(run(cli.command));
     // Do not wait for threads that may hang in a DNS lookup or a file access.
     runtime.shutdown_background();
     status
 }
 
-/// Prints the help, the version or a mistake in the arguments. A mistake may quote a URL, and go to a service's log.
+/// Prints the help, the version or a usage error. Credentials in quoted URLs are redacted, because the error may go to
+/// a service's log.
 fn wrong_usage(error: &clap::Error) -> ExitCode {
     if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand)
         && let Some(tip) = args::tip_for(word)
@@ -55,6 +63,7 @@ fn wrong_usage(error: &clap::Error) -> ExitCode {
         log::complain(format_args!("scrimp has no command {word}: {tip}"));
         return ExitCode::from(2);
     }
+
     let message = error.render().to_string();
     let redacted = redact::urls_in(&message);
     if !error.use_stderr() || redacted == message {
@@ -95,6 +104,7 @@ async fn balancer(args: args::Balancer) -> ExitCode {
         Ok(config) => config,
         Err(status) => return status,
     };
+
     match scrimp_node::run_balancer(config, Arc::new(load)).await {
         // Templates and certificates belong to the configuration, so their errors have its exit status.
         Err(error) if error.is::<scrimp_generate::Error>() || error.is::<scrimp_proxy::tls::TlsError>() => {
@@ -110,7 +120,8 @@ async fn backend(args: args::Backend) -> ExitCode {
     });
     let start = || {
         let config = load(None).map_err(wrong_config)?;
-        // This comes before the first thread, because it drops the capabilities.
+
+        // Prepare before any thread starts: capabilities are dropped per thread, so an earlier thread would keep them.
         let launcher = scrimp_node::prepare_backend(&config).map_err(|error| cannot_start(&error))?;
         start_log(config).map(|config| (config, launcher))
     };
@@ -118,6 +129,7 @@ async fn backend(args: args::Backend) -> ExitCode {
         Ok(started) => started,
         Err(status) => return status,
     };
+
     match scrimp_node::run_backend(config, launcher, load).await {
         Ok(status) => ExitCode::from(status),
         Err(error) => error.downcast_ref().map_or_else(|| failed(format!("{error:#}")), cannot_start),
@@ -136,6 +148,7 @@ async fn php(args: &args::Php) -> ExitCode {
         port: port.as_deref(),
         path: &path,
     };
+
     match scrimp_php::run(options).await {
         Err(scrimp_php::Error::Invalid(text)) => invalid(&text),
         outcome => done(outcome.map_err(Into::into)),
@@ -167,26 +180,30 @@ fn start_log(config: Config) -> Result<Config, ExitCode> {
     Ok(config)
 }
 
-/// Prints a message for the user to standard error. If this process should replace an older one, that gets it too.
+/// Prints a message for the user to standard error. In an upgrade, the old process gets it too.
 fn complain(message: impl Display) {
     log::complain(&message);
     scrimp_node::report_failure(&message.to_string());
 }
 
+/// Returns the exit status for `outcome`, after printing its error.
 fn done(outcome: anyhow::Result<()>) -> ExitCode {
     outcome.map_or_else(|error| failed(format!("{error:#}")), |()| ExitCode::SUCCESS)
 }
 
+/// Prints `error`, and returns exit status 1.
 fn failed(error: impl Display) -> ExitCode {
     complain(format_args!("scrimp: {error}"));
     ExitCode::FAILURE
 }
 
+/// Prints `error`, and returns the exit status for an invalid configuration.
 fn invalid(error: &str) -> ExitCode {
     complain(format_args!("scrimp: {error}"));
     ExitCode::from(EXIT_CONFIG)
 }
 
+/// Reports how a command has failed, and returns its exit status.
 fn end(end: scrimp_cli::End) -> ExitCode {
     match end {
         scrimp_cli::End::Failed(error) => failed(format!("{error:#}")),

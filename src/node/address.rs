@@ -16,6 +16,7 @@ use tracing::info;
 
 /// How often this machine's addresses are read.
 const INTERVAL: Duration = Duration::from_secs(2);
+
 /// Maximum number of addresses in a seed object: the advertised one and others that may reach this node.
 const ADDRESSES_MAX: usize = 4;
 
@@ -28,21 +29,22 @@ pub(super) async fn watch_addresses(
     closed: CancellationToken,
 ) {
     loop {
-        // If they cannot be read, the known addresses stay.
+        // Keep the known addresses if the network interfaces cannot be read.
         if let Ok(addresses) = reachable_addresses(bind, &floating.get())
             && addresses != *local.get()
         {
             local.send_replace(addresses.clone());
             gossip.local_addresses(addresses).await;
         }
+
         if closed.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_none() {
             return;
         }
     }
 }
 
-/// Advertises the new address of an interface when the current one is gone or has become the floating address. For a
-/// node whose setting names an interface or IPv6.
+/// Advertises a new address when the `current` one is gone or has become a floating IP. This task runs only if
+/// `node.advertise` selects an interface or IPv6.
 pub(super) async fn follow_interface(
     gossip: Arc<Gossip>,
     setting: Advertise,
@@ -81,6 +83,7 @@ impl SeedSource {
         if self.is_auto && advertised.ip().is_loopback() {
             return None;
         }
+
         let others = local.iter().map(|ip| SocketAddr::new(*ip, advertised.port()));
         let others = others.filter(|other| self.is_auto && *other != advertised);
         let since_1970 = self.started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -118,6 +121,7 @@ pub(super) async fn publish_addresses(
                 is_new
             });
         }
+
         tokio::select! {
             changed = roster.changed() => if changed.is_err() { return },
             Ok(()) = local.changed() => {}

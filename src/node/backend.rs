@@ -38,23 +38,26 @@ use super::upgrade::check::{CHECK_TIMEOUT, Offered};
 use super::upgrade::{self, Executable, FINISH_TIMEOUT, OldNode, Successor, has_service_manager, sockets};
 use super::{Node, NodeEvent, ReadConfig, notify_systemd};
 
-/// Timeout for telling all members that the program has exited.
+/// Timeout for notifying all members that the only program has exited.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for the rest of a shutdown, beside the drain and the `stop-timeout` of a program.
+
+/// Time that a shutdown requests from systemd in addition to the drain and the `stop-timeout` of the programs.
 const STOP_MARGIN: Duration = Duration::from_secs(15);
-/// Timeout for the first list of containers, in an upgrade.
+
+/// How long the new process of an upgrade waits for its first list of containers.
 const CONTAINERS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Reads the configuration again, perhaps with the candidate of a site.
+/// Reads the configuration again. During a deploy, the argument is the new site file, which replaces the saved one.
 pub type ReadWithSite = Arc<dyn Fn(Option<&SiteFile>) -> Result<Config, ConfigErrors> + Send + Sync>;
 
 /// Starts the launcher if it is needed now, and drops the capabilities of this process. See
 /// [`Launcher::separate_privileges`].
 ///
 /// # Errors
-/// If the launcher cannot start. Also if there is only `[program]`, and that could not start.
+/// If the launcher cannot start, or if the configuration has a single `[program]` that would not be able to start.
 pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
     let launcher = Launcher::separate_privileges()?;
+
     match &config.programs[..] {
         [only] if only.form != Form::List && !upgrade::takeover::is_successor() => {
             let launcher = launcher.map_or_else(Launcher::start, Ok)?;
@@ -64,16 +67,17 @@ pub fn prepare(config: &Config) -> Result<Option<Arc<Launcher>>, CommandError> {
     }
 }
 
-/// Runs a backend until a stop signal, until a new process replaces it, or until its only program exits for good. Returns
-/// the exit status of that program, or else 0.
+/// Runs a backend until a stop signal, until a new process replaces it, or until its only program exits and is not
+/// restarted. Returns the exit status of that program, or else 0.
 ///
 /// # Errors
-/// If it cannot start, or if a part of it has stopped.
+/// If it cannot start, or if one of its parts has stopped.
 pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWithSite) -> anyhow::Result<u8> {
     let executable = Executable::current();
     let (deploys, mut deploy_requests) = mpsc::channel(offering::REQUESTS_MAX);
     let mut backend = Backend::start(config, launcher, read, deploys).await?;
     ports::share(&backend.use_changes.get_and_update(), backend.programs.launcher());
+
     let (status, failure) = loop {
         let event = tokio::select! {
             biased;
@@ -83,6 +87,7 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWith
                 continue;
             }
         };
+
         let event = match event {
             Event::Node(event) => event,
             Event::Exit(status) => break (Some(status), None),
@@ -124,6 +129,8 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWith
             return Ok(0);
         }
     };
+
+    // Close the channel, so that a waiting `scrimp deploy` fails now and not after the shutdown.
     drop(deploy_requests);
     let Some(status) = backend.shut_down(status).await else { return Ok(1) };
     failure.map_or(Ok(status), Err)
@@ -132,9 +139,9 @@ pub async fn run(config: Config, launcher: Option<Arc<Launcher>>, read: ReadWith
 /// Something that the backend's main loop must act on.
 enum Event {
     Node(NodeEvent),
-    /// See [`ProgramEvent::Exit`].
+    /// The only program has exited with this status, and is not restarted. See [`ProgramEvent::Exit`].
     Exit(u8),
-    /// The command of a deploy has ended before its last step.
+    /// The `scrimp deploy` command has exited before the last step of its deploy.
     Abandoned,
 }
 
@@ -142,9 +149,9 @@ enum Event {
 struct Change {
     new: Config,
     listeners: UseListeners,
-    /// Its applications, all with ports.
+    /// The applications of the new configuration, with a port chosen for each `auto`.
     apps: Vec<AppConfig>,
-    /// The applications that end with their programs.
+    /// The applications of removed programs. They stay in the offer until their programs have stopped.
     retired: Vec<AppConfig>,
     servers: FileServers,
 }
@@ -156,18 +163,22 @@ struct Backend {
     offering: Offering,
     programs: Programs,
     file_servers: FileServers,
-    /// The ports of `[[use]]`. They are open from before the first program until after the last one.
+    /// The listeners for the ports of `[[use]]`. They open before the first program starts, and close after the last
+    /// one exits.
     uses: watch::Sender<UseListeners>,
     use_changes: watch::Receiver<UseListeners>,
+    /// Relays the connections on those ports to the internal applications, through a balancer.
     user: User,
+    /// The container engine whose containers this node offers, if any.
     engine: watch::Sender<Option<Engine>>,
     read_with_site: ReadWithSite,
     deployment: Option<Deployment>,
-    /// The event that has ended a step of a deploy, and ends the node next.
+    /// A stop event that has interrupted a step of a deploy. The main loop handles it next.
     postponed: Option<Event>,
 }
 
 impl Backend {
+    /// Starts a backend. In an upgrade, it takes over the running programs from the old process instead of starting them.
     async fn start(
         config: Config,
         launcher: Option<Arc<Launcher>>,
@@ -176,12 +187,16 @@ impl Backend {
     ) -> anyhow::Result<Self> {
         let read = Arc::clone(&read_with_site);
         let read_config: ReadConfig = Arc::new(move || read(None));
+
+        // 1. Join the cluster, and take what a previous process has left: sockets, the launcher and its programs.
         ports::take_stored().context("cannot take the sockets that systemd has kept (LISTEN_FDS)")?;
         let mut node = Node::start(config, Role::Backend).await?;
         let mut old = node.old.take();
         let takeover_deadline = Instant::now() + CHECK_TIMEOUT;
         let handover = old.as_mut().map(|(_, old)| std::mem::take(&mut old.programs)).unwrap_or_default();
         let launcher = Launcher::inherit().context("cannot use the launcher of the old process")?.or(launcher);
+
+        // 2. Choose the ports of the applications, and start their file servers and health checks.
         let apps = handover.continue_in(&mut node.config).map_err(anyhow::Error::msg)?;
         let file_servers = FileServers::default().next(&apps).map_err(anyhow::Error::msg)?;
         let offering = node.start_offering(apps, None);
@@ -229,6 +244,8 @@ impl Backend {
                 tokio::spawn(takeover.report_losses());
             }
         }
+
+        // 5. Relay the connections of `[[use]]`, and keep the offer up to date.
         let user = User::new(node.gossip.credentials.subscribe(), node.relays.clone());
         node.spawn_until_closed(user.clone().run(uses.clone(), node.gossip.roster.clone()));
         follow_offer(&mut node, &offering);
@@ -241,6 +258,7 @@ impl Backend {
         sources.programs = Some(programs.report());
         node.serve_admin(sources);
         node.ready();
+
         Ok(Self {
             node,
             read_config,
@@ -262,13 +280,14 @@ impl Backend {
         if let Some(event) = self.postponed.take() {
             return event;
         }
+
         loop {
             tokio::select! {
                 Ok(()) = self.use_changes.changed() => ports::share(&self.use_changes.get_and_update(), self.programs.launcher()),
                 event = self.node.next_event() => return Event::Node(event),
                 () = deploy::wait_until_abandoned(self.deployment.as_ref()) => return Event::Abandoned,
                 event = self.programs.next() => match event {
-                    // The last step of a deploy does this for all its programs.
+                    // During a deploy, skip this bookkeeping: the deploy's last step does it for all its programs.
                     ProgramEvent::Restarted if self.deployment.is_some() => {}
                     ProgramEvent::Restarted => {
                         self.accept_program_changes();
@@ -281,7 +300,8 @@ impl Backend {
         }
     }
 
-    /// Counts the files as read in which only programs have changed, when restarts have applied all of that.
+    /// Marks edited configuration files as applied, if only their programs have changed and restarts have applied all those
+    /// changes. The status then stops asking for a reload.
     fn accept_program_changes(&self) {
         let Ok(mut new) = (self.read_config)() else { return };
         let running = self.programs.configs();
@@ -292,6 +312,7 @@ impl Backend {
         if !are_all_running {
             return;
         }
+
         self.node.files.send_modify(|report| {
             for (file, content) in &mut Arc::make_mut(report).files {
                 if let Some(new) = read_regular(file).filter(|new| same_except_programs(content, new)) {
@@ -310,6 +331,7 @@ impl Backend {
         })
     }
 
+    /// Reads the configuration again and applies it. Returns the message for the user, and the new state of the files.
     async fn reload(&mut self) -> Result<(String, ConfigReport), Refusal> {
         let (new, note, report) = read_again(&self.node.config, Role::Backend, &self.read_config)?;
         let done = self.apply(new).await?;
@@ -317,9 +339,11 @@ impl Backend {
         Ok((done + &note, report))
     }
 
+    /// Checks that `new` can be applied, and opens its new ports. Nothing else changes.
     fn check_change(&mut self, mut new: Config) -> Result<Change, Refusal> {
         self.check_releases(&new).map_err(Refusal::only_of_reload)?;
         let Self { offering, programs, file_servers, uses, .. } = self;
+
         let used = uses.get().uses();
         check_rights(&offering.apps(), &used, &new).map_err(Refusal::only_of_reload)?;
         let listeners = uses.get().next(&new.uses);
@@ -343,7 +367,7 @@ impl Backend {
         }
     }
 
-    /// Checks and applies a configuration, and describes the result. Programs that run keep their settings.
+    /// Checks and applies a configuration, and returns the message for the user. Running programs keep their old settings until they restart.
     async fn apply(&mut self, new: Config) -> Result<String, Refusal> {
         let Change { new, listeners, apps, retired, servers } = self.check_change(new)?;
         let old_apps = self.offering.apps();
@@ -409,11 +433,14 @@ impl Backend {
             if let Ok(new) = (self.read_config)() {
                 self.check_releases(&new).map_err(anyhow::Error::msg)?;
             }
-            // That repairs an unreadable file.
+
+            // Rewrite the file of drains in case it is damaged: the new process would then drain all databases.
             let _ = self.offering.save_drains();
+
             let mut sockets = self.file_servers.sockets()?;
             sockets.extend(self.programs.launcher().map(Launcher::socket).transpose()?.flatten());
             sockets.extend(self.uses.get().sockets()?);
+
             let describe = || OldNode {
                 programs: self.programs.state(),
                 drained: self.offering.select(true),
@@ -428,11 +455,13 @@ impl Backend {
     /// Finishes the open connections, after another process has become this node.
     async fn finish_replaced(self) {
         let Self { mut node, programs, file_servers, uses, .. } = self;
-        // A port that the new process closes later must become free.
+
+        // Close this process's copies of the `[[use]]` ports, so that a port is really free when the new process closes it.
         uses.send_replace(UseListeners::default());
         programs.abandon();
         let parts_stopped = node.step_down();
         node.stopping.cancel();
+
         let relays = node.relays.clone();
         let relays_finished = async {
             // Wait for the parts to stop first: until then, they can accept more connections.
@@ -532,6 +561,7 @@ async fn offer_like_old_process(
 /// Waits until the balancers can use this new process like the `old` one.
 async fn wait_for_balancers(old: &Offered, offering: &Offering, deadline: Instant) -> Result<(), String> {
     const INTERVAL: Duration = Duration::from_millis(10);
+
     loop {
         let join = offering.join_report();
         old.check_feedback(&join)?;
@@ -544,7 +574,8 @@ async fn wait_for_balancers(old: &Offered, offering: &Offering, deadline: Instan
     }
 }
 
-/// Tells the balancers whether their floating addresses answer. Never returns.
+/// Probes the floating IP addresses of the balancers, and reports in the gossip whether one is unreachable. Never
+/// returns.
 async fn probe_floating(mut witness: Witness, offering: Offering) {
     loop {
         offering.set_misses_floating(witness.next().await).await;

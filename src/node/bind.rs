@@ -12,6 +12,8 @@ use scrimp_sys::{inherited, paths};
 use socket2::Type;
 use tracing::{info, warn};
 
+/// Binds the sockets of the admin API. Returns `None` if the user has configured none, and the default one is
+/// unavailable.
 pub(super) fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
     let token = config.admin.token.as_ref().map(|path| {
         paths::open(path)
@@ -19,9 +21,10 @@ pub(super) fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
             .map(|text| text.lines().next().unwrap_or_default().trim().to_owned())
             .with_context(|| format!("admin.token: cannot read {}", path.display()))
     });
+
     match Admin::bind(&config.admin.listen, token.transpose()?) {
         Ok(admin) => Ok(Some(admin.with_hosts(config.admin.hosts.clone()))),
-        // The default socket was not asked for, so the node also runs without it.
+        // The user did not request the default socket, so the node can run without it.
         Err(error) if config.admin.is_default => {
             warn!("`scrimp status` will not reach this node: {error}");
             Ok(None)
@@ -30,7 +33,8 @@ pub(super) fn bind_admin(config: &Config) -> anyhow::Result<Option<Admin>> {
     }
 }
 
-/// Lists the bound addresses at which a balancer itself answers. No offer may lead there.
+/// Lists the addresses at which the balancer's own gossip and admin API listen. It refuses offers that would lead
+/// clients there.
 pub(super) fn own_sockets(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(SocketAddr, IpProtocol)> {
     let admin = admin.into_iter().flat_map(Admin::addresses).filter_map(|address| match address {
         AdminAddr::Tcp(address) => Some((address, IpProtocol::Tcp)),
@@ -40,11 +44,13 @@ pub(super) fn own_sockets(gossip: SocketAddr, admin: Option<&Admin>) -> Vec<(Soc
 }
 
 /// Binds the port of the gossip. If a balancer and a backend run on one machine and no port is configured, the second
-/// one uses the next port. `has_admin` says whether this node could bind its admin addresses. If not, another node of
-/// the same role runs here, and a port in use is an error.
+/// one uses the next port. `has_admin` says whether this node could bind its admin socket. If it could not, another
+/// node of the same role already runs here, so a port in use is an error.
 pub(super) fn bind_gossip(config: &Config, role: Role, has_admin: bool) -> anyhow::Result<Bound> {
     let first = config.gossip(role);
     let next = SocketAddr::new(first.bind.ip(), scrimp_config::GOSSIP_PORT + 1);
+
+    // In an upgrade, keep the next port if the old process had fallen back to it.
     if config.node.is_default_bind && inherited::has(Type::DGRAM, &next.into()) {
         return Bound::bind(scrimp_gossip::Config { bind: next, ..first });
     }

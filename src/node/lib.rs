@@ -3,14 +3,14 @@
 //! ```text
 //!  balancer:  seed ──addresses──► gossip ──Roster──► pool ──Pools──► proxy or generate
 //!  backend:   health ──states──► gossip ◄──addresses── seed
-//!  both:      notice says when the machine stops; admin reads the reports of all parts
+//!  both:      spot warns before the machine stops; admin reads the reports of all parts
 //! ```
 //!
 //! All sockets are bound before the first task starts, so that the error for a wrong address names its setting. The
 //! parts exchange their newest state through `watch` channels: a slow reader skips old states and never falls behind.
 //!
-//! `balancer` and `backend` wire the two roles. `upgrade` replaces a node's process without downtime. `supervisor`
-//! and `watchdog` detect parts that have stopped or hang.
+//! `balancer` and `backend` wire the two roles: begin with `balancer/start.rs`. `upgrade` replaces a node's process
+//! without downtime. `supervisor` and `watchdog` detect parts that have stopped or hang.
 
 mod address;
 mod backend;
@@ -63,11 +63,13 @@ use crate::upgrade::takeover::Takeover;
 pub use crate::upgrade::takeover::{connect as connect_old_process, detach, report_failure};
 use crate::upgrade::{OldNode, sockets};
 
-/// How many reload requests can wait. Further ones get the answer that a reload is in progress.
+/// Capacity of the channel for reload requests. A further request is refused, because a reload is in progress.
 const RELOADS_MAX: usize = 1;
-/// Stop signals that follow the first one within this time count as the same one.
+
+/// A stop signal within this time after the first one is ignored, because some supervisors and terminals send two.
 const SAME_STOP: Duration = Duration::from_millis(500);
-/// Time between aborting the shutdown steps and the exit of the process.
+
+/// Time that the shutdown gets to kill the programs after a second stop signal, before the process exits.
 const ABORT_DELAY: Duration = Duration::from_millis(100);
 
 /// The parts that nodes of both roles have.
@@ -90,7 +92,7 @@ struct Node {
 
     /// One task for each tunnel connection to an application of this node, and for each connection to an alias.
     relays: TaskTracker,
-    /// The thread of the tunnel. On a balancer it does nothing else, so that no work for an offer delays a query.
+    /// The thread that runs the tunnel. On a balancer it does nothing else, so that processing a large offer cannot delay a database query.
     relay_thread: Handle,
 
     /// The admin API, from the time it is bound until it serves.
@@ -98,13 +100,13 @@ struct Node {
     lifecycle: watch::Sender<Lifecycle>,
     seeds: watch::Receiver<Arc<SeedReport>>,
     seed_counters: Arc<SeedCounters>,
-    /// The state of the configuration files.
+    /// The state of the configuration files, for the status.
     files: watch::Sender<Arc<ConfigReport>>,
     /// The termination notices for this machine.
     notices: watch::Sender<Arc<NoticeReport>>,
-    /// The events of the last day.
+    /// The event log, which covers the last day.
     events: Arc<EventLog>,
-    /// Saves the history and the events for the next process. `None` until the node has started.
+    /// Saves the traffic history and the events for the next process. `None` until the node has started.
     recorder: Option<Arc<Recorder>>,
 
     signals: Signals,
@@ -115,9 +117,9 @@ struct Node {
     stopping: CancellationToken,
     /// Cancelled at the second stop signal, which aborts the shutdown steps in progress.
     abort: CancellationToken,
-    /// Cancelled when this node has left the cluster. The remaining tasks end then.
+    /// Cancelled when this node has left the cluster, which makes the remaining tasks exit.
     closed: CancellationToken,
-    /// Cancelled when another process has become this node.
+    /// Cancelled when a new process has taken over in an upgrade.
     replaced: CancellationToken,
 
     /// When this process started.
@@ -134,7 +136,7 @@ struct Node {
 enum NodeEvent {
     /// A stop signal: drain, leave the cluster, exit.
     Stop,
-    /// A request to read the configuration again. If it came through the admin API, it has a channel for the answer.
+    /// A request to read the configuration again. If it came through the admin API, it has a channel for the reply.
     Reload(Option<ReloadAnswer>),
     /// A request for a binary upgrade: replace this process with a new one, started from the same path.
     Upgrade,
@@ -147,10 +149,13 @@ impl Node {
     async fn start(config: Config, role: Role) -> anyhow::Result<Self> {
         let started = SystemTime::now();
         let signals = Signals::new()?;
+
+        // Take the inherited sockets first, so that binding reuses them.
         let takeover = if role == Role::Balancer { sockets::take()? } else { Takeover::start()? };
         let admin = bind_admin(&config)?;
         let bound = bind_gossip(&config, role, admin.is_some())?;
         sockets::check_ports(config.lb.mode)?;
+
         let bind = bound.address();
         let floating = config.lb.failover.floating_addresses();
         let (advertise, reason) = resolve(&config.node.advertise, bind, &floating).await.context("node.advertise")?;
@@ -181,6 +186,7 @@ impl Node {
             Role::Balancer => supervisor::start_thread("relay").context("cannot start the thread of the tunnel")?,
             Role::Backend => Handle::current(),
         };
+
         let mut node = Self {
             files: watch::Sender::new(Arc::new(files_in_use(&config, role))),
             notices: watch::Sender::default(),
@@ -212,6 +218,7 @@ impl Node {
             own_sockets,
             config,
         };
+
         node.watch("gossip", node.gossip.stopped());
         node.start_watchdog();
         node.start_seeds(role, bind, advertise, seeds_tx).await?;
@@ -251,12 +258,12 @@ impl Node {
         self.parts.spawn(task);
     }
 
-    /// Starts a task that ends with the node, or before.
+    /// Starts a task that is cancelled when the node closes. It may return earlier, but a panic makes the node exit.
     fn spawn_until_closed(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.parts.spawn_named(supervisor::name_of(&task), until_closed(self.closed.clone(), task));
     }
 
-    /// Like [`Node::spawn_until_closed`], for a part of the tunnel. The tasks of its connections stay on its thread.
+    /// Like [`Node::spawn_until_closed`], but on the thread of the tunnel. Tasks that `task` spawns run there too.
     fn spawn_relay(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.parts.spawn_on(&self.relay_thread, "tunnel", until_closed(self.closed.clone(), task));
     }
@@ -269,7 +276,7 @@ impl Node {
         });
     }
 
-    /// Returns the settings that name the stores for shared documents.
+    /// Returns where this node stores the documents that balancers share: its state directory and the seed stores.
     fn locations(&self) -> Locations {
         Locations {
             state: self.config.state.clone(),
@@ -279,7 +286,7 @@ impl Node {
         }
     }
 
-    /// Starts the health checks of this node's applications. See [`Offering::new`].
+    /// Starts the health checks of this node's applications, and its end of the tunnel. See [`Offering::new`].
     fn start_offering(&mut self, apps: Vec<AppConfig>, own_feedback: Option<watch::Receiver<OwnFeedback>>) -> Offering {
         let (offering, checks) =
             Offering::new(&self.gossip, self.notices.subscribe(), apps, own_feedback, self.closed.clone());
@@ -329,7 +336,7 @@ impl Node {
         }
     }
 
-    /// Starts the admin API, and the search for problems in the reports. The log needs that even without the API.
+    /// Starts the admin API. Even without one, it starts to derive problems from the reports, because they are also logged.
     fn serve_admin(&mut self, sources: Sources) {
         self.start_recorder(sources.clone());
         self.spawn_until_closed(unreadable::report(self.config.state.clone()));
@@ -343,8 +350,8 @@ impl Node {
         }
     }
 
-    /// Restores the history and the events of the last process, and continues them. In an upgrade, the old process must
-    /// have handed over, because it saves them just before.
+    /// Restores the traffic history and the events of the previous process, and keeps recording. In an upgrade, call this
+    /// after the takeover, because the old process saves them just before it.
     fn start_recorder(&mut self, sources: Sources) {
         let is_upgrade = self.first_started != self.started;
         let recorder = Arc::new(Recorder::restore(sources, &self.config.state, is_upgrade));
@@ -374,13 +381,13 @@ impl Node {
         }
     }
 
-    /// Begins the graceful shutdown: the node is no longer ready, and the seeker removes its seed object. A further
-    /// stop signal ends the process immediately, unless it comes within [`SAME_STOP`]: some supervisors and terminals
-    /// send two.
+    /// Begins the graceful shutdown: the node reports that it is not ready, and removes its object from the seed stores.
+    /// A further stop signal makes the process exit immediately, unless it comes within [`SAME_STOP`].
     fn begin_shutdown(&mut self) {
         self.lifecycle.send_replace(Lifecycle::Draining);
         notify_systemd(&[sd_notify::NotifyState::Stopping]);
         self.stopping.cancel();
+
         let mut signals = std::mem::replace(&mut self.signals, Signals::none());
         let abort = self.abort.clone();
         let began = Instant::now();
@@ -398,14 +405,14 @@ impl Node {
         });
     }
 
-    /// Waits for the drain deadline: 30 s after the first stop signal, or the second signal.
+    /// Waits until a replaced process must close its connections: 30 s after a stop signal, or at a second one.
     async fn wait_for_drain_deadline(&mut self) {
         self.signals.stop().await;
         info!("stop signal: open connections have {DRAIN_TIMEOUT:?} to finish");
         let _ = timeout(DRAIN_TIMEOUT, self.signals.stop()).await;
     }
 
-    /// Leaves the cluster and waits until all tasks have ended.
+    /// Leaves the cluster and waits until all tasks have exited.
     async fn finish_shutdown(self) {
         self.gossip.leave().await;
         self.save_history();

@@ -30,7 +30,7 @@ impl Refusal {
         self.reason
     }
 
-    /// Refuses a configuration with which the node could start.
+    /// Creates a refusal that concerns only the reload: a restart could apply the same configuration.
     pub(super) fn only_of_reload(reason: String) -> Self {
         Self { reason, blocks_start: false }
     }
@@ -46,6 +46,7 @@ impl From<String> for Refusal {
 pub(super) fn files_in_use(config: &Config, role: Role) -> ConfigReport {
     let is_ignored = |app: &&AppConfig| role == Role::Balancer && app.needs_backend();
     let ignored = config.apps.iter().filter(is_ignored);
+
     ConfigReport {
         files: config.files.iter().filter_map(|file| Some((file.clone(), scrimp_admin::read_regular(file)?))).collect(),
         ignores_program: role == Role::Balancer,
@@ -55,16 +56,16 @@ pub(super) fn files_in_use(config: &Config, role: Role) -> ConfigReport {
     }
 }
 
-/// Reads the configuration again. Also returns a note that names the changed settings which only a restart applies, and
-/// the report for the time when the configuration is applied.
+/// Reads the configuration again. Also returns a note that lists the changed settings which need a restart, and the
+/// report to publish once the configuration is applied.
 pub(super) fn read_again(
     old: &Config,
     role: Role,
     read_config: &ReadConfig,
 ) -> Result<(Config, String, ConfigReport), Refusal> {
     let new = read_config().map_err(|config_errors| config_errors.to_string())?;
-    // A restart can apply such a change.
     check_reload(old, &new).map_err(|reason| Refusal::only_of_reload(reason.to_owned()))?;
+
     let changed = restart_needed(old, &new);
     let note = match changed.as_slice() {
         [] => String::new(),
@@ -74,40 +75,47 @@ pub(super) fn read_again(
             if role == Role::Balancer { "lb" } else { "backend" }
         ),
     };
+
     let needs_restart = changed.into_iter().map(str::to_owned).collect();
     let report = ConfigReport { needs_restart, ..files_in_use(&new, role) };
     Ok((new, note, report))
 }
 
 impl Node {
-    /// Applies the keys of a new configuration. Returns a text about them, which is empty if they did not
-    /// change.
+    /// Applies the keys of a new configuration. Returns a note for the user, which is empty if they did not change.
     pub(super) async fn apply_keys(&mut self, new: &Config) -> Result<String, String> {
         let keys = &new.cluster.keys;
         if *keys == self.config.cluster.keys && new.cluster.invited == self.config.cluster.invited {
             return Ok(String::new());
         }
+
         let ids: Vec<KeyId> = keys.iter().map(ClusterKey::id).collect();
-        // Afterwards these members are no longer in the roster.
+        // List the members that the new keys cut off now, because afterwards they are no longer in the roster.
         let lost = self.lost_without(&ids);
-        // A new name in the configuration needs a restart.
+
+        // Keep the running name, because a new name in the configuration only takes effect at a restart.
         let self_issued = || Credentials::self_issued(keys, &self.config.node.name, self.first_address);
         let credentials = new.cluster.invited.clone().unwrap_or_else(self_issued);
+
         self.gossip.rekey(credentials).await.map_err(|error| format!("cluster.key: {error}"))?;
         self.config.cluster.keys.clone_from(keys);
         self.config.cluster.invited.clone_from(&new.cluster.invited);
+
         if new.cluster.invited.is_some() {
             return Ok("; the new backend key is in use".to_owned());
         }
+
         if !lost.is_empty() {
             warn!("these members have none of this node's cluster keys now: {}", lost.join(", "));
         }
+
         let names: Vec<String> = ids.iter().map(ToString::to_string).collect();
         let in_use = match names.as_slice() {
             [only] => format!("; cluster key {only} is in use"),
             [first, others @ ..] => format!("; cluster key {first} is in use, also accepted: {}", others.join(", ")),
             [] => String::new(),
         };
+
         let lost = match lost.as_slice() {
             [] => String::new(),
             some => format!("; unreachable until they get one of these keys: {}", some.join(", ")),

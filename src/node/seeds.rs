@@ -20,6 +20,7 @@ use crate::{Node, rejoin};
 const FOUND_MAX: usize = 16;
 
 impl Node {
+    /// Starts to read the seed stores and to contact former members. A balancer also publishes its addresses in the stores.
     pub(super) async fn start_seeds(
         &mut self,
         role: Role,
@@ -73,9 +74,11 @@ impl Node {
         if self.config.node.finds_address() {
             local.send_replace(reachable_addresses(bind, &self.floating.get()).unwrap_or_default());
             self.gossip.local_addresses(local.get()).await;
+
             let floating = self.floating.subscribe();
             self.spawn(watch_addresses(Arc::clone(&self.gossip), bind, floating, local, self.closed.clone()));
         }
+
         if let setting @ (Advertise::Interface(_) | Advertise::Ipv6) = self.config.node.advertise.clone() {
             let gossip = Arc::clone(&self.gossip);
             let floating = self.floating.subscribe();
@@ -106,8 +109,9 @@ impl Node {
     }
 }
 
-/// Tells the seeker whether this node is isolated and needs a seed soon. A backend counts as isolated if no balancer
-/// answers: a new balancer does not know the backends, and its address is in the seed stores.
+/// Tells the seeker whether this node is isolated, and so must read the seed stores often. A backend also counts as
+/// isolated if no balancer responds, because a new balancer does not know the backends: they must find it in the seed
+/// stores.
 async fn watch_isolation(
     role: Role,
     mut roster: watch::Receiver<Arc<Roster>>,
@@ -120,6 +124,7 @@ async fn watch_isolation(
         let report = join.get_and_update();
         let is_alone = report.alone || report.misses_balancers || lacks_balancer;
         alone.send_if_new(is_alone);
+
         tokio::select! {
             changed = roster.changed() => if changed.is_err() { return },
             changed = join.changed() => if changed.is_err() { return },

@@ -24,6 +24,7 @@ impl Signals {
         })
     }
 
+    /// Returns a value whose methods never complete. It stands in while the shutdown task owns the real signals.
     pub(super) fn none() -> Self {
         Self { stop: None, reload: None, reopen: None, upgrade: None }
     }
@@ -48,14 +49,15 @@ impl Signals {
         else {
             return std::future::pending().await;
         };
+
         loop {
             tokio::select! {
                 _ = terminate.recv() => return NodeEvent::Stop,
                 _ = interrupt.recv() => return NodeEvent::Stop,
                 _ = reload.recv() => return NodeEvent::Reload(None),
                 _ = upgrade.recv() => return NodeEvent::Upgrade,
-                // Some tools send this signal so that a program reopens its log file. There is none, but without this
-                // branch the signal would kill the process.
+                // Tools like logrotate send USR1 so that a program reopens its log file. scrimp has none, but without a
+                // handler the signal would kill the process.
                 _ = reopen.recv() => {}
             }
         }

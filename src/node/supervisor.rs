@@ -1,8 +1,8 @@
 //! Detects that a part of the node has stopped.
 //!
-//! After a panic in one part, the other parts would go on: the node would look healthy without doing its work. So if
-//! any of the tasks or threads here ends, the process exits with an error, and systemd starts it again. Single
-//! requests, connections and probes run in other tasks, where a panic ends only that task.
+//! After a panic in one part, the other parts would keep running: the node would look healthy without doing its work.
+//! So if any of the tasks or threads here stops, the process exits with an error, and systemd starts it again. Single
+//! requests, connections and probes run in other tasks, where a panic affects only that task.
 
 use std::any::type_name;
 use std::collections::HashMap;
@@ -20,7 +20,7 @@ pub(super) struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts a task. Its name is that of its function.
+    /// Starts a task, and names it after the `async fn` that created it.
     pub(super) fn spawn<T: Future<Output = ()> + Send + 'static>(&mut self, task: T) {
         self.spawn_named(name_of(&task), task);
     }
@@ -44,25 +44,29 @@ impl Supervisor {
         self.names.insert(self.tasks.spawn_on(started, thread).id(), name);
     }
 
-    /// Waits until a task has ended. The error names it, and all others that have ended too. This is cancellation safe.
+    /// Waits until a task has exited. The error lists it, with all others that have exited too. This is cancellation
+    /// safe.
     pub(super) async fn failure(&mut self) -> anyhow::Error {
         let Some(first) = self.tasks.join_next_with_id().await else { return std::future::pending().await };
+
         let ended = iter::once(first).chain(iter::from_fn(|| self.tasks.try_join_next_with_id()));
         let ids = ended.map(|task| task.map_or_else(|error| error.id(), |(id, ())| id));
         let names: Vec<&str> = ids.filter_map(|id| self.names.get(&id).copied()).collect();
+
         anyhow::anyhow!(
             "a part of this node has stopped ({}); the log says why. The node exits now: start it again",
             names.join(", ")
         )
     }
 
-    /// Waits until all tasks have ended, at the end of a shutdown.
+    /// Waits until all tasks have exited, at the end of a shutdown.
     pub(super) async fn join(mut self) {
         while self.tasks.join_next().await.is_some() {}
     }
 }
 
-/// Starts a thread for tasks. It runs until the process exits.
+/// Starts a thread with a runtime of its own, and returns the handle for spawning tasks on it. The thread runs until
+/// the process exits.
 pub(super) fn start_thread(name: &str) -> io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
@@ -70,7 +74,7 @@ pub(super) fn start_thread(name: &str) -> io::Result<Handle> {
     Ok(handle)
 }
 
-/// Returns the name of the function that has made a task.
+/// Returns the path of the function that created a future, such as `offer::offering::Offering::follow`.
 pub(super) fn name_of<T>(_task: &T) -> &'static str {
     type_name::<T>().trim_end_matches("::{{closure}}").trim_start_matches("scrimp_")
 }
@@ -98,6 +102,7 @@ mod tests {
         parts.spawn(panics());
         parts.spawn(returns());
         parts.spawn_named("gossip", async {});
+
         let error = parts.failure().await.to_string();
         for name in ["supervisor::tests::panics", "supervisor::tests::returns", "gossip"] {
             assert!(error.contains(name), "{name}: {error}");

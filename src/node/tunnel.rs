@@ -11,7 +11,8 @@ use tokio::sync::watch;
 use crate::Node;
 
 impl Node {
-    /// Starts the balancer's side: asks backends for spares, and cuts those that lose their right to a tunnel.
+    /// Starts the balancer's side of the tunnel. It requests idle connections from the backends, and closes the tunnels
+    /// of backends that are removed or whose key is no longer valid.
     pub(super) fn start_tunnels(&mut self) {
         let tunnels = Arc::clone(&self.gossip.tunnels);
         let gossip = Arc::clone(&self.gossip);
@@ -38,6 +39,8 @@ impl Node {
     }
 }
 
+/// Passes each change of the keys and of the removals to `tunnels`, which closes the connections that they no longer
+/// allow.
 async fn restrict(
     tunnels: Arc<Tunnels>,
     mut credentials: watch::Receiver<Arc<Credentials>>,

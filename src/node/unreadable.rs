@@ -1,4 +1,5 @@
-//! Reports the state files that could not be read, until the user deletes their copies.
+//! Reports each state file that could not be read. scrimp keeps a copy of such a file, and the problem lasts until the
+//! user deletes it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use scrimp_sys::state_file::StateDirectory;
 const UNREADABLE: Kind = Kind::new("unreadable-file", Alerting::Local("state files"));
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the problems up to date. Never returns.
+/// Updates the problems about unreadable state files every 5 s. Never returns.
 pub(crate) async fn report(state: StateDirectory) {
     loop {
         UNREADABLE.set(state.unreadable_files().into_iter().map(problem));

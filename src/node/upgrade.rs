@@ -41,15 +41,17 @@ pub(crate) use old_node::OldNode;
 
 /// Timeout for the new process to read its configuration, and again for it to open its ports.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after which a draining proxy has closed all idle connections.
+
+/// Time after which a draining proxy has closed all its idle client connections.
 const IDLE_CLOSE_DELAY: Duration = Duration::from_secs(2);
-/// Timeout for the exit status of a process after its connection has closed.
+
+/// How long to wait for the exit status of the new process after it has closed the link.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Timeout for a replaced process to finish its open connections.
 pub(super) const FINISH_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// A new binary could not replace this process. The next successful reload ends the problem.
+/// A new binary could not replace this process. The next successful reload clears the problem.
 pub(super) const FAILED: Kind = Kind::new("upgrade", Alerting::Local("upgrade"));
 
 /// The path of this process's binary.
@@ -65,8 +67,8 @@ impl Executable {
         Self(named.filter(is_running).unwrap_or(running))
     }
 
-    /// Waits for `start`, which replaces this process with a new one, and reports the outcome. Returns `None` if that
-    /// fails. Then nothing has changed.
+    /// Waits for `start`, which replaces this process with a new one, and reports the outcome in the log and to
+    /// `reply`. Returns `None` if the upgrade fails, and this process keeps running as before.
     pub(super) async fn upgrade(
         &self,
         start: impl Future<Output = anyhow::Result<(u32, Successor)>>,
@@ -74,6 +76,7 @@ impl Executable {
     ) -> Option<Successor> {
         let path = self.0.display();
         info!("starting {path} to replace this process");
+
         let (outcome, new) = match start.await {
             Ok((process, new)) => {
                 info!("process {process} has replaced this one, which finishes its open connections");
@@ -114,8 +117,9 @@ impl Executable {
 }
 
 impl Node {
-    /// Starts the binary with `sockets` and those of this node, and makes its process this node. Also returns the id of
-    /// the process. `describe` returns the state that depends on the role.
+    /// Starts the new binary, passes it `sockets` and those of the gossip and the admin API, and lets it take over.
+    /// Returns its process ID and the connection to it. `describe` returns the part of the handover that depends on the
+    /// role.
     pub(super) async fn start_successor(
         &self,
         program: &Executable,
@@ -127,36 +131,47 @@ impl Node {
         }
         sockets.extend(self.gossip.sockets().await?);
         sockets.extend(inherited::copy_unused()?);
+
         let mut new = Successor::start(program, &sockets, self, describe).await?;
         self.save_history();
         let process = new.process();
-        // A process sends its first message to the watchdog after 15 s, and may be replaced before that.
+
+        // Feed the watchdog at each handover. A process first does so after 15 s, so rapid upgrades would otherwise
+        // starve it.
         notify_systemd(&[sd_notify::NotifyState::MainPid(process), sd_notify::NotifyState::Watchdog]);
         new.finish().await?;
         inherited::set_successor();
         Ok((process, new))
     }
 
-    /// Stops the tasks of a node that another process has replaced. Returns a future for their end.
+    /// Stops the tasks of a node that another process has replaced. Returns a future that completes when they have
+    /// exited.
     pub(super) fn step_down(&mut self) -> impl Future<Output = ()> + use<> {
         self.replaced.cancel();
-        // These copies would keep scrimp from starting again after a crash of the new process.
+
+        // Close the copies of the admin sockets. If the new process crashed, they would keep a restarted scrimp from
+        // binding.
         self.admin_sockets.clear();
+
         self.gossip.tunnels.close_spares();
         self.closed.cancel();
-        // Other balancers may still use the applications of this machine through this process, and nginx its tunnels.
+
+        // Closing the tracker stops no relay; it only lets the caller wait for them. Other balancers may still use this
+        // machine's applications through this process, and nginx its tunnels.
         self.relays.close();
         std::mem::take(&mut self.parts).join()
     }
 }
 
-/// Whether systemd, or a program like it, can be told that another process is this service now.
+/// Returns whether systemd, or a program like it, can be notified that another process is now the service's main
+/// process.
 #[expect(clippy::disallowed_methods, reason = "systemd sets this variable")]
 pub(super) fn has_service_manager() -> bool {
     env::var_os("NOTIFY_SOCKET").is_some()
 }
 
-/// A new process that is about to replace this one. Dropping it kills it, and everything is as before.
+/// A new process that is about to replace this one. Dropping it before [`Successor::finish`] kills that process, and
+/// resumes the gossip of this one.
 pub(super) struct Successor {
     link: Link,
     child: Child,
@@ -168,7 +183,7 @@ impl Successor {
     /// Starts the binary with the arguments of this process, and waits until it serves.
     ///
     /// # Errors
-    /// If the new process ends, hangs or refuses its configuration.
+    /// If the new process exits, hangs or refuses its configuration.
     async fn start(
         program: &Executable,
         sockets: &[PassedSocket],
@@ -182,21 +197,26 @@ impl Successor {
                 "start a new container instead"
             )
         );
+
         let (ours, theirs) = UnixStream::pair()?;
         inherited::send(&ours, sockets).context("cannot pass on the sockets")?;
+
         let mut arguments = env::args_os();
         let child = Command::new(&program.0)
             .arg0(arguments.next().unwrap_or_default())
             .args(arguments)
             .env(VARIABLE, ATTACHED)
-            // The sockets from systemd come through the connection too.
+            // The sockets from systemd are passed through the link too, so the new process must not look for them by
+            // itself.
             .env_remove("LISTEN_PID")
             .stdin(OwnedFd::from(theirs))
             .kill_on_drop(true)
             .spawn()
             .context("it cannot be started")?;
+
         let mut new = Self { link: Link::new(ours)?, child, process: None, pause: None };
         new.wait_for("prepared").await?;
+
         let mut node = OldNode {
             started: Some(old.first_started),
             state: Arc::unwrap_or_clone(old.balancers.own().get()),
@@ -207,6 +227,7 @@ impl Successor {
         timeout(STEP_TIMEOUT, new.link.send("node", &serde_json::to_string(&node)?))
             .await
             .context("it does not read")??;
+
         new.pause = Some(old.gossip.pause().await);
         new.link.send("begin", "").await?;
         new.wait_for("ready").await?;
@@ -221,9 +242,10 @@ impl Successor {
     /// Makes the new process this node. The gossip of this one stops without announcing a leave.
     ///
     /// # Errors
-    /// If the new process has ended in the meantime.
+    /// If the new process has exited in the meantime.
     async fn finish(&mut self) -> anyhow::Result<()> {
         self.link.send("finish", "").await.context("it has ended")?;
+
         self.process = None;
         if let Some(pause) = self.pause.take() {
             pause.end_gossip();
@@ -232,16 +254,17 @@ impl Successor {
     }
 
     /// Reports the open requests of this process and older ones to the new process, until that closes the link. The new
-    /// process must not confirm a backend's drain before they have finished. It tells this one which backends drain,
-    /// and `notify` tells the connections.
+    /// process needs them, because it must not confirm a backend's drain before they have finished. In return it
+    /// reports which backends drain, and `notify` passes that on to the open connections.
     pub(super) async fn report_open(
         mut self,
         pools: watch::Receiver<Arc<Pools>>,
         older: watch::Receiver<OpenInOldProcesses>,
         notify: Option<impl Fn() + Send>,
     ) {
-        // Until then, clients can send requests on connections that were idle.
+        // Report nothing until the idle connections are closed, because clients could still send new requests on them.
         sleep(IDLE_CLOSE_DELAY).await;
+
         let mut last = None;
         loop {
             let open = count_all(&pools.get(), &older.get());
@@ -254,6 +277,7 @@ impl Successor {
                 }
                 last = open;
             }
+
             match timeout(COUNT_INTERVAL, self.link.receive()).await {
                 Ok(Ok(Some((word, text)))) if word == drains::WORD => {
                     drains::apply(&text, &pools.get(), Instant::now());
@@ -267,7 +291,8 @@ impl Successor {
         }
     }
 
-    /// Ends the internal connections to each balancer that the new process reports as lost.
+    /// Closes this process's connections to internal applications through each balancer that the new process reports as
+    /// lost. This process has left the gossip, so it cannot notice that by itself.
     pub(super) async fn follow_losses(mut self) {
         while let Ok(Some((word, text))) = self.link.receive().await {
             if word == "lost"
@@ -278,6 +303,8 @@ impl Successor {
         }
     }
 
+    /// Reads lines from the new process until one begins with `expected`. Fails if the process reports a failure,
+    /// exits, or takes longer than [`STEP_TIMEOUT`].
     async fn wait_for(&mut self, expected: &str) -> anyhow::Result<()> {
         let wait = async {
             while let Some((word, text)) = self.link.receive().await? {
@@ -288,13 +315,15 @@ impl Successor {
                     _ => {}
                 }
             }
-            // The process has ended, and another one may get its id.
+
+            // The process has exited. Forget its ID, so that `drop` cannot kill another process that reuses it.
             self.process = None;
             match timeout(STATUS_TIMEOUT, self.child.wait()).await {
                 Ok(Ok(status)) if !status.success() => anyhow::bail!("it ended ({status})"),
                 _ => anyhow::bail!("it ended before it was ready"),
             }
         };
+
         timeout(STEP_TIMEOUT, wait)
             .await
             .unwrap_or_else(|_| Err(anyhow::anyhow!("it was not ready within {STEP_TIMEOUT:?}")))

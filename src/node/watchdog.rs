@@ -10,7 +10,8 @@ use tracing::{error, info};
 
 use super::notify_systemd;
 
-/// A thread hangs if it has no heartbeat for this long. Even a machine that swaps is faster.
+/// A thread counts as hanging after this time without a heartbeat. It is generous, so that heavy swapping causes no
+/// restart.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum interval between two notifications to systemd.
@@ -20,6 +21,7 @@ const INTERVAL_MAX: Duration = Duration::from_secs(15);
 pub(super) async fn run() {
     let interval = limit().map_or(INTERVAL_MAX, |limit| INTERVAL_MAX.min(limit / 4));
     let mut was_hanging = false;
+
     loop {
         sleep(interval).await;
 
@@ -32,6 +34,7 @@ pub(super) async fn run() {
             None if was_hanging => info!("all threads respond again"),
             _ => {}
         }
+
         was_hanging = hanging.is_some();
         if !was_hanging {
             notify_systemd(&[NotifyState::Watchdog]);
@@ -39,8 +42,8 @@ pub(super) async fn run() {
     }
 }
 
-/// Returns the time after which systemd restarts a service that sends no message. `WATCHDOG_PID` may name the process that
-/// this one has replaced, so it does not matter.
+/// Returns the time after which systemd restarts a service that sends no notification. `WATCHDOG_PID` is ignored,
+/// because after an upgrade it still has the ID of the old process.
 #[expect(clippy::disallowed_methods, reason = "systemd sets this variable")]
 fn limit() -> Option<Duration> {
     let microseconds = env::var("WATCHDOG_USEC").ok()?.parse().ok()?;

@@ -5,9 +5,10 @@
 //!  backend:                    Prepare            Apply                                  Finish
 //! ```
 //!
-//! `Apply` makes the machine run the candidate, and `Finish` makes it run the saved files. So `Finish` is a reload after a
-//! success, and is the rollback after a failure. The backend takes that step by itself if the command dies. No start and no
-//! reload reads a candidate.
+//! The candidate is the new site file, before it is saved. `Apply` makes the machine run the candidate, and `Finish`
+//! makes it run the saved files. So `Finish` is a reload after a success, and is the rollback after a failure. The
+//! backend takes that step by itself if the command dies. Only a deploy reads a candidate, so a restart or a reload
+//! cannot apply an unfinished one.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -30,7 +31,7 @@ use super::{Backend, Event};
 use crate::NodeEvent;
 use crate::reload::Refusal;
 
-/// Poll interval for the command's lock, and for the end of old programs.
+/// Poll interval for the command's lock on the candidate, and for programs that are restarting or stopping.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const IN_PROGRESS: &str = "a deploy is in progress: try again when it has ended";
@@ -41,8 +42,9 @@ const INTERRUPTED: &str = "the command has ended";
 #[derive(Clone)]
 pub(super) struct Deployment {
     site: SiteFile,
-    /// The candidate. It is locked for as long as the command runs.
+    /// The candidate site file. The command holds a lock on it, so a free lock means that the command has exited.
     file: Arc<File>,
+    /// The timeout of each drain and each wait for a health check.
     limit: Duration,
 }
 
@@ -63,7 +65,7 @@ impl Deployment {
     }
 }
 
-/// Waits until the command of a deploy has ended. Without a deploy, this never returns.
+/// Waits until the command of a deploy has exited. Without a deploy, this never returns.
 pub(super) async fn wait_until_abandoned(deployment: Option<&Deployment>) {
     let Some(deployment) = deployment else { return std::future::pending().await };
     while !deployment.is_abandoned() {
@@ -85,6 +87,7 @@ impl Backend {
     /// Takes one step of a deploy, and replies to the command.
     pub(super) async fn deploy(&mut self, DeployRequest { site, step, limit, watch, answer: reply }: DeployRequest) {
         self.finish_abandoned().await;
+
         let outcome = match (step, self.deployment.clone()) {
             (_, Some(other)) if other.site.name != site => Err(IN_PROGRESS.to_owned()),
             (DeployStep::Prepare, _) => self.prepare(&site, limit).await.inspect_err(|_| self.deployment = None),
@@ -95,16 +98,18 @@ impl Backend {
         let _ = reply.send(outcome);
     }
 
-    /// Takes the last step of a deploy whose command has ended.
+    /// If the command of the current deploy has exited, takes its last step, which rolls back to the saved site file.
     pub(super) async fn finish_abandoned(&mut self) {
         if let Some(Deployment { site, limit, .. }) = self.deployment.take_if(|deployment| deployment.is_abandoned()) {
             warn!("the deploy of {} was interrupted: the site follows its saved file again", site.name);
-            // The status shows a failure.
+
+            // No command waits for the result. `finish` reports a failure in the status.
             let _ = self.finish(&site.name, limit).await;
         }
     }
 
-    /// Checks the candidate, and opens its new ports of `[[use]]`.
+    /// Checks the candidate, and opens its new `[[use]]` ports. Returns [`UNCHANGED`] if the machine already runs it,
+    /// and otherwise an empty string.
     async fn prepare(&mut self, name: &SiteName, limit: Duration) -> Result<String, String> {
         let deployment = Deployment::open(name, limit)?;
         self.deployment = Some(deployment.clone());
@@ -114,14 +119,17 @@ impl Backend {
         let used = self.uses.get().uses();
         let running = self.offering.apps();
         check_deploy(name, &self.programs.configs(), &running, &used, &new)?;
+
         let has_same_uses = used == new.uses;
         self.keep_uses(&mut new);
         let change = self.check_change(new).map_err(Refusal::into_reason)?;
+
         let changed = || change.apps.iter().filter(|app| !running.contains(app));
         scrimp_offer::files::check_directories(changed())?;
         for app in changed() {
             self.offering.check_replacement(app).await?;
         }
+
         let mut is_same = has_same_uses
             && running == change.apps
             && self.programs.has_names_of(&change.new)
@@ -129,11 +137,13 @@ impl Backend {
         for target in targets(name, &change.new, false) {
             is_same &= self.programs.runs(&target)?;
         }
+
         self.set_uses(change.listeners);
         Ok(if is_same { UNCHANGED } else { "" }.to_owned())
     }
 
-    /// Restarts the programs that differ from the candidate, and then applies the rest of it. Returns a line for each.
+    /// Restarts the programs that differ from the candidate, and then applies the rest of it. Returns one line for each
+    /// restarted program, and one for the rest.
     async fn apply_candidate(&mut self, deployment: &Deployment, watch: Option<Duration>) -> Result<String, String> {
         let Deployment { site, limit, .. } = deployment;
         let mut new = self.read_site(Some(site))?;
@@ -147,6 +157,8 @@ impl Backend {
 
         self.file_servers.announce(&old_apps, &new.apps);
         offering.note_users(&[self.programs.configs(), new.programs.clone()].concat());
+
+        // Restart the programs one by one. Give up as soon as a balancer refuses an application of the new program.
         let mut lines = Vec::new();
         for target in targets(&site.name, &new, false) {
             let names =
@@ -157,12 +169,16 @@ impl Backend {
             refusal = refused => return Err(refusal),
             }
         }
+
+        // An application with a program is drained when that stops. Other removed applications need a drain of their own.
         let is_removed =
             |old: &&AppConfig| old.program.is_none() && new.apps.iter().all(|app| app.app.name != old.app.name);
         let removed: Vec<AppName> = old_apps.iter().filter(is_removed).map(|old| old.app.name.clone()).collect();
         lines.push(self.apply_without(&removed, new, *limit).await?);
+
+        // Wait for the changed applications to become healthy. Skip one that scrimp does not run and that was not ready
+        // before, because the user may start it later.
         let changed: Vec<AppConfig> = offering.apps().into_iter().filter(|app| !old_apps.contains(app)).collect();
-        // The user may start a program of another service later.
         let was_ready =
             |name: &AppName| old_states.iter().any(|old| old.app.name == *name && old.state == AppState::Ready);
         let must_be_healthy = |name: &AppName| {
@@ -178,6 +194,7 @@ impl Backend {
         if let Some((_, refusal)) = new_refusals.into_iter().find(|(name, _)| is_newly_refused(name)) {
             return Err(refusal);
         }
+
         self.wait_for_programs(&site.name).await?;
         Ok(lines.join("\n"))
     }
@@ -187,6 +204,7 @@ impl Backend {
         if removed.is_empty() {
             return self.apply(new).await.map_err(Refusal::into_reason);
         }
+
         let offering = self.offering.clone();
         let take_back = offering.give_up_databases(removed);
         let applied = match self.supervise(offering.drain(removed, AppState::Draining, limit)).await {
@@ -199,12 +217,13 @@ impl Backend {
             }
             Err(interruption) => Err(interruption),
         };
+
         take_back();
         offering.resume(removed).await;
         applied
     }
 
-    /// Makes the machine run the saved files, and returns the refusals of balancers.
+    /// Makes the machine run the saved files. Returns one line for each application that a balancer refuses.
     /// A failure stays in the status until a reload succeeds.
     async fn finish(&mut self, site: &SiteName, limit: Duration) -> Result<String, String> {
         self.deployment = None;
@@ -238,10 +257,12 @@ impl Backend {
         let is_started =
             |name: &AppName| missing.iter().flat_map(|target| &target.apps).any(|app| app.app.name == *name);
         self.supervise(offering.wait_until_healthy(is_started, Instant::now() + limit)).await??;
+
         Ok(Vec::from_iter(refusals(&self.node.gossip.join.get(), &[]).into_values()).join("\n"))
     }
 
-    /// Starts or replaces a program. Returns `None` if it runs like that already.
+    /// Starts or replaces a program, and returns a line about the result. Returns `None` if it already runs with these
+    /// settings.
     async fn restart(
         &mut self,
         target: Target,
@@ -264,6 +285,7 @@ impl Backend {
 
     /// Waits until no program of the site restarts or stops.
     async fn wait_for_programs(&mut self, site: &SiteName) -> Result<(), String> {
+        // Poll the supervisors once, so that they have taken up their pending requests before `is_busy` is read.
         self.supervise(async {}).await?;
         while self.programs.is_busy(|program| program.site.as_ref() == Some(site)) {
             self.supervise(sleep(POLL_INTERVAL)).await?;
@@ -271,7 +293,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Runs the supervisors until `work` has ended. Fails if the node must stop, or if the command has ended.
+    /// Runs the supervisors of the programs until `work` completes. Fails if the node must stop, or if the command has
+    /// exited.
     async fn supervise<T>(&mut self, work: impl Future<Output = T>) -> Result<T, String> {
         let mut work = pin!(work);
         while self.postponed.is_none() {
@@ -288,8 +311,8 @@ impl Backend {
         Err(STOPPING.to_owned())
     }
 
-    /// Fails if a program runs another release than `new` has, as after a failed rollback. The rules of one release may not
-    /// protect another.
+    /// Fails if a program runs a different release than its site file in `new`, as it does after a failed rollback.
+    /// Applying that file would be unsafe, because the access rules of one release may not protect another.
     pub(super) fn check_releases(&self, new: &Config) -> Result<(), String> {
         let deploying = self.deployment.as_ref().map(|deployment| &deployment.site.name);
         for ProgramConfig { name, site, release, .. } in self.programs.configs() {
@@ -302,6 +325,8 @@ impl Backend {
         Ok(())
     }
 
+    /// Reads the configuration, with `site` in place of its saved file, and checks that it can be applied without a
+    /// restart.
     fn read_site(&self, site: Option<&SiteFile>) -> Result<Config, String> {
         let mut new = (self.read_with_site)(site).map_err(|errors| errors.to_string())?;
         scrimp_config::check_reload(&self.node.config, &new)?;
@@ -309,7 +334,8 @@ impl Backend {
         Ok(new)
     }
 
-    /// Adds the open ports of `[[use]]` to `new`. The old programs need them until the last step.
+    /// Adds the `[[use]]` ports that are open now to `new`, because the old programs need them until the deploy's last
+    /// step.
     fn keep_uses(&self, new: &mut Config) {
         let mut used = self.uses.get().uses();
         used.retain(|old| !new.uses.contains(old));
@@ -317,8 +343,8 @@ impl Backend {
     }
 }
 
-/// Returns the applications that a balancer refuses, each with the reason. A login server among the `coming`
-/// applications is not missed.
+/// Returns the applications that a balancer refuses, each with the reason. Ignores a missing login server if it is
+/// among the `coming` applications, which this deploy adds.
 fn refusals(report: &JoinReport, coming: &[AppConfig]) -> BTreeMap<AppName, String> {
     let is_coming_login_server = |domain: &str| {
         let servers = coming.iter().filter(|app| app.app.settings.auth_path.is_some());
@@ -349,7 +375,8 @@ async fn wait_for_refusal(
     STOPPING.to_owned()
 }
 
-/// Returns the programs of a site in the order of their restarts. Workers come last, because their old process ends first.
+/// Returns the programs of a site in the order in which to restart them. Workers come last: a worker's old process
+/// stops before its new one starts, so that should only happen once the other programs have succeeded.
 fn targets(site: &SiteName, config: &Config, is_rollback: bool) -> Vec<Target> {
     let target = |program: &ProgramConfig| Target {
         config: program.clone(),

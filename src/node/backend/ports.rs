@@ -1,5 +1,5 @@
-//! Keeps the ports of `[[use]]` open for as long as a program runs. Otherwise another user could open one, and collect a
-//! password.
+//! Keeps the `[[use]]` ports open for as long as a program runs. Otherwise another local user could listen at one, and
+//! collect the database password that the program sends.
 //!
 //! | process that dies | holder of the ports until the programs have ended |
 //! |---|---|
@@ -18,7 +18,7 @@ use tracing::warn;
 /// The name of the sockets in systemd's store.
 const NAME: &str = "use";
 
-/// Takes the sockets that systemd has kept since the last process.
+/// Takes the sockets that systemd has kept in its file descriptor store since the previous process.
 pub(super) fn take_stored() -> std::io::Result<()> {
     let numbers: Vec<RawFd> = sd_notify::listen_fds()?.collect();
     inherited::add(inherited::own(&numbers)?, false)

@@ -177,7 +177,8 @@ pub(super) fn listed_apps(config: &Config) -> Vec<AppConfig> {
     config.apps.iter().filter(|app| !app.backends.is_empty()).cloned().collect()
 }
 
-/// Returns the applications on its own machine that the balancer can offer: those that need no program or file server.
+/// Returns the configured applications that the balancer offers itself. It cannot offer any that needs a program or a
+/// file server.
 fn local_apps(config: &Config) -> Vec<AppConfig> {
     config.apps.iter().filter(|app| app.backends.is_empty() && !app.needs_backend()).cloned().collect()
 }

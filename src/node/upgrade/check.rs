@@ -13,30 +13,35 @@ use scrimp_model::tunnel::INTERNAL_LISTEN;
 use scrimp_report::{JoinReport, LocalAppReport, OfferProblem, list_names};
 use serde::{Deserialize, Serialize};
 
-/// The time from the start of the new process's gossip until it gives up. The old one is silent meanwhile, and
-/// balancers keep its offer for 5 s.
+/// How long the new process has, from the start of its gossip, to match the old one before it gives up. The old process
+/// sends no gossip meanwhile, and balancers keep the offer of a silent node for only 5 s.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The applications of which a balancer reaches a backend.
+/// The applications for which a balancer has a working backend.
 #[derive(Default, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reached {
-    /// Those in its own files. The user may have changed their domains, or deleted them.
+    /// The applications in the balancer's own configuration. Only their names are compared, because the user may have
+    /// changed their domains or deleted them before the upgrade.
     own: BTreeSet<AppName>,
-    /// Those of other nodes, with each domain. A staging copy has the same name.
+    /// The applications of other nodes, once for each domain. The name alone is not enough, because a staging copy can
+    /// share it.
     sites: BTreeSet<(AppName, Option<String>)>,
-    /// The nodes whose tunnels it uses. A new process has not yet found which direct paths are blocked.
+    /// The nodes whose tunnels the balancer uses. They are checked separately, because a new process has not yet found
+    /// which direct paths are blocked, and so takes these backends for reachable.
     tunnels: HashSet<PassDigest>,
 }
 
 impl Reached {
-    /// Finds them in the pools of a balancer that has these tunnels, and these applications in its files.
+    /// Collects the working applications from the `pools` of a balancer, given its connected `tunnels` and the
+    /// applications `configured` in its own files.
     pub(crate) fn of(pools: &Pools, tunnels: &HashSet<PassDigest>, configured: &[AppConfig]) -> Self {
         let works = |endpoint: &Endpoint| {
             matches!(endpoint.condition.app_state, AppState::Ready | AppState::Busy)
                 && matches!(endpoint.condition.health(), BackendHealth::Healthy | BackendHealth::Busy)
                 && endpoint.tunnel.as_ref().is_none_or(|target| tunnels.contains(&target.node))
         };
+
         let mut sites = BTreeSet::new();
         for route in &pools.routes {
             if route.pool.all_backends().filter_map(|backend| pools.endpoints.get(&backend.key())).any(works) {
@@ -48,6 +53,7 @@ impl Reached {
         let internal =
             pools.endpoints.iter().filter(|(_, endpoint)| endpoint.listen == INTERNAL_LISTEN && works(endpoint));
         sites.extend(internal.map(|((app, _), _)| (app.clone(), None)));
+
         let own = sites.extract_if(.., |(app, _)| is_own(configured, app)).map(|(app, _)| app).collect();
         let remote = pools.endpoints.iter().filter(|((app, _), endpoint)| works(endpoint) && !is_own(configured, app));
         let tunnels = remote.filter_map(|(_, endpoint)| Some(endpoint.tunnel.as_ref()?.node)).collect();
@@ -60,7 +66,7 @@ impl Reached {
         (!self.own.is_empty() || !self.sites.is_empty()).then_some(self)
     }
 
-    /// Checks the pools of the new process. The error names the applications that they lack.
+    /// Checks that the `pools` of the new process reach all these applications. The error lists the missing ones.
     pub(crate) fn check(&self, pools: &Pools, tunnels: &HashSet<PassDigest>) -> Result<(), String> {
         let new = Self::of(pools, tunnels, &[]).sites;
         let own = self.own.iter().filter(|app| new.iter().all(|(other, _)| other != *app));
@@ -102,27 +108,31 @@ impl Offered {
         Self { apps, balancers, has_tunnel }
     }
 
-    /// Checks the health checks of the new process.
+    /// Checks that each application that was ready in the old process passes its health check in the new one.
     pub(crate) fn check_health(&self, reports: &[LocalAppReport]) -> Result<(), String> {
         let is_lost = |one: &&LocalAppReport| one.state == AppState::Starting && self.apps.contains(&one.app.name);
         let Some(LocalAppReport { app, reason, .. }) = reports.iter().find(is_lost) else { return Ok(()) };
+
         let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
         Err(format!("{} fails its health check there{reason}", app.name))
     }
 
-    /// Checks that the new process reaches the balancers. One of several may have died meanwhile.
+    /// Checks that the balancers that had the old offer have the new one, and accept a tunnel. A balancer that sends no
+    /// feedback is excused if another one has the offer, because it may have died meanwhile.
     pub(crate) fn check_contact(&self, join: &JoinReport, lacks_tunnel: bool) -> Result<(), String> {
         let is_expected = |name: &&NodeName| join.has_offer.is_empty() || join.feedback.contains_key(*name);
         if let Some(name) = self.balancers.difference(&join.has_offer).find(is_expected) {
             return Err(format!("its offer does not reach balancer {name}"));
         }
+
         if lacks_tunnel && self.has_tunnel && !self.balancers.is_empty() {
             return Err("no balancer accepts its tunnel".to_owned());
         }
         Ok(())
     }
 
-    /// Checks the feedback that the new process has got. Requests already fail after an error, so it is final.
+    /// Checks that no balancer refuses, or cannot reach, an application that worked. Do not retry after an error:
+    /// requests are already failing.
     pub(crate) fn check_feedback(&self, join: &JoinReport) -> Result<(), String> {
         self.apps.iter().find_map(|app| obstacle(join, app)).map_or(Ok(()), Err)
     }

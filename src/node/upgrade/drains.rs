@@ -1,5 +1,5 @@
-//! Tells the old process of an upgrade which backends drain. It has left the gossip, but must end its streams to them.
-//! This module does no I/O.
+//! Tells the old process of an upgrade which backends drain. That process has left the gossip, but must still close its
+//! long-lived connections to them. This module does no I/O.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -19,15 +19,18 @@ pub(super) fn write(pools: &Pools) -> String {
         let mark = if load.drain()?.state == AppState::Closing { "!" } else { "" };
         Some(format!("{app}@{address}{mark}"))
     });
+
     let down = pools
         .endpoints
         .iter()
         .filter(|((_, address), one)| is_internal(*address) && one.load.health() == BackendHealth::Down);
     let down = down.map(|((app, address), _)| format!("{app}@{address}?"));
+
     Vec::from_iter(words.chain(down).collect::<BTreeSet<_>>()).join(" ")
 }
 
-/// Sets the drains of all loads in `pools` to those in the result of [`write()`].
+/// Applies a list from [`write()`] to `pools`: marks the listed backends as draining or down, and clears the drain of
+/// all others.
 pub(super) fn apply(text: &str, pools: &Pools, now: Instant) {
     let words: BTreeSet<&str> = text.split(' ').collect();
     for ((app, address), load) in pools.all_loads() {
@@ -35,6 +38,7 @@ pub(super) fn apply(text: &str, pools: &Pools, now: Instant) {
         let found = states.find(|(mark, _)| words.contains(format!("{app}@{address}{mark}").as_str()));
         let since = load.drain().map_or(now, |drain| drain.since);
         load.set_drain(found.map(|(_, state)| Drain { state, since, is_last: false }));
+
         if words.contains(format!("{app}@{address}?").as_str()) {
             load.set_condition(&Condition { app_state: AppState::Ready, reason: HealthReason::NodeDown, since });
             load.mark_removed();
@@ -59,6 +63,7 @@ mod tests {
         pools.loads().for_each(|load| {
             load.set_drain(Some(Drain { state: AppState::Closing, since: Instant::now(), is_last: false }));
         });
+
         check_text("handover-drains", Growth::After(b' '), &write(&pools), |text| {
             apply(text, &pools, Instant::now());
             Some(pools.loads().next()?.drain()?.state)

@@ -10,11 +10,11 @@
 //!                             ◄── ready ────
 //!  tells systemd              ── finish ───► is this node now
 //!  finishes its connections   ── open ─────► counts them for backends that drain
-//!  ends streams of these      ◄── drains ───
+//!  closes streams to backends ◄── drains ─── lists the backends that drain
 //! ```
 //!
-//! Until `finish`, the old process can go on as before. The new one may send `failed` with a reason at any time.
-//! Both skip the lines that they do not know.
+//! Until `finish`, the old process can resume as if nothing had happened. The new one may send `failed` with a reason
+//! at any time. Both skip the lines that they do not know, so that later versions can add more.
 
 use std::io;
 use std::os::unix::net::UnixStream as StdStream;
@@ -22,10 +22,11 @@ use std::os::unix::net::UnixStream as StdStream;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
-/// Environment variable of a process that must replace its parent. Its standard input is the connection.
+/// The environment variable that tells a process to replace its parent. Its standard input is then the link to that
+/// parent.
 pub(crate) const VARIABLE: &str = "SCRIMP_REPLACES";
 
-/// Maximum length of a line. One has all certificates, routes and removals.
+/// Maximum length of a line. It is large, because the line `node` has all certificates, routes and removals.
 const LINE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// One end of the connection.
@@ -47,15 +48,16 @@ impl Link {
         self.stream.write_all(format!("{word} {text}\n").as_bytes()).await
     }
 
-    /// Receives the next line as a word and the text after it. Returns `None` at the end of the connection. Nothing
-    /// is lost if this is cancelled.
+    /// Receives the next line as a word and the text after it. Returns `None` when the other process has closed the
+    /// link. This is cancellation safe.
     pub(crate) async fn receive(&mut self) -> io::Result<Option<(String, String)>> {
         let room = LINE_BYTES_MAX.saturating_sub(self.line.len() as u64);
         match (&mut self.stream).take(room).read_until(b'\n', &mut self.line).await {
-            // The other process has ended without reading everything.
+            // A reset means that the other process has exited with unread data, so treat it like a close.
             Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
             read => read?,
         };
+
         let line = String::from_utf8(std::mem::take(&mut self.line)).map_err(io::Error::other)?;
         let Some(line) = line.strip_suffix('\n') else { return Ok(None) };
         let (word, text) = line.split_once(' ').unwrap_or((line, ""));

@@ -17,16 +17,17 @@ use serde::{Deserialize, Serialize};
 
 use super::check::{Offered, Reached};
 
-/// Maximum number of absent members.
+/// Maximum number of [`Absent`] members in a handover.
 const ABSENT_MAX: usize = 256;
 
-/// The node as the old process knows it. The state directory may lack some of this: its disk can be full, or damaged.
+/// The state of the node, as the old process knows it. It is passed directly, because the state directory may be full
+/// or damaged.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct OldNode {
-    /// The start of the first of all processes that have replaced each other.
+    /// When the node started: the start of its first process, before all upgrades.
     pub(crate) started: Option<SystemTime>,
-    /// The addresses of the members whose applications it knows, those of balancers first.
+    /// The addresses of the balancers, followed by those of the backends whose offer the old process has.
     pub(crate) members: Vec<SocketAddr>,
     #[serde(with = "wire::parts")]
     pub(crate) absent: Vec<Absent>,
@@ -34,17 +35,17 @@ pub(crate) struct OldNode {
     pub(crate) drained: Option<Vec<AppName>>,
     /// The progress of `scrimp drain` on the balancer itself.
     pub(crate) drain: Option<Drain>,
-    /// The state that it has shared with the other balancers.
+    /// The state that the old process has shared with the other balancers.
     pub(crate) state: BalancerState,
     pub(crate) removals: Option<StoredRemovals>,
-    /// The text of [`Pools::known_routes`](scrimp_model::pool::Pools::known_routes).
+    /// The known routes, in the format of [`Pools::known_routes`](scrimp_model::pool::Pools::known_routes).
     pub(crate) routes: String,
-    /// The JSON of [`Inbox::object`](scrimp_acme::Inbox::object).
+    /// The certificates from ACME, as the JSON of [`Inbox::object`](scrimp_acme::Inbox::object).
     pub(crate) certificates: Option<String>,
     pub(crate) programs: Handover,
-    /// The applications that a new balancer must reach too.
+    /// The applications that the old process of a balancer reaches. The upgrade fails unless the new one does too.
     pub(crate) reached: Reached,
-    /// The applications that a new backend must offer too.
+    /// The applications that the old process of a backend serves. The upgrade fails unless the new one does too.
     pub(crate) offered: Offered,
 }
 
@@ -54,13 +55,15 @@ impl OldNode {
         let mut known: Vec<_> = others.filter(|one| one.role == Some(Role::Balancer) || one.offer.is_some()).collect();
         known.sort_by_key(|member| member.role != Some(Role::Balancer));
         self.members = known.iter().map(|member| member.address).collect();
+
         let left = roster.last_runs().filter(|member| member.state == MemberState::Left);
         let absent = roster.vanished().into_iter().chain(left).filter_map(Absent::of);
         self.absent = absent.filter(|one| !one.has_left || !one.workers.is_empty()).take(ABSENT_MAX).collect();
     }
 }
 
-/// A member that has vanished, or has left with its workers. Gossip would not tell the new process about it.
+/// A member that has vanished, or that had workers and has left. The status must keep showing it, but the new process
+/// would not learn about it from the gossip.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Absent {
     id: NodeId,

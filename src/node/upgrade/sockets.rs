@@ -21,8 +21,10 @@ use super::takeover::Takeover;
 
 /// Timeout for the offers of all members to arrive, while the first clients wait.
 const OFFERS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for all inherited sockets to be in use after that.
+
+/// Timeout for the proxy to listen on all inherited sockets, once it has its first pools.
 const SOCKET_USE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Poll interval for unused sockets.
 const USE_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -37,7 +39,8 @@ pub(crate) fn take() -> anyhow::Result<Option<Takeover>> {
     Takeover::start()
 }
 
-/// Fails if systemd has opened ports that this balancer cannot serve. Clients would wait there without an answer.
+/// Fails if systemd has opened ports that this balancer cannot serve, because clients would hang there without a
+/// response.
 pub(crate) fn check_ports(mode: Mode) -> anyhow::Result<()> {
     if let [address, ..] = inherited::dual_stack().as_slice() {
         anyhow::bail!(
@@ -46,6 +49,7 @@ pub(crate) fn check_ports(mode: Mode) -> anyhow::Result<()> {
             address.port()
         );
     }
+
     if let (Mode::Generate, [address, ..]) = (mode, inherited::unused_ports().as_slice()) {
         anyhow::bail!(
             "systemd has opened {address}, but nginx serves the clients (lb.mode = \"generate\"): run `systemctl disable \
@@ -55,10 +59,9 @@ pub(crate) fn check_ports(mode: Mode) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until this node knows the applications of all members and has their tunnels, for at most 3 s. Ports that are
-/// served before that would answer 404 or 503 for the others.
-/// `expected` are the addresses of members that the process before this one knew, if this one
-/// replaces it.
+/// Waits for at most 3 s until this node knows the applications of all members, and has their tunnels. Serving earlier
+/// would give 404 or 503 for the missing applications. In an upgrade, `expected` has the addresses of the members that
+/// the old process knew.
 pub(crate) async fn wait_for_offers(
     gossip: &Gossip,
     mut tunnels: watch::Receiver<Arc<HashSet<PassDigest>>>,
@@ -92,6 +95,7 @@ pub(crate) async fn wait_for_members(gossip: &Gossip, expected: Option<&[SocketA
             }
         }
     };
+
     let _ = timeout(OFFERS_TIMEOUT, async {
         if expected.is_none() {
             let _ = join.wait_for(|join| !join.alone).await;
@@ -108,8 +112,7 @@ fn nodes_with_apps(roster: &Roster) -> HashSet<PassDigest> {
     active.filter(has_apps).filter_map(|member| Some(member.pass.as_ref()?.digest())).collect()
 }
 
-/// Waits until all sockets of the process before this one are in use, for at most 4 s. Closes those that this process does
-/// not need.
+/// Waits for at most 4 s until this process listens on all inherited sockets. Then closes the unused ones.
 pub(crate) async fn wait_until_used() {
     let _ = timeout(SOCKET_USE_TIMEOUT, async {
         while inherited::count_unused() > 0 {

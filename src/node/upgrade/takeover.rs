@@ -25,26 +25,28 @@ use tokio::sync::watch;
 use super::link::{Link, VARIABLE};
 use super::{OldNode, drains};
 
-/// The first value of [`VARIABLE`]: the process must detach itself from the old one.
+/// The value of [`VARIABLE`] that the old process sets. It tells the new one to detach: see [`detach`].
 pub(crate) const ATTACHED: &str = "attached";
-/// The value of [`VARIABLE`] after that.
+
+/// The value of [`VARIABLE`] in the new process once it has detached.
 const DETACHED: &str = "detached";
 
 /// Timeout for each step of the old process.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The connection to the old process, as long as this one may still fail.
+/// The connection to the old process, for reporting a failure. `None` without an upgrade, and after the takeover.
 static OLD_PROCESS: Mutex<Option<UnixStream>> = Mutex::new(None);
 
-/// Re-executes the binary as a detached process if this one was started for an upgrade, and returns the exit code for
-/// this one. The second process becomes a child of systemd, which would not notice the exit of a grandchild. Returns
-/// `None` if there is nothing to do.
+/// If this process was started for an upgrade, starts the binary once more and returns the status with which this
+/// process must exit. The orphaned second process becomes a child of systemd, which can only notice the exit of its own
+/// children. Returns `None` if there is nothing to do.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "the old process sets this variable")]
 pub fn detach() -> Option<ExitCode> {
     if env::var(VARIABLE).as_deref() != Ok(ATTACHED) {
         return None;
     }
+
     let start = || {
         let mut arguments = env::args_os();
         let mut command = Command::new(env::current_exe()?);
@@ -60,22 +62,24 @@ pub fn detach() -> Option<ExitCode> {
     }
 }
 
-/// Tells the old process why this one cannot replace it. Does nothing if this process replaces none.
+/// Tells the old process why this one cannot replace it. Does nothing outside of an upgrade.
 pub fn report_failure(reason: &str) {
     let old = OLD_PROCESS.lock().take();
     if let Some(mut old) = old {
-        // The old process also notices when this one ends.
+        // Ignore a failed write: the old process also notices the failure when this one exits.
         let _ = old.write_all(format!("failed {}\n", reason.trim().replace('\n', "; ")).as_bytes());
     }
 }
 
-/// Connects to the old process, which learns the id of this one, and why it fails. Does nothing if this process replaces none.
+/// Connects to the old process and sends it this process's ID. [`report_failure`] uses the connection later. Does
+/// nothing outside of an upgrade.
 pub fn connect() {
     let connect = || {
         let mut old: UnixStream = io::stdin().as_fd().try_clone_to_owned()?.into();
         old.write_all(format!("process {}\n", std::process::id()).as_bytes())?;
         io::Result::Ok(old)
     };
+
     if is_successor() {
         *OLD_PROCESS.lock() = connect().ok();
     }
@@ -87,7 +91,7 @@ pub(crate) fn is_successor() -> bool {
     env::var(VARIABLE).as_deref() == Ok(DETACHED)
 }
 
-/// A replacement in progress.
+/// The new process's end of the link, during an upgrade.
 pub(crate) struct Takeover(Link);
 
 impl Takeover {
@@ -95,6 +99,7 @@ impl Takeover {
     pub(crate) fn start() -> anyhow::Result<Option<Self>> {
         let old = OLD_PROCESS.lock();
         let Some(old) = old.as_ref() else { return Ok(None) };
+
         let receive = || {
             old.set_read_timeout(Some(STEP_TIMEOUT))?;
             inherited::set_predecessor(true);
@@ -104,9 +109,10 @@ impl Takeover {
         Ok(Some(Self(receive().context("cannot take the sockets of the old process")?)))
     }
 
-    /// Waits until the old process has paused its gossip.
+    /// Waits until the old process has paused its gossip, and returns the state that it has handed over.
     pub(crate) async fn begin(&mut self) -> anyhow::Result<OldNode> {
         self.0.send("prepared", "").await.context(GONE)?;
+
         let mut node = None;
         loop {
             match self.receive().await? {
@@ -128,6 +134,7 @@ impl Takeover {
     pub(crate) async fn finish(&mut self) -> anyhow::Result<()> {
         self.0.send("ready", "").await.context(GONE)?;
         while self.receive().await?.0 != "finish" {}
+
         inherited::set_predecessor(false);
         OLD_PROCESS.lock().take();
         Ok(())
@@ -144,6 +151,7 @@ impl Takeover {
                 Ok(Ok(None) | Err(_)) => break,
                 Ok(Ok(Some(_))) | Err(_) => {}
             }
+
             let draining = drains::write(&pools.get());
             if draining != told && self.0.send(drains::WORD, &draining).await.is_ok() {
                 told = draining;
@@ -152,7 +160,8 @@ impl Takeover {
         open.send_replace(Some(HashMap::new()));
     }
 
-    /// Tells the old process of a backend about each lost balancer, until it exits.
+    /// Reports each lost balancer to the old process of a backend, so that it closes its connections through that
+    /// balancer. Returns when the old process exits.
     pub(crate) async fn report_losses(mut self) {
         let mut losses = scrimp_tunnel::losses::subscribe();
         loop {
