@@ -28,7 +28,8 @@ const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backe
     uploads (Caddy is more patient, and has no such limit): see [lb.timeouts] and [lb.temporary-files] in settings.md";
 
 pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
-    (plan.origin, plan.notes.defaults) = (Origin::Caddy, Some(DEFAULTS));
+    plan.origin = Origin::Caddy;
+    plan.notes.defaults = Some(DEFAULTS);
     label::routes(root, "", "");
     for (key, value) in root.entries() {
         match key.as_str() {
@@ -63,32 +64,25 @@ fn port_of(app: &Json, key: &str, default: Port) -> Port {
     app.text_of(key).and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-fn http<'j>(app: &'j Json, tls: Option<&Json>, disk: &dyn Disk, plan: &mut Plan) {
-    let clear = port_of(app, "http_port", HTTP_PORT);
+/// The inputs that all servers of Caddy's `http` app share.
+struct Shared<'j> {
+    /// The port at which Caddy speaks HTTP without TLS.
+    http_port: Port,
+    /// Caddy's `tls` app.
+    tls: Option<&'j Json>,
+    disk: &'j dyn Disk,
+    /// The names of the matchers that see the same client address as scrimp will.
+    address_matchers: &'j [&'j str],
+}
+
+fn http(app: &Json, tls: Option<&Json>, disk: &dyn Disk, plan: &mut Plan) {
+    let http_port = port_of(app, "http_port", HTTP_PORT);
     for (key, value) in app.entries() {
         match key.as_str() {
             "servers" => {
-                // scrimp trusts the same proxies at all ports, and then takes the client from their header.
-                let proxies = |server: &'j Json| {
-                    server.get("trusted_proxies").map(|all| (all.text_of("source"), texts_of(all, "ranges")))
-                };
-                let all: Vec<_> = value.entries().iter().map(|(_, server)| proxies(server)).collect();
-                // Otherwise Caddy takes the first address in the header, which a client can choose.
-                let is_strict = |(_, server): &(String, Json)| {
-                    server.text_of("trusted_proxies_strict").is_some_and(|on| on != "0")
-                        && server.get("client_ip_headers").is_none()
-                };
-                let matchers: &[&str] = match all.iter().flatten().next() {
-                    None => &["remote_ip", "client_ip"],
-                    Some((Some("static"), _))
-                        if all.iter().all(|one| *one == all[0]) && value.entries().iter().all(is_strict) =>
-                    {
-                        &["client_ip"]
-                    }
-                    Some(_) => &[],
-                };
+                let shared = Shared { http_port, tls, disk, address_matchers: address_matchers(value) };
                 for (_, server) in value.entries() {
-                    self::server(server, clear, tls, (disk, matchers), plan);
+                    self::server(server, &shared, plan);
                 }
             }
             "http_port" | "https_port" => {}
@@ -98,18 +92,88 @@ fn http<'j>(app: &'j Json, tls: Option<&Json>, disk: &dyn Disk, plan: &mut Plan)
     }
 }
 
-/// Returns the texts in the array of a key.
+/// Returns the names of the matchers that see the same client address in all `servers` as scrimp will. Only these can
+/// become the key `clients`.
+fn address_matchers<'j>(servers: &'j Json) -> &'static [&'static str] {
+    // scrimp trusts the same proxies at all ports, and takes the client's address from their header. So `client_ip`
+    // agrees with scrimp only if all servers trust the same fixed list.
+    let proxies_of = |server: &'j Json| {
+        server.get("trusted_proxies").map(|proxies| (proxies.text_of("source"), texts_of(proxies, "ranges")))
+    };
+    let proxies: Vec<_> = servers.entries().iter().map(|(_, server)| proxies_of(server)).collect();
+    let are_same = proxies.iter().all(|of_server| *of_server == proxies[0]);
+
+    // Without `trusted_proxies_strict`, Caddy takes the first address in the header, which a client can forge. scrimp
+    // does not.
+    let are_strict = servers.entries().iter().all(|(_, server)| {
+        server.text_of("trusted_proxies_strict").is_some_and(|on| on != "0")
+            && server.get("client_ip_headers").is_none()
+    });
+
+    match proxies.iter().flatten().next() {
+        None => &["remote_ip", "client_ip"],
+        Some((Some("static"), _)) if are_same && are_strict => &["client_ip"],
+        Some(_) => &[],
+    }
+}
+
+/// Returns the strings in the array at `key`. The list is empty if there is no such array.
 fn texts_of<'j>(table: &'j Json, key: &str) -> Vec<&'j str> {
     table.get(key).into_iter().flat_map(Json::texts).collect()
 }
 
-fn server(
-    server: &Json,
-    clear: Port,
-    tls: Option<&Json>,
-    (disk, address_matchers): (&dyn Disk, &[&str]),
-    plan: &mut Plan,
-) {
+/// Translates a server into one site for each of its ports and groups of hosts.
+fn server(server: &Json, shared: &Shared<'_>, plan: &mut Plan) {
+    server_settings(server, plan);
+    let ports = listen_ports(server, plan);
+    let routes = server.get("routes").map(Json::elements).unwrap_or_default();
+
+    for HostGroup { matchers, domains } in host_groups(routes, plan) {
+        let guard = guards::of_server(server, &domains);
+        let context =
+            Context { routes, hosts: &matchers, disk: shared.disk, address_matchers: shared.address_matchers };
+
+        for &port in &ports {
+            let site = Site::new(port, tls::is_secure(server, port, shared.http_port, &domains), domains.clone());
+            let mut upstreams = HashMap::new();
+            let site = site.sampled(&server.line(), &context.mentions(), |site, probe| {
+                let handling = context.handle(site, probe, server, &mut upstreams, plan);
+                match guard {
+                    Some(setting) if handling.refusal().is_none() => {
+                        Handling::unknown(setting.line(), "scrimp cannot follow this setting of the server")
+                    }
+                    _ => handling,
+                }
+            });
+
+            if site.is_tls
+                && (site.has_targets() || site.redirects_all().is_some())
+                && let Some(matcher) = matchers.first()
+            {
+                tls::certificates(server, shared.tls, &matcher.position, &domains, plan);
+                if port == HTTPS_PORT && redirects_to_https(server) {
+                    plan.redirects.push(Redirect {
+                        position: matcher.position.clone(),
+                        setting: matcher.path.clone(),
+                        from: domains.clone(),
+                        to: domains.clone(),
+                    });
+                }
+            }
+
+            plan.add_site(site);
+            plan.notes.weaker.clear();
+        }
+    }
+}
+
+/// Whether Caddy's automatic redirects from HTTP to HTTPS are enabled for a server.
+fn redirects_to_https(server: &Json) -> bool {
+    server.get("automatic_https").is_none_or(|options| options.text_of("disable_redirects") != Some("true"))
+}
+
+/// Translates the settings of a server that apply to all of its sites, and reports those that scrimp does not have.
+fn server_settings(server: &Json, plan: &mut Plan) {
     for (key, value) in server.entries() {
         let time = value.duration();
         match key.as_str() {
@@ -117,11 +181,8 @@ fn server(
             "idle_timeout" => plan.set_time(&value.position, &value.path, "idle", time, false),
             "read_header_timeout" => plan.set_time(&value.position, &value.path, "header", time, false),
             "read_timeout" | "write_timeout" => {
-                advise(
-                    plan,
-                    value,
-                    "this limits a whole body, and became lb.timeouts.body-progress, which limits its pauses",
-                );
+                let message = "this limits a whole body, and became lb.timeouts.body-progress, which limits its pauses";
+                advise(plan, value, message);
                 plan.set_time(&value.position, &value.path, "body-progress", time, false);
             }
             "max_header_bytes" => {
@@ -141,7 +202,11 @@ fn server(
             | "enable_full_duplex"
             | "trusted_proxies_strict" => plan.notes.skip(key, BY_ITSELF),
             "errors" => {
-                list(plan, value, "scrimp shows a page of your own if an application cannot answer: set lb.error-page");
+                list(
+                    plan,
+                    value,
+                    "scrimp shows a page of your own if an application cannot respond: set lb.error-page",
+                );
             }
             _ => list(plan, value, UNKNOWN),
         }
@@ -150,66 +215,54 @@ fn server(
         options.note_unknown_keys(&["disable", "disable_redirects", "skip"], &mut plan.notes);
     }
     tls::policies(server, plan);
+}
+
+/// Returns the ports at which a server listens on all addresses, and reports its other `listen` entries.
+fn listen_ports(server: &Json, plan: &mut Plan) -> Vec<Port> {
     let mut ports = Vec::new();
     for address in server.get("listen").map(Json::elements).unwrap_or_default() {
         match address.text().strip_prefix(':').and_then(|port| port.parse::<Port>().ok()) {
             Some(port) => ports.push(port),
-            None => {
-                list(plan, address, ONE_ADDRESS);
-            }
+            None => list(plan, address, ONE_ADDRESS),
         }
     }
-    let routes = server.get("routes").map(Json::elements).unwrap_or_default();
-    for (hosts, domains) in host_groups(routes, plan) {
-        let guard = guards::of_server(server, &domains);
-        for port in &ports {
-            let site = Site::new(*port, tls::is_secure(server, *port, clear, &domains), domains.clone());
-            let context = Context { routes, hosts: &hosts, disk, address_matchers };
-            let mut upstreams = HashMap::new();
-            let site = site.sampled(&server.line(), &context.mentions(), |site, probe| {
-                let handling = context.handle(site, probe, server, &mut upstreams, plan);
-                let unknown =
-                    |line: &Json| Handling::unknown(line.line(), "scrimp cannot follow this setting of the server");
-                guard.filter(|_| handling.refusal().is_none()).map_or(handling, unknown)
-            });
-            if let Some(first) =
-                hosts.first().filter(|_| site.is_tls && (site.has_targets() || site.redirects_all().is_some()))
-            {
-                tls::certificates(server, tls, &first.position, &domains, plan);
-                let options = server.get("automatic_https");
-                if *port == HTTPS_PORT
-                    && options.is_none_or(|options| options.text_of("disable_redirects") != Some("true"))
-                {
-                    let (position, setting) = (first.position.clone(), first.path.clone());
-                    plan.redirects.push(Redirect { position, setting, from: domains.clone(), to: domains.clone() });
-                }
-            }
-            plan.add_site(site);
-            plan.notes.weaker.clear();
-        }
-    }
+    ports
 }
 
-/// Returns the groups of hosts that have the same routes, each with its `host` matchers. The last stands for all other hosts.
-fn host_groups<'j>(routes: &'j [Json], plan: &mut Plan) -> Vec<(Vec<&'j Json>, Vec<DomainPattern>)> {
+/// Hosts that the same `host` matchers match, and that therefore have the same routes.
+#[derive(Default)]
+struct HostGroup<'j> {
+    matchers: Vec<&'j Json>,
+    domains: Vec<DomainPattern>,
+}
+
+/// Groups the hosts that `routes` mention. The last group is empty, and stands for all other hosts.
+fn host_groups<'j>(routes: &'j [Json], plan: &mut Plan) -> Vec<HostGroup<'j>> {
     let mut matchers = Vec::new();
     host_matchers(routes, &mut matchers, plan);
-    let mut groups: Vec<(Vec<&Json>, Vec<DomainPattern>)> = Vec::new();
+
+    let mut groups: Vec<HostGroup<'_>> = Vec::new();
     let mut seen = HashSet::new();
     for domain in matchers.iter().flat_map(|(_, domains)| domains).filter(|domain| seen.insert(*domain)) {
         let has_domain = |domains: &[DomainPattern]| domains.iter().any(|other| other.covers(domain));
-        let hosts = matchers.iter().filter(|(_, domains)| has_domain(domains)).map(|(hosts, _)| *hosts).collect();
-        match groups.iter_mut().find(|(others, _)| *others == hosts) {
-            Some((_, domains)) => domains.push(domain.clone()),
-            None => groups.push((hosts, vec![domain.clone()])),
+        let matching =
+            matchers.iter().filter(|(_, domains)| has_domain(domains)).map(|(matcher, _)| *matcher).collect();
+        match groups.iter_mut().find(|group| group.matchers == matching) {
+            Some(group) => group.domains.push(domain.clone()),
+            None => groups.push(HostGroup { matchers: matching, domains: vec![domain.clone()] }),
         }
     }
     let is_wildcard = |domain: &DomainPattern| matches!(domain, DomainPattern::Wildcard(_));
     let has_any_host = routes.iter().any(|route| route.get("match").is_none());
-    for (hosts, _) in matchers.iter().filter(|(_, domains)| has_any_host && domains.iter().any(is_wildcard)) {
-        list(plan, hosts, "in scrimp, * stands for several labels too. Caddy gave such hosts to its site for any host");
+    for (matcher, _) in matchers.iter().filter(|(_, domains)| has_any_host && domains.iter().any(is_wildcard)) {
+        list(
+            plan,
+            matcher,
+            "in scrimp, * stands for several labels too. Caddy gave such hosts to its site for any host",
+        );
     }
-    groups.push((Vec::new(), Vec::new()));
+
+    groups.push(HostGroup::default());
     groups
 }
 

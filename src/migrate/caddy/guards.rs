@@ -34,8 +34,11 @@ pub(super) fn of_server<'j>(server: &'j Json, domains: &[DomainPattern]) -> Opti
     };
     for policy in elements("tls_connection_policies") {
         let matchers = policy.get("match");
-        if matchers.and_then(|all| all.get("sni")).is_none_or(|names| names.texts().any(may_be_mine)) {
-            lines.extend(others(policy, POLICY).chain(matchers.into_iter().flat_map(|all| others(all, "sni"))));
+        let applies =
+            matchers.and_then(|matchers| matchers.get("sni")).is_none_or(|names| names.texts().any(may_be_mine));
+        if applies {
+            lines.extend(others(policy, POLICY));
+            lines.extend(matchers.into_iter().flat_map(|matchers| others(matchers, "sni")));
         }
     }
     lines.first().copied()

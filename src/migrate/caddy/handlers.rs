@@ -44,34 +44,52 @@ pub(super) struct State<'j> {
 
 impl<'j> State<'j> {
     pub(super) fn new(path: &str) -> Self {
-        let (stripped, keys, changes) = Default::default();
-        Self { path: path.to_owned(), stripped, keys, changes, root: "", fallback: None }
+        Self {
+            path: path.to_owned(),
+            stripped: String::new(),
+            keys: Keys::default(),
+            changes: Changes::default(),
+            root: "",
+            fallback: None,
+        }
     }
 
     /// Whether a route is the one that `try_files {path} /index.html` has become. Keeps its last file.
     pub(super) fn takes_fallback(&mut self, route: &'j Json) -> bool {
-        let last_file = || {
-            let ([set], [handler]) = (route.get("match")?.elements(), route.get("handle")?.elements()) else {
-                return None;
-            };
-            let ([(_, file)], [_, _]) = (set.entries(), handler.entries()) else { return None };
-            let [(_, files)] = file.entries() else { return None };
-            let (last, tries) = files.elements().split_last()?;
-            let end = |file: &'j Json| file.text().strip_prefix("{http.request.uri.path}");
-            let is_same = |file| end(file).is_some_and(|end| ["", "/", ".html", "/index.html"].contains(&end));
-            let is_rewrite = handler.text_of("uri") == Some("{http.matchers.file.relative}");
-            (is_rewrite && !tries.is_empty() && tries.iter().all(is_same)).then(|| last.text())
-        };
-        self.fallback.is_none() && last_file().inspect(|file| self.fallback = Some(file)).is_some()
+        if self.fallback.is_some() {
+            return false;
+        }
+
+        self.fallback = fallback_file(route);
+        self.fallback.is_some()
     }
 }
 
-/// Whether a list of handlers answers each request that it gets.
-pub(super) fn always_answer(handlers: &Json) -> bool {
+/// Returns the last file of a route that `caddy adapt` made from a directive like `try_files {path} /index.html`.
+/// `None` for any other route.
+fn fallback_file(route: &Json) -> Option<&str> {
+    // Such a route has one `file` matcher with only a list of files, and one handler with only its name and a `uri`.
+    let ([set], [handler]) = (route.get("match")?.elements(), route.get("handle")?.elements()) else {
+        return None;
+    };
+    let ([(_, file)], [_, _]) = (set.entries(), handler.entries()) else { return None };
+    let [(_, files)] = file.entries() else { return None };
+    let (last, tries) = files.elements().split_last()?;
+
+    let is_requested_file = |file: &Json| {
+        let suffix = file.text().strip_prefix("{http.request.uri.path}");
+        suffix.is_some_and(|suffix| ["", "/", ".html", "/index.html"].contains(&suffix))
+    };
+    let is_rewrite = handler.text_of("uri") == Some("{http.matchers.file.relative}");
+    (is_rewrite && !tries.is_empty() && tries.iter().all(is_requested_file)).then(|| last.text())
+}
+
+/// Whether a list of handlers responds to every request that it gets, so that no later route sees one.
+pub(super) fn always_responds(handlers: &Json) -> bool {
     handlers.elements().iter().any(|handler| match handler.text_of("handler") {
         Some("subroute") => handler.get("routes").into_iter().flat_map(Json::elements).any(|route| {
             route.get("match").or_else(|| route.get("group")).is_none()
-                && route.get("handle").is_some_and(always_answer)
+                && route.get("handle").is_some_and(always_responds)
         }),
         name => matches!(name, Some("reverse_proxy" | "static_response" | "file_server")),
     })
@@ -116,38 +134,41 @@ impl<'j> Run<'_, 'j> {
                 return status.map(|status| self.respond(handler, status, "")).or_else(|| unknown(NO_FIXED_ANSWER));
             }
             "rewrite" if has_only("handler strip_path_prefix") => {
-                return self.strip(handler).map_or_else(|| unknown(ONLY_STRIPS), |()| None);
+                if !self.strip_prefix(handler) {
+                    return unknown(ONLY_STRIPS);
+                }
             }
             "rewrite" => return unknown(ONLY_STRIPS),
             "authentication" => {
-                match self.users(handler).filter(|users| self.state.keys.users.as_ref().is_none_or(|old| old == users))
-                {
-                    Some(users) => self.state.keys.users = Some(users),
-                    None => return unknown("scrimp needs one file with exactly these users"),
+                let users = self.users(handler);
+                let conflicts = self.state.keys.users.is_some() && self.state.keys.users != users;
+                if users.is_none() || conflicts {
+                    return unknown("scrimp needs one file with exactly these users");
                 }
+                self.state.keys.users = users;
             }
             "headers" if has_only("handler request response") => {
-                self.state.changes.add(handler.get("response"), false);
-                let is_known =
-                    headers::change_request(handler.get("request"), self.site, &mut self.state.keys, self.plan);
-                return if is_known { None } else { unknown(UNKNOWN_HANDLER) };
+                self.state.changes.add(handler.get("response"));
+                if !headers::change_request(handler.get("request"), self.site, &mut self.state.keys, self.plan) {
+                    return unknown(UNKNOWN_HANDLER);
+                }
             }
             "request_body" if has_only("handler max_size") => {
                 let limit = handler.text_of("max_size").and_then(|bytes| bytes.parse::<NonZeroU64>().ok());
                 self.state.keys.max_body = limit.into_iter().chain(self.state.keys.max_body).min();
             }
             "encode" => {
-                handler.note_unknown_keys(
-                    &["handler", "encodings", "prefer", "minimum_length", "match"],
-                    &mut self.plan.notes,
-                );
+                let known = ["handler", "encodings", "prefer", "minimum_length", "match"];
+                handler.note_unknown_keys(&known, &mut self.plan.notes);
                 self.state.keys.compress = true;
             }
             "vars" if handler.get("root").is_some() => self.state.root = handler.text_of("root").unwrap_or_default(),
             name @ ("vars" | "tracing" | "map" | "log_append") => self.plan.notes.skip(name, BY_ITSELF),
             "push" | "templates" => list(self.plan, handler, UNKNOWN),
             _ => {
-                others(handler, "handler").for_each(|key| list(self.plan, key, UNKNOWN));
+                for key in others(handler, "handler") {
+                    list(self.plan, key, UNKNOWN);
+                }
                 return unknown(UNKNOWN_HANDLER);
             }
         }
@@ -166,19 +187,25 @@ impl<'j> Run<'_, 'j> {
         self.respond(line, 200, "")
     }
 
-    /// Removes a prefix from the path. Returns `None` if no application of scrimp could do the same.
-    fn strip(&mut self, handler: &Json) -> Option<()> {
-        let prefix = handler
-            .text_of("strip_path_prefix")
-            .filter(|prefix| prefix.starts_with('/') && !prefix.contains(['{', '%']))?;
+    /// Removes the handler's `strip_path_prefix` from the path, if the path has it. Returns `false` if `strip-path`
+    /// could not do the same: it removes one fixed prefix of whole segments.
+    fn strip_prefix(&mut self, handler: &Json) -> bool {
+        let Some(prefix) = handler.text_of("strip_path_prefix") else { return false };
+        if !prefix.starts_with('/') || prefix.contains(['{', '%']) {
+            return false;
+        }
+
         let parts =
             self.state.path.split_at_checked(prefix.len()).filter(|(start, _)| start.eq_ignore_ascii_case(prefix));
-        let Some((_, rest)) = parts else { return Some(()) };
-        let is_whole = rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/');
-        (is_whole && self.state.stripped.is_empty()).then_some(())?;
-        (self.state.path, self.state.stripped) =
-            (format!("/{}", rest.trim_start_matches('/')), prefix.trim_end_matches('/').to_owned());
-        Some(())
+        let Some((_, rest)) = parts else { return true };
+        let is_whole_segment = rest.is_empty() || rest.starts_with('/') || prefix.ends_with('/');
+        if !is_whole_segment || !self.state.stripped.is_empty() {
+            return false;
+        }
+
+        self.state.path = format!("/{}", rest.trim_start_matches('/'));
+        self.state.stripped = prefix.trim_end_matches('/').to_owned();
+        true
     }
 
     fn reverse_proxy(&mut self, handler: &'j Json) -> Option<Handling> {
@@ -187,13 +214,23 @@ impl<'j> Run<'_, 'j> {
             .entry(handler)
             .or_insert_with(|| proxy::upstream(handler, self.plan).map(Rc::new))
             .clone()?;
-        let (changes, mut keys) = (handler.get("headers"), self.state.keys.clone());
-        changes.iter().for_each(|changes| changes.note_unknown_keys(&["request", "response"], &mut self.plan.notes));
-        let is_known =
-            headers::change_request(changes.and_then(|all| all.get("request")), self.site, &mut keys, self.plan);
-        self.state.changes.add(changes.and_then(|all| all.get("response")), true);
+
+        let mut keys = self.state.keys.clone();
+        let changes = handler.get("headers");
+        if let Some(changes) = changes {
+            changes.note_unknown_keys(&["request", "response"], &mut self.plan.notes);
+        }
+        let is_known = headers::change_request(
+            changes.and_then(|changes| changes.get("request")),
+            self.site,
+            &mut keys,
+            self.plan,
+        );
+        self.state.changes.of_backend = changes.and_then(|changes| changes.get("response"));
+
         let transport = handler.get("transport");
-        let limit = transport.and_then(|all| all.get("response_header_timeout").or_else(|| all.get("read_timeout")));
+        let limit = transport
+            .and_then(|transport| transport.get("response_header_timeout").or_else(|| transport.get("read_timeout")));
         let time = |limit: &Json| self.plan.time(&limit.position, &limit.path, "response-timeout", limit.duration());
         keys.response_timeout = limit.and_then(time).or(Some(RESPONSE_TIMEOUT));
         let action = Action::Pass(Target { upstream, stripped: self.state.stripped.clone() });
@@ -205,11 +242,15 @@ impl<'j> Run<'_, 'j> {
         let root = handler.text_of("root").unwrap_or(self.state.root);
         let hides_nothing = texts_of(handler, "hide").iter().all(|file| is_outside(file, root));
         let is_plain = others(handler, "handler hide root browse precompressed precompressed_order").next().is_none();
-        let upstream = Upstream::files(root, self.state.fallback).filter(|_| hides_nothing && is_plain)?;
-        handler
-            .get("browse")
-            .into_iter()
-            .for_each(|browse| list(self.plan, browse, "scrimp lists no directories: add an index.html"));
+        if !hides_nothing || !is_plain {
+            return None;
+        }
+
+        let upstream = Upstream::files(root, self.state.fallback)?;
+        if let Some(browse) = handler.get("browse") {
+            list(self.plan, browse, "scrimp lists no directories: add an index.html");
+        }
+
         let mut keys = self.state.changes.apply(self.state.keys.clone(), self.plan).for_own_response();
         keys.compress = self.state.keys.compress;
         let action = Action::Pass(Target { upstream: Rc::new(upstream), stripped: self.state.stripped.clone() });
@@ -221,17 +262,19 @@ impl<'j> Run<'_, 'j> {
         if handler.text_of("abort") == Some("true") {
             return Some(self.respond(handler, ABORT, ""));
         }
-        let (status, body) = (
-            handler.text_of("status_code").unwrap_or("200").parse().ok()?,
-            handler.text_of("body").unwrap_or_default(),
-        );
-        let mut response =
-            self.respond(handler, status, if has_placeholder(body) { (status >= 400).then_some("")? } else { body });
+
+        // A body with placeholders is not fixed. An error response can do without it, but any other response cannot.
+        let status = handler.text_of("status_code").unwrap_or("200").parse().ok()?;
+        let body = handler.text_of("body").unwrap_or_default();
+        if has_placeholder(body) && status < 400 {
+            return None;
+        }
+        let mut response = self.respond(handler, status, if has_placeholder(body) { "" } else { body });
+
         let has_type = response.keys.sent_headers().any(|(name, _)| name == "content-type");
-        if !has_type
-            && body.trim_start().starts_with(['{', '['])
-            && serde_json::from_str::<serde_json::Value>(body).is_ok()
-        {
+        let is_json =
+            body.trim_start().starts_with(['{', '[']) && serde_json::from_str::<serde_json::Value>(body).is_ok();
+        if is_json && !has_type {
             response.keys.set_header(header("Content-Type", "application/json").ok()?);
         }
         let mut location = None;
@@ -239,9 +282,8 @@ impl<'j> Run<'_, 'j> {
             let [value] = values.elements() else { return None };
             match name.as_str() {
                 "Location" => location = Some(value.text()),
-                _ => response
-                    .keys
-                    .set_header(header(name, value.text()).ok().filter(|_| !has_placeholder(value.text()))?),
+                _ if has_placeholder(value.text()) => return None,
+                _ => response.keys.set_header(header(name, value.text()).ok()?),
             }
         }
         let Some(to) = location else { return Some(response) };
@@ -249,9 +291,10 @@ impl<'j> Run<'_, 'j> {
         let (start, keeps_rest) =
             to.strip_suffix("{http.request.uri}").map_or((to.as_str(), false), |start| (start, true));
         let to = format!("{start}{}", if keeps_rest { self.state.path.as_str() } else { "" });
-        let is_fixed = !has_placeholder(start) && body.is_empty() && self.state.fallback.is_none();
-        is_fixed
-            .then(|| Handling::redirect(handler.line(), status, (&to, keeps_rest), self.site.scheme(), response.keys))
+        if has_placeholder(start) || !body.is_empty() || self.state.fallback.is_some() {
+            return None;
+        }
+        Some(Handling::redirect(handler.line(), status, (&to, keeps_rest), self.site.scheme(), response.keys))
     }
 
     /// Returns the users of a `basic_auth` if its file has the same. Otherwise notes how to write that file.
@@ -261,7 +304,9 @@ impl<'j> Run<'_, 'j> {
         let path = handler.path.rsplit(' ').next().filter(|path| path.starts_with('/')).unwrap_or_default();
         let file = format!("/etc/scrimp/{}.users", app_name(&format!("{}{path}", self.site.name)));
         let is_account = |name: &str, hash: &str| {
-            accounts.iter().any(|one| one.text_of("username") == Some(name) && one.text_of("password") == Some(hash))
+            accounts
+                .iter()
+                .any(|account| account.text_of("username") == Some(name) && account.text_of("password") == Some(hash))
         };
         let is_same = |users: &Users| {
             let all = users.as_slice();

@@ -25,12 +25,20 @@ pub(super) fn has_placeholder(text: &str) -> bool {
         || text.contains("\\{")
 }
 
-/// Applies the `request` of a handler to `keys`. Returns `false` if a client could then send a header that Caddy changed.
+/// Returns the name and JSON value of each header of an operation. `add` and `set` have an object of names and values,
+/// and `delete` has an array of names.
+fn headers_of(operation: &Json) -> impl Iterator<Item = (&str, &Json)> {
+    let with_values = operation.entries().iter().map(|(name, values)| (name.as_str(), values));
+    with_values.chain(operation.elements().iter().map(|name| (name.text(), name)))
+}
+
+/// Applies a handler's changes of request headers to `keys`. Returns `false` if scrimp cannot change one of these
+/// headers, so that a client could supply a value that Caddy overwrote.
 pub(super) fn change_request(request: Option<&Json>, site: &Site, keys: &mut Keys, plan: &mut Plan) -> bool {
     for (operation, headers) in request.map(Json::entries).unwrap_or_default() {
-        let named = headers.entries().iter().map(|(name, values)| (name.as_str(), values));
-        for (name, json) in named.chain(headers.elements().iter().map(|name| (name.text(), name))) {
-            if header(name, "").is_err() && !["connection", "upgrade"].contains(&&*name.to_ascii_lowercase()) {
+        for (name, json) in headers_of(headers) {
+            let is_hop_by_hop = ["connection", "upgrade"].contains(&&*name.to_ascii_lowercase());
+            if header(name, "").is_err() && !is_hop_by_hop {
                 return false;
             }
             let value = match (operation.as_str(), json.elements()) {
@@ -57,65 +65,100 @@ pub(super) struct Changes<'j> {
     /// Changes that Caddy applies before the backend answers. The backend's headers are added to their result.
     early: Vec<&'j Json>,
     /// The `header_down` of the proxy, which changes the backend's headers.
-    of_backend: Option<&'j Json>,
-    /// Changes that Caddy applies to the complete response, the last first.
+    pub(super) of_backend: Option<&'j Json>,
+    /// Changes that Caddy applies to the complete response, in reverse order.
     pub(super) deferred: Vec<&'j Json>,
 }
 
-/// The values of each header by its name in lower case, with its name as it is written. `None` stands for the backend's.
-type Values<'j> = BTreeMap<String, (&'j str, &'j Json, Vec<Option<&'j str>>)>;
+/// The state of one response header after some changes.
+struct Header<'j> {
+    /// The name as it is written.
+    name: &'j str,
+    /// The first setting that changed the header, for notes.
+    json: &'j Json,
+    /// The values. `None` stands for those that the backend sends.
+    values: Vec<Option<&'j str>>,
+}
+
+/// Headers by their names in lower case.
+type Headers<'j> = BTreeMap<String, Header<'j>>;
 
 impl<'j> Changes<'j> {
-    /// Adds the `response` of a handler.
-    pub(super) fn add(&mut self, response: Option<&'j Json>, is_of_backend: bool) {
+    /// Adds the `response` changes of a `headers` handler.
+    pub(super) fn add(&mut self, response: Option<&'j Json>) {
         match response {
-            _ if is_of_backend => self.of_backend = response,
             Some(changes) if changes.text_of("deferred") == Some("true") => self.deferred.push(changes),
-            _ => self.early.extend(response),
+            Some(changes) => self.early.push(changes),
+            None => {}
         }
     }
 
     /// Returns `keys` with the headers of all changes. Notes those that `headers` cannot have.
     pub(super) fn apply(&self, mut keys: Keys, plan: &mut Plan) -> Keys {
-        let (mut all, mut of_backend) = (Values::new(), Values::new());
-        self.early.iter().for_each(|changes| run(changes, &mut all, &[], plan));
-        self.of_backend.iter().for_each(|changes| run(changes, &mut of_backend, &[None], plan));
-        all.iter_mut()
-            .filter(|(name, _)| !of_backend.contains_key(*name))
-            .for_each(|(_, (.., values))| values.push(None));
-        for (lower, (name, json, values)) in of_backend {
-            all.entry(lower).or_insert((name, json, Vec::new())).2.extend(values);
+        let mut all = Headers::new();
+        for changes in &self.early {
+            run(changes, &mut all, &[], plan);
         }
-        self.deferred.iter().rev().for_each(|changes| run(changes, &mut all, &[None], plan));
-        for (name, json, values) in all.into_values() {
-            let replaced = (!values.contains(&None)).then(|| header(name, "").map(|removal| keys.set_header(removal)));
-            let mut texts = values.into_iter().flatten();
-            let added = texts.try_for_each(|text| {
-                if has_placeholder(text) { Err(NO_FIXED_HEADER) } else { keys.add_header(name, text) }
-            });
-            if let Err(message) = replaced.unwrap_or(Ok(())).and(added) {
-                plan.notes.weaken(&json.position, &json.setting(), message);
+
+        // Append the backend's values, as `header_down` has changed them.
+        let mut of_backend = Headers::new();
+        if let Some(changes) = self.of_backend {
+            run(changes, &mut of_backend, &[None], plan);
+        }
+        for (lower, header) in &mut all {
+            if !of_backend.contains_key(lower) {
+                header.values.push(None);
+            }
+        }
+        for (lower, Header { name, json, values }) in of_backend {
+            all.entry(lower).or_insert(Header { name, json, values: Vec::new() }).values.extend(values);
+        }
+
+        for changes in self.deferred.iter().rev() {
+            run(changes, &mut all, &[None], plan);
+        }
+
+        for header in all.into_values() {
+            if let Err(message) = header.write(&mut keys) {
+                plan.notes.weaken(&header.json.position, &header.json.setting(), message);
             }
         }
         keys
     }
 }
 
-/// Applies the changes of one handler in Caddy's order. `unchanged` are the values of a header that `all` lacks.
-fn run<'j>(changes: &'j Json, all: &mut Values<'j>, unchanged: &[Option<&'j str>], plan: &mut Plan) {
-    let mut others = super::guards::others(changes, "add set delete deferred");
-    if let Some(other) = others.next() {
+impl Header<'_> {
+    /// Writes this header into `keys`, as far as that is possible. The error is the message for a note.
+    fn write(&self, keys: &mut Keys) -> Result<(), &'static str> {
+        let keeps_backend_values = self.values.contains(&None);
+        let removed =
+            if keeps_backend_values { Ok(()) } else { header(self.name, "").map(|removal| keys.set_header(removal)) };
+
+        let added = self.values.iter().flatten().try_for_each(|value| {
+            if has_placeholder(value) { Err(NO_FIXED_HEADER) } else { keys.add_header(self.name, value) }
+        });
+        removed.and(added)
+    }
+}
+
+/// Applies the changes of one handler to `all`, in Caddy's order. A header that is not in `all` yet starts with the
+/// values `unchanged`.
+fn run<'j>(changes: &'j Json, all: &mut Headers<'j>, unchanged: &[Option<&'j str>], plan: &mut Plan) {
+    if let Some(other) = super::guards::others(changes, "add set delete deferred").next() {
         return plan.notes.weaken(&other.position, &other.setting(), NO_FIXED_HEADER);
     }
     for operation in ["add", "set", "delete"] {
         let Some(headers) = changes.get(operation) else { continue };
-        let named = headers.entries().iter().map(|(name, values)| (name.as_str(), values));
-        for (name, json) in named.chain(headers.elements().iter().map(|name| (name.text(), name))) {
-            let (.., values) = all.entry(name.to_ascii_lowercase()).or_insert_with(|| (name, json, unchanged.to_vec()));
+        for (name, json) in headers_of(headers) {
+            let header = all.entry(name.to_ascii_lowercase()).or_insert_with(|| Header {
+                name,
+                json,
+                values: unchanged.to_vec(),
+            });
             if operation != "add" {
-                values.clear();
+                header.values.clear();
             }
-            values.extend(json.texts().map(Some));
+            header.values.extend(json.texts().map(Some));
         }
     }
 }

@@ -9,12 +9,12 @@ pub(super) fn routes(json: &mut Json, site: &str, paths: &str) {
         Value::Table(entries) => {
             for (key, value) in entries {
                 match (key.as_str(), &mut value.value) {
-                    ("routes", Value::List(all)) => all.iter_mut().for_each(|one| route(one, site, paths)),
+                    ("routes", Value::List(all)) => all.iter_mut().for_each(|element| route(element, site, paths)),
                     _ => routes(value, site, paths),
                 }
             }
         }
-        Value::List(all) => all.iter_mut().for_each(|one| routes(one, site, paths)),
+        Value::List(all) => all.iter_mut().for_each(|element| routes(element, site, paths)),
         Value::Word(_) | Value::Text(_) => {}
     }
 }

@@ -37,23 +37,30 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
     }
     let weights = handler.get("load_balancing").map(|balancing| self::balancing(balancing, &mut upstream, plan));
     let weights = weights.unwrap_or_default();
-    if let [only] = handler.get("upstreams").map(Json::elements).unwrap_or_default()
-        && let Some(socket) =
-            only.text_of("dial").and_then(|dial| upstream.clone().at_socket(dial.strip_prefix("unix/")?))
+
+    let members = handler.get("upstreams").map(Json::elements).unwrap_or_default();
+    if let [only] = members
+        && let Some(path) = only.text_of("dial").and_then(|dial| dial.strip_prefix("unix/"))
+        && let Some(socket) = upstream.clone().at_socket(path)
     {
         advise(plan, handler, SOCKET);
         return Some(socket);
     }
-    for (at, member) in handler.get("upstreams").map(Json::elements).unwrap_or_default().iter().enumerate() {
-        let weight = weights.get(at).copied().unwrap_or(1);
+
+    for (at, member) in members.iter().enumerate() {
         if member.get("max_requests").is_some() {
             list(plan, member, "set `connections` in the [[app]]: it limits the open requests of each backend");
         }
         member.note_unknown_keys(&["dial", "max_requests"], &mut plan.notes);
+
+        // Leave out a backend with weight 0, because Caddy does not use it.
+        let weight = weights.get(at).copied().unwrap_or(1);
         let dial = member.text_of("dial").unwrap_or_default();
-        let backend = Backend::read(&member.position, dial, HTTP_PORT, weight, &mut plan.notes);
-        // With a weight of 0, Caddy does not use it.
-        upstream.backends.extend(backend.filter(|_| weight > 0));
+        if let Some(backend) = Backend::read(&member.position, dial, HTTP_PORT, weight, &mut plan.notes)
+            && weight > 0
+        {
+            upstream.backends.push(backend);
+        }
     }
     if upstream.backends.is_empty() {
         list(plan, handler, "no address of a backend is left for this: add an [[app]] yourself, see settings.md");
@@ -107,13 +114,8 @@ fn backend_tls(tls: &Json, plan: &mut Plan) {
         match key.as_str() {
             "insecure_skip_verify" => {}
             "server_name" if value.text().parse::<scrimp_model::name::Hostname>().is_ok() => {
-                plan.set(
-                    &value.position,
-                    &value.path,
-                    "lb.backend-tls",
-                    "server-name",
-                    Setting::Text(value.text().to_owned()),
-                );
+                let name = Setting::Text(value.text().to_owned());
+                plan.set(&value.position, &value.path, "lb.backend-tls", "server-name", name);
             }
             _ => list(plan, value, "see lb.backend-tls in tls.md"),
         }
@@ -122,10 +124,9 @@ fn backend_tls(tls: &Json, plan: &mut Plan) {
 
 /// Sets the load balancing policy, and returns the weights of the backends.
 fn balancing(balancing: &Json, upstream: &mut Upstream, plan: &mut Plan) -> Vec<u32> {
-    balancing.note_unknown_keys(
-        &["selection_policy", "retries", "try_duration", "try_interval", "retry_match"],
-        &mut plan.notes,
-    );
+    let known = ["selection_policy", "retries", "try_duration", "try_interval", "retry_match"];
+    balancing.note_unknown_keys(&known, &mut plan.notes);
+
     let Some(policy) = balancing.get("selection_policy") else { return Vec::new() };
     policy.note_unknown_keys(&["policy", "weights", "choose", "name"], &mut plan.notes);
     upstream.policy = match policy.text_of("policy").unwrap_or_default() {
@@ -158,23 +159,35 @@ fn balancing(balancing: &Json, upstream: &mut Upstream, plan: &mut Plan) -> Vec<
     weights.map(|weight| weight.parse().unwrap_or(1)).collect()
 }
 
-fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
-    let active = checks.get("active").map(Json::entries).unwrap_or_default();
+/// Translates `active`, the settings of Caddy's active health check. Returns `None` if they have no path that scrimp
+/// accepts.
+fn active_check(active: &[(String, Json)]) -> Option<Health> {
+    const INTERVAL_MIN: Duration = Duration::from_millis(100);
+    const INTERVAL_MAX: Duration = Duration::from_secs(3600);
+
     let text = |key: &str| active.iter().find_map(|(name, value)| (name == key).then(|| value.text()));
-    let is_target = |path: &&str| {
+    let is_valid = |path: &&str| {
         path.starts_with('/')
             && path.len() <= HEALTH_PATH_BYTES_MAX
             && path.bytes().all(|b| b.is_ascii_graphic() && b != b'#')
     };
-    if let Some(path) = text("uri").or_else(|| text("path")).filter(is_target) {
-        let interval = text("interval").and_then(|nanos| nanos.parse().ok()).map(Duration::from_nanos);
-        let interval = interval.map(|time| time.clamp(Duration::from_millis(100), Duration::from_secs(3600)));
-        let status = text("expect_status").and_then(|status| match status.parse::<u16>().ok()? {
-            class @ 2..=5 => Some(format!("{class}00-{class}99")),
-            status => (200..600).contains(&status).then(|| status.to_string()),
-        });
-        let port = text("port").and_then(|port| port.parse().ok());
-        upstream.health = Some(Health { path: path.to_owned(), interval, port, status });
+    let path = text("uri").or_else(|| text("path")).filter(is_valid)?;
+
+    let interval = text("interval").and_then(|nanos| nanos.parse().ok()).map(Duration::from_nanos);
+    let interval = interval.map(|time| time.clamp(INTERVAL_MIN, INTERVAL_MAX));
+    let status = text("expect_status").and_then(|status| match status.parse::<u16>().ok()? {
+        class @ 2..=5 => Some(format!("{class}00-{class}99")),
+        status => (200..600).contains(&status).then(|| status.to_string()),
+    });
+    let port = text("port").and_then(|port| port.parse().ok());
+    Some(Health { path: path.to_owned(), interval, port, status })
+}
+
+/// Sets the health check of `upstream`, and reports the settings of `health_checks` that scrimp does not have.
+fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
+    let active = checks.get("active").map(Json::entries).unwrap_or_default();
+    if let Some(health) = active_check(active) {
+        upstream.health = Some(health);
     }
     for (key, value) in active {
         match key.as_str() {

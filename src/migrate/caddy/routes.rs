@@ -8,7 +8,7 @@ use std::rc::Rc;
 use scrimp_model::app::{ClientRange, Clients};
 use scrimp_model::name::DomainPattern;
 
-use super::handlers::{State, always_answer};
+use super::handlers::{State, always_responds};
 use super::{list, texts_of};
 use crate::Disk;
 use crate::handling::Handling;
@@ -46,7 +46,24 @@ struct Guess<'j> {
     is_reversed: bool,
 }
 
-/// One run of a request.
+/// The result of one run, and the guesses that led to it.
+struct Outcome<'j> {
+    handling: Handling,
+    guesses: Vec<Guess<'j>>,
+}
+
+impl Outcome<'_> {
+    /// Returns the list of addresses, if this run reversed only the guess for that list and then refused the request.
+    fn refuses_outside_of(&self) -> Option<Clients> {
+        let reversed: Vec<_> = self.guesses.iter().filter(|guess| guess.is_reversed).collect();
+        match reversed[..] {
+            [guess] if self.handling.refusal().is_some() => guess.clients.clone(),
+            _ => None,
+        }
+    }
+}
+
+/// One pass of a request through the routes, with one combination of guesses.
 pub(super) struct Run<'r, 'j> {
     pub(super) context: &'r Context<'j>,
     pub(super) site: &'r Site,
@@ -64,38 +81,46 @@ pub(super) struct Run<'r, 'j> {
 impl<'j> Context<'j> {
     /// Returns the paths and methods that the matchers name.
     pub(super) fn mentions(&self) -> Mentions {
-        let (mut mentions, mut stripped) = (Mentions::default(), vec![""]);
-        self.routes.iter().for_each(|route| self.mention(route, &mut stripped, &mut mentions));
+        let mut mentions = Mentions::default();
+        let mut stripped = vec![""];
+        for route in self.routes {
+            self.mention(route, &mut stripped, &mut mentions);
+        }
         mentions
     }
 
     /// `stripped` are the prefixes that an earlier handler may have removed.
     fn mention(&self, json: &'j Json, stripped: &mut Vec<&'j str>, mentions: &mut Mentions) {
         let sets = json.get("match").map(Json::elements).unwrap_or_default();
-        if !sets.is_empty()
-            && sets.iter().all(|set| set.get("host").is_some_and(|hosts| self.has_host(hosts) == Some(false)))
-        {
+        let is_for_other_hosts = |set: &Json| set.get("host").is_some_and(|hosts| self.has_host(hosts) == Some(false));
+        if !sets.is_empty() && sets.iter().all(is_for_other_hosts) {
             return;
         }
         for (key, value) in json.entries() {
             match (key.as_str(), pattern(key, value)) {
-                (_, Some(pattern)) => stripped.iter().for_each(|prefix| mentions.add(prefix, &pattern)),
+                (_, Some(pattern)) => {
+                    for prefix in stripped.iter() {
+                        mentions.add(prefix, &pattern);
+                    }
+                }
                 ("method", _) => mentions.add_methods(value.texts()),
                 ("strip_path_prefix", _) => {
-                    mentions.add("", &Pattern::plain(&format!("{}/", value.text().trim_end_matches('/')), false));
-                    stripped.push(value.text().trim_end_matches('/'));
+                    let prefix = value.text().trim_end_matches('/');
+                    mentions.add("", &Pattern::plain(&format!("{prefix}/"), false));
+                    stripped.push(prefix);
                 }
                 _ => {}
             }
         }
         let before = stripped.len();
         for key in ["match", "not", "handle", "routes"] {
-            json.get(key)
-                .into_iter()
-                .flat_map(Json::elements)
-                .for_each(|inner| self.mention(inner, stripped, mentions));
+            for inner in json.get(key).map(Json::elements).unwrap_or_default() {
+                self.mention(inner, stripped, mentions);
+            }
         }
-        if json.get("handle").is_some_and(always_answer) {
+
+        // If this route always responds, later routes never see a path that it has stripped.
+        if json.get("handle").is_some_and(always_responds) {
             stripped.truncate(before);
         }
     }
@@ -104,7 +129,14 @@ impl<'j> Context<'j> {
     fn has_host(&self, names: &Json) -> Option<bool> {
         let may_match =
             |name: &str| name.parse::<DomainPattern>().is_err() && (self.hosts.is_empty() || name.contains(['*', '{']));
-        if self.hosts.contains(&names) { Some(true) } else { (!names.texts().any(may_match)).then_some(false) }
+
+        if self.hosts.contains(&names) {
+            Some(true)
+        } else if names.texts().any(may_match) {
+            None
+        } else {
+            Some(false)
+        }
     }
 
     /// Returns Caddy's handling of a request.
@@ -116,7 +148,7 @@ impl<'j> Context<'j> {
         upstreams: &mut Upstreams,
         plan: &mut Plan,
     ) -> Handling {
-        let mut runs: Vec<(Handling, Vec<Guess<'j>>)> = Vec::new();
+        let mut outcomes: Vec<Outcome<'j>> = Vec::new();
         let mut guesses = Vec::new();
         loop {
             let state = State::new(&probe.path);
@@ -124,43 +156,53 @@ impl<'j> Context<'j> {
                 Run { context: self, site, probe, state, upstreams, plan, groups: Vec::new(), guesses, used: 0 };
             let handling = run.routes(self.routes).unwrap_or_else(|| run.fall_through(server));
             guesses = run.guesses;
-            runs.push((handling, guesses.clone()));
+            outcomes.push(Outcome { handling, guesses: guesses.clone() });
+
+            // Backtrack: reverse the last guess that is not reversed yet, and forget the guesses after it.
             let Some(last) = guesses.iter().rposition(|guess| !guess.is_reversed) else { break };
-            if runs.len() == RUNS_MAX {
+            if outcomes.len() == RUNS_MAX {
                 return Handling::unknown(guesses[last].matcher.line(), NO_CONDITION);
             }
             guesses.truncate(last + 1);
             guesses[last].is_reversed = true;
         }
-        let (mut usual, _) = runs.remove(0);
-        // If clients outside of a list get another answer, only those in the list may pass.
-        let differing = runs.iter().filter(|(other, guesses)| {
-            guesses.iter().filter(|one| one.is_reversed).count() == 1 && other.refusal().is_some()
-        });
-        let list_of =
-            |(_, guesses): &(Handling, Vec<Guess<'j>>)| guesses.iter().find(|one| one.is_reversed)?.clients.clone();
-        usual.keys.clients = differing.filter(|(other, _)| !other.is_same(&usual)).find_map(list_of);
-        for (other, guesses) in &runs {
-            // A run that never checks the list stands for clients both inside and outside of it.
-            let clients = usual.keys.clients.clone();
-            let check = guesses.iter().find(|one| clients.is_some() && one.clients == clients);
-            let has_outsiders = clients.is_some() && check.is_none_or(|one| one.is_reversed);
-            // scrimp checks the address before the password.
-            let mut differs = has_outsiders && (other.refusal() != Some(403) || other.keys.users.is_some());
-            if check.is_none_or(|one| !one.is_reversed) {
-                let mut other = other.clone();
-                other.keys.clients = clients;
-                differs |= usual.allow_for(&other, probe, NO_CONDITION);
-            }
-            if let Some(guess) = guesses.iter().rfind(|one| one.is_reversed && differs) {
-                list(plan, guess.matcher, format!("{NO_CONDITION}, so some clients get another answer than before"));
-            }
-        }
-        usual
+
+        let usual = outcomes.remove(0).handling;
+        combine(usual, &outcomes, probe, plan)
     }
 }
 
-/// Returns the paths of the matcher `path` or `path_regexp`.
+/// Combines the runs of a request into one handling that exposes nothing. `usual` is the result of the first run.
+/// Reports the matchers whose effect is lost.
+fn combine(mut usual: Handling, others: &[Outcome<'_>], probe: &Probe, plan: &mut Plan) -> Handling {
+    // If Caddy refuses the clients outside of a list of addresses, that list becomes the key `clients`.
+    let clients = others.iter().filter(|other| !other.handling.is_same(&usual)).find_map(Outcome::refuses_outside_of);
+    usual.keys.clients = clients;
+
+    for Outcome { handling, guesses } in others {
+        // Find out which clients this run stands for. If it never checks the list, it stands for those inside and
+        // outside of it.
+        let clients = usual.keys.clients.clone();
+        let check = guesses.iter().find(|guess| clients.is_some() && guess.clients == clients);
+        let has_outsiders = clients.is_some() && check.is_none_or(|guess| guess.is_reversed);
+        let has_insiders = check.is_none_or(|guess| !guess.is_reversed);
+
+        // scrimp sends 403 to outsiders before it asks for a password. Any other behavior of Caddy is a difference.
+        let mut differs = has_outsiders && (handling.refusal() != Some(403) || handling.keys.users.is_some());
+        if has_insiders {
+            let mut other = handling.clone();
+            other.keys.clients = clients;
+            differs |= usual.allow_for(&other, probe, NO_CONDITION);
+        }
+
+        if differs && let Some(guess) = guesses.iter().rfind(|guess| guess.is_reversed) {
+            list(plan, guess.matcher, format!("{NO_CONDITION}, so some clients get a different response than before"));
+        }
+    }
+    usual
+}
+
+/// Returns the pattern of a `path` or `path_regexp` matcher. `None` for any other matcher.
 fn pattern(name: &str, matcher: &Json) -> Option<Pattern> {
     match name {
         "path" => Some(Pattern::wildcards(matcher.texts())),
@@ -173,19 +215,24 @@ impl<'j> Run<'_, 'j> {
     /// Runs routes in their order. Returns `None` if none answers the request.
     pub(super) fn routes(&mut self, routes: &'j [Json]) -> Option<Handling> {
         for route in routes {
-            let (group, sets) = (route.text_of("group"), route.get("match").map(Json::elements).unwrap_or_default());
+            let group = route.text_of("group");
             if group.is_some_and(|group| self.groups.contains(&group)) || self.state.takes_fallback(route) {
                 continue;
             }
+
+            let sets = route.get("match").map(Json::elements).unwrap_or_default();
             if !sets.is_empty() && !sets.iter().any(|set| self.matches(set)) {
                 continue;
             }
             route.note_unknown_keys(&["match", "handle", "group", "terminal"], &mut self.plan.notes);
             self.groups.extend(group);
-            let answer =
-                route.get("handle").into_iter().flat_map(Json::elements).find_map(|handler| self.handler(handler));
-            if answer.is_some() || route.text_of("terminal") == Some("true") {
-                return answer.or_else(|| Some(self.fall_through(route)));
+
+            let handlers = route.get("handle").map(Json::elements).unwrap_or_default();
+            if let Some(handling) = handlers.iter().find_map(|handler| self.handler(handler)) {
+                return Some(handling);
+            }
+            if route.text_of("terminal") == Some("true") {
+                return Some(self.fall_through(route));
             }
         }
         None
@@ -193,17 +240,21 @@ impl<'j> Run<'_, 'j> {
 
     /// Whether all matchers of a set match. Those that need a guess come last.
     fn matches(&mut self, set: &'j Json) -> bool {
-        let known: Vec<Option<bool>> = set.entries().iter().map(|(name, matcher)| self.knows(name, matcher)).collect();
-        let mut open = set.entries().iter().zip(&known).filter(|(_, known)| known.is_none());
-        !known.contains(&Some(false))
-            && open.all(|((name, matcher), _)| match name.as_str() {
-                "not" => !matcher.elements().iter().any(|inner| self.matches(inner)),
-                _ => self.guess(name, matcher),
-            })
+        let known: Vec<Option<bool>> =
+            set.entries().iter().map(|(name, matcher)| self.evaluate(name, matcher)).collect();
+        if known.contains(&Some(false)) {
+            return false;
+        }
+
+        let mut undecided = set.entries().iter().zip(&known).filter(|(_, known)| known.is_none());
+        undecided.all(|((name, matcher), _)| match name.as_str() {
+            "not" => !matcher.elements().iter().any(|inner| self.matches(inner)),
+            _ => self.guess(name, matcher),
+        })
     }
 
     /// Whether a matcher matches. `None` if that depends on more than host, path and method.
-    fn knows(&self, name: &str, matcher: &Json) -> Option<bool> {
+    fn evaluate(&self, name: &str, matcher: &Json) -> Option<bool> {
         match name {
             "host" if self.context.hosts.contains(&matcher) || !matcher.path.contains("not[") => {
                 self.context.has_host(matcher)
@@ -215,16 +266,31 @@ impl<'j> Run<'_, 'j> {
     }
 
     fn guess(&mut self, name: &str, matcher: &'j Json) -> bool {
+        let clients = self.clients_of(name, matcher);
+
+        // A client has one address, so two matchers with the same list of addresses must share a guess.
+        let earlier = self.guesses[..self.used].iter().position(|guess| clients.is_some() && guess.clients == clients);
+        let at = earlier.unwrap_or(self.used);
+        if at == self.guesses.len() {
+            self.guesses.push(Guess { matcher, clients, is_reversed: false });
+        }
+        self.used = self.used.max(at + 1);
+
+        let guess = &self.guesses[at];
+        let matches_at_first = guess.clients.is_some();
+        matches_at_first != guess.is_reversed
+    }
+
+    /// Returns the addresses of a matcher. `None` unless it is a plain list of networks that the key `clients` can
+    /// replace.
+    fn clients_of(&self, name: &str, matcher: &Json) -> Option<Clients> {
+        if !self.context.address_matchers.contains(&name) || matcher.entries().len() != 1 {
+            return None;
+        }
+
         let network =
             |text: &str| text.parse::<ClientRange>().ok().filter(|range| matches!(range, ClientRange::Network(_)));
-        let networks = texts_of(matcher, "ranges").into_iter().map(network).collect::<Option<Vec<ClientRange>>>();
-        let is_usable = self.context.address_matchers.contains(&name) && matcher.entries().len() == 1;
-        let clients: Option<Clients> = networks.filter(|_| is_usable).and_then(|all| all.try_into().ok());
-        // The client has one address, so the same list gives the same result.
-        let known = self.guesses[..self.used].iter().position(|one| clients.is_some() && one.clients == clients);
-        let at = known.unwrap_or(self.used);
-        self.guesses.extend((at == self.guesses.len()).then_some(Guess { matcher, clients, is_reversed: false }));
-        self.used = self.used.max(at + 1);
-        self.guesses[at].clients.is_some() != self.guesses[at].is_reversed
+        let networks = texts_of(matcher, "ranges").into_iter().map(network).collect::<Option<Vec<ClientRange>>>()?;
+        networks.try_into().ok()
     }
 }

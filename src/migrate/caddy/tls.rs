@@ -14,7 +14,11 @@ pub(super) fn files(tls: &Json, plan: &mut Plan) {
             "certificates" => {
                 for (kind, certificates) in value.entries() {
                     match kind.as_str() {
-                        "load_files" => certificates.elements().iter().for_each(|one| file(one, plan)),
+                        "load_files" => {
+                            for certificate in certificates.elements() {
+                                file(certificate, plan);
+                            }
+                        }
                         "automate" => {}
                         _ => list(plan, certificates, "add these certificates yourself as [[lb.certificate]]"),
                     }
@@ -50,20 +54,22 @@ pub(super) fn policies(server: &Json, plan: &mut Plan) {
     for policy in server.get("tls_connection_policies").map(Json::elements).unwrap_or_default() {
         policy.note_unknown_keys(&["match", "certificate_selection", "client_authentication", "alpn"], &mut plan.notes);
         let parts = [("match", "sni"), ("certificate_selection", "any_tag")];
-        for (part, known) in parts.into_iter().filter_map(|(part, known)| Some((policy.get(part)?, known))) {
-            part.note_unknown_keys(&[known], &mut plan.notes);
+        for (key, known) in parts {
+            if let Some(part) = policy.get(key) {
+                part.note_unknown_keys(&[known], &mut plan.notes);
+            }
         }
     }
 }
 
-/// Whether a server speaks TLS at a port, for these hosts.
-pub(super) fn is_secure(server: &Json, port: Port, clear: Port, domains: &[DomainPattern]) -> bool {
+/// Whether a server speaks TLS at `port` for these hosts. `http_port` is Caddy's port for plain HTTP.
+pub(super) fn is_secure(server: &Json, port: Port, http_port: Port, domains: &[DomainPattern]) -> bool {
     let options = server.get("automatic_https");
     let is_off = options.is_some_and(|options| options.text_of("disable") == Some("true"));
     let skipped = options.map(|options| super::texts_of(options, "skip")).unwrap_or_default();
     let is_skipped = domains.iter().all(|domain| skipped.contains(&domain.to_string().as_str()));
     let has_policy = server.get("tls_connection_policies").is_some_and(|policies| !policies.is_unset());
-    port != clear && (has_policy || (!is_off && !is_skipped))
+    port != http_port && (has_policy || (!is_off && !is_skipped))
 }
 
 /// Enables automatic HTTPS for the hosts for which Caddy uses ACME, and reports those that scrimp cannot handle.
@@ -94,7 +100,9 @@ pub(super) fn certificates(
         } else {
             let on = Setting::Text("on".to_owned());
             plan.set(position, &name, "lb.https", "mode", on);
-            issuers.iter().for_each(|issuer| self::issuer(issuer, plan));
+            for issuer in issuers {
+                self::issuer(issuer, plan);
+            }
             continue;
         };
         plan.notes.list(position, &name, message);
@@ -104,7 +112,8 @@ pub(super) fn certificates(
 /// Returns the automation policy for a name: one that names it, or else the first one for all names.
 fn policy<'j>(tls: &'j Json, name: &str) -> Option<&'j Json> {
     let policies = tls.get("automation")?.get("policies")?.elements();
-    let named = |policy: &&Json| policy.get("subjects").is_some_and(|subjects| subjects.texts().any(|one| one == name));
+    let named =
+        |policy: &&Json| policy.get("subjects").is_some_and(|subjects| subjects.texts().any(|subject| subject == name));
     policies.iter().find(named).or_else(|| policies.iter().find(|policy| policy.get("subjects").is_none()))
 }
 

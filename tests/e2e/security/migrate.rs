@@ -323,7 +323,7 @@ fn address_list_that_some_clients_of_caddy_bypass_is_reported() {
     let lines = "@office remote_ip 10.8.0.0/16\n@out {\npath /a /a/*\nnot remote_ip 10.8.0.0/24\n}
         route @office {\nrespond @out 403\n}";
     let notes = machine.compare(machine.caddy(&site("shop", lines)), "caddy.json", &[request(80, "shop", "/")], &[]);
-    assert!(notes.contains("some clients get another answer than before"), "{notes}");
+    assert!(notes.contains("some clients get a different response than before"), "{notes}");
     assert_eq!(machine.ask(&request(80, "shop", "/a")).map(|(status, _)| status), Some(403));
 }
 
