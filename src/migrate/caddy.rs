@@ -22,15 +22,18 @@ use super::site::Site;
 
 const BY_ITSELF: &str = "scrimp does this by itself";
 const NO_LOG: &str = "scrimp logs requests only if you ask for it: add [lb.request-log], see monitoring.md";
-/// The defaults that differ, with those of Caddy in parentheses. The manual of Caddy has their values.
+
+/// The message about the defaults that differ, with Caddy's in parentheses. Caddy's values are from its manual.
 const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backend (Caddy: 3 s), 75 s between two requests \
     (5 min), 10 s for a request's header, 30 s for a client that pauses, and 1 h for a response, and it buffers 1GiB of \
     uploads (Caddy is more patient, and has no such limit): see [lb.timeouts] and [lb.temporary-files] in settings.md";
 
+/// Adds the sites and settings of Caddy's configuration to `plan`. It also relabels the routes in `root` for messages.
 pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
     plan.origin = Origin::Caddy;
     plan.notes.defaults = Some(DEFAULTS);
     label::routes(root, "", "");
+
     for (key, value) in root.entries() {
         match key.as_str() {
             "apps" => {}
@@ -39,6 +42,7 @@ pub(super) fn read(root: &mut Json, disk: &dyn Disk, plan: &mut Plan) {
             _ => list(plan, value, UNKNOWN),
         }
     }
+
     let apps = root.get("apps").map(Json::entries).unwrap_or_default();
     let tls = apps.iter().find_map(|(name, app)| (name == "tls").then_some(app));
     for (name, app) in apps {
@@ -55,7 +59,7 @@ pub(super) fn list(plan: &mut Plan, json: &Json, message: impl Into<String>) {
     plan.notes.list(&json.position, &json.setting(), message);
 }
 
-/// Like [`list`], for a value that changes no answer.
+/// Reports a value that needs attention although no response changes, with its path in the JSON.
 pub(super) fn advise(plan: &mut Plan, json: &Json, message: impl Into<String>) {
     plan.notes.advise(&json.position, &json.setting(), message);
 }
@@ -211,6 +215,7 @@ fn server_settings(server: &Json, plan: &mut Plan) {
             _ => list(plan, value, UNKNOWN),
         }
     }
+
     if let Some(options) = server.get("automatic_https") {
         options.note_unknown_keys(&["disable", "disable_redirects", "skip"], &mut plan.notes);
     }
@@ -252,6 +257,7 @@ fn host_groups<'j>(routes: &'j [Json], plan: &mut Plan) -> Vec<HostGroup<'j>> {
             None => groups.push(HostGroup { matchers: matching, domains: vec![domain.clone()] }),
         }
     }
+
     let is_wildcard = |domain: &DomainPattern| matches!(domain, DomainPattern::Wildcard(_));
     let has_any_host = routes.iter().any(|route| route.get("match").is_none());
     for (matcher, _) in matchers.iter().filter(|(_, domains)| has_any_host && domains.iter().any(is_wildcard)) {
@@ -277,6 +283,7 @@ fn host_matchers<'j>(routes: &'j [Json], all: &mut Vec<(&'j Json, Vec<DomainPatt
             };
             all.push((hosts, hosts.elements().iter().filter_map(domain).collect()));
         }
+
         for handler in route.get("handle").map(Json::elements).unwrap_or_default() {
             host_matchers(handler.get("routes").map(Json::elements).unwrap_or_default(), all, plan);
         }

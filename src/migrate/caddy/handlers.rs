@@ -18,9 +18,12 @@ use crate::notes::UNKNOWN;
 use crate::plan::app_name;
 use crate::site::Upstream;
 
-/// The `response-timeout` for a proxy without one. Caddy has no limit then.
+/// The `response-timeout` for a `reverse_proxy` that sets no timeout. It is long because Caddy waits without limit
+/// then.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The harmless keys of `reverse_proxy`. `forward_auth` is one with `rewrite` and `handle_response`.
+
+/// The keys of `reverse_proxy` that are known to refuse no request. `rewrite` and `handle_response` are not among them,
+/// because `forward_auth` is a `reverse_proxy` with these two.
 const PROXY: &str = "dynamic_upstreams flush_interval handler headers health_checks load_balancing request_buffers \
     response_buffers stream_close_delay stream_timeout transport trusted_proxies upstreams verbose_logs";
 
@@ -38,7 +41,7 @@ pub(super) struct State<'j> {
     keys: Keys,
     changes: Changes<'j>,
     root: &'j str,
-    /// The last file of a `try_files`.
+    /// The last file of a `try_files`, which is served if the requested one does not exist.
     fallback: Option<&'j str>,
 }
 
@@ -54,7 +57,8 @@ impl<'j> State<'j> {
         }
     }
 
-    /// Whether a route is the one that `try_files {path} /index.html` has become. Keeps its last file.
+    /// Records the fallback file if `route` is the JSON form of a `try_files`, and none is recorded yet. Returns
+    /// whether it did, in which case the route need not run.
     pub(super) fn takes_fallback(&mut self, route: &'j Json) -> bool {
         if self.fallback.is_some() {
             return false;
@@ -95,24 +99,28 @@ pub(super) fn always_responds(handlers: &Json) -> bool {
     })
 }
 
-/// Whether an entry of `hide` names no file below `root`. Caddy adds the file that holds the directive to that list.
+/// Whether an entry of `file_server`'s `hide` is certain to match no file below `root`, and so can be ignored. Such
+/// entries are common, because Caddy adds its own configuration files to the list.
 fn is_outside(file: &str, root: &str) -> bool {
     if file.contains(['*', '?', '[', '{', '\\']) {
         return false;
     }
     if !file.starts_with('/') {
-        // Caddy adds only its main file with a relative path. A name without a slash matches in each directory.
+        // Accept a relative path only for the main Caddyfile, the one file that Caddy adds in this form. A name without
+        // a slash would match in every directory.
         return file.contains('/') && file.contains("Caddyfile");
     }
+
     let is_apart = |one: &str, other: &str| !one.contains("/..") && !Path::new(one).starts_with(other);
     is_apart(file, root) && is_apart(root, file)
 }
 
 impl<'j> Run<'_, 'j> {
-    /// Runs a handler. Returns `None` if the request goes on.
+    /// Runs a handler. Returns `None` if the request continues to the next handler.
     pub(super) fn handler(&mut self, handler: &'j Json) -> Option<Handling> {
         let unknown = |reason| Some(Handling::unknown(handler.line(), reason));
         let has_only = |keys: &'static str| others(handler, keys).next().is_none();
+
         match handler.text_of("handler").unwrap_or_default() {
             "subroute" => {
                 handler.note_unknown_keys(&["handler", "routes"], &mut self.plan.notes);
@@ -139,6 +147,8 @@ impl<'j> Run<'_, 'j> {
                 }
             }
             "rewrite" => return unknown(ONLY_STRIPS),
+
+            // The remaining handlers change the request or its response, and pass it on.
             "authentication" => {
                 let users = self.users(handler);
                 let conflicts = self.state.keys.users.is_some() && self.state.keys.users != users;
@@ -165,6 +175,7 @@ impl<'j> Run<'_, 'j> {
             "vars" if handler.get("root").is_some() => self.state.root = handler.text_of("root").unwrap_or_default(),
             name @ ("vars" | "tracing" | "map" | "log_append") => self.plan.notes.skip(name, BY_ITSELF),
             "push" | "templates" => list(self.plan, handler, UNKNOWN),
+
             _ => {
                 for key in others(handler, "handler") {
                     list(self.plan, key, UNKNOWN);
@@ -181,7 +192,8 @@ impl<'j> Run<'_, 'j> {
         Handling::respond(line.line(), status, body, keys)
     }
 
-    /// Returns the empty response to a request that no handler answers. Deferred changes of headers never run then.
+    /// Returns Caddy's empty 200 response to a request that no handler responds to. Caddy skips deferred header changes
+    /// in this case.
     pub(super) fn fall_through(&mut self, line: &Json) -> Handling {
         self.state.changes.deferred.clear();
         self.respond(line, 200, "")
@@ -208,6 +220,7 @@ impl<'j> Run<'_, 'j> {
         true
     }
 
+    /// Runs a `reverse_proxy`. Returns `None` if scrimp cannot use its backends, or cannot send them the same request.
     fn reverse_proxy(&mut self, handler: &'j Json) -> Option<Handling> {
         let upstream = self
             .upstreams
@@ -233,11 +246,13 @@ impl<'j> Run<'_, 'j> {
             .and_then(|transport| transport.get("response_header_timeout").or_else(|| transport.get("read_timeout")));
         let time = |limit: &Json| self.plan.time(&limit.position, &limit.path, "response-timeout", limit.duration());
         keys.response_timeout = limit.and_then(time).or(Some(RESPONSE_TIMEOUT));
+
         let action = Action::Pass(Target { upstream, stripped: self.state.stripped.clone() });
         let keys = self.state.changes.apply(keys, self.plan);
         (is_known && self.state.fallback.is_none()).then(|| Handling { line: handler.line(), action, keys })
     }
 
+    /// Runs a `file_server`. Returns `None` if it does more than the key `files` can.
     fn files(&mut self, handler: &Json) -> Option<Handling> {
         let root = handler.text_of("root").unwrap_or(self.state.root);
         let hides_nothing = texts_of(handler, "hide").iter().all(|file| is_outside(file, root));
@@ -277,6 +292,7 @@ impl<'j> Run<'_, 'j> {
         if is_json && !has_type {
             response.keys.set_header(header("Content-Type", "application/json").ok()?);
         }
+
         let mut location = None;
         for (name, values) in handler.get("headers").map(Json::entries).unwrap_or_default() {
             let [value] = values.elements() else { return None };
@@ -286,7 +302,9 @@ impl<'j> Run<'_, 'j> {
                 _ => response.keys.set_header(header(name, value.text()).ok()?),
             }
         }
+
         let Some(to) = location else { return Some(response) };
+
         let to = to.replace("{http.request.scheme}", self.site.scheme()).replace("{http.request.host}", "$host");
         let (start, keeps_rest) =
             to.strip_suffix("{http.request.uri}").map_or((to.as_str(), false), |start| (start, true));
@@ -297,12 +315,16 @@ impl<'j> Run<'_, 'j> {
         Some(Handling::redirect(handler.line(), status, (&to, keeps_rest), self.site.scheme(), response.keys))
     }
 
-    /// Returns the users of a `basic_auth` if its file has the same. Otherwise notes how to write that file.
+    /// Returns the users of a `basic_auth` if a password file in `/etc/scrimp` has exactly these accounts. Otherwise
+    /// returns `None`, with a note on how to write that file.
     fn users(&mut self, handler: &Json) -> Option<Users> {
         let [(_, basic)] = handler.get("providers")?.entries() else { return None };
         let accounts = basic.get("accounts")?.elements();
+
+        // Name the file after the site and the path. The path is the last word of the handler's label.
         let path = handler.path.rsplit(' ').next().filter(|path| path.starts_with('/')).unwrap_or_default();
         let file = format!("/etc/scrimp/{}.users", app_name(&format!("{}{path}", self.site.name)));
+
         let is_account = |name: &str, hash: &str| {
             accounts
                 .iter()
@@ -312,6 +334,7 @@ impl<'j> Run<'_, 'j> {
             let all = users.as_slice();
             all.len() == accounts.len() && all.iter().all(|user| is_account(user.name.as_str(), user.hash.expose()))
         };
+
         let users = read_users(self.context.disk, &file).ok().filter(is_same);
         match &users {
             Some(users) => self.plan.add_users(&handler.position, &handler.path, users, &file),

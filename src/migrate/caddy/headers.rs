@@ -8,7 +8,7 @@ use crate::keys::{Keys, NO_FIXED_HEADER, header};
 use crate::plan::Plan;
 use crate::site::Site;
 
-/// Request headers that scrimp sends with the same values.
+/// Request headers that scrimp sends itself, each with a placeholder of Caddy that gives the same value.
 const SAME_HEADERS: [(&str, &str); 7] = [
     ("host", "{http.request.host}"),
     ("host", "{http.request.hostport}"),
@@ -19,7 +19,8 @@ const SAME_HEADERS: [(&str, &str); 7] = [
     ("x-forwarded-host", "{http.request.hostport}"),
 ];
 
-/// Whether a text has a placeholder such as `{http.request.host}`. Other braces may be JSON.
+/// Whether a string has a placeholder such as `{http.request.host}`. A brace counts only if it is escaped or followed
+/// by a letter, because other braces may be JSON.
 pub(super) fn has_placeholder(text: &str) -> bool {
     text.split('{').skip(1).any(|rest| rest.starts_with(|first: char| first.is_ascii_alphabetic()))
         || text.contains("\\{")
@@ -41,6 +42,7 @@ pub(super) fn change_request(request: Option<&Json>, site: &Site, keys: &mut Key
             if header(name, "").is_err() && !is_hop_by_hop {
                 return false;
             }
+
             let value = match (operation.as_str(), json.elements()) {
                 ("delete", _) => Some(""),
                 ("set", [value]) if SAME_HEADERS.contains(&(&name.to_ascii_lowercase(), value.text())) => {
@@ -59,10 +61,10 @@ pub(super) fn change_request(request: Option<&Json>, site: &Site, keys: &mut Key
     true
 }
 
-/// The changes of a response that the handlers of a request have asked for.
+/// The changes of response headers that the handlers of a request have collected.
 #[derive(Default)]
 pub(super) struct Changes<'j> {
-    /// Changes that Caddy applies before the backend answers. The backend's headers are added to their result.
+    /// Changes that Caddy applies before the backend responds. The backend's headers are added to their result.
     early: Vec<&'j Json>,
     /// The `header_down` of the proxy, which changes the backend's headers.
     pub(super) of_backend: Option<&'j Json>,
@@ -93,7 +95,8 @@ impl<'j> Changes<'j> {
         }
     }
 
-    /// Returns `keys` with the headers of all changes. Notes those that `headers` cannot have.
+    /// Returns `keys` with the response headers that result from all changes. Reports those that the key `headers`
+    /// cannot express.
     pub(super) fn apply(&self, mut keys: Keys, plan: &mut Plan) -> Keys {
         let mut all = Headers::new();
         for changes in &self.early {
@@ -147,6 +150,7 @@ fn run<'j>(changes: &'j Json, all: &mut Headers<'j>, unchanged: &[Option<&'j str
     if let Some(other) = super::guards::others(changes, "add set delete deferred").next() {
         return plan.notes.weaken(&other.position, &other.setting(), NO_FIXED_HEADER);
     }
+
     for operation in ["add", "set", "delete"] {
         let Some(headers) = changes.get(operation) else { continue };
         for (name, json) in headers_of(headers) {

@@ -1,9 +1,10 @@
-//! Names routes and handlers as a Caddyfile does, such as `shop.test: reverse_proxy /api/*`. Messages would otherwise call
-//! them `routes[0].handle[0]`.
+//! Labels routes and handlers as a Caddyfile would, such as `shop.test: reverse_proxy /api/*`. Messages would otherwise
+//! call them `routes[0].handle[0]`.
 
 use crate::json::{Json, Value};
 
-/// Renames all routes below a value. `site` and `paths` are the matchers of the routes around it.
+/// Replaces the JSON path of all routes within `json` by a label. `site` and `paths` are the parts of the label that
+/// the matchers of the enclosing routes contribute.
 pub(super) fn routes(json: &mut Json, site: &str, paths: &str) {
     match &mut json.value {
         Value::Table(entries) => {
@@ -24,6 +25,7 @@ fn route(route: &mut Json, site: &str, paths: &str) {
     let site = matcher("host").map_or_else(|| site.to_owned(), |host| format!("{host}: "));
     let paths = matcher("path").map_or_else(|| paths.to_owned(), |path| format!(" {path}"));
     rename(route, route.path.len(), &format!("{site}handle{paths}"));
+
     let Value::Table(entries) = &mut route.value else { return };
     for (_, handlers) in entries.iter_mut().filter(|(key, _)| key == "handle") {
         let Value::List(handlers) = &mut handlers.value else { continue };
@@ -35,10 +37,11 @@ fn route(route: &mut Json, site: &str, paths: &str) {
     }
 }
 
-/// Replaces the first `bytes` of the path of a value, and of all values in it.
+/// Replaces the first `bytes` bytes of the JSON path by `name`, in `json` and in all values within it.
 fn rename(json: &mut Json, bytes: usize, name: &str) {
     let rest = json.path.get(bytes..).unwrap_or_default();
     json.path = rest.strip_prefix('.').map_or_else(|| format!("{name}{rest}"), |keys| format!("{name}, {keys}"));
+
     match &mut json.value {
         Value::Table(entries) => entries.iter_mut().for_each(|(_, value)| rename(value, bytes, name)),
         Value::List(all) => all.iter_mut().for_each(|value| rename(value, bytes, name)),
@@ -46,7 +49,7 @@ fn rename(json: &mut Json, bytes: usize, name: &str) {
     }
 }
 
-/// Returns the directive that a handler usually comes from.
+/// Returns the Caddyfile directive that a handler usually comes from.
 fn directive(handler: &Json) -> &str {
     let has = |key: &str| handler.get(key).is_some();
     let inner = |table: &str, key: &str| handler.get(table).and_then(|table| table.get(key));

@@ -17,7 +17,8 @@ const NO_LIMIT: &str = "this is not copied: scrimp has no such limit";
 /// Longest path of a health check.
 const HEALTH_PATH_BYTES_MAX: usize = 256;
 
-/// Returns the handler's backends and their settings. Returns `None`, and adds a note, if scrimp can use none.
+/// Returns the backends of a `reverse_proxy` and their settings. Returns `None`, and adds a note, if scrimp can use
+/// none of them.
 pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
     let mut upstream = Upstream::new(Protocol::Http);
     for (key, value) in handler.entries() {
@@ -35,6 +36,7 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
             _ => list(plan, value, UNKNOWN),
         }
     }
+
     let weights = handler.get("load_balancing").map(|balancing| self::balancing(balancing, &mut upstream, plan));
     let weights = weights.unwrap_or_default();
 
@@ -62,6 +64,7 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
             upstream.backends.push(backend);
         }
     }
+
     if upstream.backends.is_empty() {
         list(plan, handler, "no address of a backend is left for this: add an [[app]] yourself, see settings.md");
         return None;
@@ -69,15 +72,18 @@ pub(super) fn upstream(handler: &Json, plan: &mut Plan) -> Option<Upstream> {
     Some(upstream)
 }
 
+/// Translates a `transport`, and returns the protocol of the backends. Returns `None`, and adds a note, unless it is
+/// HTTP.
 fn transport(transport: &Json, plan: &mut Plan) -> Option<Protocol> {
     if transport.text_of("protocol") != Some("http") {
         list(plan, transport, crate::notes::ONLY_HTTP);
         return None;
     }
+
     let mut protocol = Protocol::Http;
     for (key, value) in transport.entries() {
         match key.as_str() {
-            // `handlers.rs` takes the timeouts.
+            // Skip the timeout for responses here: `handlers.rs` translates it into `response-timeout`.
             "protocol" | "response_header_timeout" => {}
             "read_timeout" if transport.get("response_header_timeout").is_none() => {}
             "read_timeout" | "write_timeout" => advise(plan, value, NO_LIMIT),
@@ -110,6 +116,7 @@ fn backend_tls(tls: &Json, plan: &mut Plan) {
     let is_insecure = tls.text_of("insecure_skip_verify") == Some("true");
     let verify = Setting::Text(if is_insecure { "off" } else { "on" }.to_owned());
     plan.set(&tls.position, &tls.path, "lb.backend-tls", "verify", verify);
+
     for (key, value) in tls.entries() {
         match key.as_str() {
             "insecure_skip_verify" => {}
@@ -129,6 +136,7 @@ fn balancing(balancing: &Json, upstream: &mut Upstream, plan: &mut Plan) -> Vec<
 
     let Some(policy) = balancing.get("selection_policy") else { return Vec::new() };
     policy.note_unknown_keys(&["policy", "weights", "choose", "name"], &mut plan.notes);
+
     upstream.policy = match policy.text_of("policy").unwrap_or_default() {
         "random" => Some(PolicyName::Random),
         "least_conn" => Some(PolicyName::LeastConnections),
@@ -155,6 +163,7 @@ fn balancing(balancing: &Json, upstream: &mut Upstream, plan: &mut Plan) -> Vec<
             None
         }
     };
+
     let weights = policy.get("weights").map(Json::texts).into_iter().flatten();
     weights.map(|weight| weight.parse().unwrap_or(1)).collect()
 }
@@ -189,6 +198,7 @@ fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
     if let Some(health) = active_check(active) {
         upstream.health = Some(health);
     }
+
     for (key, value) in active {
         match key.as_str() {
             "uri" | "path" | "interval" => {}
@@ -201,6 +211,7 @@ fn health(checks: &Json, upstream: &mut Upstream, plan: &mut Plan) {
             _ => list(plan, value, "scrimp's health check is a GET request for a path, and looks only at the status"),
         }
     }
+
     checks.note_unknown_keys(&["active", "passive"], &mut plan.notes);
     if let Some(passive) = checks.get("passive") {
         let known = ["fail_duration", "max_fails", "unhealthy_latency", "unhealthy_request_count", "unhealthy_status"];

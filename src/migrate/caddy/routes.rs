@@ -1,6 +1,7 @@
 //! Runs Caddy's routes for one request: their matchers, groups and subroutes.
 //!
-//! A matcher may depend on more than host, path and method. The request then runs again with each other result of it.
+//! A matcher may depend on more than host, path and method. Its result is then guessed, and the request runs again with
+//! the opposite guess, until all combinations have been tried.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -18,31 +19,33 @@ use crate::plan::Plan;
 use crate::probe::{Mentions, Probe};
 use crate::site::{Site, Upstream};
 
-/// Maximum number of runs for one request.
+/// Maximum number of runs for one request. Each run tries another combination of guesses.
 const RUNS_MAX: usize = 64;
+
 const NO_CONDITION: &str =
     "scrimp's rules depend only on host, path and method, and on a list of the addresses that may pass";
 
-/// The result for each `reverse_proxy` so far, by the address of its JSON.
+/// Caches the translation of each `reverse_proxy` handler, by the memory address of its JSON value.
 pub(super) type Upstreams = HashMap<*const Json, Option<Rc<Upstream>>>;
 
 /// The routes of a server, for one group of hosts.
 pub(super) struct Context<'j> {
     pub(super) routes: &'j [Json],
-    /// The `host` matchers that match these hosts.
+    /// The `host` matchers that match the hosts of this group.
     pub(super) hosts: &'j [&'j Json],
     pub(super) disk: &'j dyn Disk,
-    /// The matchers that see the same address of a client as scrimp.
+    /// The names of the matchers that see the same client address as scrimp will.
     pub(super) address_matchers: &'j [&'j str],
 }
 
-/// The assumed result of a matcher.
+/// The assumed result of a matcher that depends on more than host, path and method.
 #[derive(Clone)]
 struct Guess<'j> {
     matcher: &'j Json,
-    /// The addresses of `remote_ip` or `client_ip`. The first run assumes that the client is among them.
+    /// The addresses of a `remote_ip` or `client_ip` matcher, or `None` for other matchers. The first run assumes that
+    /// the client has one of these addresses, and that other matchers do not match.
     clients: Option<Clients>,
-    /// Whether this run assumes the opposite of the first.
+    /// Whether this guess is the opposite of the one that is tried first.
     is_reversed: bool,
 }
 
@@ -71,7 +74,7 @@ pub(super) struct Run<'r, 'j> {
     pub(super) state: State<'j>,
     pub(super) upstreams: &'r mut Upstreams,
     pub(super) plan: &'r mut Plan,
-    /// The groups in which a route has run.
+    /// The route groups in which a route has already run. Caddy runs at most one route of each group.
     groups: Vec<&'j str>,
     guesses: Vec<Guess<'j>>,
     /// How many of the guesses this run has used.
@@ -79,7 +82,7 @@ pub(super) struct Run<'r, 'j> {
 }
 
 impl<'j> Context<'j> {
-    /// Returns the paths and methods that the matchers name.
+    /// Returns the paths and methods that the matchers mention.
     pub(super) fn mentions(&self) -> Mentions {
         let mut mentions = Mentions::default();
         let mut stripped = vec![""];
@@ -89,13 +92,15 @@ impl<'j> Context<'j> {
         mentions
     }
 
-    /// `stripped` are the prefixes that an earlier handler may have removed.
+    /// Adds the paths and methods in `json`, which is a route, a handler or a set of matchers, and in all that it
+    /// contains. `stripped` holds the prefixes that an earlier handler may have removed from the path.
     fn mention(&self, json: &'j Json, stripped: &mut Vec<&'j str>, mentions: &mut Mentions) {
         let sets = json.get("match").map(Json::elements).unwrap_or_default();
         let is_for_other_hosts = |set: &Json| set.get("host").is_some_and(|hosts| self.has_host(hosts) == Some(false));
         if !sets.is_empty() && sets.iter().all(is_for_other_hosts) {
             return;
         }
+
         for (key, value) in json.entries() {
             match (key.as_str(), pattern(key, value)) {
                 (_, Some(pattern)) => {
@@ -112,6 +117,7 @@ impl<'j> Context<'j> {
                 _ => {}
             }
         }
+
         let before = stripped.len();
         for key in ["match", "not", "handle", "routes"] {
             for inner in json.get(key).map(Json::elements).unwrap_or_default() {
@@ -125,7 +131,8 @@ impl<'j> Context<'j> {
         }
     }
 
-    /// Whether a `host` matcher matches the hosts of this site. `None` for a pattern such as `admin.*.com`, which can be any.
+    /// Whether the `host` matcher `names` matches the hosts of this group. `None` if it has a pattern that scrimp
+    /// cannot parse, such as `admin.*.com`, and so may or may not match.
     fn has_host(&self, names: &Json) -> Option<bool> {
         let may_match =
             |name: &str| name.parse::<DomainPattern>().is_err() && (self.hosts.is_empty() || name.contains(['*', '{']));
@@ -212,7 +219,7 @@ fn pattern(name: &str, matcher: &Json) -> Option<Pattern> {
 }
 
 impl<'j> Run<'_, 'j> {
-    /// Runs routes in their order. Returns `None` if none answers the request.
+    /// Runs routes in their order. Returns `None` if none of them responds to the request.
     pub(super) fn routes(&mut self, routes: &'j [Json]) -> Option<Handling> {
         for route in routes {
             let group = route.text_of("group");
@@ -224,6 +231,7 @@ impl<'j> Run<'_, 'j> {
             if !sets.is_empty() && !sets.iter().any(|set| self.matches(set)) {
                 continue;
             }
+
             route.note_unknown_keys(&["match", "handle", "group", "terminal"], &mut self.plan.notes);
             self.groups.extend(group);
 
@@ -238,7 +246,7 @@ impl<'j> Run<'_, 'j> {
         None
     }
 
-    /// Whether all matchers of a set match. Those that need a guess come last.
+    /// Whether all matchers of a set match. Guesses a result only if none of the other matchers rules the set out.
     fn matches(&mut self, set: &'j Json) -> bool {
         let known: Vec<Option<bool>> =
             set.entries().iter().map(|(name, matcher)| self.evaluate(name, matcher)).collect();
@@ -265,6 +273,7 @@ impl<'j> Run<'_, 'j> {
         }
     }
 
+    /// Returns the result that this run assumes for a matcher. Records a new guess if the run has none for it yet.
     fn guess(&mut self, name: &str, matcher: &'j Json) -> bool {
         let clients = self.clients_of(name, matcher);
 

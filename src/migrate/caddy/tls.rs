@@ -7,7 +7,7 @@ use crate::json::Json;
 use crate::notes::{SourceLine, UNKNOWN};
 use crate::plan::{Plan, Setting};
 
-/// Adds the certificates in files, and reports other TLS settings.
+/// Adds the certificate files of Caddy's `tls` app, and reports its unsupported settings.
 pub(super) fn files(tls: &Json, plan: &mut Plan) {
     for (key, value) in tls.entries() {
         match key.as_str() {
@@ -24,7 +24,8 @@ pub(super) fn files(tls: &Json, plan: &mut Plan) {
                     }
                 }
             }
-            // `certificates` looks up the automation policy of each site.
+            // Only check for unknown keys here. The function `certificates` translates the automation policy of each
+            // site.
             "automation" => {
                 value.note_unknown_keys(&["policies"], &mut plan.notes);
                 for policy in value.get("policies").map(Json::elements).unwrap_or_default() {
@@ -53,6 +54,7 @@ fn file(certificate: &Json, plan: &mut Plan) {
 pub(super) fn policies(server: &Json, plan: &mut Plan) {
     for policy in server.get("tls_connection_policies").map(Json::elements).unwrap_or_default() {
         policy.note_unknown_keys(&["match", "certificate_selection", "client_authentication", "alpn"], &mut plan.notes);
+
         let parts = [("match", "sni"), ("certificate_selection", "any_tag")];
         for (key, known) in parts {
             if let Some(part) = policy.get(key) {
@@ -68,6 +70,7 @@ pub(super) fn is_secure(server: &Json, port: Port, http_port: Port, domains: &[D
     let is_off = options.is_some_and(|options| options.text_of("disable") == Some("true"));
     let skipped = options.map(|options| super::texts_of(options, "skip")).unwrap_or_default();
     let is_skipped = domains.iter().all(|domain| skipped.contains(&domain.to_string().as_str()));
+
     let has_policy = server.get("tls_connection_policies").is_some_and(|policies| !policies.is_unset());
     port != http_port && (has_policy || (!is_off && !is_skipped))
 }
@@ -88,11 +91,13 @@ pub(super) fn certificates(
         let parent = domain.split_once('.').map(|(_, parent)| parent);
         names.any(|name| name == domain || name.strip_prefix("*.").is_some_and(|name| Some(name) == parent))
     };
+
     for domain in domains.iter().filter(|domain| !has_file(domain)) {
         let name = domain.to_string();
         let policy = tls.and_then(|tls| policy(tls, &name));
         let issuers = policy.and_then(|policy| policy.get("issuers")).map(Json::elements).unwrap_or_default();
         let is_internal = issuers.iter().any(|issuer| issuer.text_of("module") == Some("internal"));
+
         let message = if is_internal || !name.contains('.') || name.ends_with(".localhost") {
             "scrimp makes no certificates of its own: add one for this host as [[lb.certificate]]"
         } else if matches!(domain, DomainPattern::Wildcard(_)) {
@@ -109,7 +114,8 @@ pub(super) fn certificates(
     }
 }
 
-/// Returns the automation policy for a name: one that names it, or else the first one for all names.
+/// Returns the automation policy for a host name: the one that lists it in `subjects`, or else the first without
+/// `subjects`.
 fn policy<'j>(tls: &'j Json, name: &str) -> Option<&'j Json> {
     let policies = tls.get("automation")?.get("policies")?.elements();
     let named =
