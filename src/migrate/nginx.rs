@@ -31,24 +31,32 @@ const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backe
     connection (10 min), and it buffers 1GiB of uploads: see [lb.timeouts] and [lb.temporary-files] in settings.md";
 
 pub(super) fn read(inputs: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
-    let all = include::expand(inputs, disk, &mut plan.notes)?;
-    let is_known = |directive: &Directive| matches!(&*directive.name, "http" | "stream" | "server" | "upstream");
-    if !all.iter().any(|one| is_known(one) || one.name == "include") {
+    let top_level = include::expand(inputs, disk, &mut plan.notes)?;
+    let is_nginx =
+        |directive: &Directive| matches!(&*directive.name, "http" | "stream" | "server" | "upstream" | "include");
+    if !top_level.iter().any(is_nginx) {
         return Err(MigrateError::Unknown(
-            "this is no configuration of nginx (use `nginx -T`), Caddy (use `caddy adapt`) or scrimplb",
+            "this is not a configuration of nginx (use `nginx -T`), Caddy (use `caddy adapt`) or scrimplb",
         ));
     }
-    let blocks =
-        |name: &str| all.iter().filter(|one| one.name == name).map(|one| one.inner().to_vec()).collect::<Vec<_>>();
-    // A site's own file has no enclosing `http` block.
-    let fragment = all.iter().filter(|one| !["http", "stream", "events"].contains(&&*one.name)).cloned();
-    let mut http: Vec<Directive> = blocks("http").into_iter().flatten().chain(fragment).collect();
-    http.iter_mut().filter(|one| one.name == "server").for_each(|server| simplify::server(server, &mut plan.notes));
     plan.notes.defaults = Some(DEFAULTS);
-    let stream: Vec<Directive> = blocks("stream").into_iter().flatten().collect();
-    blocks("events").iter().flatten().for_each(|directive| directives::known(directive, plan));
-    let servers = || http.iter().chain(&stream).filter(|one| one.name == "server");
-    let addresses = Addresses::of(servers());
+
+    // The file of a single site has no enclosing `http` block, so treat all other top-level directives as a part of
+    // `http`.
+    let content_of =
+        |name: &'static str| top_level.iter().filter(move |block| block.name == name).flat_map(Directive::inner);
+    let fragment = top_level.iter().filter(|directive| !["http", "stream", "events"].contains(&&*directive.name));
+    let mut http: Vec<Directive> = content_of("http").chain(fragment).cloned().collect();
+    let stream: Vec<Directive> = content_of("stream").cloned().collect();
+
+    for server in http.iter_mut().filter(|directive| directive.name == "server") {
+        simplify::server(server, &mut plan.notes);
+    }
+    for directive in content_of("events") {
+        directives::report_untranslated(directive, plan);
+    }
+
+    let addresses = Addresses::of(http.iter().chain(&stream).filter(|directive| directive.name == "server"));
     addresses.bind(plan);
     read_http(&http, &addresses, disk, plan);
     stream::read(&stream, &addresses, plan);
@@ -96,16 +104,16 @@ impl Server<'_, '_> {
         certificates(block, self.plan);
         let (domains, has_patterns) = self.domains(block);
         let ports = self.ports(server, &domains);
-        for (port, is_tls) in &ports {
+
+        for &(port, is_tls) in &ports {
             for group in steps::host_groups(server, &domains) {
-                let site =
-                    Site { name: Site::new(*port, *is_tls, domains.clone()).name, ..Site::new(*port, *is_tls, group) };
-                let site = locations.sample(site, self.plan);
-                if site.has_targets()
-                    && !domains.is_empty()
-                    && listens(block).iter().any(|one| self.defaults.is_default(self.index, one))
-                {
-                    let message = "nginx also answers unknown hosts here, and scrimp answers 404: add the hosts that are \
+                // Name the applications of all groups after the server's first host.
+                let name_prefix = Site::new(port, is_tls, domains.clone()).name;
+                let site = locations.sample(Site { name: name_prefix, ..Site::new(port, is_tls, group) }, self.plan);
+
+                let is_default = listens(block).iter().any(|listen| self.defaults.is_default(self.index, listen));
+                if is_default && site.has_targets() && !domains.is_empty() {
+                    let message = "nginx also serves unknown hosts here, and scrimp returns 404: add the hosts that are \
                                    missing to `domains` of the application";
                     self.plan.notes.advise(&server.position, &name(block), message);
                 }
@@ -114,31 +122,51 @@ impl Server<'_, '_> {
         }
         // Its protections also hold for the hosts and addresses of this server that scrimp does not serve.
         for listen in listens(block).iter().filter(|listen| !listen.ip.is_some_and(|ip| ip.is_loopback())) {
-            let is_elsewhere = listen.ip.is_some() && !ports.iter().any(|(port, _)| *port == listen.port);
-            for hosts in has_patterns.then(Vec::new).into_iter().chain(is_elsewhere.then(|| domains.clone())) {
-                let site = locations.sample(Site::new(listen.port, listen.is_tls, hosts), self.plan);
-                // At its address, nginx uses no server that listens at the wildcard address.
-                let hides_all_hosts = is_elsewhere && !site.has_targets() && (listen.is_default || domains.is_empty());
-                self.plan.add_site(Site { is_unserved: true, hides_all_hosts, ..site });
+            let is_left_out = listen.ip.is_some() && !ports.iter().any(|(port, _)| *port == listen.port);
+
+            // At a specific address, nginx ignores the servers that listen at the wildcard address. So a default server
+            // that serves nothing there hides the hosts of all other servers.
+            let may_hide_hosts = is_left_out && (listen.is_default || domains.is_empty());
+            if has_patterns {
+                self.add_unserved(&locations, listen, Vec::new(), may_hide_hosts);
+            }
+            if is_left_out {
+                self.add_unserved(&locations, listen, domains.clone(), may_hide_hosts);
             }
         }
+    }
+
+    /// Adds a site that scrimp does not serve. With `may_hide_hosts`, it hides all hosts of its port if it has no
+    /// backends or files.
+    fn add_unserved(
+        &mut self,
+        locations: &Locations<'_>,
+        listen: &Listen,
+        hosts: Vec<DomainPattern>,
+        may_hide_hosts: bool,
+    ) {
+        let site = locations.sample(Site::new(listen.port, listen.is_tls, hosts), self.plan);
+        let hides_all_hosts = may_hide_hosts && !site.has_targets();
+        self.plan.add_site(Site { is_unserved: true, hides_all_hosts, ..site });
     }
 
     /// Returns the ports that scrimp opens for the server, each with whether clients speak TLS there.
     fn ports(&mut self, server: &Directive, domains: &[DomainPattern]) -> Vec<(Port, bool)> {
         let block = server.inner();
-        let is_tls = block.iter().any(|one| one.name == "ssl" && one.arg(0) == "on");
+        let is_tls = block.iter().any(|directive| directive.name == "ssl" && directive.arg(0) == "on");
         let mut listens = self.addresses.ports(block, self.plan);
         // An application without domains gets all unknown hosts, as only the default server did.
         let is_hidden = |listen: &&Listen| domains.is_empty() && !self.defaults.is_default(self.index, listen);
         let hidden: Vec<Port> = listens.iter().filter(is_hidden).map(|listen| listen.port).collect();
         if !hidden.is_empty() {
-            let message = "another server gets the unknown hosts of this port, so this is left out: it would answer for all \
+            let message = "another server gets the unknown hosts of this port, so this is left out: it would serve all \
                            of them. Name its hosts in `server_name` and run this again";
             self.plan.notes.list(&server.position, &name(block), message);
             listens.retain(|listen| !hidden.contains(&listen.port));
         }
-        let mut ports: Vec<(Port, bool)> = listens.iter().map(|one| (one.port, one.is_tls || is_tls)).collect();
+
+        let mut ports: Vec<(Port, bool)> =
+            listens.iter().map(|listen| (listen.port, listen.is_tls || is_tls)).collect();
         ports.sort_unstable();
         ports.dedup_by_key(|(port, _)| *port);
         for listen in listens.iter().filter(|listen| listen.has_proxy_protocol) {
@@ -162,12 +190,18 @@ impl Server<'_, '_> {
 
     /// Returns the hosts, and whether there are more in patterns that scrimp does not know. Empty means any host.
     fn domains(&mut self, block: &[Directive]) -> (Vec<DomainPattern>, bool) {
-        let (mut domains, mut has_patterns) = (Vec::new(), false);
+        let mut domains = Vec::new();
+        let mut has_patterns = false;
+
         for directive in block.iter().filter(|directive| directive.name == "server_name") {
             for name in directive.args.iter().filter(|name| !matches!(name.as_str(), "" | "_")) {
-                let both = name.strip_prefix('.').map(|name| [name.to_owned(), format!("*.{name}")]);
-                let all = both.as_ref().map_or_else(|| std::slice::from_ref(name), <[_; 2]>::as_slice);
-                for name in all {
+                // In nginx, `.example.com` stands for both `example.com` and `*.example.com`.
+                let names = match name.strip_prefix('.') {
+                    Some(parent) => vec![parent.to_owned(), format!("*.{parent}")],
+                    None => vec![name.clone()],
+                };
+
+                for name in &names {
                     match name.parse::<DomainPattern>() {
                         Ok(domain) => domains.push(domain),
                         Err(_) => {

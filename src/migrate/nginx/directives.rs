@@ -103,14 +103,13 @@ const LISTED: &[(&str, &str)] = &[
          add_after_body ssi userid proxy_force_ranges charset server_name_in_redirect",
     ),
     (
-        "scrimp shows a page of your own if an application cannot answer: set lb.error-page to its file",
+        "scrimp shows a page of your own if an application cannot respond: set lb.error-page to its file",
         "error_page proxy_intercept_errors",
     ),
     ("scrimp passes each request on once, and unchanged: let the application do this", "mirror mirror_request_body"),
     ("scrimp does not proxy this: leave it to nginx", "mail rtmp"),
     (
-        "write the port on which the old server answered this into your monitoring anew: scrimp has /metrics on its admin \
-      address, see monitoring.md",
+        "point the monitoring that read this page at /metrics on scrimp's admin address, see monitoring.md",
         "stub_status",
     ),
     (
@@ -145,14 +144,16 @@ pub(super) fn is_switched_off(directive: &Directive) -> bool {
 pub(super) fn is_harmless(directive: &Directive) -> bool {
     let name = directive.name.as_str();
     let is_in_table = find(UNNEEDED, name).or_else(|| find(LISTED, name)).is_some();
-    // These variables of nginx change the request or the speed.
-    let is_active = name == "set" && ["$args", "$limit_rate"].contains(&directive.arg(0));
     let is_known = is_in_table || has(TRANSLATED, name) || has(OTHERS, name);
-    is_known && !is_active || is_switched_off(directive) || is_default(directive)
+
+    // `set` is usually harmless, but assigning `$args` changes the request, and assigning `$limit_rate` limits the
+    // bandwidth.
+    let has_effect = name == "set" && ["$args", "$limit_rate"].contains(&directive.arg(0));
+    (is_known && !has_effect) || is_switched_off(directive) || is_default(directive)
 }
 
 /// Reports a directive that is not translated: as unneeded, unsupported or unknown.
-pub(super) fn known(directive: &Directive, plan: &mut Plan) {
+pub(super) fn report_untranslated(directive: &Directive, plan: &mut Plan) {
     let name = directive.name.as_str();
     let message = match (find(UNNEEDED, name), find(LISTED, name), name) {
         (Some(reason), ..) => return plan.notes.skip(name, reason),
@@ -160,8 +161,8 @@ pub(super) fn known(directive: &Directive, plan: &mut Plan) {
         _ if directive.args == ["off"] && is_harmless(directive) && name != "ignore_invalid_headers" => {
             return plan.notes.skip(&directive.text(), "scrimp does not do this either");
         }
-        (_, Some(remedy), _) => remedy,
-        // The comparison names these.
+        (_, Some(hint), _) => hint,
+        // Do not report access control and unreadable includes here: they get a note where they affect requests.
         (.., "allow" | "deny" | "include") => return,
         _ if has(SWITCHES, name) => return,
         _ => UNKNOWN,

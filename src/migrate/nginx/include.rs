@@ -26,7 +26,8 @@ const STANDARD_FILES: [&str; 7] = [
 
 /// Parses all inputs and expands each `include`. One whose files cannot be read stays, and counts as protection.
 pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Result<Vec<Directive>, MigrateError> {
-    let (mut files, mut roots) = (BTreeMap::new(), Vec::new());
+    let mut files = BTreeMap::new();
+    let mut roots = Vec::new();
     for (name, text) in inputs {
         let dump = split_dump(text);
         let is_dump = dump.is_some();
@@ -39,11 +40,20 @@ pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Re
             files.insert(file, directives);
         }
     }
-    let (directory, included) = (String::new(), BTreeSet::new());
-    let mut includes = Includes { files, included, disk, notes, directory, is_dump: false, budget: DIRECTIVES_MAX };
+
+    let mut includes = Includes {
+        files,
+        included: BTreeSet::new(),
+        disk,
+        notes,
+        directory: String::new(),
+        is_dump: false,
+        budget: DIRECTIVES_MAX,
+    };
     let mut expanded = Vec::new();
     for (file, directives, is_dump) in roots {
-        (includes.directory, includes.is_dump) = (main_directory(&file, &directives, disk), is_dump);
+        includes.directory = main_directory(&file, &directives, disk);
+        includes.is_dump = is_dump;
         expanded.push((file, includes.replace(&directives, 0)?));
     }
     Ok(expanded.into_iter().filter(|(file, _)| !includes.included.contains(file)).flat_map(|(_, all)| all).collect())
@@ -51,8 +61,10 @@ pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Re
 
 /// Splits the output of `nginx -T` into its files. Returns `None` for any other text.
 fn split_dump(text: &str) -> Option<Vec<(Arc<str>, &str)>> {
-    // The name of each file, and where its text begins and ends.
-    let (mut files, mut at): (Vec<(&str, usize, usize)>, usize) = (Vec::new(), 0);
+    // Each entry has the name of a file, and the byte offsets at which its content begins and ends.
+    let mut files: Vec<(&str, usize, usize)> = Vec::new();
+    let mut at = 0;
+
     for line in text.split_inclusive('\n') {
         at += line.len();
         let name = line.trim_end().strip_prefix(FILE_MARK).and_then(|name| name.strip_suffix(':'));
@@ -72,7 +84,7 @@ fn split_dump(text: &str) -> Option<Vec<(Arc<str>, &str)>> {
 /// one site is usually one level below it.
 fn main_directory(file: &str, directives: &[Directive], disk: &dyn Disk) -> String {
     let own = file.rfind('/').map_or("", |slash| &file[..=slash]);
-    let is_main = directives.iter().any(|one| matches!(&*one.name, "http" | "stream" | "events"));
+    let is_main = directives.iter().any(|directive| matches!(&*directive.name, "http" | "stream" | "events"));
     let has_main = |directory: &str| disk.read(&format!("{directory}nginx.conf")).is_ok();
     let parent = format!("{own}../");
     if !is_main && !has_main(own) && has_main(&parent) { parent } else { own.to_owned() }
@@ -103,11 +115,14 @@ impl Includes<'_> {
                 return Err(MigrateError::Syntax { position: position.clone(), message });
             }
             self.budget -= 1;
-            let files = if name == "include" { self.load(directive)? } else { None };
-            for file in files.iter().flatten() {
-                all.extend(self.replace(file, depth + 1)?);
-            }
-            if files.is_none() {
+
+            if name == "include"
+                && let Some(files) = self.load(directive)?
+            {
+                for file in &files {
+                    all.extend(self.replace(file, depth + 1)?);
+                }
+            } else {
                 let block = block.as_ref().map(|block| self.replace(block, depth + 1)).transpose()?;
                 all.push(Directive { position: position.clone(), name: name.clone(), args: args.clone(), block });
             }
@@ -117,7 +132,8 @@ impl Includes<'_> {
 
     /// Returns the directives of each file of an `include`. Returns `None`, and adds a note, if one cannot be read.
     fn load(&mut self, include: &Directive) -> Result<Option<Vec<Rc<[Directive]>>>, MigrateError> {
-        let (position, text) = (&include.position, include.text());
+        let position = &include.position;
+        let text = include.text();
         let names = match self.names(include.arg(0)) {
             Ok(names) => names,
             Err(error) => return Ok(self.unreadable(position, &text, &error)),
@@ -130,7 +146,9 @@ impl Includes<'_> {
         for name in names {
             if !self.files.contains_key(&name) {
                 match self.disk.read(&name) {
-                    Ok(text) => drop(self.files.insert(Arc::clone(&name), parse(&name, &text)?.into())),
+                    Ok(content) => {
+                        self.files.insert(Arc::clone(&name), parse(&name, &content)?.into());
+                    }
                     Err(_) if STANDARD_FILES.contains(&name.rsplit('/').next().unwrap_or_default()) => {
                         self.notes.skip(&text, "a standard file that is missing here");
                     }
@@ -191,9 +209,16 @@ impl Includes<'_> {
 
 /// Whether a file name matches a glob with `*` and `?`, which do not match a slash.
 fn matches(pattern: &str, name: &str) -> bool {
-    let (pattern, name): (Vec<char>, Vec<char>) = (pattern.chars().collect(), name.chars().collect());
-    // The position after the last star, and how much of the name it has taken.
-    let (mut at, mut done, mut star) = (0, 0, None);
+    let pattern: Vec<char> = pattern.chars().collect();
+    let name: Vec<char> = name.chars().collect();
+
+    // `at` is the position in the pattern, and `done` the position in the name.
+    let mut at = 0;
+    let mut done = 0;
+    // For backtracking: the position in the pattern after the last `*`, and the position in the name up to which it
+    // matches.
+    let mut star = None;
+
     while done < name.len() {
         match pattern.get(at) {
             Some('*') => {
@@ -201,12 +226,14 @@ fn matches(pattern: &str, name: &str) -> bool {
                 at += 1;
             }
             Some(wanted) if *wanted == name[done] || (*wanted == '?' && name[done] != '/') => {
-                (at, done) = (at + 1, done + 1);
+                at += 1;
+                done += 1;
             }
             _ => match star {
                 Some((after, taken)) if name[taken] != '/' => {
                     star = Some((after, taken + 1));
-                    (at, done) = (after, taken + 1);
+                    at = after;
+                    done = taken + 1;
                 }
                 _ => return false,
             },
@@ -224,7 +251,9 @@ mod tests {
         let disk: BTreeMap<&str, &str> = disk.iter().copied().collect();
         let mut notes = Notes::default();
         let all = expand(&[(Arc::from(name), text.to_owned())], &disk, &mut notes)?;
-        let all: Vec<String> = all.iter().map(|one| format!("{}:{}", one.position, one.text())).collect();
+
+        let all: Vec<String> =
+            all.iter().map(|directive| format!("{}:{}", directive.position, directive.text())).collect();
         Ok((all.join("; "), notes.findings.iter().map(ToString::to_string).collect()))
     }
 

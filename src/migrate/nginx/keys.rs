@@ -18,7 +18,7 @@ const MAX_BODY: u64 = 1 << 20;
 const EXPIRES_MAX: u64 = 315_360_000;
 
 const RATE: &str =
-    "this became `rate`: scrimp answers 429 and never delays a request, and each application and rule counts by itself";
+    "this became `rate`: scrimp returns 429 and never delays a request, and each application and rule counts by itself";
 const OTHER_ADDRESS: &str = "scrimp finds a client's address as `real_ip_header X-Forwarded-For` with `real_ip_recursive on` \
     in the block http does, and nginx may find another";
 
@@ -34,20 +34,25 @@ pub(super) struct Definitions<'a> {
 impl<'a> Definitions<'a> {
     pub(super) fn of(http: &[Directive], disk: &'a dyn Disk) -> Self {
         fn has_real_ip(block: &[Directive]) -> bool {
-            block.iter().any(|one| one.name.contains("real_ip_") || has_real_ip(one.inner()))
+            block.iter().any(|directive| directive.name.contains("real_ip_") || has_real_ip(directive.inner()))
         }
         let zone = |zone: &Directive| {
             let name = option(zone, "zone=")?.split(':').next()?.to_owned();
             let rate: Rate = option(zone, "rate=")?.replace("r/", "/").parse().ok()?;
             ["$binary_remote_addr", "$remote_addr"].contains(&zone.arg(0)).then_some((name, rate))
         };
-        let rates = http.iter().filter(|one| one.name == "limit_req_zone").filter_map(zone).collect();
-        let is_forwarded =
-            |one: &Directive| one.name == "real_ip_header" && one.arg(0).eq_ignore_ascii_case("x-forwarded-for");
-        let is_for_all = !http.iter().any(|one| has_real_ip(one.inner()));
-        // Without this, nginx takes the last address even if that is a trusted proxy too.
-        let is_recursive = http.iter().any(|one| one.name == "real_ip_recursive" && one.arg(0) == "on");
-        let has_same_clients = !has_real_ip(http) || is_for_all && is_recursive && http.iter().any(is_forwarded);
+        let rates = http.iter().filter(|directive| directive.name == "limit_req_zone").filter_map(zone).collect();
+
+        let uses_forwarded_for = http.iter().any(|directive| {
+            directive.name == "real_ip_header" && directive.arg(0).eq_ignore_ascii_case("x-forwarded-for")
+        });
+        let is_for_all_servers = !http.iter().any(|directive| has_real_ip(directive.inner()));
+        // Without `real_ip_recursive`, nginx takes the last address of the header even if it is a trusted proxy. scrimp
+        // skips those.
+        let is_recursive =
+            http.iter().any(|directive| directive.name == "real_ip_recursive" && directive.arg(0) == "on");
+        let has_same_clients = !has_real_ip(http) || (is_for_all_servers && is_recursive && uses_forwarded_for);
+
         Self { rates, has_same_clients, disk }
     }
 }
@@ -86,7 +91,7 @@ impl Values {
 
     /// Begins a nested block. One with a directive of a list inherits nothing of that list.
     pub(super) fn enter(&mut self, block: &[Directive], definitions: &Definitions<'_>) {
-        let find = |names: &[&str]| block.iter().rfind(|one| names.contains(&one.name.as_str()));
+        let find = |names: &[&str]| block.iter().rfind(|directive| names.contains(&directive.name.as_str()));
         if find(&["add_header"]).is_some() {
             self.added.clear();
         }
@@ -103,18 +108,25 @@ impl Values {
                 Ok(all) if definitions.has_same_clients || all.is_any() || *all == Clients::none() => None,
                 Ok(_) => Some((last.line(), OTHER_ADDRESS)),
             };
-            (self.keys.clients, self.has_address_rules) = (clients.ok().filter(|clients| !clients.is_any()), true);
+            self.keys.clients = clients.ok().filter(|clients| !clients.is_any());
+            self.has_address_rules = true;
         }
     }
 
     /// Translates a directive. Returns whether it is one of these.
     pub(super) fn apply(&mut self, directive: &Directive, definitions: &Definitions<'_>, plan: &mut Plan) -> bool {
-        let (position, text, value) = (&directive.position, directive.text(), directive.arg(0));
+        let position = &directive.position;
+        let text = directive.text();
+        let value = directive.arg(0);
+
         let mut result = Ok(());
         match directive.name.as_str() {
             "client_max_body_size" => {
-                self.keys.max_body = size(value).and_then(NonZeroU64::new);
-                result = size(value).map(drop).ok_or("this is not a size: set `max-body` yourself");
+                let bytes = size(value);
+                self.keys.max_body = bytes.and_then(NonZeroU64::new);
+                if bytes.is_none() {
+                    result = Err("this is not a size: set `max-body` yourself");
+                }
             }
             "proxy_read_timeout" | "grpc_read_timeout" => {
                 self.keys.response_timeout = plan.time(position, &text, "response-timeout", duration(value));
@@ -125,7 +137,10 @@ impl Values {
             "proxy_hide_header" => result = header(value, "").map(|header| self.hidden.push(header)),
             "expires" => result = self.expire(directive),
             "limit_req" => {
-                result = self.limit(directive, definitions).map(|()| plan.notes.advise(position, &text, RATE));
+                result = self.limit(directive, definitions);
+                if result.is_ok() {
+                    plan.notes.advise(position, &text, RATE);
+                }
             }
             "auth_basic" => self.login = (value != "off").then(|| directive.line()),
             "auth_basic_user_file" => value.clone_into(&mut self.users_file),
@@ -173,7 +188,10 @@ impl Values {
         let mut keys = self.keys.clone();
         keys.clients = None;
         let expires = self.expires.iter().filter_map(|value| header("Cache-Control", value).ok());
-        self.hidden.iter().cloned().chain(expires).for_each(|header| keys.set_header(header));
+        for header in self.hidden.iter().cloned().chain(expires) {
+            keys.set_header(header);
+        }
+
         for line in &self.added {
             if let Err(message) = keys.add_header(line.arg(0), line.arg(1)) {
                 plan.notes.weaken(&line.position, &line.text(), message);
@@ -185,7 +203,11 @@ impl Values {
     /// Returns all keys. The error is a line of access control that no key can stand for, and the reason.
     pub(super) fn keys(&self, definitions: &Definitions<'_>, plan: &mut Plan) -> Result<Keys, (Line, &'static str)> {
         let mut keys = self.open_keys(plan);
-        keys.clients = self.deny.clone().map_or_else(|| Ok(self.keys.clients.clone()), Err)?;
+        if let Some(unsupported) = &self.deny {
+            return Err(unsupported.clone());
+        }
+        keys.clients.clone_from(&self.keys.clients);
+
         let Some(login @ Line { position, .. }) = &self.login else { return Ok(keys) };
         let users = read_users(definitions.disk, &self.users_file).map_err(|error| {
             let message = format!(
@@ -197,11 +219,8 @@ impl Values {
             (login.clone(), "scrimp cannot use the file with the passwords")
         })?;
         if self.needs_only_one && self.has_address_rules {
-            plan.notes.list(
-                position,
-                "satisfy any",
-                "scrimp asks for both the address and the password, not for one of them",
-            );
+            let message = "scrimp requires both the address and the password, not just one of them";
+            plan.notes.list(position, "satisfy any", message);
         }
         plan.add_users(position, "auth_basic", &users, &self.users_file);
         keys.users = Some(users);

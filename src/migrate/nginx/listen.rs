@@ -50,7 +50,7 @@ fn listen(args: &[String]) -> Option<Listen> {
 
 impl Listen {
     fn is_same_socket(&self, other: &Self) -> bool {
-        (self.ip, self.is_ipv6, self.port) == (other.ip, other.is_ipv6, other.port)
+        self.ip == other.ip && self.is_ipv6 == other.is_ipv6 && self.port == other.port
     }
 }
 
@@ -69,7 +69,7 @@ pub(super) struct Defaults(Vec<(Listen, usize)>);
 impl Defaults {
     pub(super) fn of(servers: &[&Directive]) -> Self {
         let of_server =
-            |(at, server): (usize, &&Directive)| listens(server.inner()).into_iter().map(move |one| (one, at));
+            |(at, server): (usize, &&Directive)| listens(server.inner()).into_iter().map(move |listen| (listen, at));
         let mut all: Vec<(Listen, usize)> = servers.iter().enumerate().flat_map(of_server).collect();
         // Without `default_server`, the first server is the default.
         all.sort_by_key(|(listen, _)| !listen.is_default);
@@ -86,7 +86,7 @@ impl Defaults {
 type Ips = BTreeSet<Option<IpAddr>>;
 
 fn ips(all: &[Listen], of: &Listen) -> Ips {
-    all.iter().filter(|one| (one.port, one.is_udp) == (of.port, of.is_udp)).map(|one| one.ip).collect()
+    all.iter().filter(|listen| listen.port == of.port && listen.is_udp == of.is_udp).map(|listen| listen.ip).collect()
 }
 
 /// The addresses at which servers listen. scrimp opens all ports at the same ones.
@@ -127,11 +127,8 @@ impl Addresses {
                 None => "scrimp listens only on ports: this is left out",
                 Some(listen) if !can_open(&listen) => ONE_ADDRESS,
                 Some(_) if directive.args.iter().any(|argument| argument == "quic") => {
-                    plan.notes.advise(
-                        &directive.position,
-                        &directive.text(),
-                        "scrimp has no HTTP/3: clients use HTTP/2",
-                    );
+                    let message = "scrimp has no HTTP/3: clients use HTTP/2";
+                    plan.notes.advise(&directive.position, &directive.text(), message);
                     continue;
                 }
                 Some(_) => continue,

@@ -55,6 +55,14 @@ enum Content<'d> {
     Nothing,
 }
 
+/// The `limit_except` of a location.
+struct LimitExcept<'d> {
+    /// The methods that it does not limit.
+    exempt: Vec<&'d str>,
+    /// The values for all other methods.
+    keys: Result<Keys, Unknown>,
+}
+
 /// A `location`, or the `server` itself.
 struct Location<'d> {
     directive: &'d Directive,
@@ -64,8 +72,7 @@ struct Location<'d> {
     pattern: Pattern,
     scope: Scope<'d>,
     content: Result<(Content<'d>, Keys), Unknown>,
-    /// The methods of its `limit_except`, and the values for all others.
-    limited: Option<(Vec<&'d str>, Result<Keys, Unknown>)>,
+    limit_except: Option<LimitExcept<'d>>,
     inner: Vec<Self>,
 }
 
@@ -90,20 +97,19 @@ impl<'d> Locations<'d> {
     }
 
     fn handle(&self, visit: &Visit<'_>, plan: &mut Plan) -> Handling {
-        let (server, mut maybe) = (&self.server, Vec::new());
-        if let Some(answer) = visit.clone().run(server.directive, &server.scope, plan) {
-            return server.guarded(answer);
+        let server = &self.server;
+        if let Some(response) = visit.clone().run(server.directive, &server.scope, plan) {
+            return server.guarded(response);
         }
+
+        let mut maybe = Vec::new();
         let (location, _) = server.find(&visit.path, &mut maybe);
         let mut handling = self.enter(location, visit.clone(), plan);
         for other in maybe {
             let differs = handling.allow_for(&self.enter(other, visit.clone(), plan), visit.probe, NO_PATTERN);
             if differs && !matches!(handling.action, Action::Unknown(_)) {
-                plan.notes.list(
-                    &other.directive.position,
-                    &other.directive.text(),
-                    format!("{NO_PATTERN}, so it is left out"),
-                );
+                let message = format!("{NO_PATTERN}, so it is left out");
+                plan.notes.list(&other.directive.position, &other.directive.text(), message);
             }
         }
         handling
@@ -119,59 +125,96 @@ impl<'d> Locations<'d> {
             return Handling { line, action: Action::Redirect(301, location.text.to_owned()), keys };
         }
         let is_server = std::ptr::eq(location, &raw const self.server);
-        // The methods that `limit_except` limits run no steps.
-        let is_limited = location.limited.as_ref().is_some_and(|(methods, _)| !methods.contains(&&*visit.probe.method));
-        let answer = if is_server || is_limited { None } else { visit.run(location.directive, &location.scope, plan) };
+        let is_limited = location.limit_for(&visit.probe.method).is_some();
+        if !is_server
+            && !is_limited
+            && let Some(response) = visit.run(location.directive, &location.scope, plan)
+        {
+            return location.guarded(response);
+        }
+
         let unknown = |(line, reason)| Handling::unknown(line, reason);
-        location.guarded(answer.unwrap_or_else(|| self.serve(location, visit, plan).unwrap_or_else(unknown)))
+        location.guarded(self.serve(location, visit, plan).unwrap_or_else(unknown))
     }
 
     /// Returns what the content of a location does with a request.
     fn serve(&self, location: &Location<'_>, visit: Visit<'_>, plan: &mut Plan) -> Result<Handling, Unknown> {
-        let ((content, keys), line) = (location.content.as_ref().map_err(Clone::clone)?, location.directive.line());
+        let (content, keys) = location.content.as_ref().map_err(Clone::clone)?;
+        let line = location.directive.line();
+
         let mut keys = keys.clone();
-        if let Some((_, limited)) =
-            location.limited.as_ref().filter(|(methods, _)| !methods.contains(&&*visit.probe.method))
-        {
-            let limited = limited.clone()?;
-            (keys.clients, keys.users) = (limited.clients, limited.users);
+        if let Some(limit) = location.limit_for(&visit.probe.method) {
+            let limited = limit.keys.clone()?;
+            keys.clients = limited.clients;
+            keys.users = limited.users;
         }
         let target = match content {
             Content::Nothing => return Ok(Handling::respond(line, 404, "", keys)),
             Content::Files(_) if visit.path != visit.probe.path => return Err((line, ONLY_STRIPS)),
             Content::Files(target) => {
-                (keys.max_body, keys.response_timeout, keys.streams_requests) = (None, None, false);
+                keys.max_body = None;
+                keys.response_timeout = None;
+                keys.streams_requests = false;
                 target.clone()
             }
-            Content::Named(name) => {
-                // Named locations are only in the server, and none leads to a further one here.
-                let named = self.server.inner.iter().find(|one| one.text == *name && location.kind != Kind::Named);
-                let mut next = self.enter(named.ok_or_else(|| (line.clone(), NO_FILES))?, visit, plan);
-                // nginx has checked the request in both locations.
-                (next.keys.max_body, next.keys.rate) = (keys.max_body, keys.rate.or(next.keys.rate));
-                let next = next.with_guards_of(&Handling { keys: keys.clone(), ..next.clone() });
-                return if next.keys.guards_like(&keys) { Ok(next) } else { Err((line, UNKNOWN_LINE)) };
-            }
+            Content::Named(name) => return self.fall_back(location, name, &keys, visit, plan),
             Content::Backend(pass, upstream, uri) => {
                 location.scope.set_request_headers(pass, visit.site, &mut keys, plan);
-                let is_replaced = !uri.is_empty() && visit.path == visit.probe.path;
-                let sent = match visit.path.strip_prefix(location.text).filter(|_| is_replaced) {
-                    Some(rest) => format!("{uri}{rest}"),
-                    None => visit.path.clone(),
-                };
-                if sent.starts_with("//") {
-                    let message = "nginx sent two slashes at the beginning of the path, and scrimp sends one";
-                    plan.notes.list(&pass.position, &pass.text(), message);
-                }
-                let (path, sent) = (&visit.probe.path, format!("/{}", sent.trim_start_matches('/')));
-                let stripped = path
-                    .strip_suffix(&sent)
-                    .or_else(|| (sent == "/").then_some(path))
-                    .ok_or_else(|| (line.clone(), ONLY_STRIPS))?;
-                Target { upstream: Rc::clone(upstream), stripped: stripped.to_owned() }
+                let stripped =
+                    location.stripped_prefix(pass, uri, &visit, plan).ok_or_else(|| (line.clone(), ONLY_STRIPS))?;
+                Target { upstream: Rc::clone(upstream), stripped }
             }
         };
         Ok(Handling { line, action: Action::Pass(target), keys })
+    }
+
+    /// Returns the handling of a request that the `try_files` of `location` passes to the named location `name`. `keys`
+    /// are the values that the request has in `location`.
+    fn fall_back(
+        &self,
+        location: &Location<'_>,
+        name: &str,
+        keys: &Keys,
+        visit: Visit<'_>,
+        plan: &mut Plan,
+    ) -> Result<Handling, Unknown> {
+        let line = location.directive.line();
+
+        // Do not follow one named location to another, which could loop.
+        if location.kind == Kind::Named {
+            return Err((line, NO_FILES));
+        }
+        let Some(named) = self.server.inner.iter().find(|inner| inner.text == name) else {
+            return Err((line, NO_FILES));
+        };
+        let mut next = self.enter(named, visit, plan);
+
+        // nginx has checked the request in both locations, so the limits and protections of the first one apply too.
+        next.keys.max_body = keys.max_body;
+        next.keys.rate = keys.rate.or(next.keys.rate);
+        let next = next.with_guards_of(&Handling { keys: keys.clone(), ..next.clone() });
+        if next.keys.guards_like(keys) { Ok(next) } else { Err((line, UNKNOWN_LINE)) }
+    }
+}
+
+impl<'d> LimitExcept<'d> {
+    /// Translates the `limit_except` of `location`, whose path is `path`. Returns `None` if the location has none.
+    fn of(location: &'d Directive, path: &'d str, scope: &Scope<'d>, plan: &mut Plan) -> Option<Self> {
+        let limit = location.find("limit_except")?;
+        let mut exempt: Vec<&str> = limit.args.iter().map(String::as_str).collect();
+        if exempt.contains(&"GET") {
+            exempt.push("HEAD");
+        }
+
+        // nginx skips `rewrite` and `try_files` for the limited methods. With either of them, treat these methods as
+        // unknown.
+        let inner = scope.enter(limit.inner(), path, plan, |_| false);
+        let is_plain = location.find("rewrite").is_none()
+            && location.find("try_files").is_none()
+            && inner.unknown.len() <= scope.unknown.len();
+        let keys =
+            if is_plain { inner.values.keys(scope.definitions, plan) } else { Err((limit.line(), UNKNOWN_LINE)) };
+        Some(Self { exempt, keys })
     }
 }
 
@@ -183,9 +226,11 @@ impl<'d> Location<'d> {
         mentions: &mut Mentions,
         plan: &mut Plan,
     ) -> Self {
-        // nginx needs no space after a modifier.
-        let modifier =
-            ["=", "~*", "~", "^~"].into_iter().find(|one| directive.arg(0).starts_with(one)).unwrap_or_default();
+        // Match the modifier as a prefix of the first argument, because nginx needs no space after it: `location =/a`.
+        let modifier = ["=", "~*", "~", "^~"]
+            .into_iter()
+            .find(|modifier| directive.arg(0).starts_with(modifier))
+            .unwrap_or_default();
         let text = if directive.args.len() > 1 { directive.arg(1) } else { &directive.arg(0)[modifier.len()..] };
         let (kind, pattern) = match modifier {
             "=" => (Kind::Exact, Pattern::plain(text, true)),
@@ -197,54 +242,87 @@ impl<'d> Location<'d> {
         steps::mention(directive, mentions);
         let is_own = |name: &str| OWN.split_whitespace().any(|own| own == name) || name.ends_with("_pass");
         let scope = outer.enter(directive.inner(), if kind == Kind::Regex { "$" } else { text }, plan, is_own);
-        let limited = directive.find("limit_except").map(|limit| {
-            let mut methods: Vec<&str> = limit.args.iter().map(String::as_str).collect();
-            methods.extend(methods.contains(&"GET").then_some("HEAD"));
-            mentions.add_methods(methods.iter().copied());
-            let inner = scope.enter(limit.inner(), text, plan, |_| false);
-            // Other methods run no `rewrite` and no `try_files`.
-            let is_plain = directive.find("rewrite").or_else(|| directive.find("try_files")).is_none()
-                && inner.unknown.len() <= scope.unknown.len();
-            (
-                methods,
-                if is_plain { inner.values.keys(scope.definitions, plan) } else { Err((limit.line(), UNKNOWN_LINE)) },
-            )
-        });
-        let is_error_page = kind == Kind::Exact && Path::new(text).extension().is_some_and(|one| one == "html");
+        let limit_except = LimitExcept::of(directive, text, &scope, plan);
+        if let Some(limit) = &limit_except {
+            mentions.add_methods(limit.exempt.iter().copied());
+        }
+
+        let is_error_page =
+            kind == Kind::Exact && Path::new(text).extension().is_some_and(|extension| extension == "html");
         if directive.find("internal").is_some() && !is_error_page {
             plan.notes.list(&directive.position, &directive.text(), INTERNAL);
         }
-        let content = content(directive, &scope, upstreams, plan)
-            .or_else(|unknown| {
-                let has_files = unknown.1 == NO_FILES && !matches!(kind, Kind::Regex | Kind::Named);
-                single_file(directive, text, &scope).filter(|_| has_files).map(Content::Files).ok_or(unknown)
-            })
-            .and_then(|one| Ok((one, scope.values.keys(scope.definitions, plan)?)));
-        let inner = directive.inner().iter().filter(|one| one.name == "location");
-        let inner = inner.map(|one| Self::new(one, &scope, upstreams, mentions, plan)).collect();
-        Self { directive, kind, text, pattern, scope, content, limited, inner }
+
+        // A location that `files` cannot express may still serve a single file.
+        let mut content = content(directive, &scope, upstreams, plan);
+        if matches!(content, Err((_, NO_FILES)))
+            && !matches!(kind, Kind::Regex | Kind::Named)
+            && let Some(file) = single_file(directive, text, &scope)
+        {
+            content = Ok(Content::Files(file));
+        }
+        let content = content.and_then(|content| Ok((content, scope.values.keys(scope.definitions, plan)?)));
+
+        let nested = directive.inner().iter().filter(|inner| inner.name == "location");
+        let inner = nested.map(|location| Self::new(location, &scope, upstreams, mentions, plan)).collect();
+        Self { directive, kind, text, pattern, scope, content, limit_except, inner }
     }
 
-    /// Whether nginx redirects a path to this location, because it has a backend and the path only lacks its last slash.
+    /// Returns the `limit_except` of this location, if it limits `method`.
+    fn limit_for(&self, method: &str) -> Option<&LimitExcept<'d>> {
+        self.limit_except.as_ref().filter(|limit| !limit.exempt.contains(&method))
+    }
+
+    /// Returns the prefix that nginx removes from a request's path before `pass` sends it to a backend. `uri` is the
+    /// path in the URL of `pass`. Returns `None` if nginx changes the path in any other way.
+    fn stripped_prefix(&self, pass: &Directive, uri: &str, visit: &Visit<'_>, plan: &mut Plan) -> Option<String> {
+        let path = &visit.probe.path;
+
+        // `uri` replaces the location's prefix, unless a `rewrite` has already changed the path.
+        let is_replaced = !uri.is_empty() && visit.path == *path;
+        let sent = match visit.path.strip_prefix(self.text) {
+            Some(rest) if is_replaced => format!("{uri}{rest}"),
+            _ => visit.path.clone(),
+        };
+        if sent.starts_with("//") {
+            let message = "nginx sent two slashes at the beginning of the path, and scrimp sends one";
+            plan.notes.list(&pass.position, &pass.text(), message);
+        }
+
+        let sent = format!("/{}", sent.trim_start_matches('/'));
+        match path.strip_suffix(&sent) {
+            Some(prefix) => Some(prefix.to_owned()),
+            None if sent == "/" => Some(path.clone()),
+            None => None,
+        }
+    }
+
+    /// Whether nginx redirects `path` to this location's path. It does if the location has a backend, and `path` lacks
+    /// only the trailing slash.
     fn adds_slash(&self, path: &str) -> bool {
         self.kind != Kind::Regex
             && self.text.strip_suffix('/') == Some(path)
-            && self.directive.inner().iter().any(|one| one.name.ends_with("_pass"))
+            && self.directive.inner().iter().any(|directive| directive.name.ends_with("_pass"))
     }
 
     /// Returns the location for a path: this one, or one inside it. Also returns whether the search ends there. `maybe` gets
     /// the locations that win if their regular expressions match.
     fn find<'l>(&'l self, path: &str, maybe: &mut Vec<&'l Self>) -> (&'l Self, bool) {
-        let of_kind = |kinds: &'static [Kind]| self.inner.iter().filter(move |one| kinds.contains(&one.kind));
-        let prefixes = of_kind(&[Kind::Prefix, Kind::Final]).filter(|one| path.starts_with(one.text));
-        let prefix = prefixes.max_by_key(|one| one.text.len());
-        let redirecting =
-            || self.inner.iter().find(|one| one.adds_slash(path)).filter(|_| prefix.is_none_or(|one| one.text != path));
-        if let Some(location) = of_kind(&[Kind::Exact]).find(|one| one.text == path).or_else(redirecting) {
-            return (location, true);
+        let of_kind = |kinds: &'static [Kind]| self.inner.iter().filter(move |inner| kinds.contains(&inner.kind));
+        if let Some(exact) = of_kind(&[Kind::Exact]).find(|inner| inner.text == path) {
+            return (exact, true);
         }
-        let (best, is_done) = prefix.map_or((self, false), |one| one.find(path, maybe));
-        if is_done || prefix.is_some_and(|one| one.kind == Kind::Final) {
+
+        let prefixes = of_kind(&[Kind::Prefix, Kind::Final]).filter(|inner| path.starts_with(inner.text));
+        let prefix = prefixes.max_by_key(|inner| inner.text.len());
+        if prefix.is_none_or(|prefix| prefix.text != path)
+            && let Some(redirecting) = self.inner.iter().find(|inner| inner.adds_slash(path))
+        {
+            return (redirecting, true);
+        }
+
+        let (best, is_done) = prefix.map_or((self, false), |prefix| prefix.find(path, maybe));
+        if is_done || prefix.is_some_and(|prefix| prefix.kind == Kind::Final) {
             return (best, is_done);
         }
         for regex in of_kind(&[Kind::Regex]) {
@@ -264,8 +342,10 @@ impl<'d> Location<'d> {
     fn guarded(&self, handling: Handling) -> Handling {
         let reveals_nothing =
             handling.refusal().is_some() || matches!(handling.action, Action::Redirect(..) | Action::Unknown(_));
-        let unknown = self.scope.unknown.last().filter(|_| !reveals_nothing);
-        unknown.map_or(handling, |directive| Handling::unknown(directive.line(), UNKNOWN_LINE))
+        match self.scope.unknown.last() {
+            Some(directive) if !reveals_nothing => Handling::unknown(directive.line(), UNKNOWN_LINE),
+            _ => handling,
+        }
     }
 }
 
@@ -276,7 +356,8 @@ fn content<'d>(
     upstreams: &Upstreams<'_>,
     plan: &mut Plan,
 ) -> Result<Content<'d>, Unknown> {
-    let (pass, tries) = (location.inner().iter().find(|one| one.name.ends_with("_pass")), location.find("try_files"));
+    let pass = location.inner().iter().find(|directive| directive.name.ends_with("_pass"));
+    let tries = location.find("try_files");
     let fallback = tries.and_then(|tries| tries.args.last());
     match (pass, tries) {
         (Some(_), Some(tries)) => {
@@ -309,12 +390,13 @@ fn content<'d>(
             let Some((root, path)) = scope.root else { return Ok(Content::Nothing) };
             let has_own_type = |line: &&Directive| !["application/octet-stream", "text/plain"].contains(&line.arg(0));
             let has_own_index = |line: &&Directive| line.arg(0) != "index.html";
-            match scope
+            let unsupported = scope
                 .types
                 .or(scope.named_error_page)
                 .or_else(|| scope.default_type.filter(has_own_type))
-                .or_else(|| scope.index.filter(has_own_index))
-            {
+                .or_else(|| scope.index.filter(has_own_index));
+
+            match unsupported {
                 Some(line) => Err((line.line(), NO_FILES)),
                 None => files(root, path, tries).map(Content::Files).ok_or_else(|| (location.line(), NO_FILES)),
             }
@@ -327,23 +409,31 @@ fn content<'d>(
 fn files(root: &Directive, path: &str, tries: Option<&Directive>) -> Option<Target> {
     const SAME_FILE: [&str; 4] = ["$uri", "$uri/", "$uri.html", "$uri/index.html"];
     let stripped = path.trim_end_matches('/');
-    let is_directory = root.name == "root"
-        || path.starts_with('/') && (root.arg(0).ends_with('/') || stripped == path && !path.contains('.'));
+    let looks_like_directory = root.arg(0).ends_with('/') || (stripped == path && !path.contains('.'));
+    let is_directory = root.name == "root" || (path.starts_with('/') && looks_like_directory);
+    if !is_directory {
+        return None;
+    }
+
     let fallback = match tries.and_then(|tries| tries.args.split_last()) {
         Some((_, tries)) if !tries.iter().all(|file| SAME_FILE.contains(&file.as_str())) => return None,
         Some((last, _)) if last != "=404" => Some(last.strip_prefix(stripped)?),
         _ => None,
     };
-    let upstream = Upstream::files(root.arg(0), fallback).filter(|_| is_directory)?;
+    let upstream = Upstream::files(root.arg(0), fallback)?;
     Some(Target { upstream: Rc::new(upstream), stripped: stripped.to_owned() })
 }
 
 /// Returns the file of a location such as `/favicon.ico`. Returns `None` if the location may do more than serve it. A file
 /// with another extension, such as `denied.html` for `/admin.php`, may be there to hide the application.
 fn single_file(location: &Directive, path: &str, scope: &Scope<'_>) -> Option<Target> {
-    let extension = Path::new(path).extension().filter(|_| !path.ends_with('/'))?;
+    if path.ends_with('/') || scope.named_error_page.is_some() {
+        return None;
+    }
+    let extension = Path::new(path).extension()?;
+    let (root, _) = scope.root?;
+
     let is_alike = |file: &str| !file.contains('$') && Path::new(file).extension() == Some(extension);
-    let (root, _) = scope.root.filter(|_| scope.named_error_page.is_none())?;
     let is_fixed = if root.name == "alias" { is_alike(root.arg(0)) } else { !root.arg(0).contains('$') };
     let tries = location.find("try_files").and_then(|tries| tries.args.split_last());
     let is_plain =

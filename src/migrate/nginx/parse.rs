@@ -87,7 +87,10 @@ impl Parser<'_> {
     fn block(&mut self) -> Result<Vec<Directive>, MigrateError> {
         // The blocks that are open, each with the directive that it belongs to.
         let mut open: Vec<(Directive, Vec<Directive>)> = Vec::new();
-        let (mut block, mut words, mut position) = (Vec::new(), VecDeque::new(), self.position());
+        let mut block = Vec::new();
+        let mut words = VecDeque::new();
+        let mut position = self.position();
+
         while let Some(token) = self.token()? {
             if let Token::Word(word) = token {
                 if words.is_empty() {
@@ -155,7 +158,7 @@ impl Parser<'_> {
         self.next();
         loop {
             match self.next() {
-                None => return self.error("a text in quotes has no end"),
+                None => return self.error("a closing quote is missing"),
                 Some('\\') => word.extend(self.escaped()),
                 Some(char) if char == quote => return Ok(Token::Word(word)),
                 Some(char) => word.push(char),

@@ -52,20 +52,18 @@ const SAME_HEADERS: &[(&str, &[&str])] = &[
 impl<'a> Scope<'a> {
     /// Returns the scope outside of `http`, with the defaults of nginx.
     pub(super) fn new(definitions: &'a Definitions<'a>) -> Self {
-        let (root, types, default_type, index, is_internal, named_error_page) = Default::default();
-        let (values, unknown, request_headers) = (Values::new(), Vec::new(), Vec::new());
         Self {
             definitions,
             depth: 0,
-            values,
-            unknown,
-            root,
-            types,
-            default_type,
-            index,
-            is_internal,
-            named_error_page,
-            request_headers,
+            values: Values::new(),
+            unknown: Vec::new(),
+            root: None,
+            types: None,
+            default_type: None,
+            index: None,
+            is_internal: false,
+            named_error_page: None,
+            request_headers: Vec::new(),
             verifies: false,
         }
     }
@@ -81,11 +79,14 @@ impl<'a> Scope<'a> {
     ) -> Self {
         let mut scope = Self { depth: self.depth + 1, ..self.clone() };
         scope.values.enter(block, self.definitions);
-        // A block with such a directive inherits none of its kind.
-        scope.request_headers.retain(|outer| !block.iter().any(|one| one.name == outer.name));
+
+        // A block with its own `proxy_set_header` or `grpc_set_header` inherits none with that name, and `off` ends
+        // inherited access control.
+        scope.request_headers.retain(|outer| !block.iter().any(|own| own.name == outer.name));
         scope
             .unknown
-            .retain(|outer| !block.iter().any(|one| one.name == outer.name && directives::is_switched_off(one)));
+            .retain(|outer| !block.iter().any(|own| own.name == outer.name && directives::is_switched_off(own)));
+
         for directive in block.iter().filter(|directive| !is_own(&directive.name)) {
             scope.apply(directive, path, plan);
         }
@@ -93,15 +94,18 @@ impl<'a> Scope<'a> {
     }
 
     fn apply(&mut self, directive: &'a Directive, path: &'a str, plan: &mut Plan) {
-        let (position, text, value) = (&directive.position, directive.text(), directive.arg(0));
-        let is_server_error = |code: &String| code.starts_with('5');
+        let position = &directive.position;
+        let text = directive.text();
+        let value = directive.arg(0);
+
         match directive.name.as_str() {
             "proxy_ssl_verify" | "grpc_ssl_verify" => self.verifies = value == "on",
             "set_real_ip_from" => trust(directive, plan),
             "proxy_set_header" | "grpc_set_header" => self.request_headers.push(directive),
             "root" => self.root = Some((directive, "")),
             "alias" => self.root = Some((directive, path)),
-            "types" => self.types = Some(directive).filter(|_| !position.file.ends_with("mime.types")).or(self.types),
+            "types" if position.file.ends_with("mime.types") => {}
+            "types" => self.types = Some(directive),
             "default_type" => self.default_type = Some(directive),
             "index" => self.index = Some(directive),
             "internal" => self.is_internal = true,
@@ -112,17 +116,9 @@ impl<'a> Scope<'a> {
                 let message = "scrimp logs requests only if you ask for it: add [lb.request-log], see monitoring.md";
                 plan.notes.advise(position, &text, message);
             }
-            "error_page"
-                if directive
-                    .args
-                    .split_last()
-                    .is_some_and(|(page, codes)| page.starts_with('/') && codes.iter().all(is_server_error)) =>
-            {
-                plan.notes.advise(
-                    position,
-                    &text,
-                    "scrimp shows a page of your own if you set lb.error-page to its file",
-                );
+            "error_page" if is_page_for_server_errors(directive) => {
+                let message = "scrimp shows a page of your own if you set lb.error-page to its file";
+                plan.notes.advise(position, &text, message);
             }
             "proxy_redirect" if value == "off" => plan.notes.skip(&text, BY_ITSELF),
             "proxy_redirect" => plan.notes.list(position, &text, NO_CHANGES),
@@ -141,8 +137,11 @@ impl<'a> Scope<'a> {
                 if name == "error_page" && directive.args.last().is_some_and(|page| page.starts_with('@')) {
                     self.named_error_page = Some(directive);
                 }
-                directives::known(directive, plan);
-                self.unknown.extend((!directives::is_harmless(directive)).then_some(directive));
+
+                directives::report_untranslated(directive, plan);
+                if !directives::is_harmless(directive) {
+                    self.unknown.push(directive);
+                }
             }
         }
     }
@@ -156,25 +155,20 @@ impl<'a> Scope<'a> {
             plan.notes.list(&pass.position, &pass.text(), message);
         }
         if pass.name == "grpc_pass" && self.values.hides_headers() {
-            plan.notes.list(
-                &pass.position,
-                &pass.text(),
-                "scrimp also removes the headers of proxy_hide_header from these responses",
-            );
+            let message = "scrimp also removes the headers of proxy_hide_header from these responses";
+            plan.notes.list(&pass.position, &pass.text(), message);
         }
         for line in lines() {
-            let (name, value) = (line.arg(0).to_ascii_lowercase(), line.arg(1));
+            let name = line.arg(0).to_ascii_lowercase();
+            let value = line.arg(1);
             let fixed = match value {
                 "$scheme" => Some(site.scheme().to_owned()),
                 "$server_port" => Some(site.port.to_string()),
                 "$https" => Some(if site.is_tls { "on" } else { "" }.to_owned()),
                 _ => (!value.contains('$')).then(|| value.to_owned()),
             };
-            let is_same = SAME_HEADERS.iter().any(|(known, values)| *known == name && values.contains(&value))
-                || name == "x-forwarded-proto" && value == site.scheme()
-                || !name.starts_with("x-forwarded-")
-                    && value.eq_ignore_ascii_case(&format!("$http_{}", name.replace('-', "_")));
-            if is_same {
+
+            if is_sent_anyway(&name, value, site) {
                 plan.notes.skip(&format!("{} {name}", line.name), "scrimp sends this header itself");
             } else if let Err(message) = keys.set_request_header(line.arg(0), fixed.as_deref()) {
                 plan.notes.list(&line.position, &line.text(), message);
@@ -183,10 +177,27 @@ impl<'a> Scope<'a> {
     }
 }
 
-/// Translates the directives that belong to the whole balancer. Returns whether this is one of them. `is_local` says
-/// whether it is in a server or location.
+/// Whether scrimp sends a request header with this value even without a setting. `name` is in lower case.
+fn is_sent_anyway(name: &str, value: &str, site: &Site) -> bool {
+    let is_own = SAME_HEADERS.iter().any(|(known, values)| *known == name && values.contains(&value));
+    let is_scheme = name == "x-forwarded-proto" && value == site.scheme();
+    let repeats_client = value.eq_ignore_ascii_case(&format!("$http_{}", name.replace('-', "_")));
+    is_own || is_scheme || (repeats_client && !name.starts_with("x-forwarded-"))
+}
+
+/// Whether an `error_page` serves a local path, and only for 5xx statuses.
+fn is_page_for_server_errors(error_page: &Directive) -> bool {
+    let Some((page, statuses)) = error_page.args.split_last() else { return false };
+    page.starts_with('/') && statuses.iter().all(|status| status.starts_with('5'))
+}
+
+/// Translates a directive that becomes a setting of the whole balancer. Returns `false` for any other directive.
+/// `is_local` says whether the directive is in a server or location.
 pub(super) fn global(directive: &Directive, is_local: bool, plan: &mut Plan) -> bool {
-    let (position, text, value) = (&directive.position, directive.text(), directive.arg(0));
+    let position = &directive.position;
+    let text = directive.text();
+    let value = directive.arg(0);
+
     let timeouts = [
         ("proxy_connect_timeout", "connect"),
         ("grpc_connect_timeout", "connect"),
@@ -201,32 +212,42 @@ pub(super) fn global(directive: &Directive, is_local: bool, plan: &mut Plan) -> 
     }
     match directive.name.as_str() {
         "proxy_send_timeout" | "grpc_send_timeout" => {
-            plan.notes.advise(
-                position,
-                &text,
-                "this is not copied: scrimp has no timeout of its own for sending to a backend",
-            );
+            let message = "this is not copied: scrimp has no timeout of its own for sending to a backend";
+            plan.notes.advise(position, &text, message);
         }
-        "large_client_header_buffers" => {
-            let line = size(directive.arg(1)).unwrap_or(8192);
-            let all = line.saturating_mul(value.parse().unwrap_or(4));
-            if is_local || line < 256 || !(1024..=1 << 20).contains(&all) {
-                plan.notes.advise(
-                    position,
-                    &text,
-                    "this became lb.limits, which hold for all applications and are at most 1MiB",
-                );
-            }
-            let clamp = |bytes: u64, least| Setting::Number(bytes.clamp(least, 1 << 20));
-            plan.set(position, &text, "lb.limits", "header-bytes", clamp(all.max(line), 1024));
-            plan.set(position, &text, "lb.limits", "target-bytes", clamp(line, 256));
-        }
+        "large_client_header_buffers" => header_limits(directive, is_local, plan),
         "proxy_ssl_trusted_certificate" if value.starts_with('/') => {
             plan.set(position, &text, "lb.backend-tls", "ca", Setting::Text(value.to_owned()));
         }
         _ => return false,
     }
     true
+}
+
+/// Translates `large_client_header_buffers NUMBER SIZE` into `lb.limits`. `is_local` says whether the directive is in a
+/// server or location.
+fn header_limits(directive: &Directive, is_local: bool, plan: &mut Plan) {
+    const DEFAULT_BUFFERS: u64 = 4;
+    const DEFAULT_BUFFER_BYTES: u64 = 8192;
+    const HEADER_BYTES_MIN: u64 = 1024;
+    const TARGET_BYTES_MIN: u64 = 256;
+    const BYTES_MAX: u64 = 1 << 20;
+
+    // In nginx, the request line must fit into one buffer, and all headers into all buffers.
+    let line_bytes = size(directive.arg(1)).unwrap_or(DEFAULT_BUFFER_BYTES);
+    let total_bytes = line_bytes.saturating_mul(directive.arg(0).parse().unwrap_or(DEFAULT_BUFFERS));
+
+    let position = &directive.position;
+    let text = directive.text();
+    let is_in_range = line_bytes >= TARGET_BYTES_MIN && (HEADER_BYTES_MIN..=BYTES_MAX).contains(&total_bytes);
+    if is_local || !is_in_range {
+        let message = "this became lb.limits, which hold for all applications and are at most 1MiB";
+        plan.notes.advise(position, &text, message);
+    }
+
+    let clamp = |bytes: u64, least| Setting::Number(bytes.clamp(least, BYTES_MAX));
+    plan.set(position, &text, "lb.limits", "header-bytes", clamp(total_bytes.max(line_bytes), HEADER_BYTES_MIN));
+    plan.set(position, &text, "lb.limits", "target-bytes", clamp(line_bytes, TARGET_BYTES_MIN));
 }
 
 /// Adds the network of a `set_real_ip_from` to `lb.trusted-proxies`.
@@ -247,8 +268,12 @@ fn trust(directive: &Directive, plan: &mut Plan) {
 
 /// Parses a duration of nginx: `60`, `90s`, `1h 30m`.
 pub(super) fn duration(text: &str) -> Option<Duration> {
-    let mut total = Duration::ZERO;
     let mut rest = text.trim();
+    if rest.is_empty() {
+        return None;
+    }
+
+    let mut total = Duration::ZERO;
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
         let number: u32 = rest[..digits].parse().ok()?;
@@ -268,7 +293,7 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
         total = total.checked_add(unit.checked_mul(number)?)?;
         rest = after[letters..].trim_start();
     }
-    Some(total).filter(|_| !text.trim().is_empty())
+    Some(total)
 }
 
 /// Parses a size of nginx: `8192`, `8k`, `1m`, `2g`.

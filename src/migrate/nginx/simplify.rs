@@ -37,13 +37,14 @@ fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mu
     let is_server = owner.name == "server";
     let Some(inner) = &mut owner.block else { return };
     file_conditions(inner, notes);
-    for location in inner.extract_if(.., |one| is_for_certbot(one)) {
-        let message = "certbot cannot answer here any more: before the certificate expires, remove [[lb.certificate]] and [lb.https]";
+    for location in inner.extract_if(.., |directive| is_for_certbot(directive)) {
+        let message = "certbot's challenges no longer work here: before the certificate expires, remove [[lb.certificate]] and [lb.https]";
         notes.advise(&location.position, &location.text(), message);
     }
     let mut known = outer.to_vec();
-    let always_run = inner.iter().take_while(|one| !may_break(one));
-    known.extend(always_run.filter(|one| one.name == "set").map(|one| one.arg(0).to_owned()));
+    let always_run = inner.iter().take_while(|directive| !may_break(directive));
+    known.extend(always_run.filter(|directive| directive.name == "set").map(|set| set.arg(0).to_owned()));
+
     for directive in inner.iter_mut() {
         match (directive.name.as_str(), directive.args.first_mut()) {
             ("proxy_pass" | "grpc_pass", Some(url)) => {
@@ -79,8 +80,14 @@ fn plain_url(url: &str, all: &[Assignment], known: &[String]) -> Option<String> 
         let (name, rest) =
             piece.strip_prefix('{').map_or_else(|| Some(piece.split_at(end)), |piece| piece.split_once('}'))?;
         let name = format!("${name}");
-        let values: Vec<&str> = all.iter().filter(|one| one.name == name).map(|one| one.value.as_str()).collect();
-        let first = *values.first().filter(|_| known.contains(&name))?;
+
+        if !known.contains(&name) {
+            return None;
+        }
+
+        // The variable must have one constant value, or stand at the end of the URL and hold only the client's query.
+        let values: Vec<&str> = all.iter().filter(|set| set.name == name).map(|set| set.value.as_str()).collect();
+        let first = *values.first()?;
         if values.iter().all(|value| *value == first && !value.contains('$')) {
             plain += first;
         } else if !rest.is_empty() || !values.iter().all(|value| ["", "?$query_string", "?$args"].contains(value)) {
@@ -97,38 +104,44 @@ fn plain_url(url: &str, all: &[Assignment], known: &[String]) -> Option<String> 
 fn is_for_certbot(location: &Directive) -> bool {
     const USUAL: [&str; 9] =
         ["access_log", "alias", "allow", "auth_basic", "default_type", "log_not_found", "root", "satisfy", "try_files"];
-    let has_only = |names: &[&str]| location.inner().iter().all(|one| names.contains(&one.name.as_str()));
+
+    let has_only = |names: &[&str]| location.inner().iter().all(|directive| names.contains(&directive.name.as_str()));
     let text = if location.name == "location" { location.text().replace('\\', "") } else { String::new() };
+    let text = text.trim_end_matches('/');
     let is_open = location.find("auth_basic").is_none_or(|login| login.arg(0) == "off");
-    let has_files = text.trim_end_matches('/').ends_with("/.well-known/acme-challenge") && has_only(&USUAL) && is_open;
-    has_files
-        || text.trim_end_matches('/').ends_with("/.well-known") && has_only(&["allow"]) && !location.inner().is_empty()
+
+    let serves_challenges = text.ends_with("/.well-known/acme-challenge") && has_only(&USUAL) && is_open;
+    let only_allows_challenges = text.ends_with("/.well-known") && has_only(&["allow"]) && !location.inner().is_empty();
+    serves_challenges || only_allows_challenges
 }
 
 /// Removes each `if` that only serves a file because it exists, and lifts `proxy_pass` out of one for missing files.
 fn file_conditions(block: &mut Vec<Directive>, notes: &mut Notes) {
-    let tests = |one: &Directive, tests: [&str; 2], file: &str| {
-        one.name == "if"
-            && matches!(condition(one)[..], [test, name] if tests.contains(&test) && name.starts_with(file))
+    let tests_file = |step: &Directive, operators: [&str; 2], file: &str| {
+        step.name == "if"
+            && matches!(condition(step)[..], [operator, name] if operators.contains(&operator) && name.starts_with(file))
     };
-    let has_only = |one: &Directive, name: &str| one.inner().iter().all(|one| one.name == name || one.name == "break");
-    let is_fallback = |one: &Directive| tests(one, ["!-f", "!-e"], "$request_filename") && has_only(one, "proxy_pass");
-    let is_pass = |one: &&Directive| one.name == "proxy_pass";
-    if !block.iter().any(|one| is_pass(&one))
-        && let Some(condition) = block.iter_mut().find(|one| is_fallback(one))
-        && let Some(pass) = condition.inner().iter().find(is_pass).cloned()
+    let has_only =
+        |step: &Directive, name: &str| step.inner().iter().all(|inner| inner.name == name || inner.name == "break");
+
+    let is_fallback =
+        |step: &Directive| tests_file(step, ["!-f", "!-e"], "$request_filename") && has_only(step, "proxy_pass");
+    if !block.iter().any(|directive| directive.name == "proxy_pass")
+        && let Some(condition) = block.iter_mut().find(|step| is_fallback(step))
+        && let Some(pass) = condition.find("proxy_pass").cloned()
     {
         notes.list(&condition.position, &condition.text(), FILES_FIRST);
         *condition = pass;
-        block.retain(|one| !(tests(one, ["-f", "-e"], "$request_filename") && has_only(one, "rewrite")));
+        block.retain(|step| !(tests_file(step, ["-f", "-e"], "$request_filename") && has_only(step, "rewrite")));
     }
-    block.retain(|one| {
-        let is_maintenance = tests(one, ["-f", "-e"], "$document_root/")
-            && one.text().contains("maintenance")
-            && one.text().matches('$').count() == 1;
+
+    block.retain(|step| {
+        let is_maintenance = tests_file(step, ["-f", "-e"], "$document_root/")
+            && step.text().contains("maintenance")
+            && step.text().matches('$').count() == 1;
         if is_maintenance {
             let message = "scrimp looks for no such file: stop the application instead, and set lb.error-page";
-            notes.list(&one.position, &one.text(), message);
+            notes.list(&step.position, &step.text(), message);
         }
         !is_maintenance
     });

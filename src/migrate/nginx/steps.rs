@@ -14,6 +14,19 @@ use crate::site::Site;
 
 const NO_CONDITION: &str = "scrimp's rules depend only on host, path and method";
 
+/// Marks the position in a URL at which a part of the client's path begins.
+const PATH: char = '\u{1}';
+
+/// The effect of a `rewrite` on one request.
+enum Rewrite {
+    /// The regular expression does not match the path.
+    NoMatch,
+    /// The replacement, with `$1` filled in.
+    To(String),
+    /// The regular expression, or its use of `$1`, is not understood.
+    Unknown,
+}
+
 /// One request on its way through a server.
 #[derive(Clone)]
 pub(super) struct Visit<'v> {
@@ -43,7 +56,7 @@ fn compared(operator: &str, value: &str) -> Option<Vec<String>> {
         "~" => Pattern::regex(value, false)
             .globs
             .into_iter()
-            .map(|one| (one.end == End::Here).then_some(one.start))
+            .map(|glob| (glob.end == End::Here).then_some(glob.start))
             .collect(),
         _ => None,
     }
@@ -66,14 +79,25 @@ pub(super) fn mention(block: &Directive, mentions: &mut Mentions) {
 
 /// Divides the hosts of a server into groups that no `if` tells apart.
 pub(super) fn host_groups(server: &Directive, domains: &[DomainPattern]) -> Vec<Vec<DomainPattern>> {
-    fn is_compared(block: &Directive, host: &str) -> bool {
-        let names_it = |one: &Directive| matches!(condition(one)[..], [_, operator, value] if compared(operator, value).is_some_and(|all| all.iter().any(|name| name == host)));
-        block.inner().iter().any(|one| one.name == "if" && names_it(one) || is_compared(one, host))
+    let (compared, others): (Vec<_>, Vec<_>) =
+        domains.iter().cloned().partition(|domain| is_compared(server, &domain.to_string()));
+
+    // A server without hosts needs one empty group, which stands for any host.
+    let mut groups = Vec::new();
+    if !others.is_empty() || domains.is_empty() {
+        groups.push(others);
     }
-    let (named, others): (Vec<_>, Vec<_>) =
-        domains.iter().cloned().partition(|one| is_compared(server, &one.to_string()));
-    let others = (named.is_empty() || !others.is_empty()).then_some(others);
-    others.into_iter().chain(named.into_iter().map(|one| vec![one])).collect()
+    groups.extend(compared.into_iter().map(|domain| vec![domain]));
+    groups
+}
+
+/// Whether any `if` within `block` compares a variable with `host`.
+fn is_compared(block: &Directive, host: &str) -> bool {
+    let mentions_host = |step: &Directive| {
+        let [_, operator, value] = condition(step)[..] else { return false };
+        compared(operator, value).is_some_and(|names| names.iter().any(|name| name == host))
+    };
+    block.inner().iter().any(|inner| (inner.name == "if" && mentions_host(inner)) || is_compared(inner, host))
 }
 
 impl Visit<'_> {
@@ -82,25 +106,20 @@ impl Visit<'_> {
         for step in block.inner() {
             let unknown = |reason| Some(Handling::unknown(step.line(), reason));
             let has_only = |names: &[&str]| {
-                step.inner().iter().all(|one| names.contains(&one.name.as_str()) && one.arg(0) != "$args")
+                step.inner().iter().all(|inner| names.contains(&inner.name.as_str()) && inner.arg(0) != "$args")
             };
             match step.name.as_str() {
                 "break" => break,
-                "return" => return Some(self.answer(step, scope, plan)),
-                "rewrite" => match (self.rewritten(step), step.arg(2)) {
-                    (Some(None), _) => {}
-                    (Some(Some(to)), flag) if ["permanent", "redirect"].contains(&flag) || to.contains("://") => {
-                        // The query follows, unless the address ends with a question mark.
+                "return" => return Some(self.respond(step, scope, plan)),
+                "rewrite" => match (self.rewrite(step), step.arg(2)) {
+                    (Rewrite::NoMatch, _) => {}
+                    (Rewrite::To(to), flag) if ["permanent", "redirect"].contains(&flag) || to.contains("://") => {
+                        // nginx appends the client's query, unless the replacement ends with a question mark.
                         let to = to.strip_suffix('?').map_or_else(|| format!("{to}$is_args$args"), str::to_owned);
-                        return Some(self.redirect(
-                            step,
-                            if flag == "permanent" { 301 } else { 302 },
-                            &to,
-                            scope,
-                            plan,
-                        ));
+                        let status = if flag == "permanent" { 301 } else { 302 };
+                        return Some(self.redirect(step, status, &to, scope, plan));
                     }
-                    (Some(Some(to)), "break") if block.name == "location" && !to.contains(['$', '?']) => {
+                    (Rewrite::To(to), "break") if block.name == "location" && !to.contains(['$', '?']) => {
                         self.path = to.replace(PATH, "");
                         break;
                     }
@@ -115,11 +134,8 @@ impl Visit<'_> {
                         return self.clone().run(step, &inner, plan).or_else(|| unknown(NO_CONDITION));
                     }
                     _ if has_only(&["set", "add_header", "expires", "access_log", "gzip"]) => {
-                        plan.notes.weaken(
-                            &step.position,
-                            &step.text(),
-                            "scrimp cannot follow this condition, so it is left out",
-                        );
+                        let message = "scrimp cannot follow this condition, so it is left out";
+                        plan.notes.weaken(&step.position, &step.text(), message);
                     }
                     _ => return unknown(NO_CONDITION),
                 },
@@ -137,8 +153,10 @@ impl Visit<'_> {
             [variable, operator, value] => (variable, operator, value),
             _ => return None,
         };
-        let (site, values) = (self.site, compared(operator, value)?);
-        let own = match variable {
+        let values = compared(operator, value)?;
+
+        let site = self.site;
+        let actual = match variable {
             "$scheme" => site.scheme().to_owned(),
             "$http_x_forwarded_proto" => {
                 plan.notes.list(&step.position, &step.text(), "scrimp reads this header only from lb.trusted-proxies");
@@ -155,63 +173,87 @@ impl Visit<'_> {
             }
             _ => return None,
         };
-        Some(values.contains(&own) != operator.starts_with('!'))
+        Some(values.contains(&actual) != operator.starts_with('!'))
     }
 
-    /// Returns the replacement of a `rewrite` with its `$1`, or `Some(None)` if it does not match. `None` if that is not known.
-    #[allow(clippy::option_option, reason = "both layers are documented")]
-    fn rewritten(&self, step: &Directive) -> Option<Option<String>> {
-        let (regex, to) = (step.arg(0), step.arg(1));
-        if !Pattern::regex(regex, false).matches(&self.path)? {
-            return Some(None);
+    /// Returns the effect of a `rewrite` directive on this request.
+    fn rewrite(&self, step: &Directive) -> Rewrite {
+        let regex = step.arg(0);
+        let to = step.arg(1);
+
+        match Pattern::regex(regex, false).matches(&self.path) {
+            None => Rewrite::Unknown,
+            Some(false) => Rewrite::NoMatch,
+            Some(true) if !to.contains("$1") => Rewrite::To(to.to_owned()),
+            Some(true) => match self.captured(regex) {
+                Some(rest) => Rewrite::To(to.replace("$1", &format!("{PATH}{rest}"))),
+                None => Rewrite::Unknown,
+            },
         }
-        if !to.contains("$1") {
-            return Some(Some(to.to_owned()));
-        }
-        // Only a last group for the rest of the path, behind a plain text.
+    }
+
+    /// Returns the part of the path that `regex` captures as `$1`. Returns `None` unless `regex` is a literal prefix
+    /// followed by one group for the rest of the path, such as `^/a/(.*)$`.
+    fn captured(&self, regex: &str) -> Option<&str> {
         let (start, group) =
             regex.trim_end_matches('$').split_once('(').filter(|(_, group)| [".*)", "/.*)"].contains(group))?;
-        let starts = Pattern::regex(&format!("^{}$", start.trim_start_matches('^')), false).globs;
         let is_anchored = regex.starts_with('^') || start.is_empty();
+        if !is_anchored {
+            return None;
+        }
+
+        let prefixes = Pattern::regex(&format!("^{}$", start.trim_start_matches('^')), false).globs;
         let mut rests =
-            starts.iter().filter(|one| one.end == End::Here).filter_map(|one| self.path.strip_prefix(&one.start));
-        let rest = rests.find(|rest| is_anchored && (rest.starts_with('/') || !group.starts_with('/')))?;
-        Some(Some(to.replace("$1", &format!("{PATH}{rest}"))))
+            prefixes.iter().filter(|glob| glob.end == End::Here).filter_map(|glob| self.path.strip_prefix(&glob.start));
+        rests.find(|rest| rest.starts_with('/') || !group.starts_with('/'))
     }
 
     /// Returns the response of a `return`.
-    fn answer(&self, step: &Directive, scope: &Scope<'_>, plan: &mut Plan) -> Handling {
-        let (status, text) =
-            step.arg(0).parse::<u16>().map_or_else(|_| (302, step.arg(0)), |status| (status, step.arg(1)));
+    fn respond(&self, step: &Directive, scope: &Scope<'_>, plan: &mut Plan) -> Handling {
+        // `return URL` without a status is a redirect with 302.
+        let (status, text) = match step.arg(0).parse::<u16>() {
+            Ok(status) => (status, step.arg(1)),
+            Err(_) => (302, step.arg(0)),
+        };
         if [301, 302, 303, 307, 308].contains(&status) {
             return self.redirect(step, status, text, scope, plan);
         }
         let mut keys = own_keys(scope, plan);
-        let media_type = match self.path.rsplit('/').next().and_then(|name| name.rsplit_once('.')) {
-            _ if text.is_empty() || status >= 400 || keys.sent_headers().any(|(name, _)| name == "content-type") => {
-                Some("text/plain")
+        let has_type = keys.sent_headers().any(|(name, _)| name == "content-type");
+        let needs_type = !text.is_empty() && status < 400 && !has_type;
+        if needs_type {
+            match self.media_type(scope).and_then(|media_type| header("Content-Type", media_type).ok()) {
+                Some(header) if header.value() == "text/plain" => {}
+                Some(header) => keys.set_header(header),
+                None => {
+                    let message = "this gets the type text/plain: set Content-Type in `headers`";
+                    plan.notes.list(&step.position, &step.text(), message);
+                }
             }
-            _ if scope.types.is_some() => None,
+        }
+
+        // A body with variables is not fixed. An error response can do without it, but any other response cannot.
+        let has_variable = text.contains('$');
+        if has_variable && status < 400 {
+            return Handling::unknown(step.line(), NO_FIXED_ANSWER);
+        }
+        let body = if has_variable || status == 204 { "" } else { text };
+        Handling::respond(step.line(), status, body, keys)
+    }
+
+    /// Returns the media type that nginx gives the body of a `return`, which depends on the extension of the request's
+    /// path. `None` if it is not known.
+    fn media_type<'s>(&self, scope: &Scope<'s>) -> Option<&'s str> {
+        if scope.types.is_some() {
+            return None;
+        }
+
+        match self.path.rsplit('/').next().and_then(|name| name.rsplit_once('.')) {
             Some((_, "txt")) => Some("text/plain"),
             Some((_, "html")) => Some("text/html"),
             Some((_, "json")) => Some("application/json"),
             Some((name, _)) if !name.is_empty() => None,
             _ => Some(scope.default_type.map_or("text/plain", |line| line.arg(0))),
-        };
-        match media_type.and_then(|one| header("Content-Type", one).ok()) {
-            Some(one) if one.value() == "text/plain" => {}
-            Some(one) => keys.set_header(one),
-            None => plan.notes.list(
-                &step.position,
-                &step.text(),
-                "this gets the type text/plain: set Content-Type in `headers`",
-            ),
-        }
-        match text.contains('$') {
-            true if status < 400 => Handling::unknown(step.line(), NO_FIXED_ANSWER),
-            has_variable => {
-                Handling::respond(step.line(), status, if has_variable || status == 204 { "" } else { text }, keys)
-            }
         }
     }
 
@@ -224,17 +266,18 @@ impl Visit<'_> {
         if has_path && !keeps_query {
             plan.notes.list(&step.position, &step.text(), "nginx dropped the query here, and scrimp keeps it");
         }
-        let (to, keys) = (to.replace(PATH, ""), own_keys(scope, plan));
-        match to.replace("$host", "").contains('$') {
-            true => Handling::unknown(step.line(), NO_FIXED_ANSWER),
-            false => Handling::redirect(step.line(), status, (&to, keeps_query || has_path), self.site.scheme(), keys),
+
+        let to = to.replace(PATH, "");
+        let keys = own_keys(scope, plan);
+        if to.replace("$host", "").contains('$') {
+            return Handling::unknown(step.line(), NO_FIXED_ANSWER);
         }
+        Handling::redirect(step.line(), status, (&to, keeps_query || has_path), self.site.scheme(), keys)
     }
 }
 
-/// Marks the place in an address at which a part of the client's path begins.
-const PATH: char = '\u{1}';
-
+/// Returns the values for a response of `return` or `rewrite`, which nginx sends before it checks addresses and
+/// passwords.
 fn own_keys(scope: &Scope<'_>, plan: &mut Plan) -> Keys {
     scope.values.open_keys(plan).for_own_response()
 }

@@ -34,10 +34,13 @@ pub(super) fn upstream(
         name: if all.contains_key(target) { target.to_owned() } else { String::new() },
         ..Upstream::new(protocol)
     };
-    let addresses: Vec<&str> = all.get(target).map_or_else(
-        || vec![target],
-        |block| block.inner().iter().filter(|one| one.name == "server").map(|one| one.arg(0)).collect(),
-    );
+
+    let addresses: Vec<&str> = match all.get(target) {
+        Some(block) => {
+            block.inner().iter().filter(|inner| inner.name == "server").map(|server| server.arg(0)).collect()
+        }
+        None => vec![target],
+    };
     if let ([address], Transport::Http) = (addresses.as_slice(), protocol.transport())
         && let Some(local) = address.strip_prefix("unix:").and_then(|path| upstream.clone().at_socket(path))
     {
@@ -58,8 +61,10 @@ pub(super) fn upstream(
 
 fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Plan) {
     for directive in block.inner() {
-        let (position, text) = (&directive.position, directive.text());
-        let argument = |text: &str| directive.args.iter().any(|argument| argument == text);
+        let position = &directive.position;
+        let text = directive.text();
+        let has_argument = |word: &str| directive.args.iter().any(|argument| argument == word);
+
         let policy = match directive.name.as_str() {
             "server" => {
                 upstream.backends.extend(server(directive, port, plan));
@@ -68,7 +73,7 @@ fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Pl
             "least_conn" => PolicyName::LeastConnections,
             "ip_hash" => PolicyName::Hash,
             "hash" if ["$remote_addr", "$binary_remote_addr"].contains(&directive.arg(0)) => PolicyName::Hash,
-            "random" if argument("two") => PolicyName::TwoChoices,
+            "random" if has_argument("two") => PolicyName::TwoChoices,
             "random" => PolicyName::Random,
             "sticky" | "sticky_cookie_insert" => {
                 plan.notes.advise(position, &text, crate::backend::OWN_COOKIE);
@@ -84,7 +89,7 @@ fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Pl
                 PolicyName::Hash
             }
             _ => {
-                super::directives::known(directive, plan);
+                super::directives::report_untranslated(directive, plan);
                 continue;
             }
         };
@@ -94,7 +99,9 @@ fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Pl
 
 /// Returns one member of an upstream. Returns `None` for those that scrimp should not use.
 fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend> {
-    let (position, text) = (&directive.position, directive.text());
+    let position = &directive.position;
+    let text = directive.text();
+
     let mut weight = 1;
     for argument in directive.args.iter().skip(1) {
         match argument.split_once('=').unwrap_or((argument, "")) {
