@@ -25,11 +25,12 @@ use super::plan::{Plan, Setting};
 use super::site::Site;
 use super::{Disk, Input, MigrateError};
 
-/// The defaults that differ, with those of nginx in parentheses. The manual of nginx has their values.
+/// The message about the defaults that differ, with nginx's in parentheses. nginx's values are from its manual.
 const DEFAULTS: &str = "unless set, scrimp waits 2 s for a connection to a backend (nginx: 60 s), 10 s for a request's header \
     (60 s), 30 s for a client that pauses (60 s), 1 h for a response that pauses (60 s), and 1 h or 30 s on an idle TCP or UDP \
     connection (10 min), and it buffers 1GiB of uploads: see [lb.timeouts] and [lb.temporary-files] in settings.md";
 
+/// Adds the sites and settings of nginx's configuration to `plan`. Fails if the input is malformed or not nginx's.
 pub(super) fn read(inputs: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
     let top_level = include::expand(inputs, disk, &mut plan.notes)?;
     let is_nginx =
@@ -58,6 +59,7 @@ pub(super) fn read(inputs: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result
 
     let addresses = Addresses::of(http.iter().chain(&stream).filter(|directive| directive.name == "server"));
     addresses.bind(plan);
+
     read_http(&http, &addresses, disk, plan);
     stream::read(&stream, &addresses, plan);
     Ok(())
@@ -69,6 +71,8 @@ fn read_http(block: &[Directive], addresses: &Addresses, disk: &dyn Disk, plan: 
     let is_own = |name: &str| matches!(name, "server" | "upstream" | "ssl_certificate" | "ssl_certificate_key");
     let scope = Scope::new(&definitions).enter(block, "", plan, is_own);
     certificates(block, plan);
+
+    // Each server inherits the lines that `http` has lost (`notes.weaker`), but not those of the previous server.
     let servers: Vec<&Directive> = block.iter().filter(|directive| directive.name == "server").collect();
     let defaults = Defaults::of(&servers);
     let inherited = plan.notes.weaker.len();
@@ -92,7 +96,7 @@ struct Server<'a, 'd> {
     upstreams: &'a Upstreams<'d>,
     addresses: &'a Addresses,
     defaults: &'a Defaults,
-    /// Its position among the servers.
+    /// The index of this server among those of `http`, which identifies it in `defaults`.
     index: usize,
     plan: &'a mut Plan,
 }
@@ -120,7 +124,9 @@ impl Server<'_, '_> {
                 self.plan.add_site(site);
             }
         }
-        // Its protections also hold for the hosts and addresses of this server that scrimp does not serve.
+
+        // Add unserved sites for the host patterns and addresses of this server that scrimp does not support. They keep
+        // the applications of other servers from exposing what this server protects there.
         for listen in listens(block).iter().filter(|listen| !listen.ip.is_some_and(|ip| ip.is_loopback())) {
             let is_left_out = listen.ip.is_some() && !ports.iter().any(|(port, _)| *port == listen.port);
 
@@ -155,7 +161,9 @@ impl Server<'_, '_> {
         let block = server.inner();
         let is_tls = block.iter().any(|directive| directive.name == "ssl" && directive.arg(0) == "on");
         let mut listens = self.addresses.ports(block, self.plan);
-        // An application without domains gets all unknown hosts, as only the default server did.
+
+        // Drop the ports at which this server has no hosts and is not the default. An application without domains would
+        // get all unknown hosts there, which nginx gave only to the default server.
         let is_hidden = |listen: &&Listen| domains.is_empty() && !self.defaults.is_default(self.index, listen);
         let hidden: Vec<Port> = listens.iter().filter(is_hidden).map(|listen| listen.port).collect();
         if !hidden.is_empty() {
@@ -169,18 +177,21 @@ impl Server<'_, '_> {
             listens.iter().map(|listen| (listen.port, listen.is_tls || is_tls)).collect();
         ports.sort_unstable();
         ports.dedup_by_key(|(port, _)| *port);
+
         for listen in listens.iter().filter(|listen| listen.has_proxy_protocol) {
             self.expect_proxy_protocol(server, listen.port);
         }
         ports
     }
 
+    /// Adds `port` to `lb.proxy-protocol`. Without trusted proxies, it only adds a note.
     fn expect_proxy_protocol(&mut self, server: &Directive, port: Port) {
         let table = self.plan.settings.entry("lb").or_default();
         if !table.contains_key("trusted-proxies") {
             let message = "add the proxies in front to lb.trusted-proxies, and this port to lb.proxy-protocol";
             return self.plan.notes.list(&server.position, &format!("listen {port} proxy_protocol"), message);
         }
+
         let ports = table.entry("proxy-protocol").or_insert_with(|| Setting::Texts(Vec::new()));
         if let Setting::Texts(ports) = ports {
             ports.push(port.to_string());
@@ -188,7 +199,8 @@ impl Server<'_, '_> {
         }
     }
 
-    /// Returns the hosts, and whether there are more in patterns that scrimp does not know. Empty means any host.
+    /// Returns the hosts of `server_name`, and whether it also has patterns that scrimp does not support. An empty list
+    /// means any host.
     fn domains(&mut self, block: &[Directive]) -> (Vec<DomainPattern>, bool) {
         let mut domains = Vec::new();
         let mut has_patterns = false;

@@ -1,6 +1,6 @@
-//! The directives of nginx that are known to be harmless. Any other one counts as protection, so add a name here only
-//! if no argument can make it refuse a request, or hide a path of the application. Add it to `UNNEEDED` only if no argument
-//! can make it change an answer.
+//! The directives of nginx that are known to be harmless. Any other directive counts as access control. So add a name
+//! here only if no argument can make it refuse a request, or hide a path of the application. Add it to `UNNEEDED` only
+//! if no argument can make it change a response.
 
 use super::parse::Directive;
 use crate::notes::{Notes, UNKNOWN};
@@ -9,7 +9,8 @@ use crate::plan::Plan;
 pub(super) const BY_ITSELF: &str = "scrimp does this by itself";
 pub(super) const NO_CHANGES: &str = "scrimp changes only fixed headers of responses: let the application do this";
 
-/// Directives that the other files translate. `allow` alone refuses no client, and `satisfy` only combines others.
+/// Harmless directives that other files of this module translate. `allow` is harmless because it refuses no client by
+/// itself, and `satisfy` because it only combines other checks.
 const TRANSLATED: &str = "access_log add_header allow auth_basic_user_file brotli client_body_timeout client_header_timeout \
     client_max_body_size expires grpc_hide_header grpc_set_header proxy_set_header proxy_ssl_verify grpc_ssl_verify \
     limit_req proxy_hide_header \
@@ -19,7 +20,7 @@ const TRANSLATED: &str = "access_log add_header allow auth_basic_user_file brotl
     satisfy send_timeout alias root index types default_type autoindex real_ip_recursive server server_name set_real_ip_from ssl ssl_certificate ssl_certificate_key ssl_preread \
     zstd";
 
-/// Harmless directives without a remedy of their own. A name that ends with `_` stands for all that begin with it.
+/// Harmless directives that have no message of their own. A name that ends with `_` stands for all that begin with it.
 const OTHERS: &str = "add_header_inherit aio_write brotli_ charset_map fastcgi_ geoip_ \
     geoip2 grpc_buffer_size grpc_next_upstream grpc_socket_keepalive grpc_ssl_ gzip_ http2_ http3 http3_ \
     ignore_invalid_headers limit_conn_ limit_req_ open_log_file_cache proxy_bind proxy_cache_ \
@@ -27,11 +28,12 @@ const OTHERS: &str = "add_header_inherit aio_write brotli_ charset_map fastcgi_ 
     read_ahead scgi_ send_lowat sendfile_max_chunk slice source_charset ssl_handshake_timeout ssl_password_file \
     ssl_stapling_ sub_filter_ timer_resolution underscores_in_headers uwsgi_ worker_ zstd_";
 
-/// Harmless directives without which a site is weaker.
+/// Directives that refuse no request, but set limits or headers. A site that loses one is listed as weaker in the
+/// summary.
 const SAFEGUARDS: &str = "limit_conn limit_rate more_clear_headers more_set_headers proxy_cookie_ proxy_download_rate \
     proxy_limit_rate proxy_ssl_crl proxy_upload_rate";
 
-/// Access control that `off` ends for a block.
+/// Access control directives whose argument `off` disables them for a block.
 const SWITCHES: &str = "disable_symlinks auth_basic auth_digest auth_jwt auth_ldap auth_pam auth_request modsecurity ssl_reject_handshake \
     ssl_verify_client";
 
@@ -85,7 +87,7 @@ const UNNEEDED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Unsupported directives, grouped by remedy.
+/// Unsupported directives, grouped by the message that says what to do instead.
 const LISTED: &[(&str, &str)] = &[
     (
         "the application gets all requests. The key `cache` has other rules: see guides/cache.md",
@@ -118,24 +120,24 @@ const LISTED: &[(&str, &str)] = &[
     ),
 ];
 
-/// Whether a list of names has this one.
+/// Whether `name` is in `list`, which is separated by spaces. An entry that ends with `_` matches as a prefix.
 fn has(list: &str, name: &str) -> bool {
     list.split_whitespace().any(|known| known == name || (known.ends_with('_') && name.starts_with(known)))
 }
 
-/// Returns the text of the group that has this name.
+/// Returns the message of the group in `table` that has the directive `name`.
 fn find(table: &[(&'static str, &str)], name: &str) -> Option<&'static str> {
     table.iter().find(|(_, names)| has(names, name)).map(|(text, _)| *text)
 }
 
-/// Whether a directive has the value that it has without this line, and that scrimp has too.
+/// Whether a directive only repeats a default of nginx that matches scrimp's behavior.
 fn is_default(directive: &Directive) -> bool {
     const ON: [&str; 4] =
         ["ignore_invalid_headers", "merge_slashes", "proxy_pass_request_body", "proxy_pass_request_headers"];
     directive.args == ["on"] && ON.contains(&directive.name.as_str())
 }
 
-/// Whether a directive ends access control that its block inherits: `auth_basic off`.
+/// Whether a directive disables access control that its block inherits, as `auth_basic off` does.
 pub(super) fn is_switched_off(directive: &Directive) -> bool {
     directive.args == ["off"] && has(SWITCHES, &directive.name)
 }
@@ -167,6 +169,7 @@ pub(super) fn report_untranslated(directive: &Directive, plan: &mut Plan) {
         _ if has(SWITCHES, name) => return,
         _ => UNKNOWN,
     };
+
     let report = if has(SAFEGUARDS, name) { Notes::weaken } else { Notes::list };
     report(&mut plan.notes, &directive.position, &directive.text(), message);
 }
@@ -181,6 +184,7 @@ mod tests {
             [UNNEEDED, LISTED].concat().iter().flat_map(|(_, names)| names.split_whitespace()).collect();
         names.extend([TRANSLATED, OTHERS, SWITCHES].iter().flat_map(|list| list.split_whitespace()));
         names.sort_unstable();
+
         let twice: Vec<_> = names.windows(2).filter(|pair| pair[0] == pair[1]).collect();
         assert!(twice.is_empty(), "{twice:?}");
     }

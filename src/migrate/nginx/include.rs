@@ -1,4 +1,5 @@
-//! Replaces each `include` by the directives of its files: those among the inputs, or else those on the disk.
+//! Replaces each `include` by the directives of its files. It looks for these among the inputs first, and then on the
+//! disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -9,11 +10,13 @@ use super::parse::{DEPTH_MAX, Directive, parse};
 use crate::notes::{Notes, SourceLine, shown};
 use crate::{Disk, Input, MigrateError};
 
-/// `nginx -T` writes this, a path and a colon before each file.
+/// The start of the line that `nginx -T` prints before each file. The path and a colon follow.
 const FILE_MARK: &str = "# configuration file ";
-/// Maximum number of directives after includes were replaced.
+
+/// Maximum number of directives after all includes are expanded.
 const DIRECTIVES_MAX: usize = 200_000;
-/// The files of nginx's packages and of certbot. They refuse no request, so they may be missing.
+
+/// Standard files of nginx's packages and of certbot. They are known to refuse no request, so a missing one is ignored.
 const STANDARD_FILES: [&str; 7] = [
     "mime.types",
     "proxy_params",
@@ -24,7 +27,8 @@ const STANDARD_FILES: [&str; 7] = [
     "options-ssl-nginx.conf",
 ];
 
-/// Parses all inputs and expands each `include`. One whose files cannot be read stays, and counts as protection.
+/// Parses all inputs and expands each `include`. An `include` whose files cannot be read stays in the result, where it
+/// counts as access control.
 pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Result<Vec<Directive>, MigrateError> {
     let mut files = BTreeMap::new();
     let mut roots = Vec::new();
@@ -32,6 +36,7 @@ pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Re
         let dump = split_dump(text);
         let is_dump = dump.is_some();
         let parts = dump.unwrap_or_else(|| vec![(Arc::clone(name), text.as_str())]);
+
         for (at, (file, text)) in parts.into_iter().enumerate() {
             let directives: Rc<[Directive]> = parse(&file, text)?.into();
             if at == 0 {
@@ -56,10 +61,12 @@ pub(super) fn expand(inputs: &[Input], disk: &dyn Disk, notes: &mut Notes) -> Re
         includes.is_dump = is_dump;
         expanded.push((file, includes.replace(&directives, 0)?));
     }
+
+    // Skip an input that another one includes, or its directives would appear twice.
     Ok(expanded.into_iter().filter(|(file, _)| !includes.included.contains(file)).flat_map(|(_, all)| all).collect())
 }
 
-/// Splits the output of `nginx -T` into its files. Returns `None` for any other text.
+/// Splits the output of `nginx -T` into its files, each with name and content. Returns `None` for any other input.
 fn split_dump(text: &str) -> Option<Vec<(Arc<str>, &str)>> {
     // Each entry has the name of a file, and the byte offsets at which its content begins and ends.
     let mut files: Vec<(&str, usize, usize)> = Vec::new();
@@ -71,17 +78,19 @@ fn split_dump(text: &str) -> Option<Vec<(Arc<str>, &str)>> {
         match (name.filter(|name| name.starts_with(['/', '.'])), files.last_mut()) {
             (Some(name), _) => files.push((name, at, at)),
             (None, Some((_, _, end))) => *end = at,
-            // Messages of nginx precede the first file.
+            // In a dump, only nginx's own messages precede the first file. A directive there means that this is not
+            // a dump.
             (None, None) if line.trim_end().ends_with([';', '{', '}']) => return None,
             (None, None) => {}
         }
     }
+
     let file = |(name, start, end): &(&str, usize, usize)| (Arc::from(*name), &text[*start..*end]);
     (!files.is_empty()).then(|| files.iter().map(file).collect())
 }
 
-/// Returns the directory of `nginx.conf`, to which relative names refer. It is empty or ends with a slash. The file of
-/// one site is usually one level below it.
+/// Returns the directory of `nginx.conf`, to which relative includes refer. The result is empty or ends with a slash.
+/// If `file` is the file of one site, the parent directory is tried too, because that is where `nginx.conf` usually is.
 fn main_directory(file: &str, directives: &[Directive], disk: &dyn Disk) -> String {
     let own = file.rfind('/').map_or("", |slash| &file[..=slash]);
     let is_main = directives.iter().any(|directive| matches!(&*directive.name, "http" | "stream" | "events"));
@@ -93,19 +102,22 @@ fn main_directory(file: &str, directives: &[Directive], disk: &dyn Disk) -> Stri
 struct Includes<'a> {
     /// The inputs, and the files that were read from the disk.
     files: BTreeMap<Arc<str>, Rc<[Directive]>>,
-    /// The files that an `include` has named.
+    /// The files that some `include` refers to.
     included: BTreeSet<Arc<str>>,
     disk: &'a dyn Disk,
     notes: &'a mut Notes,
-    /// The beginning of relative names.
+    /// The directory to which relative includes refer.
     directory: String,
-    /// Whether the input is from `nginx -T`, which has all files that match a pattern.
+    /// Whether the input is from `nginx -T`. Such a dump has all included files, so patterns are not looked up on the
+    /// disk.
     is_dump: bool,
-    /// The number of directives that may still follow.
+    /// The number of directives that may still be expanded before `DIRECTIVES_MAX` is reached.
     budget: usize,
 }
 
 impl Includes<'_> {
+    /// Returns `directives` with each `include` expanded, recursively. Fails if the result is too large or too deeply
+    /// nested.
     fn replace(&mut self, directives: &[Directive], depth: usize) -> Result<Vec<Directive>, MigrateError> {
         let mut all = Vec::new();
         for directive in directives {
@@ -138,10 +150,12 @@ impl Includes<'_> {
             Ok(names) => names,
             Err(error) => return Ok(self.unreadable(position, &text, &error)),
         };
+
         if names.is_empty() && !self.is_dump {
             let message = "no file matches this here: if one does for nginx, run `nginx -T | scrimp migrate -` there";
             self.notes.list(position, &text, message);
         }
+
         let mut all = Vec::new();
         for name in names {
             if !self.files.contains_key(&name) {
@@ -155,12 +169,14 @@ impl Includes<'_> {
                     Err(error) => return Ok(self.unreadable(position, &text, &error)),
                 }
             }
+
             all.extend(self.files.get(&name).cloned());
             self.included.insert(name);
         }
         Ok(Some(all))
     }
 
+    /// Reports an `include` whose files cannot be read. Always returns `None`.
     fn unreadable<T>(&mut self, position: &SourceLine, setting: &str, error: &io::Error) -> Option<T> {
         let message = format!(
             "this cannot be read ({}) and may refuse requests, so the applications behind it are left out: run `nginx -T \
@@ -171,13 +187,14 @@ impl Includes<'_> {
         None
     }
 
-    /// Returns the files that the argument of an `include` names, in nginx's order.
+    /// Returns the files that the argument of an `include` refers to, sorted as nginx reads them.
     fn names(&self, argument: &str) -> io::Result<BTreeSet<Arc<str>>> {
         let directory = if argument.starts_with('/') { "" } else { &self.directory };
         let pattern = format!("{directory}{argument}");
         if argument.contains('[') {
             return Err(io::Error::other("patterns with [ are not supported"));
         }
+
         if !argument.contains(['*', '?']) {
             return Ok([Arc::from(pattern)].into());
         }
@@ -187,13 +204,15 @@ impl Includes<'_> {
         Ok(self.glob(&pattern)?.into_iter().map(Arc::from).collect())
     }
 
-    /// Returns the paths on the disk that match a pattern. As in a shell, `*` matches no name that begins with a dot.
+    /// Returns the paths on the disk that match a pattern. As in a shell, `*` does not match a name that begins with a
+    /// dot.
     fn glob(&self, pattern: &str) -> io::Result<Vec<String>> {
         let (start, name) = pattern.split_at(pattern.rfind('/').map_or(0, |slash| slash + 1));
         let directories = match start.strip_suffix('/').filter(|parent| parent.contains(['*', '?'])) {
             Some(parent) => self.glob(parent)?.into_iter().map(|directory| directory + "/").collect(),
             None => vec![start.to_owned()],
         };
+
         let is_match = |entry: &&String| matches(name, entry) && (name.starts_with('.') || !entry.starts_with('.'));
         let mut paths = Vec::new();
         for directory in directories {
@@ -239,6 +258,7 @@ fn matches(pattern: &str, name: &str) -> bool {
             },
         }
     }
+
     pattern[at..].iter().all(|rest| *rest == '*')
 }
 
@@ -246,7 +266,7 @@ fn matches(pattern: &str, name: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// Returns each directive with its place, and the notes.
+    /// Expands one input. Returns its directives, each with file and line, and the findings.
     fn expanded(name: &str, text: &str, disk: &[(&str, &str)]) -> Result<(String, String), MigrateError> {
         let disk: BTreeMap<&str, &str> = disk.iter().copied().collect();
         let mut notes = Notes::default();
@@ -264,8 +284,10 @@ mod tests {
                     /n/conf.d/b.conf:\ninclude more;\n# configuration file /n/more:\nm;";
         let expected = ("/n/conf.d/a.conf:2:a 1; /n/more:1:m".to_owned(), String::new());
         assert_eq!(expanded("f", text, &[("/x/other", "other;")]), Ok(expected));
+
         assert!(expanded("f", "# configuration file /a:\ninclude /a; include /a;\n", &[]).is_err());
-        // A comment does not make a dump.
+
+        // Input with a directive before the first file marker is not a dump, so the marker is an ordinary comment.
         assert_eq!(expanded("f", "a;\n# configuration file /b:\nb;", &[]).unwrap().0, "f:1:a; f:3:b");
     }
 
@@ -276,6 +298,7 @@ mod tests {
             let text = format!("include {pattern}; include mime.types;");
             assert_eq!(expanded("/n/f", &text, &disk), Ok(("/n/x:1:x; /n/s/b.conf:1:b".to_owned(), String::new())));
         }
+
         let disk = [("s/../nginx.conf", ""), ("s/../x", "x;"), ("s/x", "wrong;")];
         assert_eq!(expanded("s/site", "include x;", &disk).unwrap().0, "s/../x:1:x");
     }

@@ -14,7 +14,8 @@ use crate::plan::Plan;
 
 /// The default of `client_max_body_size`, in bytes.
 const MAX_BODY: u64 = 1 << 20;
-/// The seconds of `expires max`.
+
+/// The lifetime that `expires max` sets, in seconds (ten years).
 const EXPIRES_MAX: u64 = 315_360_000;
 
 const RATE: &str =
@@ -24,9 +25,9 @@ const OTHER_ADDRESS: &str = "scrimp finds a client's address as `real_ip_header 
 
 /// The definitions of the `http` block that keys depend on.
 pub(super) struct Definitions<'a> {
-    /// The rates of the zones that count by client address, by name.
+    /// The rates of the `limit_req_zone` directives that count by client address, by zone name.
     rates: HashMap<String, Rate>,
-    /// Whether scrimp finds the same address of a client as all servers of nginx do.
+    /// Whether scrimp determines the same client address as all servers of nginx do.
     has_same_clients: bool,
     disk: &'a dyn Disk,
 }
@@ -36,6 +37,7 @@ impl<'a> Definitions<'a> {
         fn has_real_ip(block: &[Directive]) -> bool {
             block.iter().any(|directive| directive.name.contains("real_ip_") || has_real_ip(directive.inner()))
         }
+
         let zone = |zone: &Directive| {
             let name = option(zone, "zone=")?.split(':').next()?.to_owned();
             let rate: Rate = option(zone, "rate=")?.replace("r/", "/").parse().ok()?;
@@ -57,7 +59,7 @@ impl<'a> Definitions<'a> {
     }
 }
 
-/// Returns the value of an argument such as `zone=a`.
+/// Returns the value of an argument such as `zone=a`. `name` includes the equals sign.
 fn option<'d>(directive: &'d Directive, name: &str) -> Option<&'d str> {
     directive.args.iter().find_map(|argument| argument.strip_prefix(name))
 }
@@ -65,16 +67,18 @@ fn option<'d>(directive: &'d Directive, name: &str) -> Option<&'d str> {
 /// The values of a block, with those that it inherits.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Values {
-    /// All but the headers and the users.
+    /// All keys except the headers and the users, which `Self::keys` adds.
     pub(super) keys: Keys,
+    /// The `add_header` directives.
     added: Vec<Directive>,
+    /// The headers that `proxy_hide_header` removes.
     hidden: Vec<FixedHeader>,
-    /// The `Cache-Control` of `expires`.
+    /// The value of the `Cache-Control` header that `expires` sets.
     expires: Option<String>,
-    /// A line of `allow` and `deny` that `keys.clients` cannot stand for, and the reason.
+    /// An `allow` or `deny` line that the key `clients` cannot express, and the reason.
     deny: Option<(Line, &'static str)>,
     has_address_rules: bool,
-    /// The `auth_basic`.
+    /// The `auth_basic` line, if the block requires a password.
     login: Option<Line>,
     users_file: String,
     /// Whether `satisfy any` is set.
@@ -89,7 +93,8 @@ impl Values {
         values
     }
 
-    /// Begins a nested block. One with a directive of a list inherits nothing of that list.
+    /// Starts a nested block. As in nginx, a block with its own `add_header`, `proxy_hide_header`, `limit_req` or
+    /// address rules inherits none of that kind.
     pub(super) fn enter(&mut self, block: &[Directive], definitions: &Definitions<'_>) {
         let find = |names: &[&str]| block.iter().rfind(|directive| names.contains(&directive.name.as_str()));
         if find(&["add_header"]).is_some() {
@@ -101,6 +106,7 @@ impl Values {
         if find(&["limit_req"]).is_some() {
             self.keys.rate = None;
         }
+
         if let Some(last) = find(&["allow", "deny"]) {
             let clients = clients(block);
             self.deny = match &clients {
@@ -113,7 +119,7 @@ impl Values {
         }
     }
 
-    /// Translates a directive. Returns whether it is one of these.
+    /// Translates a directive that becomes a key of an application or rule. Returns `false` for any other directive.
     pub(super) fn apply(&mut self, directive: &Directive, definitions: &Definitions<'_>, plan: &mut Plan) -> bool {
         let position = &directive.position;
         let text = directive.text();
@@ -147,13 +153,16 @@ impl Values {
             "satisfy" => self.needs_only_one = value == "any",
             _ => return false,
         }
+
         if let Err(message) = result {
             plan.notes.weaken(position, &text, message);
         }
         true
     }
 
+    /// Translates `expires`. The error is the message for a note.
     fn expire(&mut self, directive: &Directive) -> Result<(), &'static str> {
+        // Clear the inherited value first, so that it is gone after an error too.
         self.expires = None;
         self.expires = match directive.arg(0) {
             "off" => None,
@@ -167,13 +176,15 @@ impl Values {
         Ok(())
     }
 
+    /// Translates `limit_req`. The error is the message for a note.
     fn limit(&mut self, directive: &Directive, definitions: &Definitions<'_>) -> Result<(), &'static str> {
         let rate = option(directive, "zone=").and_then(|zone| definitions.rates.get(zone));
         let rate = *rate.ok_or("scrimp counts requests only for each client address, so this limit is left out")?;
         if self.keys.rate.is_some() {
             return Err("scrimp has one `rate` for a path: the first one counts");
         }
-        // nginx's `burst` does not count the first request.
+
+        // Add 1 to nginx's `burst`: unlike scrimp's, it does not count the first request.
         let more = option(directive, "burst=").and_then(|burst| burst.parse::<u32>().ok()).unwrap_or(0);
         self.keys.rate = Some((rate, NonZeroU32::MIN.saturating_add(more.min(Rate::COUNT_MAX - 1))));
         Ok(())
@@ -183,10 +194,12 @@ impl Values {
         !self.hidden.is_empty()
     }
 
-    /// Returns the keys without the protections, which nginx applies after `return`.
+    /// Returns the keys without `clients` and `users`. These apply to a `return`, which nginx runs before its access
+    /// checks.
     pub(super) fn open_keys(&self, plan: &mut Plan) -> Keys {
         let mut keys = self.keys.clone();
         keys.clients = None;
+
         let expires = self.expires.iter().filter_map(|value| header("Cache-Control", value).ok());
         for header in self.hidden.iter().cloned().chain(expires) {
             keys.set_header(header);
@@ -200,7 +213,7 @@ impl Values {
         keys
     }
 
-    /// Returns all keys. The error is a line of access control that no key can stand for, and the reason.
+    /// Returns all keys. The error is a line of access control that no key can express, and the reason.
     pub(super) fn keys(&self, definitions: &Definitions<'_>, plan: &mut Plan) -> Result<Keys, (Line, &'static str)> {
         let mut keys = self.open_keys(plan);
         if let Some(unsupported) = &self.deny {
@@ -218,18 +231,20 @@ impl Values {
             plan.notes.list(position, "auth_basic", message);
             (login.clone(), "scrimp cannot use the file with the passwords")
         })?;
+
         if self.needs_only_one && self.has_address_rules {
             let message = "scrimp requires both the address and the password, not just one of them";
             plan.notes.list(position, "satisfy any", message);
         }
+
         plan.add_users(position, "auth_basic", &users, &self.users_file);
         keys.users = Some(users);
         Ok(keys)
     }
 }
 
-/// Returns the clients that the `allow` and `deny` of a block admit. The error is a line that `clients` cannot stand for:
-/// all but a list of `allow` that ends with `deny all`.
+/// Returns the clients that the `allow` and `deny` directives of a block admit. The key `clients` can only express a
+/// list of `allow` that ends with `deny all`. The error is the first line that does not fit this form.
 pub(super) fn clients(block: &[Directive]) -> Result<Clients, &Directive> {
     let mut allowed = Vec::new();
     for rule in block {

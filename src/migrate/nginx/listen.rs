@@ -21,10 +21,11 @@ pub(super) struct Listen {
     pub(super) has_proxy_protocol: bool,
 }
 
-/// Parses the arguments of `listen`. Returns `None` for Unix sockets and malformed ones.
+/// Parses the arguments of `listen`. Returns `None` for a Unix socket or a malformed address.
 fn listen(args: &[String]) -> Option<Listen> {
     let text = args.first()?.as_str();
     let has = |word: &str| args.iter().any(|argument| argument == word);
+
     let (host, port) = match text.parse::<Port>() {
         Ok(port) => ("*", port),
         Err(_) => match text.rsplit_once(':') {
@@ -32,11 +33,13 @@ fn listen(args: &[String]) -> Option<Listen> {
             _ => (text, HTTP_PORT),
         },
     };
+
     let ip: Option<IpAddr> = match host.trim_matches(['[', ']']) {
         "*" => None,
         "localhost" => Some(IpAddr::from([127, 0, 0, 1])),
         ip => Some(ip.parse().ok()?),
     };
+
     Some(Listen {
         ip: ip.filter(|ip| !ip.is_unspecified()),
         is_ipv6: ip.is_some_and(|ip| ip.is_ipv6()),
@@ -54,7 +57,7 @@ impl Listen {
     }
 }
 
-/// Returns all ports of a server.
+/// Returns the `listen` directives of a server that can be parsed. A server without any listens on `*:80`.
 pub(super) fn listens(block: &[Directive]) -> Vec<Listen> {
     let mut all = block.iter().filter(|directive| directive.name == "listen").peekable();
     if all.peek().is_none() {
@@ -71,7 +74,9 @@ impl Defaults {
         let of_server =
             |(at, server): (usize, &&Directive)| listens(server.inner()).into_iter().map(move |listen| (listen, at));
         let mut all: Vec<(Listen, usize)> = servers.iter().enumerate().flat_map(of_server).collect();
-        // Without `default_server`, the first server is the default.
+
+        // The first entry for a socket is its default server. The stable sort puts `default_server` first, and
+        // otherwise keeps the first server in front, as nginx does.
         all.sort_by_key(|(listen, _)| !listen.is_default);
         Self(all)
     }
@@ -85,14 +90,15 @@ impl Defaults {
 /// The addresses of one port of a server. `None` is the wildcard address.
 type Ips = BTreeSet<Option<IpAddr>>;
 
+/// Returns the addresses in `all` that have the same port and transport as `of`.
 fn ips(all: &[Listen], of: &Listen) -> Ips {
     all.iter().filter(|listen| listen.port == of.port && listen.is_udp == of.is_udp).map(|listen| listen.ip).collect()
 }
 
-/// The addresses at which servers listen. scrimp opens all ports at the same ones.
+/// The addresses at which nginx's servers listen. They matter because scrimp opens all ports at one set of addresses.
 pub(super) struct Addresses {
-    /// The addresses of `lb.bind`: those of all ports, if they have the same. Ports at loopback addresses only count if
-    /// there are no others.
+    /// The addresses for `lb.bind`, if all ports listen at the same specific ones. Ports that listen only at loopback
+    /// addresses are ignored, unless there are no other ports.
     common: Option<Ips>,
 }
 
@@ -102,12 +108,14 @@ impl Addresses {
         for listens in servers.map(|server| listens(server.inner())) {
             all.extend(listens.iter().map(|listen| ips(&listens, listen)));
         }
+
         if all.len() > 1 {
             all.retain(|ips| !ips.iter().all(|ip| ip.is_some_and(|ip| ip.is_loopback())));
         }
         Self { common: all.pop_first().filter(|ips| all.is_empty() && !ips.contains(&None)) }
     }
 
+    /// Sets `lb.bind`, if all ports listen at the same specific addresses.
     pub(super) fn bind(&self, plan: &mut Plan) {
         if let Some(common) = &self.common {
             let bind = Setting::Texts(common.iter().flatten().map(ToString::to_string).collect());
@@ -115,13 +123,15 @@ impl Addresses {
         }
     }
 
-    /// Returns the ports of a server that scrimp can open at no more addresses than nginx did. Notes the others.
+    /// Returns the ports of a server that scrimp can open without exposing them at more addresses than nginx did.
+    /// Reports the other ports.
     pub(super) fn ports(&self, block: &[Directive], plan: &mut Plan) -> Vec<Listen> {
         let all = listens(block);
         let can_open = |listen: &Listen| {
             let ips = ips(&all, listen);
             ips.contains(&None) || self.common.as_ref() == Some(&ips)
         };
+
         for directive in block.iter().filter(|directive| directive.name == "listen") {
             let message = match listen(&directive.args) {
                 None => "scrimp listens only on ports: this is left out",
@@ -135,6 +145,7 @@ impl Addresses {
             };
             plan.notes.list(&directive.position, &directive.text(), message);
         }
+
         all.iter().copied().filter(can_open).collect()
     }
 }

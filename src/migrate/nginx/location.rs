@@ -1,4 +1,5 @@
-//! Works out what the locations of one server do with a request, as `ngx_http_core_find_location` chooses among them.
+//! Works out what the locations of one server do with a request. It chooses among them as nginx's
+//! `ngx_http_core_find_location` does.
 
 use std::path::Path;
 use std::rc::Rc;
@@ -31,9 +32,10 @@ pub(super) const ONLY_STRIPS: &str =
 const INTERNAL: &str = "scrimp follows no X-Accel-Redirect, so downloads through this location stop: let the application send \
     the files";
 
-/// A line that scrimp cannot follow, and the reason.
+/// A line that scrimp cannot translate, and the reason.
 type Unknown = (Line, &'static str);
 
+/// The way in which a location matches paths, which its modifier decides.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Exact,
@@ -46,12 +48,12 @@ enum Kind {
 
 /// The source of a location's responses.
 enum Content<'d> {
-    /// The backends of this `proxy_pass` or `grpc_pass`, and the path in its address.
+    /// The backends of a `proxy_pass` or `grpc_pass`: the directive, its upstream, and the path in its URL.
     Backend(&'d Directive, Rc<Upstream>, &'d str),
     Files(Target),
     /// The named location to which `try_files` falls back.
     Named(&'d str),
-    /// Status 404.
+    /// No backend and no files, so that each request gets status 404.
     Nothing,
 }
 
@@ -67,7 +69,7 @@ struct LimitExcept<'d> {
 struct Location<'d> {
     directive: &'d Directive,
     kind: Kind,
-    /// Its path, regular expression or name.
+    /// The location's path, regular expression or name.
     text: &'d str,
     pattern: Pattern,
     scope: Scope<'d>,
@@ -88,7 +90,7 @@ impl<'d> Locations<'d> {
         Self { server: Location::new(server, outer, upstreams, &mut mentions, plan), mentions }
     }
 
-    /// Returns the site with its samples.
+    /// Returns `site` with a sample for each kind of request that these locations distinguish.
     pub(super) fn sample(&self, site: Site, plan: &mut Plan) -> Site {
         let server = self.server.directive;
         site.sampled(&server.line(), &self.mentions, |site, probe| {
@@ -96,6 +98,7 @@ impl<'d> Locations<'d> {
         })
     }
 
+    /// Returns nginx's handling of a request.
     fn handle(&self, visit: &Visit<'_>, plan: &mut Plan) -> Handling {
         let server = &self.server;
         if let Some(response) = visit.clone().run(server.directive, &server.scope, plan) {
@@ -105,6 +108,8 @@ impl<'d> Locations<'d> {
         let mut maybe = Vec::new();
         let (location, _) = server.find(&visit.path, &mut maybe);
         let mut handling = self.enter(location, visit.clone(), plan);
+
+        // A location whose regular expression is not understood may get the request instead. Keep its protections.
         for other in maybe {
             let differs = handling.allow_for(&self.enter(other, visit.clone(), plan), visit.probe, NO_PATTERN);
             if differs && !matches!(handling.action, Action::Unknown(_)) {
@@ -115,6 +120,7 @@ impl<'d> Locations<'d> {
         handling
     }
 
+    /// Returns the handling of a request for which nginx has chosen `location`.
     fn enter(&self, location: &Location<'_>, mut visit: Visit<'_>, plan: &mut Plan) -> Handling {
         let line = location.directive.line();
         if location.scope.is_internal {
@@ -124,6 +130,9 @@ impl<'d> Locations<'d> {
             let keys = location.scope.values.open_keys(plan).for_own_response();
             return Handling { line, action: Action::Redirect(301, location.text.to_owned()), keys };
         }
+
+        // Run `return`, `rewrite` and `if`. Those of the server have run already, and nginx skips those of a location
+        // for the methods that `limit_except` limits.
         let is_server = std::ptr::eq(location, &raw const self.server);
         let is_limited = location.limit_for(&visit.probe.method).is_some();
         if !is_server
@@ -137,7 +146,8 @@ impl<'d> Locations<'d> {
         location.guarded(self.serve(location, visit, plan).unwrap_or_else(unknown))
     }
 
-    /// Returns what the content of a location does with a request.
+    /// Returns how the backends or files of a location handle a request. The error is a line that scrimp cannot
+    /// translate.
     fn serve(&self, location: &Location<'_>, visit: Visit<'_>, plan: &mut Plan) -> Result<Handling, Unknown> {
         let (content, keys) = location.content.as_ref().map_err(Clone::clone)?;
         let line = location.directive.line();
@@ -148,6 +158,7 @@ impl<'d> Locations<'d> {
             keys.clients = limited.clients;
             keys.users = limited.users;
         }
+
         let target = match content {
             Content::Nothing => return Ok(Handling::respond(line, 404, "", keys)),
             Content::Files(_) if visit.path != visit.probe.path => return Err((line, ONLY_STRIPS)),
@@ -219,6 +230,7 @@ impl<'d> LimitExcept<'d> {
 }
 
 impl<'d> Location<'d> {
+    /// Translates a `location` or `server` with all locations in it. Adds their paths and methods to `mentions`.
     fn new(
         directive: &'d Directive,
         outer: &Scope<'d>,
@@ -238,8 +250,10 @@ impl<'d> Location<'d> {
             "" => (if text.starts_with('@') { Kind::Named } else { Kind::Prefix }, Pattern::plain(text, false)),
             _ => (Kind::Regex, Pattern::regex(text, modifier == "~*")),
         };
+
         mentions.add("", &pattern);
         steps::mention(directive, mentions);
+
         let is_own = |name: &str| OWN.split_whitespace().any(|own| own == name) || name.ends_with("_pass");
         let scope = outer.enter(directive.inner(), if kind == Kind::Regex { "$" } else { text }, plan, is_own);
         let limit_except = LimitExcept::of(directive, text, &scope, plan);
@@ -305,8 +319,9 @@ impl<'d> Location<'d> {
             && self.directive.inner().iter().any(|directive| directive.name.ends_with("_pass"))
     }
 
-    /// Returns the location for a path: this one, or one inside it. Also returns whether the search ends there. `maybe` gets
-    /// the locations that win if their regular expressions match.
+    /// Returns the location for a path: this one, or one nested in it. Also returns whether that match is final, so
+    /// that outer regular expressions are not tried. Adds to `maybe` the locations that would win if their regular
+    /// expression, which is not understood, matched.
     fn find<'l>(&'l self, path: &str, maybe: &mut Vec<&'l Self>) -> (&'l Self, bool) {
         let of_kind = |kinds: &'static [Kind]| self.inner.iter().filter(move |inner| kinds.contains(&inner.kind));
         if let Some(exact) = of_kind(&[Kind::Exact]).find(|inner| inner.text == path) {
@@ -325,6 +340,7 @@ impl<'d> Location<'d> {
         if is_done || prefix.is_some_and(|prefix| prefix.kind == Kind::Final) {
             return (best, is_done);
         }
+
         for regex in of_kind(&[Kind::Regex]) {
             match regex.pattern.matches(path) {
                 Some(true) => return (regex.find(path, maybe).0, true),
@@ -338,7 +354,8 @@ impl<'d> Location<'d> {
         (best, false)
     }
 
-    /// Returns `handling`, unless a directive of this location may refuse the request before.
+    /// Returns `handling`, or an unknown one if an untranslated directive of this location may refuse the request
+    /// first. Refusals and redirects stay as they are, because they reveal nothing.
     fn guarded(&self, handling: Handling) -> Handling {
         let reveals_nothing =
             handling.refusal().is_some() || matches!(handling.action, Action::Redirect(..) | Action::Unknown(_));
@@ -349,7 +366,7 @@ impl<'d> Location<'d> {
     }
 }
 
-/// Returns the source of a location's responses.
+/// Returns the source of a location's responses. The error is a line that scrimp cannot translate.
 fn content<'d>(
     location: &'d Directive,
     scope: &Scope<'d>,
@@ -359,21 +376,25 @@ fn content<'d>(
     let pass = location.inner().iter().find(|directive| directive.name.ends_with("_pass"));
     let tries = location.find("try_files");
     let fallback = tries.and_then(|tries| tries.args.last());
+
     match (pass, tries) {
         (Some(_), Some(tries)) => {
             Err((tries.line(), "scrimp cannot let a file decide whether a backend gets a request"))
         }
-        // nginx takes no password here, and a message must not show a part of one.
+        // Reject a URL with credentials before it is split, so that no message shows a part of the password. nginx does
+        // not accept such a URL either.
         (Some(pass), None) if pass.arg(0).contains('@') && !pass.arg(0).contains("unix:") => {
             Err((pass.line(), NO_BACKEND))
         }
         (Some(pass), None) => {
             let (protocol, host, uri) = split(pass).ok_or_else(|| (pass.line(), crate::notes::ONLY_HTTP))?;
             let upstream = upstream(upstreams, pass, host, protocol, plan).ok_or_else(|| (pass.line(), NO_BACKEND))?;
+
             if protocol.is_tls() {
                 let verify = Setting::Text(if scope.verifies { "on" } else { "off" }.to_owned());
                 plan.set(&pass.position, &pass.text(), "lb.backend-tls", "verify", verify);
             }
+
             if uri.contains(['$', '?']) {
                 Err((pass.line(), ONLY_STRIPS))
             } else {
@@ -388,6 +409,9 @@ fn content<'d>(
         }
         (None, _) => {
             let Some((root, path)) = scope.root else { return Ok(Content::Nothing) };
+
+            // `files` has fixed media types, a fixed index file and no fallback to a backend, so these directives rule
+            // it out.
             let has_own_type = |line: &&Directive| !["application/octet-stream", "text/plain"].contains(&line.arg(0));
             let has_own_index = |line: &&Directive| line.arg(0) != "index.html";
             let unsupported = scope
@@ -404,10 +428,11 @@ fn content<'d>(
     }
 }
 
-/// Returns the files of a `root`, or of an `alias` in a location with this path. Returns `None` if that does more than
-/// `files` and `fallback` can.
+/// Returns the target for the files of a `root` or `alias`. `path` is the location's path for an `alias`, and empty for
+/// a `root`. Returns `None` if nginx does more here than the keys `files` and `fallback` can.
 fn files(root: &Directive, path: &str, tries: Option<&Directive>) -> Option<Target> {
     const SAME_FILE: [&str; 4] = ["$uri", "$uri/", "$uri.html", "$uri/index.html"];
+
     let stripped = path.trim_end_matches('/');
     let looks_like_directory = root.arg(0).ends_with('/') || (stripped == path && !path.contains('.'));
     let is_directory = root.name == "root" || (path.starts_with('/') && looks_like_directory);
@@ -424,8 +449,9 @@ fn files(root: &Directive, path: &str, tries: Option<&Directive>) -> Option<Targ
     Some(Target { upstream: Rc::new(upstream), stripped: stripped.to_owned() })
 }
 
-/// Returns the file of a location such as `/favicon.ico`. Returns `None` if the location may do more than serve it. A file
-/// with another extension, such as `denied.html` for `/admin.php`, may be there to hide the application.
+/// Returns the target for a location that serves one file, such as `/favicon.ico`. Returns `None` if the location may
+/// do more. That includes serving a file with another extension, such as `denied.html` for `/admin.php`, which may be
+/// meant to hide the application.
 fn single_file(location: &Directive, path: &str, scope: &Scope<'_>) -> Option<Target> {
     if path.ends_with('/') || scope.named_error_page.is_some() {
         return None;
@@ -438,6 +464,7 @@ fn single_file(location: &Directive, path: &str, scope: &Scope<'_>) -> Option<Ta
     let tries = location.find("try_files").and_then(|tries| tries.args.split_last());
     let is_plain =
         tries.is_none_or(|(last, files)| last == "=404" && files.iter().all(|file| file == "$uri" || is_alike(file)));
+
     let upstream = Upstream::new(Protocol::Http).with_local(Local::File(root.arg(0).to_owned()));
     (is_fixed && is_plain).then(|| Target { upstream: Rc::new(upstream), stripped: String::new() })
 }
@@ -452,7 +479,8 @@ fn split(pass: &Directive) -> Option<(Protocol, &str, &str)> {
         ("proxy_pass", "https") => Protocol::Https,
         _ => return None,
     };
-    // A colon ends the path of a socket.
+
+    // In `unix:/run/a.sock:/path`, the second colon separates the socket from the path of the URL.
     let (host, uri) = match rest.strip_prefix("unix:") {
         Some(path) => path.split_once(':').map_or((rest, ""), |(file, uri)| (&rest[.."unix:".len() + file.len()], uri)),
         None => rest.split_at(rest.find('/').unwrap_or(rest.len())),

@@ -10,6 +10,7 @@ use crate::notes::{Line, SourceLine};
 
 /// Maximum number of nested blocks and includes.
 pub(super) const DEPTH_MAX: usize = 64;
+
 /// The characters that separate words.
 const SPACES: [char; 4] = [' ', '\t', '\r', '\n'];
 
@@ -42,7 +43,7 @@ impl Directive {
         Line { position: self.position.clone(), setting: self.text() }
     }
 
-    /// Returns name and arguments as one text, for messages.
+    /// Returns the name and the arguments joined by spaces, for messages.
     pub(crate) fn text(&self) -> String {
         std::iter::once(&self.name).chain(&self.args).map(String::as_str).collect::<Vec<_>>().join(" ")
     }
@@ -58,6 +59,7 @@ enum Token {
     Word(String),
     Open,
     Close,
+    /// A semicolon, which ends a directive.
     End,
 }
 
@@ -85,7 +87,7 @@ impl Parser<'_> {
 
     /// Parses the directives of a whole file.
     fn block(&mut self) -> Result<Vec<Directive>, MigrateError> {
-        // The blocks that are open, each with the directive that it belongs to.
+        // The stack of open blocks. Each entry has the directive that opened the block, and the directives before it.
         let mut open: Vec<(Directive, Vec<Directive>)> = Vec::new();
         let mut block = Vec::new();
         let mut words = VecDeque::new();
@@ -99,6 +101,7 @@ impl Parser<'_> {
                 words.push_back(word);
                 continue;
             }
+
             let name = words.pop_front();
             let args = std::mem::take(&mut words).into();
             let directive = |name| Directive { position: position.clone(), name, args, block: None };
@@ -120,6 +123,7 @@ impl Parser<'_> {
                 _ => return self.error("there is a ; or { without a directive"),
             }
         }
+
         match (words.front(), open.pop()) {
             (None, None) => Ok(block),
             (Some(_), _) => self.error("a semicolon is missing at the end"),
@@ -172,6 +176,7 @@ impl Parser<'_> {
             if SPACES.contains(&char) || char == ';' || (char == '{' && !word.ends_with('$')) {
                 break;
             }
+
             self.next();
             if char == '\\' {
                 word.extend(self.escaped());
@@ -182,7 +187,8 @@ impl Parser<'_> {
         Token::Word(word)
     }
 
-    /// Returns the text of an escape, as `ngx_conf_read_token` does. Before any other character, the backslash stays.
+    /// Reads the character after a backslash, and returns what both stand for, as nginx's `ngx_conf_read_token` does.
+    /// An unknown escape keeps its backslash.
     fn escaped(&mut self) -> Vec<char> {
         match self.next() {
             Some(char @ ('"' | '\'' | '\\')) => vec![char],
@@ -217,6 +223,7 @@ mod tests {
                 let inner = directive.block.as_ref().map(|block| format!(" {{{}}}", show(block))).unwrap_or_default();
                 format!("{}:{}{inner}", directive.position, directive.text())
             };
+
             block.iter().map(one).collect::<Vec<_>>().join("; ")
         }
         parse(&Arc::from("f"), text).map(|all| show(&all)).map_err(|error| error.to_string())
@@ -234,6 +241,7 @@ mod tests {
         for (text, line) in [("a;\n}", 2), ("a {\nb;", 2), ("a", 1), ("{", 1), ("a\n b }", 2), ("\"", 1), (";", 1)] {
             assert!(parsed(text).is_err_and(|error| error.starts_with(&format!("f:{line}: "))), "{text}");
         }
+
         assert!(parsed(&"a {".repeat(1000)).is_err());
     }
 }

@@ -21,16 +21,16 @@ pub(super) struct Scope<'a> {
     pub(super) values: Values,
     /// The directives that may refuse requests: all that are not known to be harmless.
     pub(super) unknown: Vec<&'a Directive>,
-    /// The `root`, or the `alias` with the path of its location.
+    /// The `root` with an empty path, or the `alias` with the path of its location.
     pub(super) root: Option<(&'a Directive, &'a str)>,
-    /// The `types` of the site, if it has its own.
+    /// The site's own `types` block. The standard one in `mime.types` does not count.
     pub(super) types: Option<&'a Directive>,
     pub(super) default_type: Option<&'a Directive>,
     pub(super) index: Option<&'a Directive>,
     pub(super) is_internal: bool,
-    /// An `error_page` that leads to a named location. That may have a backend.
+    /// An `error_page` that leads to a named location, which may pass the request to a backend.
     pub(super) named_error_page: Option<&'a Directive>,
-    /// The lines `proxy_set_header` and `grpc_set_header`.
+    /// The `proxy_set_header` and `grpc_set_header` directives.
     request_headers: Vec<&'a Directive>,
     /// Whether the certificates of backends are verified.
     pub(super) verifies: bool,
@@ -68,8 +68,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Returns the scope of a nested block. Translates all of its directives that `is_own` does not name. `path` is that of
-    /// its location, or empty.
+    /// Returns the scope of a nested block, and translates its directives. Skips those for which `is_own` is true,
+    /// since the caller handles them. `path` is the path of the block's location, or empty.
     pub(super) fn enter(
         &self,
         block: &'a [Directive],
@@ -93,6 +93,7 @@ impl<'a> Scope<'a> {
         scope
     }
 
+    /// Translates one directive of this scope's block. `path` is the path of the block's location, or empty.
     fn apply(&mut self, directive: &'a Directive, path: &'a str, plan: &mut Plan) {
         let position = &directive.position;
         let text = directive.text();
@@ -109,6 +110,7 @@ impl<'a> Scope<'a> {
             "default_type" => self.default_type = Some(directive),
             "index" => self.index = Some(directive),
             "internal" => self.is_internal = true,
+
             "autoindex" if value == "on" => {
                 plan.notes.list(position, &text, "scrimp lists no directories: add an index.html");
             }
@@ -132,6 +134,7 @@ impl<'a> Scope<'a> {
             "grpc_hide_header" => {
                 plan.notes.weaken(position, &text, "remove this header with `headers` in the [[app]]");
             }
+
             _ if self.values.apply(directive, self.definitions, plan) || global(directive, self.depth > 1, plan) => {}
             name => {
                 if name == "error_page" && directive.args.last().is_some_and(|page| page.starts_with('@')) {
@@ -148,8 +151,10 @@ impl<'a> Scope<'a> {
 
     /// Sets the request headers that the backends of `pass` get in a site. Notes those that scrimp cannot send.
     pub(super) fn set_request_headers(&self, pass: &Directive, site: &Site, keys: &mut Keys, plan: &mut Plan) {
+        // `proxy_set_header` applies only to `proxy_pass`, and `grpc_set_header` only to `grpc_pass`.
         let lines =
             || self.request_headers.iter().filter(|line| line.name.split('_').next() == pass.name.split('_').next());
+
         if pass.name == "proxy_pass" && !lines().any(|line| line.arg(0).eq_ignore_ascii_case("host")) {
             let message = "nginx sent the upstream's name as Host, and scrimp sends the client's: let the application accept that";
             plan.notes.list(&pass.position, &pass.text(), message);
@@ -158,6 +163,7 @@ impl<'a> Scope<'a> {
             let message = "scrimp also removes the headers of proxy_hide_header from these responses";
             plan.notes.list(&pass.position, &pass.text(), message);
         }
+
         for line in lines() {
             let name = line.arg(0).to_ascii_lowercase();
             let value = line.arg(1);
@@ -210,6 +216,7 @@ pub(super) fn global(directive: &Directive, is_local: bool, plan: &mut Plan) -> 
         plan.set_time(position, &text, key, duration(value), is_local);
         return true;
     }
+
     match directive.name.as_str() {
         "proxy_send_timeout" | "grpc_send_timeout" => {
             let message = "this is not copied: scrimp has no timeout of its own for sending to a backend";
@@ -257,6 +264,7 @@ fn trust(directive: &Directive, plan: &mut Plan) {
         let message = "add the address of this proxy to lb.trusted-proxies yourself";
         return plan.notes.list(&directive.position, &directive.text(), message);
     }
+
     let table = plan.settings.entry("lb").or_default();
     let Setting::Texts(all) = table.entry("trusted-proxies").or_insert_with(|| Setting::Texts(Vec::new())) else {
         return;
@@ -266,7 +274,7 @@ fn trust(directive: &Directive, plan: &mut Plan) {
     }
 }
 
-/// Parses a duration of nginx: `60`, `90s`, `1h 30m`.
+/// Parses a duration in nginx's syntax: `60`, `90s`, `1h 30m`. Returns `None` if it is empty, malformed or too large.
 pub(super) fn duration(text: &str) -> Option<Duration> {
     let mut rest = text.trim();
     if rest.is_empty() {
@@ -279,6 +287,7 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
         let number: u32 = rest[..digits].parse().ok()?;
         let after = &rest[digits..];
         let letters = after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len());
+
         let unit = match &after[..letters] {
             "ms" => Duration::from_millis(1),
             "" | "s" => Duration::from_secs(1),
@@ -290,13 +299,15 @@ pub(super) fn duration(text: &str) -> Option<Duration> {
             "y" => Duration::from_secs(365 * 86400),
             _ => return None,
         };
+
         total = total.checked_add(unit.checked_mul(number)?)?;
         rest = after[letters..].trim_start();
     }
     Some(total)
 }
 
-/// Parses a size of nginx: `8192`, `8k`, `1m`, `2g`.
+/// Parses a size in nginx's syntax into bytes: `8192`, `8k`, `1m`, `2g`. Returns `None` if it is malformed or too
+/// large.
 pub(super) fn size(text: &str) -> Option<u64> {
     let with_unit = |(unit, factor): (char, u64)| Some((text.strip_suffix([unit, unit.to_ascii_uppercase()])?, factor));
     let (digits, factor) =
@@ -314,6 +325,7 @@ mod tests {
         for (text, millis) in cases {
             assert_eq!(duration(text), Some(Duration::from_millis(millis)), "{text}");
         }
+
         for text in ["", "s", "1x", "-1", "99999999999"] {
             assert_eq!(duration(text), None, "{text}");
         }

@@ -4,26 +4,29 @@ use super::parse::Directive;
 use super::steps::condition;
 use crate::notes::Notes;
 
-/// The message for a location that serves a file if there is one, and otherwise asks the application.
+/// The message for a location that serves a file if it exists, and otherwise passes the request to the application.
 pub(super) const FILES_FIRST: &str = "the application gets the requests for files too. If it does not serve them, add an \
                                       [[app]] with `files` on its machine, and list the paths of the files in `path`";
 
-/// A `set` of a server.
+/// The assignment of a variable, by `set` or a similar directive.
 struct Assignment {
     /// The variable, with its `$`.
     name: String,
     value: String,
 }
 
+/// Simplifies a `server` and its locations in place.
 pub(super) fn server(server: &mut Directive, notes: &mut Notes) {
     let mut all = Vec::new();
     assignments(server.inner(), &mut all);
     block(server, &all, &[], notes);
 }
 
+/// Adds the assignments of `block` and of its nested blocks to `all`.
 fn assignments(block: &[Directive], all: &mut Vec<Assignment>) {
     for directive in block {
-        // Modules have directives such as `set_by_lua` and `auth_request_set`, whose value is not known.
+        // Directives such as `set_by_lua` and `auth_request_set` assign a value that is not known. Record it as `$`, so
+        // that it never counts as a constant.
         if directive.name.contains("set") && directive.arg(0).starts_with('$') {
             let value = if directive.name == "set" { directive.arg(1) } else { "$" };
             all.push(Assignment { name: directive.arg(0).to_owned(), value: value.to_owned() });
@@ -32,15 +35,18 @@ fn assignments(block: &[Directive], all: &mut Vec<Assignment>) {
     }
 }
 
-/// Simplifies the block of a server or location. `outer` are the variables that the server has set.
+/// Simplifies the block of a server or location. `all` are the assignments in the whole server, and `outer` the
+/// variables that the server sets for every request.
 fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mut Notes) {
     let is_server = owner.name == "server";
     let Some(inner) = &mut owner.block else { return };
+
     file_conditions(inner, notes);
     for location in inner.extract_if(.., |directive| is_for_certbot(directive)) {
         let message = "certbot's challenges no longer work here: before the certificate expires, remove [[lb.certificate]] and [lb.https]";
         notes.advise(&location.position, &location.text(), message);
     }
+
     let mut known = outer.to_vec();
     let always_run = inner.iter().take_while(|directive| !may_break(directive));
     known.extend(always_run.filter(|directive| directive.name == "set").map(|set| set.arg(0).to_owned()));
@@ -52,7 +58,7 @@ fn block(owner: &mut Directive, all: &[Assignment], outer: &[String], notes: &mu
                     *url = plain;
                 }
             }
-            // A location does not run the `set` of the location around it.
+            // Pass on only the server's variables: nginx does not run the `set` of an outer location for a nested one.
             ("location", _) => block(directive, all, if is_server { &known } else { outer }, notes),
             _ => {}
         }
@@ -69,10 +75,11 @@ fn may_break(directive: &Directive) -> bool {
     }
 }
 
-/// Returns the URL of a `proxy_pass` without variables, if these are constants or only repeat the client's path or query.
-/// `known` are the variables that are set for each request.
+/// Returns the URL of a `proxy_pass` with its variables resolved. That works if they are constants, or only repeat the
+/// client's path or query. Returns `None` otherwise. `known` are the variables that are set for every request.
 fn plain_url(url: &str, all: &[Assignment], known: &[String]) -> Option<String> {
     let url = url.strip_suffix("$request_uri").unwrap_or(url);
+
     let mut pieces = url.split('$');
     let mut plain = pieces.next()?.to_owned();
     for piece in pieces {
@@ -95,12 +102,14 @@ fn plain_url(url: &str, all: &[Assignment], known: &[String]) -> Option<String> 
         }
         plain += rest;
     }
-    // With a variable, a path in the URL replaces the client's whole path.
+
+    // Give up if the URL has a path or query. With variables, nginx uses it in place of the client's whole path, so
+    // removing the variables would change its meaning.
     let address = plain.split_once("://").map_or(plain.as_str(), |(_, address)| address);
     (!address.contains(['/', '?'])).then_some(plain)
 }
 
-/// Whether a location only lets certbot answer. scrimp answers the challenges of ACME itself.
+/// Whether a location only serves certbot's ACME challenges. It can be dropped, because scrimp handles these itself.
 fn is_for_certbot(location: &Directive) -> bool {
     const USUAL: [&str; 9] =
         ["access_log", "alias", "allow", "auth_basic", "default_type", "log_not_found", "root", "satisfy", "try_files"];
@@ -115,7 +124,8 @@ fn is_for_certbot(location: &Directive) -> bool {
     serves_challenges || only_allows_challenges
 }
 
-/// Removes each `if` that only serves a file because it exists, and lifts `proxy_pass` out of one for missing files.
+/// Removes the `if` directives that test for a file, where the translation can do without them. `if (!-f
+/// $request_filename)` is replaced by its `proxy_pass`, and a test for a maintenance page is dropped. Both get a note.
 fn file_conditions(block: &mut Vec<Directive>, notes: &mut Notes) {
     let tests_file = |step: &Directive, operators: [&str; 2], file: &str| {
         step.name == "if"

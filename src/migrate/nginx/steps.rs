@@ -1,4 +1,5 @@
-//! Runs the directives of nginx's rewrite module for one request: `return`, `rewrite`, `if` and `break`.
+//! Runs the directives of nginx's rewrite module for one request: `return`, `rewrite`, `if` and `break`. This file
+//! calls them steps.
 
 use scrimp_model::name::DomainPattern;
 
@@ -46,10 +47,12 @@ pub(super) fn condition(directive: &Directive) -> Vec<&str> {
     if let [.., last] = &mut words[..] {
         *last = last.strip_suffix(')').unwrap_or(last);
     }
+
     words.into_iter().filter(|word| !word.is_empty()).map(|word| word.trim_matches(['"', '\''])).collect()
 }
 
-/// Returns the texts that the right side of a comparison stands for: itself, or the alternatives of `^(A|B)$`.
+/// Returns the strings that the right side of a comparison matches: the value itself for `=`, or the alternatives of a
+/// regular expression like `^(A|B)$`. Returns `None` if it is not such a fixed list.
 fn compared(operator: &str, value: &str) -> Option<Vec<String>> {
     match operator.trim_start_matches('!') {
         "=" => (!value.contains('$')).then(|| vec![value.to_owned()]),
@@ -62,7 +65,7 @@ fn compared(operator: &str, value: &str) -> Option<Vec<String>> {
     }
 }
 
-/// Adds the paths and methods that the steps of a block tell apart.
+/// Adds the paths of a block's `rewrite` directives and the methods of its `if` directives to `mentions`.
 pub(super) fn mention(block: &Directive, mentions: &mut Mentions) {
     for step in block.inner() {
         match (step.name.as_str(), &condition(step)[..]) {
@@ -77,7 +80,7 @@ pub(super) fn mention(block: &Directive, mentions: &mut Mentions) {
     }
 }
 
-/// Divides the hosts of a server into groups that no `if` tells apart.
+/// Divides the hosts of a server into groups, so that each `if` has the same result for all hosts of a group.
 pub(super) fn host_groups(server: &Directive, domains: &[DomainPattern]) -> Vec<Vec<DomainPattern>> {
     let (compared, others): (Vec<_>, Vec<_>) =
         domains.iter().cloned().partition(|domain| is_compared(server, &domain.to_string()));
@@ -101,13 +104,15 @@ fn is_compared(block: &Directive, host: &str) -> bool {
 }
 
 impl Visit<'_> {
-    /// Runs the steps of a block. Returns `None` if the request goes on.
+    /// Runs the `return`, `rewrite`, `if` and `break` directives of a block. Returns `None` if none of them responds,
+    /// so that nginx continues with the request.
     pub(super) fn run(&mut self, block: &Directive, scope: &Scope<'_>, plan: &mut Plan) -> Option<Handling> {
         for step in block.inner() {
             let unknown = |reason| Some(Handling::unknown(step.line(), reason));
             let has_only = |names: &[&str]| {
                 step.inner().iter().all(|inner| names.contains(&inner.name.as_str()) && inner.arg(0) != "$args")
             };
+
             match step.name.as_str() {
                 "break" => break,
                 "return" => return Some(self.respond(step, scope, plan)),
@@ -125,6 +130,7 @@ impl Visit<'_> {
                     }
                     _ => return unknown(ONLY_STRIPS),
                 },
+
                 "if" if has_only(&["set"]) => {}
                 "if" => match self.holds(step, plan) {
                     Some(false) => {}
@@ -167,7 +173,8 @@ impl Visit<'_> {
             "$ssl_protocol" if values == [""] => "TLSv1.3".to_owned(),
             "$server_port" => site.port.to_string(),
             "$request_method" => self.probe.method.clone(),
-            // All hosts of the site give the same result: see `host_groups`. A wildcard stands for several.
+            // The first host can represent the site, because `host_groups` has put only hosts with the same result
+            // together. That does not hold for a wildcard, which stands for many hosts.
             "$host" | "$http_host" if site.domains.iter().all(|domain| matches!(domain, DomainPattern::Exact(_))) => {
                 site.domains.first()?.to_string()
             }
@@ -218,6 +225,7 @@ impl Visit<'_> {
         if [301, 302, 303, 307, 308].contains(&status) {
             return self.redirect(step, status, text, scope, plan);
         }
+
         let mut keys = own_keys(scope, plan);
         let has_type = keys.sent_headers().any(|(name, _)| name == "content-type");
         let needs_type = !text.is_empty() && status < 400 && !has_type;
@@ -257,11 +265,14 @@ impl Visit<'_> {
         }
     }
 
+    /// Returns the redirect of a `return` or `rewrite` to the URL `to`. It is unknown if the URL has unsupported
+    /// variables.
     fn redirect(&self, step: &Directive, status: u16, to: &str, scope: &Scope<'_>, plan: &mut Plan) -> Handling {
         let name = self.server.find("server_name").map_or("", |names| names.arg(0));
         let to = to.replace("$scheme", self.site.scheme()).replace("$http_host", "$host").replace("$server_name", name);
         let to = to.replace("$request_uri", "$uri$is_args$args").replace("$uri", &format!("{PATH}{}", self.probe.path));
         let (to, keeps_query) = to.strip_suffix("$is_args$args").map_or((to.as_str(), false), |to| (to, true));
+
         let has_path = to.contains(PATH);
         if has_path && !keeps_query {
             plan.notes.list(&step.position, &step.text(), "nginx dropped the query here, and scrimp keeps it");

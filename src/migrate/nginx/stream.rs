@@ -26,6 +26,7 @@ const OWN: [&str; 11] = [
     "deny",
 ];
 
+/// Adds an application for each port of each server in `block`, the content of `stream`.
 pub(super) fn read(block: &[Directive], addresses: &Addresses, plan: &mut Plan) {
     let upstreams = upstreams(block);
     settings(block, false, plan);

@@ -20,8 +20,8 @@ pub(super) fn upstreams(block: &[Directive]) -> Upstreams<'_> {
     named.map(|directive| (directive.arg(0), directive)).collect()
 }
 
-/// Returns the backends at `target`, which is the name of an upstream or an address. Returns `None`, and adds a note,
-/// if there are none.
+/// Returns the backends at `target`, which is the name of an upstream or an address. Returns `None`, and adds a note
+/// for the directive `pass`, if scrimp can use none of them.
 pub(super) fn upstream(
     all: &Upstreams<'_>,
     pass: &Directive,
@@ -47,10 +47,12 @@ pub(super) fn upstream(
         plan.notes.advise(&pass.position, &pass.text(), crate::backend::SOCKET);
         return Some(local);
     }
+
     match all.get(target) {
         Some(block) => members(block, port, &mut upstream, plan),
         None => upstream.backends.extend(Backend::read(&pass.position, target, port, 1, &mut plan.notes)),
     }
+
     if upstream.backends.is_empty() {
         let message = "no address of a backend is left for this: add an [[app]] yourself, see settings.md";
         plan.notes.list(&pass.position, &pass.text(), message);
@@ -59,6 +61,7 @@ pub(super) fn upstream(
     Some(upstream)
 }
 
+/// Adds the servers and the load balancing policy of an `upstream` block. `port` is the default port of its servers.
 fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Plan) {
     for directive in block.inner() {
         let position = &directive.position;
@@ -97,7 +100,8 @@ fn members(block: &Directive, port: Port, upstream: &mut Upstream, plan: &mut Pl
     }
 }
 
-/// Returns one member of an upstream. Returns `None` for those that scrimp should not use.
+/// Translates one `server` of an upstream. Returns `None` if it is down, a backup, or has an address that scrimp cannot
+/// use.
 fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend> {
     let position = &directive.position;
     let text = directive.text();
@@ -125,5 +129,6 @@ fn server(directive: &Directive, port: Port, plan: &mut Plan) -> Option<Backend>
             _ => plan.notes.list(position, &text, format!("scrimp has nothing like {}", shown(argument))),
         }
     }
+
     Backend::read(position, directive.arg(0), port, weight, &mut plan.notes)
 }
