@@ -6,14 +6,15 @@ use scrimp_model::app::{Clients, FixedResponse};
 
 use crate::keys::{Keys, header};
 use crate::notes::Line;
-use crate::probe::{Probe, Spot};
+use crate::probe::{Probe, Shape};
 use crate::site::Upstream;
 
 /// The status with which nginx closes the connection. It stands for Caddy's `abort` too.
 pub(super) const ABORT: u16 = 444;
-/// The reason for a response that `respond` and `redirect` cannot give.
-pub(super) const NO_FIXED_ANSWER: &str =
-    "scrimp answers only with a fixed text of at most 4 KiB, or with a redirect that keeps the rest of the path";
+
+/// The message for a response that the keys `respond` and `redirect` cannot produce.
+pub(super) const NO_FIXED_RESPONSE: &str =
+    "scrimp responds only with a fixed body of at most 4 KiB, or with a redirect that keeps the rest of the path";
 
 /// The backends of a request, and the path that they get.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +52,7 @@ impl Handling {
     /// Describes a fixed response. The result is unknown if `respond` cannot give it.
     pub(super) fn respond(line: Line, status: u16, body: &str, keys: Keys) -> Self {
         let action = FixedResponse::try_from((status, body.to_owned()))
-            .map_or(Action::Unknown(NO_FIXED_ANSWER), Action::Respond);
+            .map_or(Action::Unknown(NO_FIXED_RESPONSE), Action::Respond);
         Self { line, action, keys }
     }
 
@@ -63,15 +64,18 @@ impl Handling {
         scheme: &str,
         mut keys: Keys,
     ) -> Self {
-        let own = address.strip_prefix(&format!("{scheme}://$host")).filter(|path| path.starts_with('/'));
-        let address = own.unwrap_or(address);
+        let local_path = address.strip_prefix(&format!("{scheme}://$host")).filter(|path| path.starts_with('/'));
+        let address = local_path.unwrap_or(address);
+        if keeps_query {
+            return Self { line, action: Action::Redirect(status, address.to_owned()), keys };
+        }
+
         match header("Location", address) {
-            _ if keeps_query => Self { line, action: Action::Redirect(status, address.to_owned()), keys },
             Ok(location) => {
                 keys.set_header(location);
                 Self::respond(line, status, "", keys)
             }
-            Err(_) => Self::unknown(line, NO_FIXED_ANSWER),
+            Err(_) => Self::unknown(line, NO_FIXED_RESPONSE),
         }
     }
 
@@ -85,7 +89,10 @@ impl Handling {
     }
 
     pub(super) fn target(&self) -> Option<&Target> {
-        if let Action::Pass(target) = &self.action { Some(target).filter(|_| self.refusal().is_none()) } else { None }
+        match &self.action {
+            Action::Pass(target) if self.refusal().is_none() => Some(target),
+            _ => None,
+        }
     }
 
     /// Whether some clients reach no backend and no file.
@@ -95,8 +102,10 @@ impl Handling {
 
     /// Whether all clients get the same status, backend, path and headers from both. Error pages are not compared.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        let (own, others) = (&self.keys, &other.keys);
-        let has_same_guards = (&own.clients, &own.users) == (&others.clients, &others.users);
+        let own = &self.keys;
+        let others = &other.keys;
+        let has_same_guards = own.clients == others.clients && own.users == others.users;
+
         match (self.refusal(), other.refusal(), &self.action) {
             (Some(403), Some(403), _) => {
                 own.refuses_at_once() == others.refuses_at_once()
@@ -110,32 +119,35 @@ impl Handling {
         }
     }
 
-    /// Whether `new` lets a request through that this one keeps from its backend. Any backend may check a login, so another
-    /// backend counts too.
-    pub(super) fn is_opened_by(&self, new: &Self, probe: &Probe) -> bool {
-        /// A fixed answer for these paths hides nothing of the application.
+    /// Whether `new` lets a request through that this handling kept from the backend. A request that goes to a
+    /// different backend than before counts too, because the old backend may have checked a login.
+    pub(super) fn is_exposed_by(&self, new: &Self, probe: &Probe) -> bool {
+        /// A fixed response for one of these well-known paths is not meant to hide a part of the application.
         const PUBLIC: [&str; 6] = ["/favicon.ico", "/robots.txt", "/health", "/healthz", "/ping", "/.well-known"];
-        let is_beside = probe.spot == Spot::Beside;
-        let is_public = is_beside && PUBLIC.iter().any(|path| probe.base.starts_with(path));
-        let is_elsewhere = match (&self.action, &new.action) {
+
+        let is_suffixed = probe.shape == Shape::Suffixed;
+        let is_public = is_suffixed && PUBLIC.iter().any(|path| probe.base.starts_with(path));
+
+        let reaches_more = match (&self.action, &new.action) {
             (Action::Unknown(_), _) => true,
             (Action::Pass(old), Action::Pass(new)) if old.upstream.serves_files() && !new.upstream.serves_files() => {
                 false
             }
             (Action::Pass(old), Action::Pass(target)) if old == target => !new.keys.removes_headers_of(&self.keys),
             (Action::Pass(old), Action::Pass(target)) => {
-                !is_beside || target.upstream.serves_files() && !old.upstream.is_single_file()
+                !is_suffixed || (target.upstream.serves_files() && !old.upstream.is_single_file())
             }
             (_, Action::Pass(_)) => !is_public,
             _ => false,
         };
-        new.refusal().is_none() && (self.refusal().is_some() || is_elsewhere || !new.keys.guards_like(&self.keys))
+
+        new.refusal().is_none() && (self.refusal().is_some() || reaches_more || !new.keys.guards_like(&self.keys))
     }
 
     /// Whether `new` differs only by a protection that covers more spellings of a path.
     pub(super) fn is_covered_by(&self, new: &Self, probe: &Probe) -> bool {
         let is_other_spelling =
-            probe.has_other_case || !probe.is_named && matches!(probe.spot, Spot::Bare | Spot::Slash);
+            probe.has_other_case || (!probe.is_mentioned && matches!(probe.shape, Shape::Bare | Shape::Slash));
         let is_refused =
             if probe.has_other_case { new.refusal().is_some() } else { new.keys.clients == Some(Clients::none()) };
         is_other_spelling && (is_refused || self.with_guards_of(new).is_same(new))
@@ -143,18 +155,18 @@ impl Handling {
 
     /// Returns this with the protections and the rate that `other` has in addition.
     pub(super) fn with_guards_of(&self, other: &Self) -> Self {
-        let mut one = self.clone();
-        one.keys.clients = one.keys.clients.or_else(|| other.keys.clients.clone());
-        one.keys.users = one.keys.users.or_else(|| other.keys.users.clone());
-        one.keys.rate = one.keys.rate.or(other.keys.rate);
-        one
+        let mut guarded = self.clone();
+        guarded.keys.clients = guarded.keys.clients.or_else(|| other.keys.clients.clone());
+        guarded.keys.users = guarded.keys.users.or_else(|| other.keys.users.clone());
+        guarded.keys.rate = guarded.keys.rate.or(other.keys.rate);
+        guarded
     }
 
-    /// Takes into account that the server may do `other` instead, under a condition that scrimp cannot follow. Returns
-    /// whether that changes an answer.
-    pub(super) fn allow_for(&mut self, other: &Self, probe: &Probe, reason: &'static str) -> bool {
+    /// Accounts for `other`, which the old server does instead under a condition that scrimp cannot evaluate. If this
+    /// handling would expose what `other` protects, it becomes unknown, with `reason`. Returns whether the two differ.
+    pub(super) fn account_for(&mut self, other: &Self, probe: &Probe, reason: &'static str) -> bool {
         let differs = !other.is_same(self);
-        if differs && other.is_opened_by(self, probe) && !matches!(self.action, Action::Unknown(_)) {
+        if differs && other.is_exposed_by(self, probe) && !matches!(self.action, Action::Unknown(_)) {
             let reason = if let Action::Unknown(own) = other.action { own } else { reason };
             *self = Self::unknown(other.line.clone(), reason);
         }

@@ -12,11 +12,15 @@ use crate::notes::shown;
 /// The default of `lb.timeouts.response`, and of nginx's `proxy_read_timeout`.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The message for a header of responses that `headers` cannot have.
+/// Maximum number of headers in one list of a rule.
+const HEADERS_MAX: usize = 64;
+
+/// The message for a response header that the key `headers` cannot express.
 pub(super) const NO_FIXED_HEADER: &str =
-    "`headers` has one fixed text for each header, so this is left out: let the application do this";
-/// The message for a header of requests whose value is not fixed.
-pub(super) const NO_FIXED_VALUE: &str = "`request-headers` has only fixed texts, so scrimp removes the client's value and \
+    "`headers` has one fixed value for each header, so this is left out: let the application do this";
+
+/// The message for a request header whose value is not fixed.
+pub(super) const NO_FIXED_VALUE: &str = "`request-headers` has only fixed values, so scrimp removes the client's value and \
     sends none: let the application use X-Forwarded-For, -Proto or -Host, X-Real-IP or X-Request-Id";
 /// The message for a header of requests that scrimp writes itself.
 pub(super) const OWN_HEADER: &str =
@@ -50,8 +54,9 @@ impl Keys {
         let Some(Found { guard, values }) = found else { return own };
         let response = values.of_backend(None);
         let by_name = |headers: &FixedHeaders| {
-            let changes = headers.as_slice().iter().filter(|one| !one.is_added() || !one.value().is_empty());
-            changes.map(|one| (one.lower_name().to_owned(), one.clone())).collect()
+            // Adding an empty value changes nothing, so leave such headers out.
+            let changes = headers.as_slice().iter().filter(|header| !header.is_added() || !header.value().is_empty());
+            changes.map(|header| (header.lower_name().to_owned(), header.clone())).collect()
         };
         Self {
             max_body: values.max_body,
@@ -80,8 +85,13 @@ impl Keys {
             Some(old) => format!("{old}, {value}"),
             None => value.to_owned(),
         };
-        let new =
-            header(&format!("{mark}{name}"), &value).ok().filter(|_| !name.starts_with('+')).ok_or(NO_FIXED_HEADER)?;
+
+        // scrimp would read a leading `+` as the mark for an added header, not as a part of the name.
+        if name.starts_with('+') {
+            return Err(NO_FIXED_HEADER);
+        }
+
+        let new = header(&format!("{mark}{name}"), &value)?;
         if !new.value().is_empty() {
             self.set_header(new);
         }
@@ -101,8 +111,11 @@ impl Keys {
     /// Returns the values for a response that no application makes. Its headers replace scrimp's own.
     pub(super) fn for_own_response(&self) -> Self {
         let mut keys = Self { clients: self.clients.clone(), users: self.users.clone(), ..Self::default() };
-        let sent = self.headers.values().filter(|one| !one.value().is_empty());
-        sent.filter_map(|one| header(one.name(), one.value()).ok()).for_each(|one| keys.set_header(one));
+        for sent in self.headers.values().filter(|header| !header.value().is_empty()) {
+            if let Ok(replacing) = header(sent.name(), sent.value()) {
+                keys.set_header(replacing);
+            }
+        }
         keys
     }
 
@@ -137,13 +150,14 @@ impl Keys {
 
     /// Whether a rule can give these values to a request that has those of `current`.
     pub(super) fn can_follow(&self, current: &Self) -> bool {
-        (self.compress, self.streams_requests) == (current.compress, current.streams_requests)
+        self.compress == current.compress
+            && self.streams_requests == current.streams_requests
             && current.request_headers.keys().all(|name| self.request_headers.contains_key(name))
     }
 
-    /// Changes `rule` so that a request gets these values in place of `current`. With `has_limits`, also those that only
-    /// matter for backends.
-    pub(super) fn write(&self, current: &Self, has_limits: bool, rule: &mut Rule) {
+    /// Changes `rule` so that a request gets these values instead of `current`. `reaches_backend` says whether to also
+    /// write the values that matter only for requests that a backend serves: request headers, limits and timeout.
+    pub(super) fn write(&self, current: &Self, reaches_backend: bool, rule: &mut Rule) {
         fn switch<T: Clone + PartialEq>(own: Option<&T>, current: Option<&T>, key: &mut Option<Switch<T>>) {
             if own != current {
                 *key = Some(own.cloned().map_or(Switch::Off, Switch::On));
@@ -153,18 +167,22 @@ impl Keys {
         if self.clients != current.clients {
             rule.clients = Some(self.clients.clone().unwrap_or_else(Clients::any));
         }
-        // An empty value behind `+` takes back the header of another rule.
-        let surplus = current.headers.values().filter(|one| has_limits || !one.value().is_empty());
-        let surplus = surplus.filter(|one| !self.headers.contains_key(one.lower_name()));
-        let taken_back = surplus.filter_map(|one| header(&format!("+{}", one.name()), "").ok());
-        write_headers(&self.headers, &current.headers, taken_back, &mut rule.headers);
-        if !has_limits {
+
+        // Cancel the headers that only `current` has. A header `+NAME` with an empty value does that: it overrides the
+        // header of another rule, and adds nothing.
+        let surplus = current.headers.values().filter(|header| reaches_backend || !header.value().is_empty());
+        let surplus = surplus.filter(|header| !self.headers.contains_key(header.lower_name()));
+        let cancellations = surplus.filter_map(|surplus| header(&format!("+{}", surplus.name()), "").ok());
+        write_headers(&self.headers, &current.headers, cancellations, &mut rule.headers);
+
+        if !reaches_backend {
             return;
         }
         write_headers(&self.request_headers, &current.request_headers, [], &mut rule.request_headers);
         switch(self.max_body.as_ref(), current.max_body.as_ref(), &mut rule.max_body);
-        let [timeout, other] = [self, current].map(|keys| keys.response_timeout.unwrap_or(RESPONSE_TIMEOUT));
-        if timeout != other {
+
+        let timeout = self.response_timeout.unwrap_or(RESPONSE_TIMEOUT);
+        if timeout != current.response_timeout.unwrap_or(RESPONSE_TIMEOUT) {
             rule.response_timeout_ms = u32::try_from(timeout.as_millis()).ok().and_then(NonZeroU32::new);
         }
         if self.rate != current.rate {
@@ -181,11 +199,14 @@ fn write_headers(
     more: impl IntoIterator<Item = FixedHeader>,
     list: &mut FixedHeaders,
 ) {
-    let changed = own.iter().filter(|(name, one)| current.get(*name) != Some(*one)).map(|(_, one)| one.clone());
+    let changed =
+        own.iter().filter(|(name, header)| current.get(*name) != Some(*header)).map(|(_, header)| header.clone());
     let all = list.as_slice().iter().cloned().chain(changed).chain(more);
-    let mut all = Vec::from_iter(all.map(|one| (one.lower_name().to_owned(), one)).collect::<Headers>().into_values());
-    all.sort_by_key(|one| one.value().len());
-    all.truncate(64);
+    let by_name: Headers = all.map(|header| (header.lower_name().to_owned(), header)).collect();
+
+    let mut all: Vec<FixedHeader> = by_name.into_values().collect();
+    all.sort_by_key(|header| header.value().len());
+    all.truncate(HEADERS_MAX);
     *list = (0..=all.len()).rev().find_map(|count| all[..count].to_vec().try_into().ok()).unwrap_or_default();
 }
 

@@ -15,7 +15,7 @@ use crate::handling::{ABORT, Action, Handling, Target};
 use crate::keys::Keys;
 use crate::notes::{Line, Notes, shown};
 use crate::plan::app_name;
-use crate::probe::{Probe, Spot};
+use crate::probe::{Probe, Shape};
 use crate::site::{Sample, Site, Upstream};
 
 /// An application, before it gets a port and a name.
@@ -50,8 +50,9 @@ impl Draft {
     }
 
     fn with_settings(&self, settings: AppSettings) -> Self {
-        let all = [Arc::new(settings)];
-        let (table, [settings]) = (RuleTable::merge(&self.path, &all, &all), all);
+        let settings = Arc::new(settings);
+        let offered = std::slice::from_ref(&settings);
+        let table = RuleTable::merge(&self.path, offered, offered);
         Self { line: self.line.clone(), path: self.path.clone(), target: self.target.clone(), settings, table }
     }
 
@@ -63,36 +64,46 @@ impl Draft {
     pub(super) fn handle(&self, probe: &Probe) -> Handling {
         let path = RequestPath::read(&probe.path);
         let found = self.table.as_ref().map(|table| table.find(&probe.method, &path, false));
-        let (line, keys) = (self.line.clone(), Keys::of(&self.settings, found));
+        let line = self.line.clone();
+        let keys = Keys::of(&self.settings, found);
+
         if self.table.as_ref().is_some_and(|table| table.hides(&path)) {
             return Handling::respond(line, 404, "", keys);
         }
         let lacks_slash = self.settings.strip_path && probe.path == self.target.stripped;
-        let action =
-            match (found.and_then(|found| found.respond()), found.and_then(|found| found.values.redirect(&path))) {
-                (Some(response), _) => Action::Respond(response.clone()),
-                (_, Some(to)) => Action::Redirect(301, to),
-                // Of these two, only the redirect is compared. `Self::is_open` considers both.
-                _ if lacks_slash => Action::Redirect(301, format!("{}/", probe.path)),
-                _ => Action::Pass(self.target.clone()),
-            };
+        let action = if let Some(response) = found.and_then(|found| found.respond()) {
+            Action::Respond(response.clone())
+        } else if let Some(to) = found.and_then(|found| found.values.redirect(&path)) {
+            Action::Redirect(301, to)
+        } else if lacks_slash {
+            // scrimp redirects GET and HEAD to add the slash, and passes other methods on. Only the redirect is
+            // compared with the old server, but `Self::exposes` accounts for the other methods.
+            Action::Redirect(301, format!("{}/", probe.path))
+        } else {
+            Action::Pass(self.target.clone())
+        };
         Handling { line, action, keys }
     }
 
     /// Whether the application lets a request through that the old server did not.
-    pub(super) fn is_open(&self, Sample { probe, old }: &Sample) -> bool {
+    pub(super) fn exposes(&self, Sample { probe, old }: &Sample) -> bool {
         let mut new = self.handle(probe);
-        // `strip-path` adds the slash only for GET and HEAD.
-        if self.settings.strip_path && !self.settings.answers(&probe.path) && matches!(new.action, Action::Redirect(..))
-        {
+
+        // `strip-path` redirects only GET and HEAD to add a missing slash. Other methods reach the backend, so assume
+        // that.
+        let is_slash_redirect = self.settings.strip_path
+            && !self.settings.answers(&probe.path)
+            && matches!(new.action, Action::Redirect(..));
+        if is_slash_redirect {
             new.action = Action::Pass(self.target.clone());
         }
         // An application may get the requests for some files, but not just because it has a part of their path.
         let is_own_path = self.path.as_str() == probe.base
             && probe.is_general()
-            && !matches!(probe.spot, Spot::Hidden | Spot::Beside);
-        old.is_opened_by(&new, probe)
-            || is_own_path && old.target().is_some_and(|old| new.target().is_some_and(|new| new != old))
+            && !matches!(probe.shape, Shape::Hidden | Shape::Suffixed);
+        let has_other_target = old.target().is_some_and(|old| new.target().is_some_and(|new| new != old));
+
+        old.is_exposed_by(&new, probe) || (is_own_path && has_other_target)
     }
 
     /// Changes the rule for the requests of `selector`, if scrimp accepts the result and the sample is not open then.
@@ -105,84 +116,94 @@ impl Draft {
     ) -> bool {
         let mut settings = AppSettings::clone(&self.settings);
         let at = settings.rules.iter().position(|rule| rule.selector() == *selector).unwrap_or(settings.rules.len());
-        settings.rules.extend((at == settings.rules.len()).then(|| selector.clone()));
+        if at == settings.rules.len() {
+            settings.rules.push(selector.clone());
+        }
         if change(&mut settings.rules[at]).is_none() || settings.rules[at] == *selector {
             return false;
         }
         let app = App::new(app_name(""), Protocol::Http, HTTP_PORT, HTTP_PORT);
         let app =
             App { domains: domains.to_vec(), paths: vec![self.path.clone()], settings: Arc::new(settings), ..app };
-        let next = app.check().is_empty().then(|| self.with_settings(Arc::unwrap_or_clone(app.settings)));
-        next.filter(|next| !next.is_open(sample)).map(|next| *self = next).is_some()
+        if !app.check().is_empty() {
+            return false;
+        }
+
+        let changed = self.with_settings(Arc::unwrap_or_clone(app.settings));
+        if changed.exposes(sample) {
+            return false;
+        }
+
+        *self = changed;
+        true
     }
 
-    /// Adds a rule that handles a sample as the old server did, if one can.
-    fn follow(&mut self, selector: &Rule, sample: &Sample, domains: &[DomainPattern]) {
-        let (Sample { probe, old }, current) = (sample, self.handle(&sample.probe));
+    /// Adds a rule that handles a sample as the old server did. Does nothing if no rule can.
+    fn imitate(&mut self, selector: &Rule, sample: &Sample, domains: &[DomainPattern]) {
+        let Sample { probe, old } = sample;
         if matches!(old.refusal(), Some(403 | ABORT)) {
-            self.close(selector, sample, domains);
+            self.refuse(selector, sample, domains);
             return;
         }
-        let is_own = old.target() == Some(&self.target);
-        let has_answer =
-            self.table.as_ref().map(|table| table.find(&probe.method, &RequestPath::read(&probe.path), false));
-        let has_answer = has_answer.is_some_and(|found| found.respond().is_some() || found.values.redirect.is_some());
+
+        let current = self.handle(probe);
+        let reaches_backend = old.target() == Some(&self.target);
+        let found = self.table.as_ref().map(|table| table.find(&probe.method, &RequestPath::read(&probe.path), false));
+        let rule_responds = found.is_some_and(|found| found.respond().is_some() || found.values.redirect.is_some());
+
         self.try_rule(selector, sample, domains, |rule| {
-            old.keys.write(&current.keys, is_own, rule);
+            old.keys.write(&current.keys, reaches_backend, rule);
+
             match &old.action {
-                Action::Pass(_) if is_own && has_answer => (rule.respond, rule.redirect) = (Some(Switch::Off), None),
-                Action::Pass(_) if is_own => {}
+                Action::Pass(_) if reaches_backend && rule_responds => set_response(rule, Switch::Off),
+                Action::Pass(_) if reaches_backend => {}
                 Action::Pass(_) | Action::Unknown(_) => return None,
-                action if *action == current.action && has_answer => {}
-                Action::Respond(response) => (rule.respond, rule.redirect) = (Some(Switch::On(response.clone())), None),
+                action if *action == current.action && rule_responds => {}
+                Action::Respond(response) => set_response(rule, Switch::On(response.clone())),
                 Action::Redirect(_, to) => {
-                    let rest = if probe.spot == Spot::Below { probe.path.get(probe.base.len()..)? } else { "" };
+                    // The part of the path below the base must be at the end of the URL, where `/*` stands for it.
+                    let rest = if probe.shape == Shape::Below { probe.path.get(probe.base.len()..)? } else { "" };
                     let to = format!("{}{}", to.strip_suffix(rest)?, if rest.is_empty() { "" } else { "/*" });
-                    (rule.respond, rule.redirect) = (None, Some(to.parse().ok()?));
+                    rule.redirect = Some(to.parse().ok()?);
+                    rule.respond = None;
                 }
             }
             Some(())
         });
     }
 
-    /// Adds a rule that refuses a sample. Returns whether one can.
-    fn close(&mut self, selector: &Rule, sample: &Sample, domains: &[DomainPattern]) -> bool {
+    /// Adds a rule that refuses a sample. Returns `false` if no rule can.
+    fn refuse(&mut self, selector: &Rule, sample: &Sample, domains: &[DomainPattern]) -> bool {
         let by_clients = |rule: &mut Rule| {
             rule.clients = Some(Clients::none());
             Some(())
         };
         let by_status = |rule: &mut Rule| {
-            (rule.respond, rule.redirect) =
-                (Some(Switch::On(FixedResponse::try_from((403, String::new())).ok()?)), None);
+            let forbidden = FixedResponse::try_from((403, String::new())).ok()?;
+            set_response(rule, Switch::On(forbidden));
             Some(())
         };
         // `clients` of an exact rule would close the path with a last slash too.
         let may_cover_more = !selector.exact || sample.old.refusal().is_some() || sample.probe.has_other_case;
-        may_cover_more && self.try_rule(selector, sample, domains, by_clients)
+        (may_cover_more && self.try_rule(selector, sample, domains, by_clients))
             || self.try_rule(selector, sample, domains, by_status)
     }
+}
+
+/// Sets `respond` of a rule, in place of its redirect.
+fn set_response(rule: &mut Rule, response: Switch<FixedResponse>) {
+    rule.respond = Some(response);
+    rule.redirect = None;
 }
 
 /// Builds the applications of a site from its samples. Notes each difference.
 pub(super) fn arrange(site: &Site, notes: &mut Notes) -> Vec<Draft> {
     let mut layout = Layout { site, drafts: Vec::new() };
     for samples in site.samples.chunk_by(|one, other| one.probe.base == other.probe.base) {
-        let general = |spot, has_other_case| {
-            let is_it =
-                |probe: &Probe| (probe.spot, probe.has_other_case) == (spot, has_other_case) && probe.is_general();
-            samples.iter().rfind(|sample| is_it(&sample.probe))
-        };
-        let ignores_case = [Spot::Bare, Spot::Below].into_iter().all(|spot| {
-            general(spot, true).zip(general(spot, false)).is_none_or(|(one, other)| one.old.is_same(&other.old))
-        });
-        let leads = [Spot::Below, Spot::Bare, Spot::Slash].into_iter().filter_map(|spot| general(spot, false));
-        layout.drafts.extend(leads.filter_map(|sample| layout.application(sample, ignores_case)).next());
-        // A protection of `/a/` covers `/a` too, so that may need a rule afterwards.
-        let bare = samples.iter().filter(|sample| sample.probe.spot == Spot::Bare && sample.probe.is_named);
-        samples.iter().chain(bare).for_each(|sample| layout.add_rules(sample, ignores_case));
+        layout.add_base(samples);
     }
     let planned = layout.drafts.len();
-    while let Some((at, sample)) = layout.close_all() {
+    while let Some((at, sample)) = layout.refuse_exposed() {
         let draft = layout.drafts.remove(at);
         notes.list(&draft.line.position, &draft.line.setting, site.reason_for_leaving_out(sample, true));
     }
@@ -207,83 +228,145 @@ impl<'s> Layout<'s> {
         self.route(probe).map_or_else(not_found, |at| self.drafts[at].handle(probe))
     }
 
-    /// Returns a new application at the base of a sample, if no rule of an existing one would do.
+    /// Adds the application and the rules for one path of the configuration. `samples` are all samples with that base.
+    fn add_base(&mut self, samples: &[Sample]) {
+        let general = |shape: Shape, has_other_case: bool| {
+            samples.iter().rfind(|Sample { probe, .. }| {
+                probe.shape == shape && probe.has_other_case == has_other_case && probe.is_general()
+            })
+        };
+        let ignores_case = [Shape::Bare, Shape::Below].into_iter().all(|shape| {
+            general(shape, true)
+                .zip(general(shape, false))
+                .is_none_or(|(flipped, written)| flipped.old.is_same(&written.old))
+        });
+
+        let mut candidates =
+            [Shape::Below, Shape::Bare, Shape::Slash].into_iter().filter_map(|shape| general(shape, false));
+        if let Some(draft) = candidates.find_map(|sample| self.application(sample, ignores_case)) {
+            self.drafts.push(draft);
+        }
+
+        // A rule that protects `/a/` covers `/a` too. Visit `/a` again at the end, since it may need a rule of its own
+        // then.
+        let bare = samples.iter().filter(|sample| sample.probe.shape == Shape::Bare && sample.probe.is_mentioned);
+        for sample in samples.iter().chain(bare) {
+            self.add_rules(sample, ignores_case);
+        }
+    }
+
+    /// Returns a new application at the base of a sample. Returns `None` if a rule of an existing application is
+    /// enough, or if no application can serve the sample. `ignores_case` says whether the old server ignored the case
+    /// of that base.
     fn application(&self, sample: &Sample, ignores_case: bool) -> Option<Draft> {
-        let (Sample { probe, old }, current) = (sample, self.handle(sample));
-        let owner = self.route(probe).map(|at| &self.drafts[at]);
-        let is_below = probe.spot == Spot::Below;
-        // A rule matches in any case. That is fine for a protection, but other keys need a route, which has one case.
+        let Sample { probe, old } = sample;
+        let is_below = probe.shape == Shape::Below;
+        if matches!(old.action, Action::Unknown(_)) || (!is_below && !probe.is_mentioned) {
+            return None;
+        }
+
+        // Rules are case-insensitive, which is fine for a protection. To apply other keys to one spelling only, as the
+        // old server did, the path needs an application, because routes are case-sensitive.
+        let current = self.handle(sample);
         let needs_case =
             is_below && !ignores_case && old.refusal().is_none() && !current.with_guards_of(old).is_same(old);
+
+        let owner = self.route(probe).map(|at| &self.drafts[at]);
         let (target, keys) = match (old.target(), owner) {
-            _ if matches!(old.action, Action::Unknown(_)) || !is_below && !probe.is_named => return None,
             (Some(target), _) if target.upstream.is_single_file() => return None,
-            (Some(target), Some(owner)) if *target == owner.target => (needs_case
-                || is_below && !old.keys.can_follow(&current.keys))
-            .then(|| (target.clone(), old.keys.clone()))?,
-            // An application for `/` alone would lose all other paths.
+            (Some(target), Some(owner)) if *target == owner.target => {
+                let needs_application = needs_case || (is_below && !old.keys.can_follow(&current.keys));
+                if !needs_application {
+                    return None;
+                }
+                (target.clone(), old.keys.clone())
+            }
+            // No application can serve only the exact path `/`: it would take all other paths from the existing one.
             (Some(_), Some(_)) if !is_below && probe.base.is_empty() => return None,
             (Some(target), _) => (target.clone(), old.keys.clone()),
             (None, Some(_)) if !needs_case => return None,
             (None, None) if old.is_same(&current) => return None,
             // An answer is a rule of an application, whose backends then get none of these requests.
             (None, _) => {
-                let targets = self.site.samples.iter().filter_map(|one| one.old.target());
+                let targets = self.site.samples.iter().filter_map(|sample| sample.old.target());
                 let upstream = targets.map(|target| &target.upstream).find(|upstream| !upstream.serves_files())?;
                 (Target { upstream: Rc::clone(upstream), stripped: String::new() }, Keys::default())
             }
         };
-        let is_possible = target.stripped.is_empty() || target.stripped == probe.base;
-        Some(Draft::new(old.line.clone(), probe.prefix(false).filter(|_| is_possible)?, target, &keys))
+
+        // `strip-path` can remove only the application's own path.
+        if !target.stripped.is_empty() && target.stripped != probe.base {
+            return None;
+        }
+        Some(Draft::new(old.line.clone(), probe.prefix(false)?, target, &keys))
     }
 
     /// Adds the rules that a sample needs.
     fn add_rules(&mut self, sample: &Sample, ignores_case: bool) {
-        let (Sample { probe, old }, domains) = (sample, &self.site.domains);
+        let Sample { probe, old } = sample;
+        let domains = &self.site.domains;
         let Some(at) = self.route(probe) else { return };
         let (outer, [draft, ..]) = self.drafts.split_at_mut(at) else { return };
         let new = draft.handle(probe);
         let is_done = old.is_same(&new) || old.is_covered_by(&new, probe);
-        if probe.spot == Spot::Hidden && old.refusal().is_some() && new.refusal().is_none() {
+        if probe.shape == Shape::Hidden && old.refusal().is_some() && new.refusal().is_none() {
             *draft = draft.with_settings(AppSettings { denies_dotfiles: true, ..AppSettings::clone(&draft.settings) });
         }
-        // A rule for `/a` and one for `/a/` tell `/a` from the rest in any case. An exact rule has one case.
-        let is_prefix = probe.spot == Spot::Below || ignores_case && draft.path.trimmed().as_str() != probe.base;
-        let Some(selector) = selector(probe, probe.spot == Spot::Slash || !is_prefix) else { return };
-        // The rule for another case is also that of the written one.
-        let may_follow = !probe.has_other_case || ignores_case && !matches!(old.action, Action::Redirect(..));
-        if may_follow && (!is_done || draft.is_open(sample)) {
-            draft.follow(&selector, sample, domains);
+
+        // An exact rule is case-sensitive. If the old server ignored case, use a prefix rule for `/a` instead: together
+        // with a rule for `/a/`, it separates `/a` from the paths below, in any letter case.
+        let is_prefix = probe.shape == Shape::Below || (ignores_case && draft.path.trimmed().as_str() != probe.base);
+        let Some(selector) = selector(probe, probe.shape == Shape::Slash || !is_prefix) else { return };
+
+        // A rule for a probe in another letter case would also apply to the path as it is written. So add one only if
+        // the old server treated both spellings alike.
+        let may_imitate = !probe.has_other_case || (ignores_case && !matches!(old.action, Action::Redirect(..)));
+        if may_imitate && (!is_done || draft.exposes(sample)) {
+            draft.imitate(&selector, sample, domains);
         }
-        if draft.is_open(sample) {
-            draft.close(&selector, sample, domains);
+        if draft.exposes(sample) {
+            draft.refuse(&selector, sample, domains);
         }
         // The applications of shorter paths get these requests if the backends of this one leave.
         let is_guarded =
-            old.target().is_some() && old.is_restricted() && probe.spot == Spot::Below && probe.is_general();
-        for draft in
-            outer.iter_mut().filter(|draft| is_guarded && draft.path.covers(&probe.path) && draft.is_open(sample))
-        {
-            draft.close(&selector, sample, domains);
+            old.target().is_some() && old.is_restricted() && probe.shape == Shape::Below && probe.is_general();
+        if is_guarded {
+            for draft in outer.iter_mut().filter(|draft| draft.path.covers(&probe.path) && draft.exposes(sample)) {
+                draft.refuse(&selector, sample, domains);
+            }
         }
     }
 
-    /// Closes all samples that are open. Returns an application in which no rule can do that, with the sample.
-    fn close_all(&mut self) -> Option<(usize, &'s Sample)> {
+    /// Adds rules that refuse all samples which are still exposed. Stops at the first sample that no rule can refuse,
+    /// and returns it with the index of the application that exposes it.
+    fn refuse_exposed(&mut self) -> Option<(usize, &'s Sample)> {
         let site = self.site;
         for sample in &site.samples {
             // An application with files is printed as a comment, so another one may get its requests.
             let probe = &sample.probe;
-            let served = self.drafts.iter().rposition(|draft| draft.path.covers(&probe.path) && !draft.serves_files());
-            for at in self.route(probe).into_iter().chain(served.filter(|_| sample.old.is_restricted())) {
+
+            // An application with files is only printed as a comment. Until it runs, the closest application without
+            // files gets its requests, so check that one too.
+            let fallback = if sample.old.is_restricted() {
+                self.drafts.iter().rposition(|draft| draft.path.covers(&probe.path) && !draft.serves_files())
+            } else {
+                None
+            };
+
+            for at in self.route(probe).into_iter().chain(fallback) {
                 let draft = &mut self.drafts[at];
-                let below = probe.prefix(false).filter(|path| path.segments().count() > draft.path.segments().count());
-                let selectors = selector(probe, probe.spot != Spot::Below).into_iter().chain(below.map(Rule::new));
-                let selectors: Vec<Rule> =
-                    selectors.filter(|rule| rule.has_conditions() || !rule.path.is_root()).collect();
-                if draft.is_open(sample)
-                    && !selectors.iter().any(|selector| draft.close(selector, sample, &site.domains))
-                {
+                if !draft.exposes(sample) {
+                    continue;
+                }
+
+                // Try a rule for just this sample, and then one for its whole base.  Skip a rule that would refuse all
+                // requests.
+                let base = probe.prefix(false).filter(|path| path.segments().count() > draft.path.segments().count());
+                let selectors = selector(probe, probe.shape != Shape::Below).into_iter().chain(base.map(Rule::new));
+                let is_refused = selectors
+                    .filter(|rule| rule.has_conditions() || !rule.path.is_root())
+                    .any(|selector| draft.refuse(&selector, sample, &site.domains));
+                if !is_refused {
                     return Some((at, sample));
                 }
             }
@@ -293,59 +376,74 @@ impl<'s> Layout<'s> {
 
     /// Notes the first difference of each line. With `has_lost_one`, a note has already explained the paths without an application.
     fn note_differences(&self, has_lost_one: bool, notes: &mut Notes) {
-        let mut noted: Vec<&Line> = Vec::new();
+        // Start with the most typical requests, so that they become the examples in the messages.
         let mut samples: Vec<&Sample> = self.site.samples.iter().collect();
-        samples.sort_by_key(|sample| (sample.probe.has_other_case, sample.probe.spot != Spot::Below));
+        samples.sort_by_key(|sample| (sample.probe.has_other_case, sample.probe.shape != Shape::Below));
+
+        let mut noted: Vec<&Line> = Vec::new();
         for sample @ Sample { probe, old } in samples {
+            if noted.contains(&&old.line) {
+                continue;
+            }
+
             let new = self.handle(sample);
             let is_unknown = matches!(old.action, Action::Unknown(_));
             let is_explained = has_lost_one && self.route(probe).is_none();
-            if noted.contains(&&old.line)
-                || !is_unknown && (is_explained || old.is_same(&new) || old.is_covered_by(&new, probe))
-            {
+            if !is_unknown && (is_explained || old.is_same(&new) || old.is_covered_by(&new, probe)) {
                 continue;
             }
             noted.push(&old.line);
-            let (request, before, after) = (shown(&probe.text()), shown(&old.text()), shown(&new.text()));
-            let message = match (&old.action, self.route(probe)) {
-                (Action::Unknown(reason), Some(at)) => format!(
-                    "{reason}. The application {} would get these requests, so it refuses all clients at {request}. If it may \
-                     serve them, remove that rule",
-                    app_name(&self.site.name_of(&self.drafts[at]))
-                ),
-                (Action::Unknown(reason), None) => format!("{reason}. So this is left out"),
-                (Action::Pass(target), _) if target.upstream.is_single_file() => format!(
-                    "`files` serves only directories, so this file may be missing: its requests get {after} now. Let the \
-                     application serve it"
-                ),
-                _ if before == after => format!("{request} gets other limits or headers than before{}", advice(probe)),
-                _ => format!("{request} got {before}, and gets {after} now{}", advice(probe)),
-            };
-            notes.list(&old.line.position, &old.line.setting, message);
+            notes.list(&old.line.position, &old.line.setting, self.describe_difference(sample, &new));
+        }
+    }
+
+    /// Returns the message for a sample that scrimp handles as `new`, and thus differently from the old server.
+    fn describe_difference(&self, Sample { probe, old }: &Sample, new: &Handling) -> String {
+        let request = shown(&probe.text());
+        let before = shown(&old.text());
+        let after = shown(&new.text());
+
+        match (&old.action, self.route(probe)) {
+            (Action::Unknown(reason), Some(at)) => format!(
+                "{reason}. The application {} would get these requests, so it refuses all clients at {request}. If it may \
+                 serve them, remove that rule",
+                app_name(&self.site.name_of(&self.drafts[at]))
+            ),
+            (Action::Unknown(reason), None) => format!("{reason}. So this is left out"),
+            (Action::Pass(target), _) if target.upstream.is_single_file() => format!(
+                "`files` serves only directories, so this file may be missing: its requests get {after} now. Let the \
+                 application serve it"
+            ),
+            _ if before == after => format!("{request} gets other limits or headers than before{}", advice(probe)),
+            _ => format!("{request} got {before}, and gets {after} now{}", advice(probe)),
         }
     }
 }
 
 /// Returns a rule for the requests of a probe that sets nothing. `None` if no rule can name them.
 fn selector(probe: &Probe, exact: bool) -> Option<Rule> {
-    let path = probe.prefix(probe.spot != Spot::Bare).filter(|_| !matches!(probe.spot, Spot::Hidden | Spot::Beside))?;
-    Some(Rule { path, exact, ..probe.words.clone() })
+    if matches!(probe.shape, Shape::Hidden | Shape::Suffixed) {
+        return None;
+    }
+
+    let path = probe.prefix(probe.shape != Shape::Bare)?;
+    Some(Rule { path, exact, ..probe.conditions.clone() })
 }
 
 /// Returns why scrimp cannot tell a probe from its neighbours, and the remedy. It begins with a colon, or is empty.
 fn advice(probe: &Probe) -> String {
     let base = shown(&probe.base);
-    match probe.spot {
-        _ if probe.has_other_case => ": scrimp's rules match in any case, and its routes in one".to_owned(),
-        Spot::Beside => {
+    match probe.shape {
+        _ if probe.has_other_case => ": scrimp's rules ignore case, but its routes are case-sensitive".to_owned(),
+        Shape::Suffixed => {
             format!(": scrimp matches whole segments. If no such path matters, write {base}/ and run this again")
         }
-        Spot::Bare if !probe.is_named => {
+        Shape::Bare if !probe.is_mentioned => {
             format!(
                 ": one application has both {base} and {base}/. Give {base} the same backend, or redirect it to {base}/"
             )
         }
-        Spot::Hidden => ": `dotfiles` answers 404 for all names that begin with a dot".to_owned(),
-        Spot::Bare | Spot::Below | Spot::Slash => String::new(),
+        Shape::Hidden => ": `dotfiles` returns 404 for all names that begin with a dot".to_owned(),
+        Shape::Bare | Shape::Below | Shape::Slash => String::new(),
     }
 }

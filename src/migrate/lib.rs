@@ -93,13 +93,17 @@ impl Disk for BTreeMap<&str, &str> {
 pub fn migrate(files: &[Input], disk: &dyn Disk) -> Result<Plan, MigrateError> {
     let mut plan = Plan::default();
     let is_json = files.iter().all(|(_, text)| text.trim_start().starts_with('{'));
-    let result = if is_json { json(files, disk, &mut plan) } else { nginx::read(files, disk, &mut plan) };
-    result.map_err(|error| other_format(files).map_or(error, MigrateError::Unknown))?;
+    let result = if is_json { read_json(files, disk, &mut plan) } else { nginx::read(files, disk, &mut plan) };
+
+    // If the files are in a known but unsupported format, advice for that format helps more than a syntax error.
+    result.map_err(|error| unsupported_format_hint(files).map_or(error, MigrateError::Unknown))?;
+
     plan.finish();
     Ok(plan)
 }
 
-fn json(files: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
+/// Adds the configuration of Caddy or scrimplb to `plan`.
+fn read_json(files: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
     let mut documents: Vec<Json> =
         files.iter().map(|(name, text)| Json::parse(name, text)).collect::<Result<_, _>>()?;
     match documents.as_mut_slice() {
@@ -111,16 +115,18 @@ fn json(files: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), Migrate
 }
 
 /// Returns advice if the files are a Caddyfile or an HAProxy configuration, which cannot be translated directly.
-fn other_format(files: &[Input]) -> Option<&'static str> {
+fn unsupported_format_hint(files: &[Input]) -> Option<&'static str> {
+    // Lines that end with a semicolon are nginx's syntax, so they are no sign of another format.
     let lines = || files.iter().flat_map(|(_, text)| text.lines()).filter(|line| !line.trim_end().ends_with(';'));
-    let has =
+    let has_directive =
         |names: &[&str]| lines().any(|line| line.split_whitespace().next().is_some_and(|name| names.contains(&name)));
-    if has(&["reverse_proxy", "php_fastcgi", "file_server", "respond", "redir", "import"]) {
+
+    if has_directive(&["reverse_proxy", "php_fastcgi", "file_server", "respond", "redir", "import"]) {
         Some(
             "this is a Caddyfile, which Caddy must translate first: run `caddy adapt --config /etc/caddy/Caddyfile | scrimp \
              migrate - > scrimp.toml`, with the path of your file",
         )
-    } else if has(&["global", "defaults", "frontend", "backend"]) {
+    } else if has_directive(&["global", "defaults", "frontend", "backend"]) {
         Some(
             "HAProxy's configuration is not supported: write an [[app]] for each `backend`, with its servers in `backends` and \
              the hosts and path that lead to it in `domains` and `path`, see settings.md",

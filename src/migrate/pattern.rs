@@ -2,7 +2,11 @@
 
 /// Maximum number of alternatives of one regular expression.
 const ALTERNATIVES_MAX: usize = 128;
-/// In an expanded regular expression, these stand for `.*`, for `$`, and for all that is not understood.
+
+/// Maximum nesting of the groups of one regular expression.
+const GROUP_DEPTH_MAX: usize = 8;
+
+/// Stands for `.*` in an expanded regular expression.
 const ANY: char = '\u{1}';
 const END: char = '\u{2}';
 const UNKNOWN: char = '\u{3}';
@@ -64,15 +68,25 @@ impl Pattern {
             let end = End::DotName { name: String::new(), spares_well_known: true };
             return Self { globs: vec![Glob { start: String::new(), end }], ignores_case };
         }
-        let (mut rest, unknown) = (text, || vec![UNKNOWN.to_string()]);
-        let all = alternatives(&mut rest, 0).filter(|_| rest.is_empty()).unwrap_or_else(unknown);
-        Self { globs: all.iter().map(|one| Glob::of_expanded(one)).collect(), ignores_case }
+
+        let mut rest = text;
+        let expanded = match alternatives(&mut rest, 0) {
+            Some(expanded) if rest.is_empty() => expanded,
+            _ => vec![UNKNOWN.to_string()],
+        };
+        Self { globs: expanded.iter().map(|alternative| Glob::of_expanded(alternative)).collect(), ignores_case }
     }
 
     /// Whether it matches a path. `None` if that is not known.
     pub(super) fn matches(&self, path: &str) -> Option<bool> {
-        let all: Vec<Option<bool>> = self.globs.iter().map(|glob| glob.matches(path, self.ignores_case)).collect();
-        if all.contains(&Some(true)) { Some(true) } else { (!all.contains(&None)).then_some(false) }
+        let results: Vec<Option<bool>> = self.globs.iter().map(|glob| glob.matches(path, self.ignores_case)).collect();
+        if results.contains(&Some(true)) {
+            Some(true)
+        } else if results.contains(&None) {
+            None
+        } else {
+            Some(false)
+        }
     }
 }
 
@@ -121,11 +135,15 @@ impl Glob {
 /// Expands the alternatives of a regular expression up to a `)` or the end, and advances `rest` to there. Returns `None` if
 /// it is malformed or too complex.
 fn alternatives(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
-    let (mut all, mut current) = (Vec::new(), vec![String::new()]);
+    let mut finished = Vec::new();
+    // The expansions of the branch since the last `|`.
+    let mut current = vec![String::new()];
+
     while let Some(next) = rest.chars().next().filter(|next| *next != ')') {
         *rest = &rest[next.len_utf8()..];
         if next == '|' {
-            all.append(&mut std::mem::replace(&mut current, vec![String::new()]));
+            finished.append(&mut current);
+            current.push(String::new());
             continue;
         }
         let mut atom = atom(next, rest, depth)?;
@@ -141,23 +159,28 @@ fn alternatives(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
             };
         }
         current = current.iter().flat_map(|head| atom.iter().map(move |tail| format!("{head}{tail}"))).collect();
-        if all.len() + current.len() > ALTERNATIVES_MAX {
+        if finished.len() + current.len() > ALTERNATIVES_MAX {
             return None;
         }
     }
-    all.append(&mut current);
-    Some(all)
+
+    finished.append(&mut current);
+    Some(finished)
 }
 
 /// Expands the atom that begins with `first`.
 fn atom(first: char, rest: &mut &str, depth: usize) -> Option<Vec<String>> {
-    let one = match first {
-        '(' if depth < 8 => {
-            // Flags would change the meaning of all that follows. Lookarounds only narrow it.
+    let symbol = match first {
+        '(' if depth < GROUP_DEPTH_MAX => {
+            // A lookaround only narrows the match, so it can count as an unknown part. Give up on other special groups,
+            // because a flag such as `(?i)` changes the meaning of all that follows.
             let lookaround = ["?!", "?=", "?<!", "?<="].iter().find_map(|start| rest.strip_prefix(start));
-            *rest = lookaround
-                .or_else(|| rest.strip_prefix("?:"))
-                .or_else(|| (!rest.starts_with(['?', '*'])).then_some(*rest))?;
+            if let Some(content) = lookaround.or_else(|| rest.strip_prefix("?:")) {
+                *rest = content;
+            } else if rest.starts_with(['?', '*']) {
+                return None;
+            }
+
             let inner = alternatives(rest, depth + 1)?;
             *rest = rest.strip_prefix(')')?;
             return Some(if lookaround.is_some() { vec![UNKNOWN.to_string()] } else { inner });
@@ -166,7 +189,9 @@ fn atom(first: char, rest: &mut &str, depth: usize) -> Option<Vec<String>> {
         '[' => {
             let (class, after) =
                 rest.split_once(']').filter(|(class, _)| !class.contains('[') && !class.ends_with('\\'))?;
-            (!["", "^"].contains(&class)).then_some(())?;
+            if ["", "^"].contains(&class) {
+                return None;
+            }
             *rest = after;
             UNKNOWN
         }
@@ -180,7 +205,8 @@ fn atom(first: char, rest: &mut &str, depth: usize) -> Option<Vec<String>> {
         other if other.is_control() => UNKNOWN,
         other => other,
     };
-    Some(vec![one.to_string()])
+
+    Some(vec![symbol.to_string()])
 }
 
 #[cfg(test)]

@@ -12,19 +12,24 @@ use std::time::Duration;
 
 use canonical::Alias;
 use scrimp_model::app::{App, AppState, Offer, PATHS_MAX, RULES_MAX, Transport, Users};
-use scrimp_model::name::{AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix};
+use scrimp_model::name::{APP_NAME_BYTES_MAX, AppName, DomainPattern, HTTP_PORT, HTTPS_PORT, PathPrefix};
 
 use super::backend::Backend;
 use super::layout::{Draft, arrange};
 use super::notes::{Notes, SourceLine};
-use super::protection::leave_out_openings;
-use super::site::{Health, Local, Sample, Site, Upstream};
+use super::protection::leave_out_exposing_apps;
+use super::site::{Health, Local, Sample, Site, SiteRedirect, Upstream};
 
 /// Maximum number of backends that one application gets.
 const BACKENDS_MAX: usize = 64;
-/// The default of `lb.temporary-files.max-size` and its largest value, in bytes.
-const TEMPORARY_BYTES: (u64, u64) = (1 << 30, 1 << 40);
-/// The longest `connect` timeout that is copied. A request waits that long before it tries another backend.
+
+/// The default of `lb.temporary-files.max-size`.
+const TEMPORARY_BYTES_DEFAULT: u64 = 1 << 30;
+
+/// The largest value of `lb.temporary-files.max-size`.
+const TEMPORARY_BYTES_MAX: u64 = 1 << 40;
+
+/// The longest `connect` timeout that is copied. A longer one would delay the failover to another backend too much.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
 /// The message for a port that the old server opened at some addresses only.
 pub(super) const ONE_ADDRESS: &str = "scrimp opens all ports at the same addresses, so this is left out: it would be open \
@@ -109,10 +114,20 @@ impl Plan {
     /// Whether scrimp gives the same answers as nginx or Caddy did, except for [`Notes::defaults`].
     #[must_use]
     pub fn is_exact(&self) -> bool {
-        self.notes.findings.is_empty() || matches!(self.origin, Origin::ScrimplbBalancer | Origin::ScrimplbBackend)
+        self.notes.findings.is_empty() || self.is_from_scrimplb()
     }
 
-    /// Sets a value. On a conflict, the longer of two durations wins, and otherwise the first value; a note says so.
+    fn is_from_scrimplb(&self) -> bool {
+        matches!(self.origin, Origin::ScrimplbBalancer | Origin::ScrimplbBackend)
+    }
+
+    /// Whether the balancer will have certificates, from files or from automatic HTTPS.
+    fn has_certificates(&self) -> bool {
+        !self.certificates.is_empty() || self.settings.contains_key("lb.https")
+    }
+
+    /// Sets `key` in `table` of the `scrimp.toml`. If the key already has a different value, the longer of two
+    /// durations wins, and otherwise the first value. The conflict gets a note for `setting` at `position`.
     pub(super) fn set(
         &mut self,
         position: &SourceLine,
@@ -132,7 +147,8 @@ impl Plan {
             }
             (Some(_), value) => {
                 let message = format!("scrimp has one {table}.{key} for all sites: the first one counts");
-                if key == "verify" && value == Setting::Text("on".to_owned()) {
+                let loses_verification = key == "verify" && value == Setting::Text("on".to_owned());
+                if loses_verification {
                     return self.notes.weaken(position, setting, message);
                 }
                 return self.notes.list(position, setting, message);
@@ -150,22 +166,19 @@ impl Plan {
         key: &str,
         time: Option<Duration>,
     ) -> Option<Duration> {
-        const RANGE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_hours(24));
+        const MIN: Duration = Duration::from_millis(1);
+        const MAX: Duration = Duration::from_hours(24);
+
         let Some(time) = time.filter(|time| !time.is_zero()) else {
-            self.notes.advise(
-                position,
-                setting,
-                format!("scrimp needs a duration above 0, so {key} keeps its default"),
-            );
+            let message = format!("scrimp needs a duration above 0, so {key} keeps its default");
+            self.notes.advise(position, setting, message);
             return None;
         };
-        let clamped = time.clamp(RANGE.0, RANGE.1);
+
+        let clamped = time.clamp(MIN, MAX);
         if clamped != time {
-            self.notes.advise(
-                position,
-                setting,
-                format!("{key} is between 1 ms and 24 h: scrimp uses the nearest value"),
-            );
+            let message = format!("{key} is between 1 ms and 24 h: scrimp uses the nearest value");
+            self.notes.advise(position, setting, message);
         }
         Some(clamped)
     }
@@ -185,11 +198,8 @@ impl Plan {
             return self.notes.advise(position, setting, message);
         }
         if is_local {
-            self.notes.advise(
-                position,
-                setting,
-                format!("this became lb.timeouts.{key}, which holds for all applications"),
-            );
+            let message = format!("this became lb.timeouts.{key}, which holds for all applications");
+            self.notes.advise(position, setting, message);
         }
         self.set(position, setting, "lb.timeouts", key, Setting::Time(time));
     }
@@ -205,23 +215,30 @@ impl Plan {
     /// Adds a site. One that redirects all requests becomes a redirect to HTTPS, or an alias of another host.
     pub(super) fn add_site(&mut self, mut site: Site) {
         site.weaker.clone_from(&self.notes.weaker);
-        let Some((line, status, scheme, host)) = site.redirects_all().filter(|_| !site.is_unserved) else {
-            return self.sites.push(site);
-        };
-        let is_own = host == "$host" || site.domains.iter().map(ToString::to_string).eq([host]);
-        let is_upgrade = scheme == "https" && !site.is_tls && site.port == HTTP_PORT;
-        if !is_upgrade && (is_own || scheme != site.scheme()) {
+        if site.is_unserved {
             return self.sites.push(site);
         }
-        let (position, setting) = (line.position.clone(), line.setting.clone());
+        let Some(SiteRedirect { line, status, scheme, host }) = site.redirects_all() else {
+            return self.sites.push(site);
+        };
+
+        let is_same_host = host == "$host" || site.domains.iter().map(ToString::to_string).eq([host]);
+        let is_upgrade = scheme == "https" && !site.is_tls && site.port == HTTP_PORT;
+        let is_alias = !is_same_host && scheme == site.scheme();
+        if !is_upgrade && !is_alias {
+            return self.sites.push(site);
+        }
+
+        let position = line.position.clone();
+        let setting = line.setting.clone();
         if status != 301 {
             self.notes.list(&position, &setting, "scrimp redirects this with status 301, which browsers remember");
         }
-        if !is_own {
+        if !is_same_host {
             self.add_alias(&position, &setting, &site, host);
         }
         if is_upgrade {
-            let to = if is_own { site.domains.clone() } else { host.parse().into_iter().collect() };
+            let to = if is_same_host { site.domains.clone() } else { host.parse().into_iter().collect() };
             self.redirects.push(Redirect { position, setting, from: site.domains, to });
         }
     }
@@ -248,14 +265,20 @@ impl Plan {
     fn add_services(&mut self) {
         let mut sites = std::mem::take(&mut self.sites);
         for site in sites.iter_mut().filter(|site| !site.is_unserved && !site.samples.is_empty()) {
-            // scrimp answers 404 for unknown hosts, whatever the old server did to refuse them.
-            if !site.domains.is_empty() || !site.samples.iter().all(Sample::is_empty) {
+            // A catch-all site that only refuses unknown hosts needs no application: scrimp responds to these with 404
+            // anyway.
+            let only_refuses_unknown_hosts = site.domains.is_empty() && site.samples.iter().all(Sample::serves_nothing);
+            if !only_refuses_unknown_hosts {
                 site.drafts = arrange(site, &mut self.notes);
             }
         }
-        leave_out_openings(&mut sites, &self.redirects, &mut self.notes);
+
+        leave_out_exposing_apps(&mut sites, &self.redirects, &mut self.notes);
+
         for site in &sites {
-            site.drafts.iter().for_each(|draft| self.add_draft(site, draft));
+            for draft in &site.drafts {
+                self.add_draft(site, draft);
+            }
         }
         self.sites = sites;
     }
@@ -271,9 +294,12 @@ impl Plan {
             ..App::new(app_name(&site.name_of(draft)), protocol, first.port, site.port)
         };
         let settings = app.settings_mut();
-        (settings.policy, settings.proxy_protocol) = (policy, proxy_protocol);
+        settings.policy = policy;
+        settings.proxy_protocol = proxy_protocol;
         app.normalize();
-        let (position, setting, is_secure) = (draft.line.position.clone(), draft.line.setting.clone(), site.is_tls);
+
+        let position = draft.line.position.clone();
+        let setting = draft.line.setting.clone();
         if backends.len() > BACKENDS_MAX {
             let message =
                 format!("scrimp takes {BACKENDS_MAX} addresses in `backends`: put all into a file, and name that");
@@ -285,7 +311,8 @@ impl Plan {
                            configuration. Until that runs, these requests go to the application of a shorter path, or get 404";
             self.notes.list(&position, &setting, message);
         }
-        self.services.push(Service { position, setting, app, is_secure, health, backends, local });
+
+        self.services.push(Service { position, setting, app, is_secure: site.is_tls, health, backends, local });
     }
 
     /// Turns the sites into applications, and resolves conflicts between them.
@@ -299,7 +326,7 @@ impl Plan {
         self.add_services();
         self.apply_aliases();
         self.join_ports();
-        self.drop_clear_ports();
+        self.drop_plaintext_ports();
         self.drop_taken_routes();
         self.join_domains();
         self.check_redirects();
@@ -319,74 +346,81 @@ impl Plan {
     /// Raises `lb.temporary-files.max-size` to the largest `max-body`.
     fn make_room_for_uploads(&mut self) {
         for Service { position, setting, app, .. } in &self.services {
-            let limits = app.settings.all_rules().filter_map(|rule| rule.max_body?.on().copied());
-            let Some(bytes) = limits.max().filter(|_| app.settings.body_conflict(TEMPORARY_BYTES.0).is_some()) else {
+            if app.settings.body_conflict(TEMPORARY_BYTES_DEFAULT).is_none() {
                 continue;
-            };
+            }
+            let limits = app.settings.all_rules().filter_map(|rule| rule.max_body?.on().copied());
+            let Some(bytes) = limits.max() else { continue };
+
             let size =
                 self.settings.entry("lb.temporary-files").or_default().entry("max-size").or_insert(Setting::Number(0));
             if let Setting::Number(size) = size {
-                *size = bytes.get().clamp(*size, TEMPORARY_BYTES.1);
+                *size = bytes.get().clamp(*size, TEMPORARY_BYTES_MAX);
             }
-            app.settings
-                .body_conflict(TEMPORARY_BYTES.1)
-                .into_iter()
-                .for_each(|text| self.notes.list(position, setting, text));
+
+            if let Some(message) = app.settings.body_conflict(TEMPORARY_BYTES_MAX) {
+                self.notes.list(position, setting, message);
+            }
         }
     }
 
     /// Drops applications on port 443 that duplicate one on port 80: scrimp serves that on both ports if there is a
     /// certificate for its domain.
     fn join_ports(&mut self) {
-        let clear: Vec<Service> = self.services.iter().filter(|one| one.app.listen == HTTP_PORT).cloned().collect();
-        self.services.retain(|one| {
-            let is_twin = |other: &Service| {
-                one.has_backends_of(other)
-                    && other.app == App { name: other.app.name.clone(), listen: HTTP_PORT, ..one.app.clone() }
+        let plaintext: Vec<Service> =
+            self.services.iter().filter(|service| service.app.listen == HTTP_PORT).cloned().collect();
+
+        self.services.retain(|service| {
+            let is_duplicate = |other: &Service| {
+                service.has_backends_of(other)
+                    && other.app == App { name: other.app.name.clone(), listen: HTTP_PORT, ..service.app.clone() }
             };
-            !(one.is_secure && one.app.listen == HTTPS_PORT && !one.app.domains.is_empty() && clear.iter().any(is_twin))
+            let is_https = service.is_secure && service.app.listen == HTTPS_PORT;
+            !(is_https && !service.app.domains.is_empty() && plaintext.iter().any(is_duplicate))
         });
     }
 
     /// Drops plain HTTP applications on ports other than 80 if there are certificates: these ports then speak TLS.
-    fn drop_clear_ports(&mut self) {
-        if self.certificates.is_empty() && !self.settings.contains_key("lb.https") {
+    fn drop_plaintext_ports(&mut self) {
+        if !self.has_certificates() {
             return;
         }
         let message = "with certificates, scrimp speaks HTTP without TLS only on port 80, so this port is left out: use \
                        port 80 with another host name, or a balancer of its own";
         let notes = &mut self.notes;
-        self.services.retain(|one| {
-            let is_clear =
-                !one.is_secure && one.app.listen != HTTP_PORT && one.app.protocol.transport() == Transport::Http;
-            if is_clear {
-                notes.list(&one.position, &format!("{} (port {})", one.setting, one.app.listen), message);
+        self.services.retain(|Service { position, setting, app, is_secure, .. }| {
+            let is_plaintext = !is_secure && app.listen != HTTP_PORT && app.protocol.transport() == Transport::Http;
+            if is_plaintext {
+                notes.list(position, &format!("{setting} (port {})", app.listen), message);
             }
-            !is_clear
+            !is_plaintext
         });
     }
 
     /// Drops duplicate routes: each route belongs to the first application that has it, and each port to one transport.
     fn drop_taken_routes(&mut self) {
-        let (mut routes, mut ports) = (HashSet::new(), BTreeMap::new());
+        let mut routes = HashSet::new();
+        let mut ports = BTreeMap::new();
         let notes = &mut self.notes;
         self.services.retain_mut(|Service { position, setting, app, .. }| {
             let transport = app.protocol.transport();
             let is_free = transport == Transport::Udp || *ports.entry(app.listen).or_insert(transport) == transport;
             let path = app.paths_text().trim_end_matches('/').to_owned();
             let mut claim = |domain| is_free && routes.insert((app.listen, transport, domain, path.clone()));
-            let had_domains = app.domains.len();
-            let is_first = if had_domains == 0 {
+
+            let domain_count = app.domains.len();
+            let keeps_a_route = if domain_count == 0 {
                 claim(None)
             } else {
                 app.domains.retain(|domain| claim(Some(domain.clone())));
                 !app.domains.is_empty()
             };
-            if !is_first || app.domains.len() != had_domains {
-                let message = "an earlier line has the same port, host and path, and counts";
+
+            if !keeps_a_route || app.domains.len() != domain_count {
+                let message = "an earlier line has the same port, host and path, and takes precedence";
                 notes.list(position, &format!("{setting} (port {})", app.listen), message);
             }
-            is_first
+            keeps_a_route
         });
     }
 
@@ -394,13 +428,7 @@ impl Plan {
     fn join_domains(&mut self) {
         let mut joined: Vec<Service> = Vec::new();
         for service in std::mem::take(&mut self.services) {
-            let is_same = |other: &&mut Service| {
-                let domains = &other.app.domains;
-                let both_have = !domains.is_empty() && !service.app.domains.is_empty();
-                let app = App { domains: domains.clone(), ..service.app.clone() };
-                both_have && other.app == app && other.has_backends_of(&service)
-            };
-            match joined.iter_mut().find(is_same) {
+            match joined.iter_mut().find(|other| other.can_add_domains_of(&service)) {
                 Some(other) => {
                     other.app.domains.extend(service.app.domains);
                     other.app.normalize();
@@ -415,34 +443,7 @@ impl Plan {
     fn join_paths(&mut self) {
         let mut joined: Vec<Service> = Vec::new();
         for service in std::mem::take(&mut self.services) {
-            let own_values = |app: &App| {
-                let mut app = App { name: app_name(""), paths: Vec::new(), ..app.clone() };
-                app.settings_mut().rules.clear();
-                app
-            };
-            let is_same = |other: &&mut Service| {
-                let App { paths, settings, .. } = &other.app;
-                let is_apart = |own: &PathPrefix| {
-                    service
-                        .app
-                        .paths
-                        .iter()
-                        .all(|new| !new.covers_any_case(own.as_str()) && !own.covers_any_case(new.as_str()))
-                };
-                // With `strip-path`, a protection of one path would need a twin at the other.
-                let rules = || settings.rules.iter().chain(&service.app.settings.rules);
-                rules().count() <= RULES_MAX / 2
-                    && rules().all(|rule| {
-                        rule.extensions.is_empty()
-                            && rule.methods.is_empty()
-                            && !(settings.strip_path && rule.protects())
-                    })
-                    && paths.len() < PATHS_MAX
-                    && paths.iter().all(is_apart)
-                    && other.has_backends_of(&service)
-                    && own_values(&other.app) == own_values(&service.app)
-            };
-            match joined.iter_mut().find(is_same) {
+            match joined.iter_mut().find(|other| other.can_add_paths_of(&service)) {
                 Some(other) => {
                     other.app.paths.extend(service.app.paths);
                     other.app.settings_mut().rules.extend(service.app.settings.rules.iter().cloned());
@@ -457,81 +458,85 @@ impl Plan {
     /// Reports redirects to HTTPS that scrimp cannot reproduce, and turns `lb.https-redirect` off if the old server had
     /// none. Port 80 redirects automatically if the host is served only on port 443.
     fn check_redirects(&mut self) {
-        let secure: Vec<&App> = self.services.iter().filter(|one| one.is_secure).map(|one| &one.app).collect();
+        let secure: Vec<&App> =
+            self.services.iter().filter(|service| service.is_secure).map(|service| &service.app).collect();
         let is_served = |domain: &DomainPattern| {
             secure.iter().any(|app| {
-                app.listen == HTTPS_PORT
-                    && (app.domains.is_empty() || app.domains.iter().any(|mine| mine.covers(domain)))
+                app.listen == HTTPS_PORT && (app.domains.is_empty() || app.domains.iter().any(|own| own.covers(domain)))
             })
         };
-        // Caddy's redirects are implicit, so there is no line to report.
-        for Redirect { position, setting, to, .. } in self.redirects.iter().filter(|_| self.origin != Origin::Caddy) {
-            if secure.is_empty() || !to.iter().all(is_served) {
-                let message = "scrimp redirects hosts to HTTPS only if it serves them on port 443, which is not so for all \
-                               of these";
-                self.notes.list(position, setting, message);
+
+        // Report redirects to hosts that scrimp does not serve. Caddy's redirects are implicit, so they have no line to
+        // report.
+        if self.origin != Origin::Caddy {
+            for Redirect { position, setting, to, .. } in &self.redirects {
+                if secure.is_empty() || !to.iter().all(is_served) {
+                    let message = "scrimp redirects hosts to HTTPS only if it serves them on port 443, which is not so for all \
+                                   of these";
+                    self.notes.list(position, setting, message);
+                }
             }
         }
         let has_redirects = !self.redirects.is_empty();
-        for Service { position, setting, app, .. } in self.services.iter().filter(|one| one.app.listen == HTTP_PORT) {
-            let is_redirected = |host| self.redirects.iter().any(|one| one.from.iter().any(|from| from.covers(host)));
-            let has_certificate = !self.certificates.is_empty() || self.settings.contains_key("lb.https");
-            if has_redirects && has_certificate && (app.domains.is_empty() || !app.domains.iter().all(is_redirected)) {
+        let will_redirect = has_redirects && self.has_certificates();
+        for Service { position, setting, app, .. } in
+            self.services.iter().filter(|service| service.app.listen == HTTP_PORT)
+        {
+            let is_redirected =
+                |host| self.redirects.iter().flat_map(|redirect| &redirect.from).any(|from| from.covers(host));
+            if will_redirect && (app.domains.is_empty() || !app.domains.iter().all(is_redirected)) {
                 let message =
                     "scrimp redirects all hosts that have a certificate to HTTPS, or none: see lb.https-redirect";
                 self.notes.list(position, setting, message);
             }
         }
-        // scrimplb always redirects.
-        let is_scrimplb = matches!(self.origin, Origin::ScrimplbBalancer | Origin::ScrimplbBackend);
-        if !is_scrimplb
-            && !has_redirects
-            && (!self.certificates.is_empty() || secure.iter().any(|app| app.listen == HTTPS_PORT))
-        {
+
+        // scrimplb always redirects to HTTPS without configuring it, so its redirect must stay on.
+        let serves_https = !self.certificates.is_empty() || secure.iter().any(|app| app.listen == HTTPS_PORT);
+        if serves_https && !has_redirects && !self.is_from_scrimplb() {
             self.settings.entry("lb").or_default().insert("https-redirect", Setting::Flag(false));
         }
     }
 
     fn drop_beyond_limits(&mut self) {
-        let invalid: Vec<Service> = self.services.extract_if(.., |one| !one.app.check().is_empty()).collect();
-        for Service { position, setting, app, .. } in &invalid {
+        let mut dropped: Vec<Service> =
+            self.services.extract_if(.., |service| !service.app.check().is_empty()).collect();
+        for Service { position, setting, app, .. } in &dropped {
             let reason = app.check().first().map(ToString::to_string).unwrap_or_default();
-            self.notes.list(
-                position,
-                setting,
-                format!("scrimp would refuse this, so it is left out ({})", super::notes::shown(&reason)),
-            );
+            let message = format!("scrimp would refuse this, so it is left out ({})", super::notes::shown(&reason));
+            self.notes.list(position, setting, message);
         }
-        // Cut to the maximum number of applications first. The loop below then drops more until the offer is valid.
-        let rest = self.services.split_off(self.services.len().min(scrimp_model::app::APPS_MAX));
-        let invalid_count = invalid.len();
-        let mut dropped: Vec<Service> = [invalid, rest].concat();
-        let offer =
-            |services: &[Service]| Offer::new(services.iter().map(|one| (one.app.clone(), AppState::Ready)).collect());
+        let invalid_count = dropped.len();
+
+        // Cut to the maximum number of applications first. Then drop more until the offer is valid.
+        dropped.extend(self.services.split_off(self.services.len().min(scrimp_model::app::APPS_MAX)));
         self.make_names_unique();
+        let offer = |services: &[Service]| {
+            Offer::new(services.iter().map(|service| (service.app.clone(), AppState::Ready)).collect())
+        };
         while offer(&self.services).check().is_err() {
             dropped.extend(self.services.pop());
         }
         // The backend of a dropped application may check a login, so no other one may get its requests.
         let mut at = 0;
         while let Some(lost) = dropped.get(at).map(|lost| lost.app.clone()) {
-            dropped.extend(self.services.extract_if(.., |one| one.may_replace(&lost)));
+            dropped.extend(self.services.extract_if(.., |service| service.may_replace(&lost)));
             at += 1;
         }
         for Service { position, setting, .. } in dropped.iter().skip(invalid_count) {
-            self.notes.list(
-                position,
-                setting,
-                "this is more than one balancer takes, or would get the requests of an application that is left out: divide \
-                 the sites among two clusters",
-            );
+            let message = "this is more than one balancer takes, or would get the requests of an application that is left out: \
+                           divide the sites among two clusters";
+            self.notes.list(position, setting, message);
         }
     }
 
     fn make_names_unique(&mut self) {
+        /// The room that is kept free in a name for the dash and the number.
+        const SUFFIX_BYTES: usize = 5;
+
         let mut names = HashSet::new();
         for Service { app, .. } in &mut self.services {
-            let base: String = app.name.as_str().chars().take(58).collect();
+            let base: String = app.name.as_str().chars().take(APP_NAME_BYTES_MAX - SUFFIX_BYTES).collect();
             let mut number = 2;
             while !names.insert(app.name.clone()) {
                 app.name = app_name(&format!("{base}-{number}"));
@@ -551,8 +556,45 @@ impl Service {
         has_port && paths.iter().any(covers) && (domains.is_empty() || other.domains.iter().any(is_mine))
     }
 
+    /// Whether both applications have domains, and differ in nothing else.
+    fn can_add_domains_of(&self, other: &Self) -> bool {
+        let both_have_domains = !self.app.domains.is_empty() && !other.app.domains.is_empty();
+        both_have_domains
+            && self.has_backends_of(other)
+            && self.app == App { domains: self.app.domains.clone(), ..other.app.clone() }
+    }
+
+    /// Whether the applications differ only in name, paths and rules, and one application can hold those of both.
+    fn can_add_paths_of(&self, other: &Self) -> bool {
+        let App { paths, settings, .. } = &self.app;
+        let rules = || settings.rules.iter().chain(&other.app.settings.rules);
+        let has_room = rules().count() <= RULES_MAX / 2 && paths.len() < PATHS_MAX;
+
+        // With `strip-path`, both paths lead to the same paths of the backend. A rule that protects one would then have
+        // to be repeated for the other.
+        let can_share_rules = rules().all(|rule| {
+            rule.extensions.is_empty() && rule.methods.is_empty() && !(settings.strip_path && rule.protects())
+        });
+
+        let overlap =
+            |own: &PathPrefix, new: &PathPrefix| new.covers_any_case(own.as_str()) || own.covers_any_case(new.as_str());
+        let has_overlap = paths.iter().any(|own| other.app.paths.iter().any(|new| overlap(own, new)));
+
+        let remaining_values = |app: &App| {
+            let mut app = App { name: app_name(""), paths: Vec::new(), ..app.clone() };
+            app.settings_mut().rules.clear();
+            app
+        };
+
+        has_room
+            && can_share_rules
+            && !has_overlap
+            && self.has_backends_of(other)
+            && remaining_values(&self.app) == remaining_values(&other.app)
+    }
+
     fn has_backends_of(&self, other: &Self) -> bool {
-        (&self.backends, &self.health, &self.local) == (&other.backends, &other.health, &other.local)
+        self.backends == other.backends && self.health == other.health && self.local == other.local
     }
 
     pub(super) fn serves_files(&self) -> bool {
@@ -564,6 +606,6 @@ impl Service {
 pub(super) fn app_name(text: &str) -> AppName {
     let dashed: String =
         text.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' }).collect();
-    let short: String = dashed.trim_matches('-').chars().take(63).collect();
+    let short: String = dashed.trim_matches('-').chars().take(APP_NAME_BYTES_MAX).collect();
     short.parse().unwrap_or_else(|_| "app".parse().expect("\"app\" is a valid name"))
 }

@@ -18,7 +18,9 @@ const WEIGHT_MAX: u32 = 1000;
 
 impl fmt::Display for Plan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.head(f)?;
+        self.write_instructions(f)?;
+        self.write_join_commands(f)?;
+
         for (table, settings) in &self.settings {
             write!(f, "\n[{table}]\n")?;
             if settings.get("mode") == Some(&Setting::Text("off".to_owned())) {
@@ -36,7 +38,9 @@ impl fmt::Display for Plan {
         }
         for service in self.services.iter().filter(|service| service.serves_files()) {
             writeln!(f, "\n# For the scrimp.toml of the machine with these files, which runs `scrimp backend`:")?;
-            self.service(service).lines().try_for_each(|line| writeln!(f, "{}", format!("# {line}").trim_end()))?;
+            for line in self.service(service).lines() {
+                writeln!(f, "{}", format!("# {line}").trim_end())?;
+            }
         }
         Ok(())
     }
@@ -52,27 +56,37 @@ struct Machine {
 }
 
 impl Plan {
-    fn head(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (from, role) = match self.origin {
-            Origin::Nginx => ("nginx", "lb"),
-            Origin::Caddy => ("Caddy", "lb"),
-            Origin::ScrimplbBalancer => ("scrimplb", "lb"),
-            Origin::ScrimplbBackend => ("scrimplb", "backend"),
+    /// Writes the opening comment, which says where to save the file and how to start scrimp.
+    fn write_instructions(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let from = match self.origin {
+            Origin::Nginx => "nginx",
+            Origin::Caddy => "Caddy",
+            Origin::ScrimplbBalancer | Origin::ScrimplbBackend => "scrimplb",
         };
-        let machine = if role == "lb" { "On the balancer" } else { "On this backend" };
         writeln!(f, "# Made by `scrimp migrate` from the configuration of {from}.\n#")?;
         if !self.is_exact() {
-            writeln!(f, "# Not complete: some requests get other answers than before. The messages name them.\n#")?;
+            writeln!(
+                f,
+                "# Not complete: some requests get different responses than before. The messages list them.\n#"
+            )?;
         }
+
+        let is_balancer = self.origin != Origin::ScrimplbBackend;
+        let machine = if is_balancer { "On the balancer" } else { "On this backend" };
         writeln!(f, "# {machine}, save this as /etc/scrimp/scrimp.toml. Then run:")?;
-        if role == "lb" {
+        if is_balancer {
             writeln!(f, "#   scrimp keygen /etc/scrimp/cluster.key")?;
         } else {
             writeln!(f, "#   scp root@BALANCER:/etc/scrimp/cluster.key /etc/scrimp/")?;
         }
         writeln!(f, "#   scrimp check")?;
-        let start = if role == "lb" { "scrimp init" } else { "systemctl enable --now scrimp-backend" };
-        writeln!(f, "# Stop {from}, and start the service with `{start}`.")?;
+
+        let start = if is_balancer { "scrimp init" } else { "systemctl enable --now scrimp-backend" };
+        writeln!(f, "# Stop {from}, and start the service with `{start}`.")
+    }
+
+    /// Writes a comment with the `scrimp join` command for each backend machine that could run scrimp.
+    fn write_join_commands(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let machines = self.machines();
         if machines.is_empty() {
             return Ok(());
@@ -114,12 +128,15 @@ impl Plan {
             for (Backend { host, port, .. }, weight) in backends.iter().zip(weights) {
                 // A name may stand for several machines, or for a container.
                 let Host::Ip(ip) = host else { continue };
-                if !ip.is_loopback() && backends.iter().filter(|other| other.host == *host).count() == 1 {
-                    let machine = machines.entry(*ip).or_default();
-                    match self.spec(&App { port: *port, weight, ..app.clone() }, health.as_ref()) {
-                        Some(spec) => write!(machine.specs, " --app {spec}").unwrap_or_default(),
-                        None => machine.copied.push(app.name.to_string()),
-                    }
+                let has_one_port = backends.iter().filter(|other| other.host == *host).count() == 1;
+                if ip.is_loopback() || !has_one_port {
+                    continue;
+                }
+
+                let machine = machines.entry(*ip).or_default();
+                match self.spec(&App { port: *port, weight, ..app.clone() }, health.as_ref()) {
+                    Some(spec) => write!(machine.specs, " --app {spec}").unwrap_or_default(),
+                    None => machine.copied.push(app.name.to_string()),
                 }
             }
         }
@@ -143,7 +160,9 @@ impl Plan {
         lines.extend(health.as_ref().map(health_line));
         if let Some(Local::Files { directory, fallback }) = local {
             lines.push(format!("files = {}", text(directory)));
-            lines.extend(fallback.iter().map(|file| format!("fallback = {}", text(file))));
+            if let Some(file) = fallback {
+                lines.push(format!("fallback = {}", text(file)));
+            }
         } else if local.is_none() && self.origin != Origin::ScrimplbBackend {
             let line = |(backend, weight): (&Backend, Weight)| {
                 let address = backend.address(app.port);
@@ -168,14 +187,16 @@ impl Plan {
         };
         let time = |millis: u32| humantime::format_duration(Duration::from_millis(millis.into())).to_string();
         let pairs = |key, headers: &FixedHeaders| {
-            let pairs = headers.as_slice().iter().map(|one| (one.key(), one.value().to_owned()));
+            let pairs = headers.as_slice().iter().map(|header| (header.key(), header.value().to_owned()));
             (!headers.is_empty()).then(|| Key::Headers(key, pairs.collect()))
         };
         let list = |key, word, values: Vec<String>| (!values.is_empty()).then_some(Key::List(key, word, values));
         let respond = rule.respond.as_ref().map(|response| match response.on() {
             None => Key::Text("respond", off()),
-            Some(one) if one.body().is_empty() => Key::Word("respond", one.status().to_string()),
-            Some(one) => Key::Word("respond", format!("{{ status = {}, body = {} }}", one.status(), text(one.body()))),
+            Some(fixed) if fixed.body().is_empty() => Key::Word("respond", fixed.status().to_string()),
+            Some(fixed) => {
+                Key::Word("respond", format!("{{ status = {}, body = {} }}", fixed.status(), text(fixed.body())))
+            }
         });
         let keys = [
             rule.exact.then(|| Key::Word("exact", true.to_string())),
@@ -201,10 +222,15 @@ impl Plan {
         let is_usual = app.protocol == Protocol::Http && matches!(app.port.get(), 80 | 443 | 3000 | 8000..=8999);
         let protocol = if is_usual { String::new() } else { format!("/{}", app.protocol) };
         let mut parts = vec![format!("{}:{}{protocol}", app.name, app.port)];
-        let usual = if app.protocol.transport() == Transport::Http { 80 } else { app.port.get() };
-        parts.extend((app.listen.get() != usual).then(|| format!("listen={}", app.listen)));
+
+        let default_listen = if app.protocol.transport() == Transport::Http { 80 } else { app.port.get() };
+        if app.listen.get() != default_listen {
+            parts.push(format!("listen={}", app.listen));
+        }
         parts.extend(app.domains.iter().map(|domain| format!("domain={domain}")));
-        parts.extend((app.weight != Weight::default()).then(|| format!("weight={}", app.weight.get())));
+        if app.weight != Weight::default() {
+            parts.push(format!("weight={}", app.weight.get()));
+        }
         parts.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.root)).flat_map(Key::parts));
         if let Some(Health { path, port, status, .. }) = health {
             parts.push(format!("health={path}"));
@@ -215,7 +241,12 @@ impl Plan {
             parts.push(format!("rule={}", rule.path));
             parts.extend(self.rule_keys(rule).iter().flat_map(Key::parts));
         }
-        let spec = parts.iter().all(|part| !part.contains(',')).then(|| parts.join(","))?;
+
+        if parts.iter().any(|part| part.contains(',')) {
+            return None;
+        }
+
+        let spec = parts.join(",");
         let is_plain = spec.bytes().all(|b| b.is_ascii_alphanumeric() || b",.:/=-_~".contains(&b));
         Some(if is_plain { spec } else { format!("'{}'", spec.replace('\'', r"'\''")) })
     }
@@ -262,7 +293,9 @@ impl Key {
 
 /// Returns the keys of an application that a rule cannot have.
 fn own_keys(app: &App) -> Vec<Key> {
-    let (settings, word) = (&app.settings, |key, value: bool| Key::Word(key, value.to_string()));
+    let settings = &app.settings;
+    let word = |key, value: bool| Key::Word(key, value.to_string());
+
     let keys = [
         settings.canonical.as_ref().map(|host| Key::Text("canonical", host.to_string())),
         (!app.paths.iter().all(PathPrefix::is_root)).then(|| Key::List("path", "path", texts(&app.paths))),
@@ -304,15 +337,18 @@ fn size(bytes: u64) -> String {
 
 /// Returns the weights in scrimp's scale, in which 100 is the default and 1000 the maximum.
 fn weights(backends: &[Backend]) -> Vec<Weight> {
-    let most = backends.iter().map(|backend| backend.weight).max().unwrap_or(1).max(1);
-    let is_equal = backends.iter().all(|backend| backend.weight == most);
+    let largest = backends.iter().map(|backend| backend.weight).max().unwrap_or(1).max(1);
+    let are_equal = backends.iter().all(|backend| backend.weight == largest);
+
+    // Multiply small weights by the unit. If that would exceed the maximum, map the largest weight to the maximum
+    // instead.
     let scaled = |weight: u32| {
-        if is_equal {
+        if are_equal {
             WEIGHT_UNIT
-        } else if most <= WEIGHT_MAX / WEIGHT_UNIT {
+        } else if largest <= WEIGHT_MAX / WEIGHT_UNIT {
             weight * WEIGHT_UNIT
         } else {
-            u32::try_from(u64::from(weight) * u64::from(WEIGHT_MAX) / u64::from(most)).unwrap_or(WEIGHT_MAX)
+            u32::try_from(u64::from(weight) * u64::from(WEIGHT_MAX) / u64::from(largest)).unwrap_or(WEIGHT_MAX)
         }
     };
     let weight = |backend: &Backend| u16::try_from(scaled(backend.weight).max(1)).ok()?.try_into().ok();

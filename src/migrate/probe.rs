@@ -19,8 +19,8 @@ const PROBES_MAX: usize = 20_000;
 
 /// The position of a probe's path relative to a path of the configuration, such as `/a`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Spot {
-    /// `/a`
+pub(super) enum Shape {
+    /// The path itself, without a trailing slash: `/a`.
     Bare,
     /// `/a/…`
     Below,
@@ -28,8 +28,9 @@ pub(super) enum Spot {
     Slash,
     /// `/a/.…`
     Hidden,
-    /// `/a…`, which no route or rule can name.
-    Beside,
+    /// The path with a longer last segment: `/a…`, such as `/a.json`. No route or rule can select these paths, because
+    /// scrimp matches whole segments.
+    Suffixed,
 }
 
 /// A sample request.
@@ -39,13 +40,13 @@ pub(super) struct Probe {
     pub(super) method: String,
     /// The path of the configuration, without a last slash.
     pub(super) base: String,
-    pub(super) spot: Spot,
-    /// A rule with the extensions and methods that this probe stands for.
-    pub(super) words: Rule,
-    /// Whether a letter has another case than in the configuration.
+    pub(super) shape: Shape,
+    /// A rule that holds only the extensions and methods that this probe stands for.
+    pub(super) conditions: Rule,
+    /// Whether a letter of the path is in a different case than in the configuration.
     pub(super) has_other_case: bool,
-    /// Whether the configuration has this very path.
-    pub(super) is_named: bool,
+    /// Whether the configuration mentions exactly this path. `/` always counts as mentioned.
+    pub(super) is_mentioned: bool,
 }
 
 impl Probe {
@@ -56,12 +57,26 @@ impl Probe {
 
     /// Whether it stands for all extensions and methods that the configuration does not mention.
     pub(super) fn is_general(&self) -> bool {
-        !self.words.has_conditions()
+        !self.conditions.has_conditions()
     }
 
     /// Returns the request for a message.
     pub(super) fn text(&self) -> String {
         if self.method == OTHER_METHOD { self.path.clone() } else { format!("{} {}", self.method, self.path) }
+    }
+}
+
+/// The part of a probe's path that follows its base.
+struct Ending<'e> {
+    shape: Shape,
+    suffix: String,
+    /// The file extensions that the probe stands for.
+    extensions: &'e [&'e str],
+}
+
+impl Ending<'_> {
+    fn without_extension(shape: Shape, suffix: impl Into<String>) -> Self {
+        Self { shape, suffix: suffix.into(), extensions: &[] }
     }
 }
 
@@ -95,8 +110,11 @@ impl Mentions {
     /// Adds methods that the old server treats alike.
     pub(super) fn add_methods<'m>(&mut self, methods: impl Iterator<Item = &'m str>) {
         let methods: Vec<String> = methods.map(str::to_owned).collect();
-        // A rule for GET is one for HEAD too.
-        self.methods.extend(methods.iter().any(|method| method == "GET").then(|| vec!["HEAD".to_owned()]));
+
+        // scrimp's rules for GET also match HEAD, so HEAD needs a probe of its own to reveal a difference.
+        if methods.iter().any(|method| method == "GET") {
+            self.methods.push(vec!["HEAD".to_owned()]);
+        }
         self.methods.push(methods);
     }
 
@@ -106,46 +124,71 @@ impl Mentions {
         let bases: BTreeSet<&str> = paths.map(|path| path.strip_suffix('/').unwrap_or(path)).chain([""]).collect();
         let mut sorted = Vec::from_iter(bases.iter().copied());
         sorted.sort_by_key(|base| base.matches('/').count());
-        let (extensions, mut methods, mut probes) = (groups(&self.extensions), groups(&self.methods), Vec::new());
-        methods.insert(0, Vec::new());
+
+        let extension_groups = groups(&self.extensions);
+        let mut method_groups = groups(&self.methods);
+        // The empty group stands for all methods that the configuration does not mention.
+        method_groups.insert(0, Vec::new());
+
+        let mut probes = Vec::new();
         for base in sorted {
+            let endings = self.endings(base, &extension_groups);
             for spelling in [base.to_owned()].into_iter().chain(other_cases(base, &bases)) {
-                let mut ends = vec![(Spot::Bare, String::new(), &[][..]), (Spot::Below, format!("/{OTHER}"), &[])];
-                for group in &extensions {
-                    let (usual, other) =
-                        (group[0].to_owned(), other_cases(group[0], &group.iter().copied().collect()).pop());
-                    ends.extend(
-                        [usual]
-                            .into_iter()
-                            .chain(other)
-                            .map(|name| (Spot::Below, format!("/{OTHER}.{name}"), &group[..])),
-                    );
-                }
-                ends.extend(self.dot_names.iter().map(|name| (Spot::Hidden, format!("/.{name}{OTHER}"), &[][..])));
-                ends.extend([(Spot::Slash, "/".to_owned(), &[][..]), (Spot::Beside, OTHER.to_owned(), &[])]);
-                ends.retain(|(_, end, _)| !base.is_empty() || end.starts_with('/'));
-                for ((spot, end, extensions), methods) in
-                    ends.iter().flat_map(|end| methods.iter().map(move |all| (end, all)))
-                {
-                    let path = format!("{spelling}{end}");
-                    probes.push(Probe {
-                        method: methods.first().copied().unwrap_or(OTHER_METHOD).to_owned(),
-                        base: base.to_owned(),
-                        spot: *spot,
-                        words: Rule {
-                            extensions: extensions.iter().filter_map(|name| name.parse().ok()).collect(),
-                            methods: methods.iter().filter_map(|name| name.parse().ok()).collect(),
-                            ..Rule::default()
-                        },
-                        has_other_case: spelling != base || extensions.first().is_some_and(|name| !end.ends_with(name)),
-                        is_named: self.paths.contains(&path) || path == "/",
-                        path,
-                    });
-                    (probes.len() <= PROBES_MAX).then_some(())?;
+                for ending in &endings {
+                    probes.extend(method_groups.iter().map(|methods| self.probe(base, &spelling, ending, methods)));
+                    if probes.len() > PROBES_MAX {
+                        return None;
+                    }
                 }
             }
         }
         Some(probes)
+    }
+
+    /// Returns the endings with which `base` is probed, the most general first.
+    fn endings<'e>(&self, base: &str, extension_groups: &'e [Vec<&'e str>]) -> Vec<Ending<'e>> {
+        let mut endings = vec![
+            Ending::without_extension(Shape::Bare, ""),
+            Ending::without_extension(Shape::Below, format!("/{OTHER}")),
+        ];
+
+        // The first extension of a group represents it, once as written and once in another letter case.
+        for group in extension_groups {
+            let other_case = other_cases(group[0], &group.iter().copied().collect()).pop();
+            for name in [group[0].to_owned()].into_iter().chain(other_case) {
+                endings.push(Ending { shape: Shape::Below, suffix: format!("/{OTHER}.{name}"), extensions: group });
+            }
+        }
+
+        for name in &self.dot_names {
+            endings.push(Ending::without_extension(Shape::Hidden, format!("/.{name}{OTHER}")));
+        }
+        endings.push(Ending::without_extension(Shape::Slash, "/"));
+        endings.push(Ending::without_extension(Shape::Suffixed, OTHER));
+
+        // The base of `/` is empty, so its endings must supply the leading slash.
+        endings.retain(|ending| !base.is_empty() || ending.suffix.starts_with('/'));
+        endings
+    }
+
+    /// Returns the probe for one spelling of `base`, one ending and one group of methods.
+    fn probe(&self, base: &str, spelling: &str, ending: &Ending<'_>, methods: &[&str]) -> Probe {
+        let Ending { shape, suffix, extensions } = ending;
+        let path = format!("{spelling}{suffix}");
+
+        Probe {
+            method: methods.first().copied().unwrap_or(OTHER_METHOD).to_owned(),
+            base: base.to_owned(),
+            shape: *shape,
+            conditions: Rule {
+                extensions: extensions.iter().filter_map(|name| name.parse().ok()).collect(),
+                methods: methods.iter().filter_map(|name| name.parse().ok()).collect(),
+                ..Rule::default()
+            },
+            has_other_case: spelling != base || extensions.first().is_some_and(|name| !suffix.ends_with(name)),
+            is_mentioned: self.paths.contains(&path) || path == "/",
+            path,
+        }
     }
 }
 

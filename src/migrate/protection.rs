@@ -14,9 +14,9 @@ use crate::notes::Notes;
 use crate::plan::Redirect;
 use crate::site::{Sample, Site};
 
-/// Removes each application that would open a request of another site, and notes it.
-pub(super) fn leave_out_openings(sites: &mut [Site], redirects: &[Redirect], notes: &mut Notes) {
-    // The requests of an application that is left out may go to a broader one, so the broadest site is checked last.
+/// Removes each application that would expose a request that another site protected, and adds a note for it.
+pub(super) fn leave_out_exposing_apps(sites: &mut [Site], redirects: &[Redirect], notes: &mut Notes) {
+    // Check the sites with the broadest domains last: they inherit the requests of the applications that are left out.
     let mut order: Vec<usize> = (0..sites.len()).collect();
     let breadth = |domain: &DomainPattern| match domain {
         DomainPattern::Exact(_) => 0,
@@ -24,46 +24,57 @@ pub(super) fn leave_out_openings(sites: &mut [Site], redirects: &[Redirect], not
     };
     order.sort_by_key(|at| sites[*at].domains.iter().map(breadth).max().unwrap_or(usize::MAX));
     for at in order {
-        let mut lost: Vec<Draft> = Vec::new();
+        let mut left_out: Vec<Draft> = Vec::new();
         let mut drafts = std::mem::take(&mut sites[at].drafts);
         for index in (0..drafts.len()).rev() {
-            let (site, draft) = (&sites[at], &drafts[index]);
-            let others =
-                sites.iter().filter(|other| !std::ptr::eq(site, *other) && shares_requests(site, other, redirects));
-            let mut opened = others.filter_map(|other| Some((other, opened_sample(site, draft, other)?)));
-            let message = match opened.next() {
+            let site = &sites[at];
+            let draft = &drafts[index];
+            let exposed = sites
+                .iter()
+                .filter(|other| !std::ptr::eq(site, *other) && shares_requests(site, other, redirects))
+                .find_map(|other| Some((other, exposed_sample(site, draft, other)?)));
+
+            let message = match exposed {
                 Some((other, sample)) => other.reason_for_leaving_out(sample, false),
-                None if lost.iter().any(|inner| draft.path.covers(inner.path.as_str())) => {
+                None if left_out.iter().any(|inner| draft.path.covers(inner.path.as_str())) => {
                     "this would get the requests of an application that is left out, so it is left out too".to_owned()
                 }
                 None => continue,
             };
             notes.list(&draft.line.position, &draft.line.setting, message);
-            lost.push(drafts.remove(index));
+            left_out.push(drafts.remove(index));
         }
         sites[at].drafts = drafts;
     }
 }
 
-/// Returns a request of `other` that an application of `site` would open.
-fn opened_sample<'o>(site: &Site, draft: &Draft, other: &'o Site) -> Option<&'o Sample> {
+/// Returns a sample of `other` that `draft`, an application of `site`, would expose.
+fn exposed_sample<'o>(site: &Site, draft: &Draft, other: &'o Site) -> Option<&'o Sample> {
+    if draft.target.upstream.protocol.transport() != Transport::Http {
+        return None;
+    }
+
     let is_same_port = site.port == other.port;
     let is_narrower = !other.domains.is_empty() && !other.domains.iter().any(|domain| site.domains.contains(domain));
-    let is_exposed = |Sample { probe, old }: &Sample| {
-        let is_routed = other.drafts.iter().any(|own| own.path.covers(&probe.path) && !own.serves_files());
-        let counts = old.is_restricted() || is_same_port && !other.is_unserved;
-        counts && draft.path.covers(&probe.path) && !(is_same_port && is_narrower && is_routed)
+    let is_exposed = |sample: &Sample| {
+        let path = &sample.probe.path;
+        let matters = sample.old.is_restricted() || (is_same_port && !other.is_unserved);
+        let has_own_application = other.drafts.iter().any(|own| own.path.covers(path) && !own.serves_files());
+        let stays_with_other = is_same_port && is_narrower && has_own_application;
+        matters && draft.path.covers(path) && !stays_with_other && draft.exposes(sample)
     };
-    let is_http = draft.target.upstream.protocol.transport() == Transport::Http;
-    let is_open = |sample: &Sample| is_http && is_exposed(sample) && draft.is_open(sample);
-    // `other` has no samples of its own for the paths that only `site` names.
-    let mut own =
-        site.samples.iter().map(|one| &one.probe).filter(|one| draft.path.covers(&one.path) && one.is_general());
-    other.samples.iter().find(|sample| is_open(sample)).or_else(|| {
-        own.find_map(|probe| {
-            let is_open_there = |one: &&Sample| is_open(&Sample { probe: probe.clone(), old: one.old.clone() });
-            other.samples_for(&probe.path).find(is_open_there)
-        })
+
+    if let Some(sample) = other.samples.iter().find(|sample| is_exposed(sample)) {
+        return Some(sample);
+    }
+
+    // `other` has no samples for the paths that only `site` mentions. Probe these too, with the handling that `other`
+    // has for unmentioned paths.
+    let probes = site.samples.iter().map(|sample| &sample.probe);
+    probes.filter(|probe| draft.path.covers(&probe.path) && probe.is_general()).find_map(|probe| {
+        other
+            .samples_for(&probe.path)
+            .find(|sample| is_exposed(&Sample { probe: probe.clone(), old: sample.old.clone() }))
     })
 }
 
@@ -72,9 +83,15 @@ fn shares_requests(site: &Site, other: &Site, redirects: &[Redirect]) -> bool {
     let is_mine = |host: &DomainPattern| site.domains.is_empty() || site.domains.iter().any(|own| own.covers(host));
     let shares_host = other.domains.iter().any(is_mine)
         || other.hides_all_hosts
-        || site.domains.is_empty() && other.domains.is_empty();
-    let is_redirected = |host: &DomainPattern| redirects.iter().flat_map(|one| &one.from).any(|from| from.covers(host));
-    // scrimp serves the domains of port 80 on port 443 too, and redirects only hosts without an application on 80.
-    let is_reached = || !site.domains.is_empty() || other.domains.iter().any(is_redirected);
-    shares_host && (site.port == other.port || (site.port, other.port) == (HTTP_PORT, HTTPS_PORT) && is_reached())
+        || (site.domains.is_empty() && other.domains.is_empty());
+
+    // An application on port 80 can also get requests meant for port 443. scrimp serves its domains on both ports, and
+    // does not redirect a host to HTTPS if an application on port 80 matches it.
+    let is_redirected =
+        |host: &DomainPattern| redirects.iter().flat_map(|redirect| &redirect.from).any(|from| from.covers(host));
+    let gets_https_requests = site.port == HTTP_PORT
+        && other.port == HTTPS_PORT
+        && (!site.domains.is_empty() || other.domains.iter().any(is_redirected));
+
+    shares_host && (site.port == other.port || gets_https_requests)
 }

@@ -15,6 +15,10 @@ use super::site::{Site, Upstream};
 
 /// The port of scrimplb's gossip.
 const GOSSIP_PORT: &str = "9999";
+
+/// The default port of scrimp's gossip.
+const SCRIMP_GOSSIP_PORT: &str = "7377";
+
 /// The `Strict-Transport-Security` header that scrimplb's nginx adds to responses.
 const HSTS: &str = "max-age=31536000; includeSubDomains; preload";
 
@@ -39,8 +43,9 @@ pub(super) fn read(documents: &[Json], plan: &mut Plan) -> Result<(), MigrateErr
     }
     if !is_balancer {
         let inline = nodes.iter().filter_map(|node| node.get("backend-config")?.get("applications"));
-        let apps: Vec<&Json> = inline.flat_map(Json::elements).chain(documents.iter().filter(is_app)).collect();
-        apps.into_iter().for_each(|app| application(app, plan));
+        for app in inline.flat_map(Json::elements).chain(documents.iter().filter(is_app)) {
+            application(app, plan);
+        }
     }
     Ok(())
 }
@@ -49,15 +54,15 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
     let is_balancer = plan.origin == Origin::ScrimplbBalancer;
     for (key, value) in node.entries() {
         match key.as_str() {
-            "lb" => {}
-            "bind-address" | "port" => {}
-            "provider" | "provider-config" => {}
+            // These are translated elsewhere: the role by `read`, and the others by `bind` and `seeds`.
+            "lb" | "bind-address" | "port" | "provider" | "provider-config" => {}
             "resolver" => resolver(value, plan),
             "load-balancer-config" if is_balancer => balancer(value, plan),
             "backend-config" if !is_balancer => {
-                let directory =
-                    value.get("application-config-dir").filter(|directory| !directory.is_unset() && !has_apps);
-                if let Some(directory) = directory {
+                if !has_apps
+                    && let Some(directory) = value.get("application-config-dir")
+                    && !directory.is_unset()
+                {
                     list(plan, directory, "name the files in this directory too: scrimp migrate FILE FOLDER/*");
                 }
                 value.note_unknown_keys(&["applications", "application-config-dir"], &mut plan.notes);
@@ -81,7 +86,8 @@ fn bind(node: &Json, plan: &mut Plan) {
     if port.is_none() && address.is_none() {
         return;
     }
-    let port = port.unwrap_or("7377");
+
+    let port = port.unwrap_or(SCRIMP_GOSSIP_PORT);
     let ip = address.unwrap_or("::").trim_matches(['[', ']']);
     match (ip.parse(), port.parse::<Port>()) {
         (Ok(ip), Ok(port)) => {
@@ -95,17 +101,21 @@ fn bind(node: &Json, plan: &mut Plan) {
 fn seeds(node: &Json, plan: &mut Plan) {
     let Some(provider) = node.get("provider") else { return };
     let config = |key: &str| node.get("provider-config")?.text_of(key);
-    let plain = |text: &str| !text.contains(|c: char| c.is_whitespace() || c.is_control() || "?#&".contains(c));
+    let is_plain = |text: &str| !text.contains(|c: char| c.is_whitespace() || c.is_control() || "?#&".contains(c));
+
     let seed = match provider.text().to_ascii_lowercase().as_str() {
         "s3" => {
             let key = config("key").unwrap_or("scrimplb");
-            let found =
-                config("bucket").zip(config("region")).filter(|(bucket, region)| plain(bucket) && plain(region));
-            found.filter(|_| plain(key)).map(|(bucket, region)| format!("s3://{bucket}/{key}?region={region}"))
+            match (config("bucket"), config("region")) {
+                (Some(bucket), Some(region)) if is_plain(bucket) && is_plain(region) && is_plain(key) => {
+                    Some(format!("s3://{bucket}/{key}?region={region}"))
+                }
+                _ => None,
+            }
         }
         "manual" => {
-            let port = config("port").filter(|port| *port != GOSSIP_PORT).unwrap_or("7377");
-            config("ip").filter(|ip| plain(ip) && plain(port)).map(|ip| format!("{ip}:{port}"))
+            let port = config("port").filter(|port| *port != GOSSIP_PORT).unwrap_or(SCRIMP_GOSSIP_PORT);
+            config("ip").filter(|ip| is_plain(ip) && is_plain(port)).map(|ip| format!("{ip}:{port}"))
         }
         "dummy" | "" => return plan.notes.skip("provider dummy", "it finds no other nodes"),
         _ => None,

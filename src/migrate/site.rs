@@ -9,7 +9,10 @@ use crate::backend::{Backend, Host};
 use crate::handling::{Action, Handling};
 use crate::layout::Draft;
 use crate::notes::{Line, shown};
-use crate::probe::{Mentions, Probe, Spot};
+use crate::probe::{Mentions, Probe, Shape};
+
+/// The longest path that the key `socket` accepts.
+const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// The HTTP health check of an application.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,8 +52,15 @@ pub(super) struct Upstream {
 impl Upstream {
     /// Returns an upstream without backends.
     pub(super) fn new(protocol: Protocol) -> Self {
-        let (name, backends) = (String::new(), Vec::new());
-        Self { name, protocol, policy: None, proxy_protocol: None, health: None, backends, local: None }
+        Self {
+            name: String::new(),
+            protocol,
+            policy: None,
+            proxy_protocol: None,
+            health: None,
+            backends: Vec::new(),
+            local: None,
+        }
     }
 
     /// Returns this upstream with a local destination. Its one backend is a placeholder.
@@ -65,7 +75,7 @@ impl Upstream {
     /// Returns this upstream at a Unix socket. Returns `None` unless `socket` can have that path.
     pub(super) fn at_socket(self, path: &str) -> Option<Self> {
         let is_fixed = path.starts_with('/')
-            && path.len() <= 107
+            && path.len() <= SOCKET_PATH_BYTES_MAX
             && !path.contains(|c: char| "${:|".contains(c) || c.is_control());
         is_fixed.then(|| self.with_local(Local::Socket(path.to_owned())))
     }
@@ -94,9 +104,13 @@ impl Upstream {
             let is_html = file.rsplit_once('.').is_some_and(|(_, extension)| extension == "html");
             is_html && !file.contains("/.") && file.parse::<PathPrefix>().is_ok()
         };
+        if !is_fixed || !fallback.is_none_or(is_page) {
+            return None;
+        }
+
         let directory = format!("/{}", directory.trim_matches('/'));
         let local = Local::Files { directory, fallback: fallback.map(str::to_owned) };
-        (is_fixed && fallback.is_none_or(is_page)).then(|| Self::new(Protocol::Http).with_local(local))
+        Some(Self::new(Protocol::Http).with_local(local))
     }
 }
 
@@ -108,11 +122,20 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// Whether the old server refused the request, or answered 200 without a body.
-    pub(super) fn is_empty(&self) -> bool {
+    /// Whether the old server refused the request, or responded with status 200 and no body.
+    pub(super) fn serves_nothing(&self) -> bool {
         self.old.refusal().is_some()
-            || matches!(&self.old.action, Action::Respond(one) if (one.status(), one.body()) == (200, ""))
+            || matches!(&self.old.action, Action::Respond(response) if response.status() == 200 && response.body().is_empty())
     }
+}
+
+/// A redirect of all requests of a site to the same path at one origin.
+pub(super) struct SiteRedirect<'s> {
+    pub(super) line: &'s Line,
+    pub(super) status: u16,
+    pub(super) scheme: &'s str,
+    /// The host to which clients are sent. `$host` stands for the host of the request.
+    pub(super) host: &'s str,
 }
 
 /// Hosts that the old server treats alike at one port.
@@ -165,23 +188,29 @@ impl Site {
         mentions: &Mentions,
         mut handle: impl FnMut(&Self, &Probe) -> Handling,
     ) -> Self {
-        let too_large =
-            || Handling::unknown(line.clone(), "this has too many paths, extensions and methods to compare");
-        let (probes, is_whole) =
-            mentions.probes().map_or_else(|| (Mentions::default().probes(), false), |all| (Some(all), true));
-        let sample = |probe: Probe| Sample { old: if is_whole { handle(&self, &probe) } else { too_large() }, probe };
-        Self { samples: probes.into_iter().flatten().map(sample).collect(), ..self }
+        let samples = match mentions.probes() {
+            Some(probes) => probes.into_iter().map(|probe| Sample { old: handle(&self, &probe), probe }).collect(),
+            None => {
+                let unknown =
+                    Handling::unknown(line.clone(), "this has too many paths, extensions and methods to compare");
+                let root_probes = Mentions::default().probes().unwrap_or_default();
+                root_probes.into_iter().map(|probe| Sample { old: unknown.clone(), probe }).collect()
+            }
+        };
+
+        Self { samples, ..self }
     }
 
     /// Returns the samples that stand for a path which the configuration does not mention.
     pub(super) fn samples_for<'s>(&'s self, path: &str) -> impl Iterator<Item = &'s Sample> {
         let stands_for = move |Sample { probe, .. }: &&Sample| {
-            let spot = |rest: &str| if rest.starts_with('/') { Spot::Below } else { Spot::Beside };
+            let shape = |rest: &str| if rest.starts_with('/') { Shape::Below } else { Shape::Suffixed };
             let parts = path.split_at_checked(probe.base.len());
-            parts.is_some_and(|(start, rest)| start.eq_ignore_ascii_case(&probe.base) && probe.spot == spot(rest))
+            parts.is_some_and(|(start, rest)| start.eq_ignore_ascii_case(&probe.base) && probe.shape == shape(rest))
         };
-        let deepest = self.samples.iter().filter(stands_for).map(|one| one.probe.base.len()).max();
-        self.samples.iter().filter(stands_for).filter(move |one| Some(one.probe.base.len()) == deepest)
+
+        let longest = self.samples.iter().filter(stands_for).map(|sample| sample.probe.base.len()).max();
+        self.samples.iter().filter(stands_for).filter(move |sample| Some(sample.probe.base.len()) == longest)
     }
 
     /// Whether a request reaches a backend or a file.
@@ -189,17 +218,24 @@ impl Site {
         self.samples.iter().any(|sample| sample.old.target().is_some())
     }
 
-    /// Returns the line, the status, the scheme and the host of the redirect, if all requests go to the same path there.
-    pub(super) fn redirects_all(&self) -> Option<(&Line, u16, &str, &str)> {
-        fn origin(Sample { probe, old }: &Sample) -> Option<(u16, &str)> {
+    /// Returns the redirect, if the old server sent all requests of this site to the same path at one origin.
+    pub(super) fn redirects_all(&self) -> Option<SiteRedirect<'_>> {
+        /// Returns the status and the origin of a redirect that keeps the path and applies to all clients.
+        fn status_and_origin(Sample { probe, old }: &Sample) -> Option<(u16, &str)> {
             let Action::Redirect(status, to) = &old.action else { return None };
+            if old.keys.clients.is_some() || old.keys.users.is_some() {
+                return None;
+            }
             Some((*status, to.strip_suffix(&probe.path)?))
-                .filter(|_| old.keys.clients.is_none() && old.keys.users.is_none())
         }
         let first = self.samples.first()?;
-        let (status, to) = origin(first).filter(|one| self.samples.iter().all(|other| origin(other) == Some(*one)))?;
-        let (scheme, host) = to.split_once("://").filter(|(_, host)| !host.contains(['/', ':']))?;
-        Some((&first.old.line, status, scheme, host))
+        let (status, origin) = status_and_origin(first)?;
+        if !self.samples.iter().all(|sample| status_and_origin(sample) == Some((status, origin))) {
+            return None;
+        }
+
+        let (scheme, host) = origin.split_once("://").filter(|(_, host)| !host.contains(['/', ':']))?;
+        Some(SiteRedirect { line: &first.old.line, status, scheme, host })
     }
 
     /// Returns a name for one of its applications. It need not be valid or unique.
@@ -213,13 +249,13 @@ impl Site {
         const REMOVE: &str =
             "If that line refuses requests, let the application refuse them. Then remove the line and run this again";
         let base = shown(&probe.base);
-        let remedy = match probe.spot {
+        let hint = match probe.shape {
             _ if !is_own => {
                 "Keep that line: it belongs to another site, whose requests this one could get. If you need \
                              this site, name its hosts one by one"
                     .to_owned()
             }
-            Spot::Beside => {
+            Shape::Suffixed => {
                 format!(
                     "{REMOVE}. Or write its path as {base}/, if {base}.json and {base}x need no protection: a rule can cover that"
                 )
@@ -228,7 +264,7 @@ impl Site {
         };
         let Line { position, setting } = &old.line;
         format!(
-            "scrimp cannot protect {}{} as {} line {} does ({}), so this is left out: it would be open to all. {remedy}",
+            "scrimp cannot protect {}{} as {} line {} does ({}), so this is left out: it would be open to all. {hint}",
             self.domains.first().map(ToString::to_string).unwrap_or_default(),
             shown(&probe.path),
             shown(&position.file),

@@ -36,21 +36,26 @@ pub(super) fn site(more: &str) -> (String, String) {
 pub(super) fn reached(text: &str, request: &str) -> Option<String> {
     let (method, target) = request.split_once(' ').unwrap_or(("GET", request));
     let (host, path) = target.split_at(target.find('/').unwrap());
-    let (host, plan): (DomainPattern, _) = (if host.is_empty() { "a.b" } else { host }.parse().unwrap(), plan(text));
-    let served = plan.services.iter().filter(|one| !matches!(one.local, Some(Local::Files { .. })));
-    let routes = served.flat_map(|one| one.app.paths.iter().map(move |prefix| (one, prefix)));
+    let host: DomainPattern = if host.is_empty() { "a.b" } else { host }.parse().unwrap();
+    let plan = plan(text);
+
+    // Choose the route as a balancer does: the most specific domain first, and then the longest path.
+    let served = plan.services.iter().filter(|service| !matches!(service.local, Some(Local::Files { .. })));
+    let routes = served.flat_map(|service| service.app.paths.iter().map(move |prefix| (service, prefix)));
     let (service, prefix) = routes
-        .filter(|(one, _)| one.app.domains.is_empty() || one.app.domains.iter().any(|own| own.covers(&host)))
+        .filter(|(service, _)| {
+            service.app.domains.is_empty() || service.app.domains.iter().any(|own| own.covers(&host))
+        })
         .filter(|(_, prefix)| prefix.covers(path))
-        .max_by_key(|(one, prefix)| {
-            (one.app.domains.contains(&host), !one.app.domains.is_empty(), prefix.as_str().len())
+        .max_by_key(|(service, prefix)| {
+            (service.app.domains.contains(&host), !service.app.domains.is_empty(), prefix.as_str().len())
         })?;
     let settings = [Arc::clone(&service.app.settings)];
     let is_open = RuleTable::merge(prefix, &settings, &settings).is_none_or(|table| {
         let path = &scrimp_model::path::RequestPath::read(path);
         let found = table.find(method, path, false);
-        let is_answered = found.respond().is_some() || found.values.redirect(path).is_some() || table.hides(path);
-        found.guard.clients.is_none() && found.guard.users.is_none() && !is_answered
+        let rule_responds = found.respond().is_some() || found.values.redirect(path).is_some() || table.hides(path);
+        found.guard.clients.is_none() && found.guard.users.is_none() && !rule_responds
     });
     let backend = if let Some(Local::Socket(path)) = &service.local {
         path.clone()

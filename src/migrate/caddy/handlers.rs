@@ -11,7 +11,7 @@ use super::guards::others;
 use super::headers::{self, Changes, has_placeholder};
 use super::routes::Run;
 use super::{BY_ITSELF, list, proxy, texts_of};
-use crate::handling::{ABORT, Action, Handling, NO_FIXED_ANSWER, Target};
+use crate::handling::{ABORT, Action, Handling, NO_FIXED_RESPONSE, Target};
 use crate::json::Json;
 use crate::keys::{Keys, header, read_users};
 use crate::notes::UNKNOWN;
@@ -134,12 +134,12 @@ impl<'j> Run<'_, 'j> {
             }
             "file_server" => return self.files(handler).or_else(|| unknown(NO_FILES)),
             "static_response" if has_only("handler status_code body headers close abort") => {
-                return self.static_response(handler).or_else(|| unknown(NO_FIXED_ANSWER));
+                return self.static_response(handler).or_else(|| unknown(NO_FIXED_RESPONSE));
             }
             "error" => {
                 let status =
                     handler.text_of("status_code").unwrap_or("500").parse().ok().filter(|status| *status >= 400);
-                return status.map(|status| self.respond(handler, status, "")).or_else(|| unknown(NO_FIXED_ANSWER));
+                return status.map(|status| self.respond(handler, status, "")).or_else(|| unknown(NO_FIXED_RESPONSE));
             }
             "rewrite" if has_only("handler strip_path_prefix") => {
                 if !self.strip_prefix(handler) {

@@ -199,7 +199,7 @@ fn combine(mut usual: Handling, others: &[Outcome<'_>], probe: &Probe, plan: &mu
         if has_insiders {
             let mut other = handling.clone();
             other.keys.clients = clients;
-            differs |= usual.allow_for(&other, probe, NO_CONDITION);
+            differs |= usual.account_for(&other, probe, NO_CONDITION);
         }
 
         if differs && let Some(guess) = guesses.iter().rfind(|guess| guess.is_reversed) {

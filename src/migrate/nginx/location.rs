@@ -111,7 +111,7 @@ impl<'d> Locations<'d> {
 
         // A location whose regular expression is not understood may get the request instead. Keep its protections.
         for other in maybe {
-            let differs = handling.allow_for(&self.enter(other, visit.clone(), plan), visit.probe, NO_PATTERN);
+            let differs = handling.account_for(&self.enter(other, visit.clone(), plan), visit.probe, NO_PATTERN);
             if differs && !matches!(handling.action, Action::Unknown(_)) {
                 let message = format!("{NO_PATTERN}, so it is left out");
                 plan.notes.list(&other.directive.position, &other.directive.text(), message);

@@ -6,7 +6,7 @@ use scrimp_model::name::DomainPattern;
 use super::location::ONLY_STRIPS;
 use super::parse::Directive;
 use super::scope::Scope;
-use crate::handling::{Handling, NO_FIXED_ANSWER};
+use crate::handling::{Handling, NO_FIXED_RESPONSE};
 use crate::keys::{Keys, header};
 use crate::pattern::{End, Pattern};
 use crate::plan::Plan;
@@ -243,7 +243,7 @@ impl Visit<'_> {
         // A body with variables is not fixed. An error response can do without it, but any other response cannot.
         let has_variable = text.contains('$');
         if has_variable && status < 400 {
-            return Handling::unknown(step.line(), NO_FIXED_ANSWER);
+            return Handling::unknown(step.line(), NO_FIXED_RESPONSE);
         }
         let body = if has_variable || status == 204 { "" } else { text };
         Handling::respond(step.line(), status, body, keys)
@@ -281,7 +281,7 @@ impl Visit<'_> {
         let to = to.replace(PATH, "");
         let keys = own_keys(scope, plan);
         if to.replace("$host", "").contains('$') {
-            return Handling::unknown(step.line(), NO_FIXED_ANSWER);
+            return Handling::unknown(step.line(), NO_FIXED_RESPONSE);
         }
         Handling::redirect(step.line(), status, (&to, keeps_query || has_path), self.site.scheme(), keys)
     }

@@ -23,9 +23,10 @@ pub(super) struct Alias {
 impl Plan {
     /// Adds a redirect of the hosts of `site` to the host `to`.
     pub(super) fn add_alias(&mut self, position: &SourceLine, setting: &str, site: &Site, to: &str) {
-        let has_usual_ports = [HTTP_PORT, HTTPS_PORT].contains(&site.port);
-        let Some(to) = to.parse::<Hostname>().ok().filter(|_| has_usual_ports && !site.domains.is_empty()) else {
-            return self.notes.list(position, setting, OTHER_HOST);
+        let has_usual_port = [HTTP_PORT, HTTPS_PORT].contains(&site.port);
+        let to = match to.parse::<Hostname>() {
+            Ok(to) if has_usual_port && !site.domains.is_empty() => to,
+            _ => return self.notes.list(position, setting, OTHER_HOST),
         };
         let own = DomainPattern::Exact(to.clone());
         let from = site.domains.iter().filter(|domain| **domain != own).cloned().collect();
@@ -43,19 +44,21 @@ impl Plan {
         let aliases = std::mem::take(&mut self.aliases);
         for Alias { position, setting, from, to, .. } in &aliases {
             let target = DomainPattern::Exact(to.clone());
-            let is_target =
-                |one: &Service| [HTTP_PORT, HTTPS_PORT].contains(&one.app.listen) && one.app.domains.contains(&target);
-            let fits = |one: &Service| {
-                let is_redirecting = one.app.settings.canonical.as_ref() == Some(to);
-                let is_free = !from.iter().any(|host| one.app.domains.contains(host));
-                is_redirecting || (is_free && (!is_target(one) || one.app.domains.len() == 1))
+            let is_target = |service: &Service| {
+                [HTTP_PORT, HTTPS_PORT].contains(&service.app.listen) && service.app.domains.contains(&target)
             };
+            let fits = |service: &Service| {
+                let is_redirecting = service.app.settings.canonical.as_ref() == Some(to);
+                let serves_alias = from.iter().any(|host| service.app.domains.contains(host));
+                is_redirecting || (!serves_alias && (!is_target(service) || service.app.domains.len() == 1))
+            };
+
             if !self.services.iter().any(is_target) || !self.services.iter().all(fits) {
                 self.notes.list(position, setting, OTHER_HOST);
                 continue;
             }
             let has_tls = |host| aliases.iter().any(|alias| alias.has_tls && alias.from.contains(host));
-            for service in self.services.iter_mut().filter(|one| is_target(one)) {
+            for service in self.services.iter_mut().filter(|service| is_target(service)) {
                 if service.is_secure && !from.iter().all(has_tls) {
                     let message = "scrimp redirects to HTTPS first, so these hosts need a certificate too";
                     self.notes.list(position, setting, message);

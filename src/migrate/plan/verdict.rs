@@ -6,14 +6,14 @@ use super::{Plan, Service};
 use crate::handling::Action;
 use crate::layout::Draft;
 use crate::notes::{Line, shown};
-use crate::probe::Spot;
+use crate::probe::Shape;
 use crate::site::{Sample, Site};
 
 impl Plan {
     /// Returns the lines of the summary for a site. `None` if the site served nothing, or if its hosts are not known.
     pub(super) fn verdict(&self, site: &Site) -> Option<String> {
-        let is_empty = site.drafts.is_empty() && site.samples.iter().all(Sample::is_empty);
-        if is_empty || site.is_unserved && site.domains.is_empty() {
+        let is_empty = site.drafts.is_empty() && site.samples.iter().all(Sample::serves_nothing);
+        if is_empty || (site.is_unserved && site.domains.is_empty()) {
             return None;
         }
         let host = site.domains.first().map_or_else(|| "any host".to_owned(), ToString::to_string);
@@ -27,16 +27,15 @@ impl Plan {
         let mut weaker: Vec<&Line> = site.weaker.iter().collect();
         for sample @ Sample { probe, old } in site.samples.iter().filter(|sample| is_usual(sample)) {
             let new = drafts.iter().rfind(|draft| draft.path.covers(&probe.path)).map(|draft| draft.handle(probe));
-            match new.filter(|new| new.refusal().is_none() && has_same_end(&old.action, &new.action)) {
-                Some(new)
-                    if old.target().is_some()
-                        && !old.with_guards_of(&new).is_same(&new)
-                        && !weaker.contains(&&old.line) =>
-                {
+            let working = new.filter(|new| new.refusal().is_none() && has_same_content(&old.action, &new.action));
+
+            if let Some(new) = working {
+                let is_weaker = old.target().is_some() && !old.with_guards_of(&new).is_same(&new);
+                if is_weaker && !weaker.contains(&&old.line) {
                     weaker.push(&old.line);
                 }
-                None if broken.iter().all(|other| other.old.line != old.line) => broken.push(sample),
-                _ => {}
+            } else if broken.iter().all(|other| other.old.line != old.line) {
+                broken.push(sample);
             }
         }
         let files =
@@ -67,10 +66,10 @@ impl Service {
 /// Whether the old server served a request, and the request has a path as the configuration spells it.
 fn is_usual(sample: &Sample) -> bool {
     let probe = &sample.probe;
-    !sample.is_empty() && !probe.has_other_case && (probe.is_named || probe.spot == Spot::Below)
+    !sample.serves_nothing() && !probe.has_other_case && (probe.is_mentioned || probe.shape == Shape::Below)
 }
 
-/// Whether both lead to the same content. The status of a redirect may differ.
-fn has_same_end(old: &Action, new: &Action) -> bool {
+/// Whether both actions lead to the same content. The status of a redirect may differ.
+fn has_same_content(old: &Action, new: &Action) -> bool {
     old == new || matches!((old, new), (Action::Redirect(_, old), Action::Redirect(_, new)) if old == new)
 }

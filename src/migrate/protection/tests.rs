@@ -184,7 +184,8 @@ fn directives_outside_of_a_server_protect_it() {
 
 #[test]
 fn port_at_one_address_is_bound_there_or_left_out() {
-    let (inner, public) = (server("in.b", "listen 10.8.0.1:80;"), server("a.b", "listen 80;"));
+    let inner = server("in.b", "listen 10.8.0.1:80;");
+    let public = server("a.b", "listen 80;");
     let status = server("s.b", "listen 127.0.0.1:81;");
     let config = translated(&format!("{inner}{status}")).0;
     assert!(config.contains("bind = [\"10.8.0.1\"]") && config.contains("in.b") && !config.contains("s.b"), "{config}");
@@ -237,7 +238,8 @@ fn stream_server_gets_the_clients_of_nginx() {
 
 #[test]
 fn request_that_caddy_may_refuse_reaches_no_application() {
-    let (admin, stranger) = (r#""path": ["/admin*"]"#, r#""not": [{"remote_ip": {"ranges": ["10.0.0.0/8"]}}]"#);
+    let admin = r#""path": ["/admin*"]"#;
+    let outsider = r#""not": [{"remote_ip": {"ranges": ["10.0.0.0/8"]}}]"#;
     let proxy = r#""reverse_proxy", "upstreams": [{"dial": "10.0.0.6:80"}]"#;
     let text = |matcher: &str, handler: &str| {
         let route = format!(r#"{{"match": [{{{matcher}}}], "handle": [{{"handler": {handler}}}]}}"#);
@@ -251,8 +253,8 @@ fn request_that_caddy_may_refuse_reaches_no_application() {
         (admin, r#""invoke", "name": "x""#, "/admins"),
         (r#""path": ["/robots.txt", "*.sql"]"#, r#""static_response""#, "/a/b.sql"),
         (r#""host": ["admin.*.b"]"#, r#""authentication""#, "/"),
-        (stranger, r#""file_server""#, "/"),
-        (stranger, proxy, "/"),
+        (outsider, r#""file_server""#, "/"),
+        (outsider, proxy, "/"),
         (admin, &format!(r#"{proxy}, "handle_response": []"#), "/admins"),
         (r#""header": {"Upgrade": ["websocket"]}"#, proxy, "/"),
         (r#""path": ["/admin/*"]"#, proxy, "/ADMIN/a"),
@@ -260,7 +262,7 @@ fn request_that_caddy_may_refuse_reaches_no_application() {
         assert_kept_away(&text(matcher, handler), request);
     }
     for (matcher, handler) in [
-        (stranger, r#""headers", "response": {"delete": ["Server"]}"#),
+        (outsider, r#""headers", "response": {"delete": ["Server"]}"#),
         ("", r#""headers", "request": {"delete": ["Remote-User"]}"#),
         (r#""path": ["*.css"]"#, r#""file_server""#),
         (r#""path": ["/robots.txt"]"#, r#""static_response""#),
@@ -295,7 +297,8 @@ fn regular_expression_protects_the_applications_that_it_can_match() {
 
 #[test]
 fn no_application_gets_the_requests_of_a_left_out_location() {
-    let (api, lost) = ("location /a/ { proxy_pass http://10.0.0.6; }", "{ proxy_pass http://gate:9000/x; }");
+    let api = "location /a/ { proxy_pass http://10.0.0.6; }";
+    let lost = "{ proxy_pass http://gate:9000/x; }";
     let elsewhere = "server { listen 80 default_server; location /a/ { proxy_pass http://10.0.0.5; } }";
     for (servers, closed, open) in [
         (server("a.b", &format!("{api} location /b {lost}")), "/bc", "/a/b"),

@@ -179,15 +179,17 @@ fn route(matchers: &str, handler: &str) -> String {
 
 #[test]
 fn handlers_of_caddy_become_keys() {
-    let (below, strip) = (r#""path": ["/a/*"]"#, route("", r#""rewrite", "strip_path_prefix": "/a""#));
+    let below = r#""path": ["/a/*"]"#;
+    let strip = route("", r#""rewrite", "strip_path_prefix": "/a""#);
     let inner = |routes: &[&str]| route(below, &format!(r#""subroute", "routes": [{}]"#, routes.join(", ")));
-    let (root, files) = (route("", r#""vars", "root": "/srv""#), route("", r#""file_server""#));
+    let root = route("", r#""vars", "root": "/srv""#);
+    let files = route("", r#""file_server""#);
     let tries = route(
         r#""file": {"try_files": ["{http.request.uri.path}", "/index.html"]}"#,
         r#""rewrite", "uri": "{http.matchers.file.relative}""#,
     );
     let redirect = |to: &str| format!(r#""static_response", "status_code": 301, "headers": {{"Location": ["{to}"]}}"#);
-    let strangers = format!(r#"{below}, "not": [{{"remote_ip": {{"ranges": ["10.0.0.0/8"]}}}}]"#);
+    let outsiders = format!(r#"{below}, "not": [{{"remote_ip": {{"ranges": ["10.0.0.0/8"]}}}}]"#);
     let proxy = |more: &str| route(below, &format!(r#""reverse_proxy", "upstreams": [{{"dial": "b"}}], {more}"#));
     for (first, lines) in [
         (route("", r#""request_body", "max_size": 10000000"#), r#"max-body = "10MB" | response-timeout = "1h""#),
@@ -195,7 +197,7 @@ fn handlers_of_caddy_become_keys() {
             route(below, r#""headers", "response": {"deferred": true, "delete": ["Server"]}"#),
             r#"path = "/a/" | headers.Server = """#,
         ),
-        (route(&strangers, r#""error""#), r#"[[app.rule]] | path = "/a/" | clients = "10.0.0.0/8""#),
+        (route(&outsiders, r#""error""#), r#"[[app.rule]] | path = "/a/" | clients = "10.0.0.0/8""#),
         (route(r#""path": ["/a"]"#, &redirect("/b")), r#"path = "/a" | respond = 301 | headers.Location = "/b""#),
         (route(r#""host": ["www.a.b"]"#, &redirect("https://a.b{http.request.uri}")), r#"canonical = "a.b""#),
         (inner(&[&strip, &to_app("", "b")]), r#"path = "/a" | strip-path = true | rewrite-location = false"#),
@@ -223,7 +225,7 @@ fn handlers_of_caddy_become_keys() {
 
 #[test]
 fn notes_name_the_directives_of_caddy() {
-    let answer = route(r#""path": ["/robots.txt"]"#, r#""static_response", "body": "{http.request.host}""#);
-    let notes = caddy(&[&subroute(r#""a.b""#, &[&answer, &to_app("", "10.0.0.5:80")])]).1;
+    let response = route(r#""path": ["/robots.txt"]"#, r#""static_response", "body": "{http.request.host}""#);
+    let notes = caddy(&[&subroute(r#""a.b""#, &[&response, &to_app("", "10.0.0.5:80")])]).1;
     assert!(notes.contains("f:1: a.b: respond /robots.txt\n"), "{notes}");
 }
