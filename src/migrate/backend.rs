@@ -8,6 +8,7 @@ use crate::notes::{Notes, SourceLine};
 
 /// The message for an application whose only backend is a Unix socket.
 pub(super) const SOCKET: &str = "this became `socket`: the user scrimp needs write permission for it";
+
 /// The message for sticky sessions by cookie.
 pub(super) const OWN_COOKIE: &str = "this became policy = \"cookie\": scrimp sets a cookie of its own, so each session changes its backend at most once";
 
@@ -31,7 +32,8 @@ pub(super) struct Backend {
 }
 
 impl Backend {
-    /// Reads `HOST:PORT` or `HOST`. Reports host names, and addresses that scrimp cannot use.
+    /// Reads `HOST:PORT`, or `HOST` with the port `default`. Returns `None`, and adds a note, if scrimp cannot use the
+    /// address. A host name gets advice, because the balancer must be able to resolve it.
     pub(super) fn read(
         position: &SourceLine,
         text: &str,
@@ -51,15 +53,17 @@ impl Backend {
             notes.list(position, text, message);
             return None;
         };
+
         if let Host::Name(_) = host {
             let message =
                 "the balancer must be able to resolve this name: if it cannot, write the IP address in `backends`";
             notes.advise(position, text, message);
         }
+
         Some(Self { host, port, weight })
     }
 
-    /// Returns the address as `backends` takes it, for an application with the port `default`.
+    /// Formats the address for the key `backends`. Omits the port if it is `default`, the port of the application.
     pub(super) fn address(&self, default: Port) -> String {
         match (&self.host, self.port == default) {
             (Host::Ip(ip), true) => ip.to_string(),
@@ -74,11 +78,13 @@ fn host_and_port(text: &str, default: Port) -> Option<(Host, Port)> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Some((Host::Ip(address.ip()), Port::new(address.port())?));
     }
+
     if let Ok(ip) = text.trim_matches(['[', ']']).parse() {
         return Some((Host::Ip(ip), default));
     }
+
     let (name, port) = match text.split_once(':') {
-        // Caddy's `:8080` is a port of its own machine.
+        // In Caddy, an address without a host, such as `:8080`, means the local machine.
         Some(("", port)) => ("localhost", port.parse().ok()?),
         Some((name, port)) => (name, port.parse().ok()?),
         None => (text, default),
@@ -87,7 +93,8 @@ fn host_and_port(text: &str, default: Port) -> Option<(Host, Port)> {
     if name.as_str() == "localhost" {
         return Some((Host::LOOPBACK, port));
     }
-    // `backends` refuses a mistyped address such as 10.0.0.300.
+
+    // Reject a mistyped IP address such as 10.0.0.300: it parses as a host name, but `backends` would refuse it.
     let is_number = name.as_str().rsplit('.').next()?.bytes().all(|byte| byte.is_ascii_digit());
     (!is_number).then_some((Host::Name(name), port))
 }

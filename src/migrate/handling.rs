@@ -9,7 +9,7 @@ use crate::notes::Line;
 use crate::probe::{Probe, Shape};
 use crate::site::Upstream;
 
-/// The status with which nginx closes the connection. It stands for Caddy's `abort` too.
+/// The status that makes nginx close the connection without a response. Caddy's `abort` is mapped to it too.
 pub(super) const ABORT: u16 = 444;
 
 /// The message for a response that the keys `respond` and `redirect` cannot produce.
@@ -20,25 +20,28 @@ pub(super) const NO_FIXED_RESPONSE: &str =
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Target {
     pub(super) upstream: Rc<Upstream>,
-    /// The prefix that is removed from the path, without a last slash. Empty if the path stays.
+    /// The prefix that is removed from the path, without a trailing slash. Empty if the path is unchanged.
     pub(super) stripped: String,
 }
 
-/// The last step of a request.
+/// The final action of a server for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
+    /// Passes the request to backends, or serves a file.
     Pass(Target),
     Respond(FixedResponse),
-    /// A redirect with this status and address. The client's query follows the address. `$host` is the request's host.
+    /// Redirects with this status to this URL, and appends the client's query. In the URL, `$host` stands for the host
+    /// of the request.
     Redirect(u16, String),
-    /// scrimp cannot follow the line, for this reason. The line may refuse the request.
+    /// The outcome is unknown, because scrimp cannot translate the deciding line. Holds the reason. To be safe, assume
+    /// that the line refuses the request.
     Unknown(&'static str),
 }
 
 /// The way in which a server handles a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Handling {
-    /// The line that decides it.
+    /// The line of the configuration that decides the action.
     pub(super) line: Line,
     pub(super) action: Action,
     pub(super) keys: Keys,
@@ -49,14 +52,15 @@ impl Handling {
         Self { line, action: Action::Unknown(reason), keys: Keys::default() }
     }
 
-    /// Describes a fixed response. The result is unknown if `respond` cannot give it.
+    /// Describes a fixed response. The action is [`Action::Unknown`] if the key `respond` cannot produce that response.
     pub(super) fn respond(line: Line, status: u16, body: &str, keys: Keys) -> Self {
         let action = FixedResponse::try_from((status, body.to_owned()))
             .map_or(Action::Unknown(NO_FIXED_RESPONSE), Action::Respond);
         Self { line, action, keys }
     }
 
-    /// Describes a redirect. `scheme` is that of the request. An address at the request's own origin becomes a path.
+    /// Describes a redirect to `address`. `scheme` is the scheme of the request. An address at the request's own origin
+    /// is shortened to a path. A redirect that drops the query becomes a fixed response with a `Location` header.
     pub(super) fn redirect(
         line: Line,
         status: u16,
@@ -79,7 +83,7 @@ impl Handling {
         }
     }
 
-    /// Returns the status, if all clients get one of 400 or more.
+    /// Returns the error status (400 or more) if the request is refused for all clients.
     pub(super) fn refusal(&self) -> Option<u16> {
         match &self.action {
             _ if self.keys.clients == Some(Clients::none()) => Some(403),
@@ -88,6 +92,7 @@ impl Handling {
         }
     }
 
+    /// Returns the backends or files that serve the request. `None` if it reaches neither, for any client.
     pub(super) fn target(&self) -> Option<&Target> {
         match &self.action {
             Action::Pass(target) if self.refusal().is_none() => Some(target),
@@ -95,12 +100,13 @@ impl Handling {
         }
     }
 
-    /// Whether some clients reach no backend and no file.
+    /// Whether the request is kept from backends and files, for all clients or for some.
     pub(super) fn is_restricted(&self) -> bool {
         self.target().is_none() || self.keys.clients.is_some() || self.keys.users.is_some()
     }
 
-    /// Whether all clients get the same status, backend, path and headers from both. Error pages are not compared.
+    /// Whether both handlings give each client the same status, backend, path and headers. Error pages are not
+    /// compared.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         let own = &self.keys;
         let others = &other.keys;
@@ -144,16 +150,18 @@ impl Handling {
         new.refusal().is_none() && (self.refusal().is_some() || reaches_more || !new.keys.guards_like(&self.keys))
     }
 
-    /// Whether `new` differs only by a protection that covers more spellings of a path.
+    /// Whether `new` differs from this handling only because a protection covers more spellings of a path in scrimp:
+    /// another letter case, or the path with and without a trailing slash.
     pub(super) fn is_covered_by(&self, new: &Self, probe: &Probe) -> bool {
         let is_other_spelling =
             probe.has_other_case || (!probe.is_mentioned && matches!(probe.shape, Shape::Bare | Shape::Slash));
         let is_refused =
             if probe.has_other_case { new.refusal().is_some() } else { new.keys.clients == Some(Clients::none()) };
+
         is_other_spelling && (is_refused || self.with_guards_of(new).is_same(new))
     }
 
-    /// Returns this with the protections and the rate that `other` has in addition.
+    /// Returns a copy that takes `clients`, `users` and `rate` from `other` wherever this handling sets none.
     pub(super) fn with_guards_of(&self, other: &Self) -> Self {
         let mut guarded = self.clone();
         guarded.keys.clients = guarded.keys.clients.or_else(|| other.keys.clients.clone());
@@ -173,7 +181,7 @@ impl Handling {
         differs
     }
 
-    /// Describes the answer, for a message.
+    /// Describes the response, for a message.
     pub(super) fn text(&self) -> String {
         match (self.refusal(), &self.action) {
             (Some(ABORT), _) => "a closed connection".to_owned(),

@@ -13,7 +13,7 @@ use super::notes::{Line, Notes, SourceLine, UNKNOWN};
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Json {
     pub(super) position: SourceLine,
-    /// The keys that lead to it, for example `apps.http.servers.srv0.routes[0]`.
+    /// The keys that lead to this value, for example `apps.http.servers.srv0.routes[0]`.
     pub(super) path: String,
     pub(super) value: Value,
 }
@@ -28,17 +28,20 @@ pub(super) enum Value {
 }
 
 impl Json {
-    /// Parses a whole text, which must be strict JSON (RFC 8259) with fewer than 128 levels.
+    /// Parses a whole file, which must be strict JSON (RFC 8259) with fewer than 128 levels.
     pub(super) fn parse(file: &Arc<str>, text: &str) -> Result<Self, MigrateError> {
         let refuse = |line, reason: &dyn std::fmt::Display| MigrateError::Syntax {
             position: SourceLine { file: Arc::clone(file), line },
             message: format!("this is not JSON: {reason}"),
         };
-        // serde_json decides what is valid and limits the depth. jsonc-parser knows the positions, but is more lenient.
+
+        // Parse twice: serde_json validates strictly and limits the depth, but only the more lenient jsonc-parser
+        // reports the position of each value.
         serde_json::from_str::<serde_json::Value>(text).map_err(|error| refuse(error.line(), &error))?;
         let parsed = parse_to_ast(text, &CollectOptions::default(), &ParseOptions::default())
             .map_err(|error| refuse(error.line_display(), error.kind()))?;
         let root = parsed.value.ok_or_else(|| refuse(1, &"the file is empty"))?;
+
         let line_ends = text.match_indices('\n').map(|(offset, _)| offset).collect();
         Ok(Source { file, line_ends }.convert(root, String::new()))
     }
@@ -50,7 +53,7 @@ impl Json {
         }
     }
 
-    /// Returns path and value as one text, for messages.
+    /// Returns `path = value` for messages, or only the path if the value is an array, an object or empty.
     pub(super) fn setting(&self) -> String {
         let equals = if self.text().is_empty() { "" } else { " = " };
         format!("{}{equals}{}", self.path, self.text())
@@ -81,12 +84,13 @@ impl Json {
         if let Value::Word(text) | Value::Text(text) = &self.value { text } else { "" }
     }
 
-    /// Returns the text of a key, if it has one.
+    /// Returns the scalar value of a key as a string. `None` if the key is missing, or holds an array, an object or an
+    /// empty string.
     pub(super) fn text_of(&self, key: &str) -> Option<&str> {
         self.get(key).map(Self::text).filter(|text| !text.is_empty())
     }
 
-    /// Returns a duration of Caddy: nanoseconds, or a text such as `30s`.
+    /// Parses a duration as Caddy writes it: a number of nanoseconds, or a string such as `30s`.
     pub(super) fn duration(&self) -> Option<Duration> {
         self.text().parse().map(Duration::from_nanos).ok().or_else(|| humantime::parse_duration(self.text()).ok())
     }
@@ -118,6 +122,7 @@ impl Source<'_> {
     /// Adds the line and the path to a value and to all values in it.
     fn convert(&self, node: ast::Value<'_>, path: String) -> Json {
         let line = 1 + self.line_ends.partition_point(|end| *end < node.start());
+
         let value = match node {
             ast::Value::NullKeyword(_) => Value::Word("null".to_owned()),
             ast::Value::BooleanLit(boolean) => Value::Word(boolean.value.to_string()),
@@ -137,6 +142,7 @@ impl Source<'_> {
                 Value::Table(object.properties.into_iter().map(entry).collect())
             }
         };
+
         Json { position: SourceLine { file: Arc::clone(self.file), line }, path, value }
     }
 }
@@ -152,8 +158,10 @@ mod tests {
     #[test]
     fn values_have_line_and_path() {
         let json = parse("{\n \"a\": [1, {\"b\": \"x\\n\\u00fc\"}],\n\"c\": null}\n").unwrap();
+
         let inner = json.get("a").unwrap().elements()[1].get("b").unwrap();
         assert_eq!((inner.position.line, inner.path.as_str(), inner.text()), (2, "a[1].b", "x\nü"));
+
         let last = json.get("c").unwrap();
         assert!(last.position.line == 3 && last.is_unset());
     }

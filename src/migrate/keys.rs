@@ -22,42 +22,46 @@ pub(super) const NO_FIXED_HEADER: &str =
 /// The message for a request header whose value is not fixed.
 pub(super) const NO_FIXED_VALUE: &str = "`request-headers` has only fixed values, so scrimp removes the client's value and \
     sends none: let the application use X-Forwarded-For, -Proto or -Host, X-Real-IP or X-Request-Id";
-/// The message for a header of requests that scrimp writes itself.
+
+/// The message for a request header that scrimp writes itself.
 pub(super) const OWN_HEADER: &str =
     "scrimp writes this header itself, from the client's request: let the application accept that";
 
 /// Headers by their names in lower case.
 type Headers = BTreeMap<String, FixedHeader>;
 
-/// The final values for one request. `None` is scrimp's default.
+/// The effective values of scrimp's keys for one request. `None` means scrimp's default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Keys {
-    /// In bytes.
+    /// The size limit of the request body, in bytes.
     pub(super) max_body: Option<NonZeroU64>,
     pub(super) response_timeout: Option<Duration>,
     headers: Headers,
     request_headers: Headers,
-    /// `rate` and `burst`.
+    /// The values of the keys `rate` and `burst`.
     pub(super) rate: Option<(Rate, NonZeroU32)>,
     pub(super) clients: Option<Clients>,
     pub(super) users: Option<Users>,
     pub(super) compress: bool,
-    /// Whether the old server was told not to buffer request bodies.
+    /// Whether request bodies are passed on without buffering.
     pub(super) streams_requests: bool,
 }
 
 impl Keys {
-    /// Returns the values that an application of scrimp has for a request.
+    /// Returns the values that an application with `settings` applies to a request. `found` is the request's entry in
+    /// the rule table, or `None` if the application has no such table.
     pub(super) fn of(settings: &AppSettings, found: Option<Found<'_>>) -> Self {
         let own =
             Self { compress: settings.compress, streams_requests: settings.streams_requests(), ..Self::default() };
         let Some(Found { guard, values }) = found else { return own };
+
         let response = values.of_backend(None);
         let by_name = |headers: &FixedHeaders| {
             // Adding an empty value changes nothing, so leave such headers out.
             let changes = headers.as_slice().iter().filter(|header| !header.is_added() || !header.value().is_empty());
             changes.map(|header| (header.lower_name().to_owned(), header.clone())).collect()
         };
+
         Self {
             max_body: values.max_body,
             response_timeout: response.timeout,
@@ -70,17 +74,18 @@ impl Keys {
         }
     }
 
-    /// Sets a header of responses, in place of one with the same name.
+    /// Sets a response header, and replaces any earlier one with the same name.
     pub(super) fn set_header(&mut self, header: FixedHeader) {
         self.headers.insert(header.lower_name().to_owned(), header);
     }
 
-    /// Adds a value to a header of responses. The application's own values stay, unless the header replaces them already.
+    /// Appends a value to a response header. The values that the application sends are kept, unless an earlier call of
+    /// `set_header` replaces them. The error is the message for a note.
     pub(super) fn add_header(&mut self, name: &str, value: &str) -> Result<(), &'static str> {
         let old = self.headers.get(&name.to_ascii_lowercase());
         let mark = if old.is_none_or(FixedHeader::is_added) { "+" } else { "" };
         let value = match old.map(FixedHeader::value).filter(|old| !old.is_empty()) {
-            // A comma cannot join cookies (RFC 9110, 5.3).
+            // Several `Set-Cookie` values cannot be joined with a comma (RFC 9110, 5.3).
             Some(_) if name.eq_ignore_ascii_case("set-cookie") => return Err(NO_FIXED_HEADER),
             Some(old) => format!("{old}, {value}"),
             None => value.to_owned(),
@@ -98,17 +103,20 @@ impl Keys {
         Ok(())
     }
 
-    /// Sets a header of requests. With `None`, its value is not fixed: the client's own is removed then, and that is an error.
+    /// Sets a request header. `value` is `None` if it is not fixed. The header is then removed, so that a client cannot
+    /// supply it, and the call fails. The error is the message for a note.
     pub(super) fn set_request_header(&mut self, name: &str, value: Option<&str>) -> Result<(), &'static str> {
         let fixed = value.and_then(|value| FixedHeader::new(name, value).ok());
         let is_fixed = fixed.is_some();
         let header =
             fixed.or_else(|| FixedHeader::new(name, "").ok()).filter(FixedHeader::fits_requests).ok_or(OWN_HEADER)?;
+
         self.request_headers.insert(header.lower_name().to_owned(), header);
         if is_fixed { Ok(()) } else { Err(NO_FIXED_VALUE) }
     }
 
-    /// Returns the values for a response that no application makes. Its headers replace scrimp's own.
+    /// Returns the values for a response that scrimp makes itself, without a backend. Only `clients`, `users` and the
+    /// response headers apply to it. These headers replace scrimp's own, instead of being added to them.
     pub(super) fn for_own_response(&self) -> Self {
         let mut keys = Self { clients: self.clients.clone(), users: self.users.clone(), ..Self::default() };
         for sent in self.headers.values().filter(|header| !header.value().is_empty()) {
@@ -124,12 +132,12 @@ impl Keys {
         self.headers.values().map(|one| (one.lower_name(), one.value())).filter(|(_, value)| !value.is_empty())
     }
 
-    /// Whether a client that is refused is asked for no password first.
+    /// Whether a refused client gets its 403 without being asked for a password first.
     pub(super) fn refuses_at_once(&self) -> bool {
         self.users.is_none() || self.clients == Some(Clients::none())
     }
 
-    /// Whether both give the same answers. Compression and buffering change none.
+    /// Whether both sets of values lead to the same responses. Compression and buffering are ignored.
     pub(super) fn has_same_effect(&self, other: &Self) -> bool {
         let relevant = |keys: &Self| {
             let response_timeout = Some(keys.response_timeout.unwrap_or(RESPONSE_TIMEOUT));
@@ -138,17 +146,19 @@ impl Keys {
         relevant(self) == relevant(other)
     }
 
-    /// Whether these have each list of clients and users that `old` has.
+    /// Whether these values keep the access control of `old`: its lists of clients and users, if it has any.
     pub(super) fn guards_like(&self, old: &Self) -> bool {
         (old.clients.is_none() || old.clients == self.clients) && (old.users.is_none() || old.users == self.users)
     }
 
-    /// Whether a client can send none of the request headers that `old` sets or removes.
+    /// Whether these values set or remove each request header exactly as `old` does. Otherwise a client could send a
+    /// header that the old server overwrote.
     pub(super) fn removes_headers_of(&self, old: &Self) -> bool {
         old.request_headers.iter().all(|(name, header)| self.request_headers.get(name) == Some(header))
     }
 
-    /// Whether a rule can give these values to a request that has those of `current`.
+    /// Whether a rule can turn the values `current` into these. A rule cannot change compression or buffering, and
+    /// cannot undo the change of a request header.
     pub(super) fn can_follow(&self, current: &Self) -> bool {
         self.compress == current.compress
             && self.streams_requests == current.streams_requests
@@ -163,6 +173,7 @@ impl Keys {
                 *key = Some(own.cloned().map_or(Switch::Off, Switch::On));
             }
         }
+
         switch(self.users.as_ref(), current.users.as_ref(), &mut rule.users);
         if self.clients != current.clients {
             rule.clients = Some(self.clients.clone().unwrap_or_else(Clients::any));
@@ -178,6 +189,7 @@ impl Keys {
         if !reaches_backend {
             return;
         }
+
         write_headers(&self.request_headers, &current.request_headers, [], &mut rule.request_headers);
         switch(self.max_body.as_ref(), current.max_body.as_ref(), &mut rule.max_body);
 
@@ -185,6 +197,7 @@ impl Keys {
         if timeout != current.response_timeout.unwrap_or(RESPONSE_TIMEOUT) {
             rule.response_timeout_ms = u32::try_from(timeout.as_millis()).ok().and_then(NonZeroU32::new);
         }
+
         if self.rate != current.rate {
             rule.rate = Some(self.rate.map_or(Switch::Off, |(rate, _)| Switch::On(rate)));
             rule.burst = self.rate.filter(|(rate, burst)| *burst != rate.count()).map(|(_, burst)| burst);
@@ -192,7 +205,8 @@ impl Keys {
     }
 }
 
-/// Adds `more` to `list`, and the headers of `own` that `current` lacks. Drops the longest until the list is small enough.
+/// Adds to `list` the headers of `own` that differ from `current`, and those of `more`. If the list gets too large for
+/// a rule, drops the headers with the longest values.
 fn write_headers(
     own: &Headers,
     current: &Headers,
@@ -210,15 +224,16 @@ fn write_headers(
     *list = (0..=all.len()).rev().find_map(|count| all[..count].to_vec().try_into().ok()).unwrap_or_default();
 }
 
-/// Returns an entry of `headers`. An empty value removes the header. The error is the message for a note.
+/// Returns an entry for the key `headers`. An empty value removes the header. The error is the message for a note.
 pub(super) fn header(name: &str, value: &str) -> Result<FixedHeader, &'static str> {
     FixedHeader::new(name, value).map_err(|_| NO_FIXED_HEADER)
 }
 
-/// Reads a file for `users`. The error says why scrimp cannot use it.
+/// Reads a password file for the key `users`. The error says why scrimp cannot use the file.
 pub(super) fn read_users(disk: &dyn Disk, path: &str) -> Result<Users, String> {
     if !path.starts_with('/') || path.contains(|c: char| c == '$' || c.is_control()) {
         return Err("its path is not fixed and absolute".to_owned());
     }
+
     disk.read(path).map_err(|error| error.to_string()).and_then(|text| text.parse()).map_err(|error| shown(&error))
 }

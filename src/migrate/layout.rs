@@ -1,8 +1,10 @@
-//! Builds the applications and rules of one site, and proves them with scrimp's own rule table.
+//! Builds the applications and rules of one site, and verifies them with scrimp's own rule table.
 //!
-//! 1. For each probe, from the most general on, it adds an application or a rule if scrimp would answer differently.
-//! 2. If a probe gets further than with the old server, a rule refuses it. If no rule can, the application is left out.
-//! 3. Each difference that remains gets a note, and so the exit status 1.
+//! 1. For each probe, starting with the most general, it adds an application or a rule if scrimp would respond
+//!    differently.
+//! 2. If scrimp would expose a request that the old server protected, it adds a rule that refuses the request. If no
+//!    rule can, the application is left out.
+//! 3. Each difference that remains gets a note, which makes `scrimp migrate` exit with status 1.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -29,18 +31,19 @@ pub(super) struct Draft {
 }
 
 impl Draft {
-    /// Creates an application with these values.
+    /// Creates an application without rules, which applies `keys` to all of its requests.
     pub(super) fn new(line: Line, path: PathPrefix, target: Target, keys: &Keys) -> Self {
         let strip_path = !target.stripped.is_empty();
         let mut settings = AppSettings {
             compress: keys.compress,
             buffer_requests: keys.streams_requests.then_some(false),
             strip_path,
-            // nginx and Caddy leave the application's redirects as they are.
+            // nginx and Caddy do not add the stripped prefix to the application's redirects, so scrimp must not either.
             keeps_location: strip_path && !target.upstream.serves_files(),
             ..AppSettings::default()
         };
         keys.write(&Keys::default(), true, &mut settings.root);
+
         Self { line, path, target, settings: Arc::default(), table: None }.with_settings(settings)
     }
 
@@ -49,6 +52,7 @@ impl Draft {
         Self::new(line, PathPrefix::root(), Target { upstream: Rc::new(upstream), stripped: String::new() }, keys)
     }
 
+    /// Returns a copy with other settings, and with the rule table for them.
     fn with_settings(&self, settings: AppSettings) -> Self {
         let settings = Arc::new(settings);
         let offered = std::slice::from_ref(&settings);
@@ -60,7 +64,7 @@ impl Draft {
         self.target.upstream.serves_files()
     }
 
-    /// Returns scrimp's handling of a request that this application gets. It follows `proxy/rules.rs`.
+    /// Returns scrimp's handling of a request that this application gets. It mirrors the logic of `proxy/rules.rs`.
     pub(super) fn handle(&self, probe: &Probe) -> Handling {
         let path = RequestPath::read(&probe.path);
         let found = self.table.as_ref().map(|table| table.find(&probe.method, &path, false));
@@ -70,6 +74,7 @@ impl Draft {
         if self.table.as_ref().is_some_and(|table| table.hides(&path)) {
             return Handling::respond(line, 404, "", keys);
         }
+
         let lacks_slash = self.settings.strip_path && probe.path == self.target.stripped;
         let action = if let Some(response) = found.and_then(|found| found.respond()) {
             Action::Respond(response.clone())
@@ -97,7 +102,9 @@ impl Draft {
         if is_slash_redirect {
             new.action = Action::Pass(self.target.clone());
         }
-        // An application may get the requests for some files, but not just because it has a part of their path.
+
+        // `is_exposed_by` tolerates that a backend gets requests which the old server served from files. At the
+        // application's own path, be stricter: there, any change of the target counts.
         let is_own_path = self.path.as_str() == probe.base
             && probe.is_general()
             && !matches!(probe.shape, Shape::Hidden | Shape::Suffixed);
@@ -106,7 +113,9 @@ impl Draft {
         old.is_exposed_by(&new, probe) || (is_own_path && has_other_target)
     }
 
-    /// Changes the rule for the requests of `selector`, if scrimp accepts the result and the sample is not open then.
+    /// Applies `change` to the rule for the requests of `selector`, and creates that rule if there is none. Returns
+    /// `false`, and changes nothing, if `change` returns `None`, if the rule would set nothing, if scrimp would reject
+    /// it, or if `sample` would be exposed afterwards.
     fn try_rule(
         &mut self,
         selector: &Rule,
@@ -122,6 +131,8 @@ impl Draft {
         if change(&mut settings.rules[at]).is_none() || settings.rules[at] == *selector {
             return false;
         }
+
+        // Validate the settings as a part of an application, with placeholders for its name and ports.
         let app = App::new(app_name(""), Protocol::Http, HTTP_PORT, HTTP_PORT);
         let app =
             App { domains: domains.to_vec(), paths: vec![self.path.clone()], settings: Arc::new(settings), ..app };
@@ -183,7 +194,9 @@ impl Draft {
             set_response(rule, Switch::On(forbidden));
             Some(())
         };
-        // `clients` of an exact rule would close the path with a last slash too.
+
+        // In an exact rule, `clients` would also refuse the path with a trailing slash. Where that is too much, use
+        // only a fixed 403 response.
         let may_cover_more = !selector.exact || sample.old.refusal().is_some() || sample.probe.has_other_case;
         (may_cover_more && self.try_rule(selector, sample, domains, by_clients))
             || self.try_rule(selector, sample, domains, by_status)
@@ -202,27 +215,31 @@ pub(super) fn arrange(site: &Site, notes: &mut Notes) -> Vec<Draft> {
     for samples in site.samples.chunk_by(|one, other| one.probe.base == other.probe.base) {
         layout.add_base(samples);
     }
+
     let planned = layout.drafts.len();
     while let Some((at, sample)) = layout.refuse_exposed() {
         let draft = layout.drafts.remove(at);
         notes.list(&draft.line.position, &draft.line.setting, site.reason_for_leaving_out(sample, true));
     }
+
     layout.note_differences(layout.drafts.len() < planned, notes);
     layout.drafts
 }
 
+/// The applications of one site while they are being built.
 struct Layout<'s> {
     site: &'s Site,
-    /// An application comes after those with shorter paths.
+    /// The applications, each after those with shorter paths. The last one that covers a path gets its requests.
     drafts: Vec<Draft>,
 }
 
 impl<'s> Layout<'s> {
-    /// Returns the position of the application that gets a request.
+    /// Returns the index in `drafts` of the application that gets a request.
     fn route(&self, probe: &Probe) -> Option<usize> {
         self.drafts.iter().rposition(|draft| draft.path.covers(&probe.path))
     }
 
+    /// Returns scrimp's handling of a sample with the applications so far.
     fn handle(&self, Sample { probe, old }: &Sample) -> Handling {
         let not_found = || Handling::respond(old.line.clone(), 404, "", Keys::default());
         self.route(probe).map_or_else(not_found, |at| self.drafts[at].handle(probe))
@@ -286,7 +303,8 @@ impl<'s> Layout<'s> {
             (Some(target), _) => (target.clone(), old.keys.clone()),
             (None, Some(_)) if !needs_case => return None,
             (None, None) if old.is_same(&current) => return None,
-            // An answer is a rule of an application, whose backends then get none of these requests.
+            // A fixed response or redirect is a rule, and a rule needs an application with backends. Borrow any
+            // backends of the site: they will get none of these requests.
             (None, _) => {
                 let targets = self.site.samples.iter().filter_map(|sample| sample.old.target());
                 let upstream = targets.map(|target| &target.upstream).find(|upstream| !upstream.serves_files())?;
@@ -307,6 +325,7 @@ impl<'s> Layout<'s> {
         let domains = &self.site.domains;
         let Some(at) = self.route(probe) else { return };
         let (outer, [draft, ..]) = self.drafts.split_at_mut(at) else { return };
+
         let new = draft.handle(probe);
         let is_done = old.is_same(&new) || old.is_covered_by(&new, probe);
         if probe.shape == Shape::Hidden && old.refusal().is_some() && new.refusal().is_none() {
@@ -327,7 +346,9 @@ impl<'s> Layout<'s> {
         if draft.exposes(sample) {
             draft.refuse(&selector, sample, domains);
         }
-        // The applications of shorter paths get these requests if the backends of this one leave.
+
+        // If all backends of a protected application leave, the applications with shorter paths get its requests. They
+        // must refuse them.
         let is_guarded =
             old.target().is_some() && old.is_restricted() && probe.shape == Shape::Below && probe.is_general();
         if is_guarded {
@@ -342,7 +363,6 @@ impl<'s> Layout<'s> {
     fn refuse_exposed(&mut self) -> Option<(usize, &'s Sample)> {
         let site = self.site;
         for sample in &site.samples {
-            // An application with files is printed as a comment, so another one may get its requests.
             let probe = &sample.probe;
 
             // An application with files is only printed as a comment. Until it runs, the closest application without
@@ -374,7 +394,8 @@ impl<'s> Layout<'s> {
         None
     }
 
-    /// Notes the first difference of each line. With `has_lost_one`, a note has already explained the paths without an application.
+    /// Adds a note for the first difference that each line of the old configuration has. `has_lost_one` says that an
+    /// application was left out. Paths without an application get no note then, because that note explains them.
     fn note_differences(&self, has_lost_one: bool, notes: &mut Notes) {
         // Start with the most typical requests, so that they become the examples in the messages.
         let mut samples: Vec<&Sample> = self.site.samples.iter().collect();
@@ -392,6 +413,7 @@ impl<'s> Layout<'s> {
             if !is_unknown && (is_explained || old.is_same(&new) || old.is_covered_by(&new, probe)) {
                 continue;
             }
+
             noted.push(&old.line);
             notes.list(&old.line.position, &old.line.setting, self.describe_difference(sample, &new));
         }
@@ -420,7 +442,7 @@ impl<'s> Layout<'s> {
     }
 }
 
-/// Returns a rule for the requests of a probe that sets nothing. `None` if no rule can name them.
+/// Returns a rule that selects the requests of a probe and sets nothing. `None` if no rule can select them.
 fn selector(probe: &Probe, exact: bool) -> Option<Rule> {
     if matches!(probe.shape, Shape::Hidden | Shape::Suffixed) {
         return None;
@@ -430,7 +452,8 @@ fn selector(probe: &Probe, exact: bool) -> Option<Rule> {
     Some(Rule { path, exact, ..probe.conditions.clone() })
 }
 
-/// Returns why scrimp cannot tell a probe from its neighbours, and the remedy. It begins with a colon, or is empty.
+/// Returns the end of a message: why scrimp cannot distinguish a probe from similar requests, and what to do about it.
+/// It begins with a colon, or is empty.
 fn advice(probe: &Probe) -> String {
     let base = shown(&probe.base);
     match probe.shape {

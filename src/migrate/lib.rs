@@ -6,13 +6,14 @@
 //! caddy adapt ──────► caddy ────┘       └───► notes ──► the lines that could not be translated
 //! ```
 //!
-//! `probe.rs` makes a sample request for each kind that a site's configuration tells apart. The translators work out what
-//! the old server does with each (`handling.rs`). `layout.rs` adds applications and rules until scrimp's own rule table does
-//! the same, and notes each difference that remains.
+//! `probe.rs` makes one sample request (a probe) for each kind of request that a site's configuration distinguishes.
+//! The translators work out what the old server does with each probe (`handling.rs`). `layout.rs` adds applications and
+//! rules until scrimp's own rule table handles the probes in the same way, and notes each difference that remains.
 //!
-//! This crate does no I/O. Each setting of the input is translated, or known to change no answer, or listed in
-//! [`Notes::findings`]. Access control fails closed: a setting that is not known to be harmless may refuse requests, and
-//! scrimp does not serve these. `tests/tools/compare_migration.py` compares the results with the real servers.
+//! This crate does no I/O. Each setting of the input is translated, or known to change no response, or listed in
+//! [`Notes::findings`]. Access control fails closed: a setting that is not known to be harmless may refuse requests, so
+//! scrimp does not serve the requests that it applies to. `tests/tools/compare_migration.py` compares the results with
+//! the real servers.
 
 mod backend;
 mod caddy;
@@ -48,10 +49,10 @@ pub enum MigrateError {
     Syntax {
         /// The file and line of the error.
         position: SourceLine,
-        /// The error.
+        /// The description of the syntax error.
         message: String,
     },
-    /// The input's format is not supported. The text says what to do.
+    /// The input's format is not supported. The message says what to do.
     #[error("{0}")]
     Unknown(&'static str),
 }
@@ -59,9 +60,9 @@ pub enum MigrateError {
 /// An input file: its name, for messages, and its content.
 pub type Input = (Arc<str>, String);
 
-/// The files that a configuration can name: those of nginx's `include`, and files of users.
+/// Gives access to the files that a configuration refers to: those of nginx's `include`, and password files.
 pub trait Disk {
-    /// Returns the text of a file.
+    /// Returns the content of a file.
     ///
     /// # Errors
     /// If the file cannot be read.
@@ -92,6 +93,7 @@ impl Disk for BTreeMap<&str, &str> {
 /// If the files are malformed, or their format is not supported.
 pub fn migrate(files: &[Input], disk: &dyn Disk) -> Result<Plan, MigrateError> {
     let mut plan = Plan::default();
+
     let is_json = files.iter().all(|(_, text)| text.trim_start().starts_with('{'));
     let result = if is_json { read_json(files, disk, &mut plan) } else { nginx::read(files, disk, &mut plan) };
 
@@ -106,6 +108,7 @@ pub fn migrate(files: &[Input], disk: &dyn Disk) -> Result<Plan, MigrateError> {
 fn read_json(files: &[Input], disk: &dyn Disk, plan: &mut Plan) -> Result<(), MigrateError> {
     let mut documents: Vec<Json> =
         files.iter().map(|(name, text)| Json::parse(name, text)).collect::<Result<_, _>>()?;
+
     match documents.as_mut_slice() {
         [caddy] if caddy.get("apps").is_some() => caddy::read(caddy, disk, plan),
         all if all.iter().all(scrimplb::is_known) => scrimplb::read(all, plan)?,

@@ -6,12 +6,14 @@ use std::sync::Arc;
 
 use scrimp_model::redact;
 
-/// The message for settings that are in no table.
+/// The message for a setting that the translators do not recognize.
 pub(super) const UNKNOWN: &str = "`scrimp migrate` does not know this: see whether your site needs it";
+
 /// The message for a backend that speaks FastCGI, uwsgi or the like.
 pub(super) const ONLY_HTTP: &str =
     "scrimp passes on only HTTP and gRPC. For PHP, run `scrimp php DIRECTORY` as the program: see guides/php.md";
-/// Maximum length of a text from the input in a message.
+
+/// Maximum number of characters of the input that a message quotes.
 const SHOWN_CHARS_MAX: usize = 100;
 
 /// A file and line of the input. Prints as `FILE:LINE`.
@@ -40,7 +42,7 @@ pub(super) struct Line {
 /// A group of settings that were not translated exactly, and the message that they share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// The difference, and the remedy.
+    /// How scrimp differs, and what the user can do about it.
     pub message: String,
     /// The settings as written, each with its file and line.
     pub settings: Vec<(SourceLine, String)>,
@@ -58,15 +60,16 @@ impl fmt::Display for Finding {
 /// The notes of a migration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Notes {
-    /// The settings for which scrimp may answer differently, grouped by message, in the order in which they were found.
+    /// The settings for which scrimp may respond differently, grouped by message, in the order in which they were
+    /// found.
     pub findings: Vec<Finding>,
-    /// Like `findings`, for settings that need attention although no answer changes.
+    /// The settings that need attention although no response changes, grouped by message.
     pub advice: Vec<Finding>,
     /// The settings that scrimp does not need, grouped by reason.
     pub unneeded: BTreeMap<&'static str, BTreeSet<String>>,
-    /// The differences that all translations of this server have.
+    /// A message that lists where scrimp's defaults differ from those of the old server. `None` for scrimplb.
     pub defaults: Option<&'static str>,
-    /// The text of each site in the summary.
+    /// The summary of each site: whether it works, and which of its settings have become weaker.
     pub(super) verdicts: Vec<String>,
     /// The lines that `weaken` has reported for the site that is being read.
     pub(super) weaker: Vec<Line>,
@@ -79,9 +82,11 @@ impl Notes {
         if self.verdicts.is_empty() { String::new() } else { self.verdicts.join("\n") + "\n\n" }
     }
 
-    /// Like `list`, for a limit, a check or a response header. The summary names these too.
+    /// Reports a limit, check or response header that is lost in the translation. Unlike with `list`, the setting also
+    /// appears in the summary of its site.
     pub(super) fn weaken(&mut self, position: &SourceLine, setting: &str, message: impl Into<String>) {
         self.list(position, setting, message);
+
         let line = Line { position: position.clone(), setting: setting.to_owned() };
         if !self.weaker.contains(&line) {
             self.weaker.push(line);
@@ -93,7 +98,7 @@ impl Notes {
         add(&mut self.findings, position, setting, message.into());
     }
 
-    /// Reports a setting that needs attention, although no answer changes.
+    /// Reports a setting that needs attention, although no response changes.
     pub(super) fn advise(&mut self, position: &SourceLine, setting: &str, message: impl Into<String>) {
         add(&mut self.advice, position, setting, message.into());
     }
@@ -104,8 +109,10 @@ impl Notes {
     }
 }
 
+/// Adds a setting to the finding with this message, or starts a new finding. Ignores duplicates.
 fn add(findings: &mut Vec<Finding>, position: &SourceLine, setting: &str, message: String) {
     let entry = (position.clone(), shown(setting));
+
     match findings.iter_mut().find(|finding| finding.message == message) {
         Some(finding) if finding.settings.contains(&entry) => {}
         Some(finding) => finding.settings.push(entry),
@@ -113,13 +120,14 @@ fn add(findings: &mut Vec<Finding>, position: &SourceLine, setting: &str, messag
     }
 }
 
-/// Hides the secrets of URLs in a text from the input. Truncates it to 100 characters, and replaces control characters,
-/// which could disturb a terminal.
+/// Makes a piece of the input safe to quote in a message. Redacts the secrets of URLs, truncates to 100 characters, and
+/// replaces control characters, which could disturb a terminal.
 pub(super) fn shown(text: &str) -> String {
-    // The address of a backend has no scheme: `user:password@host`.
+    // Treat `user:password@host` as a URL too, because the address of a backend has no scheme.
     let is_url = |word: &str| word.contains("://") || word.rsplit_once('@').is_some_and(|(user, _)| user.contains(':'));
     let hidden = |word: &str| if is_url(word) { redact::url(word) } else { word.to_owned() };
     let text = text.split(char::is_whitespace).map(hidden).collect::<Vec<_>>().join(" ");
+
     let plain = |char: char| if char.is_control() { ' ' } else { char };
     let mut short: String = text.chars().take(SHOWN_CHARS_MAX).map(plain).collect();
     if text.chars().nth(SHOWN_CHARS_MAX).is_some() {

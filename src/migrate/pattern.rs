@@ -8,32 +8,36 @@ const GROUP_DEPTH_MAX: usize = 8;
 
 /// Stands for `.*` in an expanded regular expression.
 const ANY: char = '\u{1}';
+
+/// Stands for `$` in an expanded regular expression.
 const END: char = '\u{2}';
+
+/// Stands for any unsupported syntax in an expanded regular expression.
 const UNKNOWN: char = '\u{3}';
 
-/// The paths that begin with a text and end in one way.
+/// A set of paths, described by a literal prefix and by what may follow it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Glob {
     pub(super) start: String,
     pub(super) end: End,
 }
 
-/// The part of a [`Glob`] behind its start.
+/// The condition for the part of a path after the prefix of a [`Glob`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum End {
-    /// Nothing.
+    /// Nothing follows: the prefix is the whole path.
     Here,
-    /// Anything.
+    /// Anything may follow.
     Any,
-    /// Anything, a dot and this text.
+    /// The path ends with a dot and this file extension.
     Extension(String),
-    /// Anything with a segment that begins with a dot and `name`.
+    /// Some segment begins with a dot and `name`. With `spares_well_known`, `.well-known` does not count.
     DotName { name: String, spares_well_known: bool },
-    /// Any path with that start may match, or not.
+    /// The rest of the pattern is not understood, so any path with the prefix may or may not match.
     Unknown,
 }
 
-/// Alternatives, one of which must match.
+/// A list of globs. A path matches if any of them does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Pattern {
     pub(super) globs: Vec<Glob>,
@@ -41,7 +45,7 @@ pub(super) struct Pattern {
 }
 
 impl Pattern {
-    /// Returns the pattern for one path, or for all that begin with it.
+    /// Returns the pattern for exactly `path`, or, without `is_exact`, for all paths that begin with it.
     pub(super) fn plain(path: &str, is_exact: bool) -> Self {
         let end = if is_exact { End::Here } else { End::Any };
         Self { globs: vec![Glob { start: path.to_owned(), end }], ignores_case: false }
@@ -58,6 +62,7 @@ impl Pattern {
             };
             Glob { start: start.to_owned(), end }
         };
+
         Self { globs: paths.map(glob).collect(), ignores_case: true }
     }
 
@@ -77,7 +82,7 @@ impl Pattern {
         Self { globs: expanded.iter().map(|alternative| Glob::of_expanded(alternative)).collect(), ignores_case }
     }
 
-    /// Whether it matches a path. `None` if that is not known.
+    /// Whether the pattern matches a path. `None` if that depends on a part of the pattern that is not understood.
     pub(super) fn matches(&self, path: &str) -> Option<bool> {
         let results: Vec<Option<bool>> = self.globs.iter().map(|glob| glob.matches(path, self.ignores_case)).collect();
         if results.contains(&Some(true)) {
@@ -95,15 +100,18 @@ fn is_extension(text: &str) -> bool {
 }
 
 impl Glob {
+    /// Converts one alternative of an expanded regular expression, as [`alternatives`] returns it.
     fn of_expanded(text: &str) -> Self {
         // Without `^`, anything may come before the text. Without `$`, anything may follow it.
         let text = text.strip_prefix('^').map_or_else(|| format!("{ANY}{text}"), str::to_owned);
         let text = text.strip_suffix(END).map_or_else(|| format!("{text}{ANY}"), str::to_owned);
+
         let (start, rest) = text.split_at(text.find([ANY, END, UNKNOWN, '^']).unwrap_or(text.len()));
         let inner = rest.trim_start_matches(ANY);
         let is_directory = start.is_empty() || start.ends_with('/');
         let extension = inner.strip_prefix('.').filter(|name| is_directory && is_extension(name));
         let dot_name = inner.strip_prefix("/.").filter(|rest| start.is_empty() && rest.ends_with(ANY));
+
         let end = match (extension, dot_name.map(|name| name.trim_end_matches(ANY))) {
             _ if rest.is_empty() => End::Here,
             _ if inner.is_empty() => End::Any,
@@ -119,6 +127,7 @@ impl Glob {
     fn matches(&self, path: &str, ignores_case: bool) -> Option<bool> {
         let fold = |text: &str| if ignores_case { text.to_ascii_lowercase() } else { text.to_owned() };
         let path = fold(path);
+
         let Some(rest) = path.strip_prefix(&fold(&self.start)) else { return Some(false) };
         match &self.end {
             End::Here => Some(rest.is_empty()),
@@ -132,8 +141,8 @@ impl Glob {
     }
 }
 
-/// Expands the alternatives of a regular expression up to a `)` or the end, and advances `rest` to there. Returns `None` if
-/// it is malformed or too complex.
+/// Expands a regular expression into its alternatives: `a(b|c)` gives `ab` and `ac`. Reads up to a `)` or the end, and
+/// advances `rest` to there. Returns `None` if the expression is malformed or too complex.
 fn alternatives(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
     let mut finished = Vec::new();
     // The expansions of the branch since the last `|`.
@@ -146,18 +155,21 @@ fn alternatives(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
             current.push(String::new());
             continue;
         }
+
         let mut atom = atom(next, rest, depth)?;
+
         if let Some(quantifier) = rest.chars().next().filter(|next| "?*+{".contains(*next)) {
             let length = if quantifier == '{' { rest.find('}')? + 1 } else { 1 };
             *rest = &rest[length..];
             atom = match (next, quantifier) {
                 (_, '?') => [atom, vec![String::new()]].concat(),
                 ('.', '*') => vec![ANY.to_string()],
-                // This differs from `.*` only for a file without a name.
+                // Treat `.+\.` like `.*\.`: they differ only for a file with an extension but no name.
                 ('.', '+') if rest.starts_with("\\.") => vec![ANY.to_string()],
                 _ => vec![UNKNOWN.to_string()],
             };
         }
+
         current = current.iter().flat_map(|head| atom.iter().map(move |tail| format!("{head}{tail}"))).collect();
         if finished.len() + current.len() > ALTERNATIVES_MAX {
             return None;
@@ -168,7 +180,8 @@ fn alternatives(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
     Some(finished)
 }
 
-/// Expands the atom that begins with `first`.
+/// Expands the atom (character, escape, class or group) that begins with `first`, and advances `rest` past it. Returns
+/// `None` if it is malformed or too complex.
 fn atom(first: char, rest: &mut &str, depth: usize) -> Option<Vec<String>> {
     let symbol = match first {
         '(' if depth < GROUP_DEPTH_MAX => {

@@ -31,6 +31,7 @@ const TEMPORARY_BYTES_MAX: u64 = 1 << 40;
 
 /// The longest `connect` timeout that is copied. A longer one would delay the failover to another backend too much.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
+
 /// The message for a port that the old server opened at some addresses only.
 pub(super) const ONE_ADDRESS: &str = "scrimp opens all ports at the same addresses, so this is left out: it would be open \
                                       to other machines. Add an [[app]] that names its clients in `clients`, or use a \
@@ -65,9 +66,9 @@ pub(super) enum Setting {
 pub(super) struct Redirect {
     pub(super) position: SourceLine,
     pub(super) setting: String,
-    /// The hosts that clients ask for; empty for any host.
+    /// The hosts that clients request; empty for any host.
     pub(super) from: Vec<DomainPattern>,
-    /// The hosts to which clients are redirected: the same ones, or another one for all.
+    /// The hosts to which clients are redirected: either the same as `from`, or one other host.
     pub(super) to: Vec<DomainPattern>,
 }
 
@@ -91,12 +92,12 @@ pub struct Plan {
     pub origin: Origin,
     /// The notes for the user.
     pub notes: Notes,
-    /// The sites of the old configuration. They become `services` when all are known.
+    /// The sites of the old configuration. `finish` turns them into `services`.
     sites: Vec<Site>,
     pub(super) services: Vec<Service>,
     /// Settings by table and key.
     pub(super) settings: BTreeMap<&'static str, BTreeMap<&'static str, Setting>>,
-    /// The files of the certificates: chain and key.
+    /// The paths of each certificate's chain file and key file.
     pub(super) certificates: Vec<(String, String)>,
     pub(super) redirects: Vec<Redirect>,
     aliases: Vec<Alias>,
@@ -111,7 +112,8 @@ impl Plan {
         self.services.is_empty() && self.origin != Origin::ScrimplbBalancer
     }
 
-    /// Whether scrimp gives the same answers as nginx or Caddy did, except for [`Notes::defaults`].
+    /// Whether scrimp gives the same responses as nginx or Caddy did, except for [`Notes::defaults`]. Always true for
+    /// scrimplb.
     #[must_use]
     pub fn is_exact(&self) -> bool {
         self.notes.findings.is_empty() || self.is_from_scrimplb()
@@ -154,11 +156,12 @@ impl Plan {
                 return self.notes.list(position, setting, message);
             }
         };
+
         entry.insert(key, next);
     }
 
-    /// Returns a timeout for the key `key`, clamped to between 1 ms and 24 h. Notes that, and `None` as an invalid
-    /// duration.
+    /// Returns `time` clamped to between 1 ms and 24 h, as a value for `key`. Returns `None` if `time` is missing or
+    /// zero. Both clamping and `None` get a note.
     pub(super) fn time(
         &mut self,
         position: &SourceLine,
@@ -197,14 +200,16 @@ impl Plan {
             let message = "this is not copied: scrimp tries another backend after lb.timeouts.connect, 2 s by default";
             return self.notes.advise(position, setting, message);
         }
+
         if is_local {
             let message = format!("this became lb.timeouts.{key}, which holds for all applications");
             self.notes.advise(position, setting, message);
         }
+
         self.set(position, setting, "lb.timeouts", key, Setting::Time(time));
     }
 
-    /// Records the file of a list of users.
+    /// Records the password file that `users` came from, so that the key `users` can be printed with that path.
     pub(super) fn add_users(&mut self, position: &SourceLine, setting: &str, users: &Users, file: &str) {
         let message = "this became `users`: the user scrimp must be able to read its file, and the application gets \
                        X-Forwarded-User in place of Authorization";
@@ -212,7 +217,7 @@ impl Plan {
         self.user_files.entry(users.clone()).or_insert_with(|| file.to_owned());
     }
 
-    /// Adds a site. One that redirects all requests becomes a redirect to HTTPS, or an alias of another host.
+    /// Adds a site. A site that redirects all requests becomes a redirect to HTTPS, or an alias of another host.
     pub(super) fn add_site(&mut self, mut site: Site) {
         site.weaker.clone_from(&self.notes.weaker);
         if site.is_unserved {
@@ -250,11 +255,13 @@ impl Plan {
             let message = "add the certificate yourself as [[lb.certificate]], with absolute paths";
             return self.notes.list(position, chain, message);
         }
+
         if chain.starts_with("/etc/letsencrypt/") {
             let message = "certbot cannot renew this without the old server. Before the certificate expires, remove \
                            [[lb.certificate]] and [lb.https]: then scrimp gets certificates automatically";
             self.notes.advise(position, chain, message);
         }
+
         let pair = (chain.to_owned(), key.to_owned());
         if !self.certificates.contains(&pair) {
             self.certificates.push(pair);
@@ -287,6 +294,7 @@ impl Plan {
         let Upstream { protocol, policy, proxy_protocol, health, mut backends, local, .. } =
             Upstream::clone(&draft.target.upstream);
         let Some(first) = backends.first() else { return };
+
         let mut app = App {
             domains: site.domains.clone(),
             paths: vec![draft.path.clone()],
@@ -306,6 +314,7 @@ impl Plan {
             self.notes.list(&position, &setting, message);
             backends.truncate(BACKENDS_MAX);
         }
+
         if draft.serves_files() {
             let message = "a backend serves files, not the balancer: its [[app]] is a comment at the end of the \
                            configuration. Until that runs, these requests go to the application of a shorter path, or get 404";
@@ -320,9 +329,10 @@ impl Plan {
         if let Some(tls) = self.settings.get_mut("lb.backend-tls")
             && tls.get("verify") == Some(&Setting::Text("off".to_owned()))
         {
-            // The other settings have no effect then.
+            // Without verification, the other settings of `lb.backend-tls` have no effect, so drop them.
             tls.retain(|key, _| *key == "verify");
         }
+
         self.add_services();
         self.apply_aliases();
         self.join_ports();
@@ -333,11 +343,14 @@ impl Plan {
         self.join_paths();
         self.drop_beyond_limits();
         self.make_room_for_uploads();
+
         if matches!(self.origin, Origin::Nginx | Origin::Caddy) {
             self.notes.verdicts = self.sites.iter().filter_map(|site| self.verdict(site)).collect();
         }
+
         if self.origin != Origin::ScrimplbBackend {
-            // Without a setting, scrimp gets certificates and redirects sites that had no HTTPS before.
+            // Turn automatic HTTPS off unless the old server used it. By default, scrimp would get certificates, and
+            // redirect sites that had no HTTPS before.
             let https = self.settings.entry("lb.https").or_default();
             https.entry("mode").or_insert_with(|| Setting::Text("off".to_owned()));
         }
@@ -364,8 +377,8 @@ impl Plan {
         }
     }
 
-    /// Drops applications on port 443 that duplicate one on port 80: scrimp serves that on both ports if there is a
-    /// certificate for its domain.
+    /// Drops applications on port 443 that duplicate one on port 80. scrimp serves an application of port 80 on both
+    /// ports if there is a certificate for its domain.
     fn join_ports(&mut self) {
         let plaintext: Vec<Service> =
             self.services.iter().filter(|service| service.app.listen == HTTP_PORT).cloned().collect();
@@ -385,6 +398,7 @@ impl Plan {
         if !self.has_certificates() {
             return;
         }
+
         let message = "with certificates, scrimp speaks HTTP without TLS only on port 80, so this port is left out: use \
                        port 80 with another host name, or a balancer of its own";
         let notes = &mut self.notes;
@@ -402,6 +416,7 @@ impl Plan {
         let mut routes = HashSet::new();
         let mut ports = BTreeMap::new();
         let notes = &mut self.notes;
+
         self.services.retain_mut(|Service { position, setting, app, .. }| {
             let transport = app.protocol.transport();
             let is_free = transport == Transport::Udp || *ports.entry(app.listen).or_insert(transport) == transport;
@@ -477,6 +492,8 @@ impl Plan {
                 }
             }
         }
+
+        // Report hosts that the old server kept on HTTP while it redirected others.
         let has_redirects = !self.redirects.is_empty();
         let will_redirect = has_redirects && self.has_certificates();
         for Service { position, setting, app, .. } in
@@ -498,6 +515,7 @@ impl Plan {
         }
     }
 
+    /// Drops the applications that scrimp would refuse, because they are invalid or do not fit into one offer.
     fn drop_beyond_limits(&mut self) {
         let mut dropped: Vec<Service> =
             self.services.extract_if(.., |service| !service.app.check().is_empty()).collect();
@@ -517,12 +535,15 @@ impl Plan {
         while offer(&self.services).check().is_err() {
             dropped.extend(self.services.pop());
         }
-        // The backend of a dropped application may check a login, so no other one may get its requests.
+
+        // Also drop each application that would inherit the requests of a dropped one, whose backend may have checked a
+        // login. `dropped` grows during this loop.
         let mut at = 0;
         while let Some(lost) = dropped.get(at).map(|lost| lost.app.clone()) {
             dropped.extend(self.services.extract_if(.., |service| service.may_replace(&lost)));
             at += 1;
         }
+
         for Service { position, setting, .. } in dropped.iter().skip(invalid_count) {
             let message = "this is more than one balancer takes, or would get the requests of an application that is left out: \
                            divide the sites among two clusters";
@@ -530,6 +551,7 @@ impl Plan {
         }
     }
 
+    /// Appends `-2`, `-3` and so on to names that an earlier application has.
     fn make_names_unique(&mut self) {
         /// The room that is kept free in a name for the dash and the number.
         const SUFFIX_BYTES: usize = 5;
@@ -547,7 +569,7 @@ impl Plan {
 }
 
 impl Service {
-    /// Whether this application may get requests of `other`, if that is left out.
+    /// Whether this application may get the requests of `other`, if `other` is left out.
     fn may_replace(&self, other: &App) -> bool {
         let App { listen, domains, paths, .. } = &self.app;
         let has_port = *listen == other.listen || (*listen, other.listen) == (HTTP_PORT, HTTPS_PORT);

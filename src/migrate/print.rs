@@ -12,8 +12,10 @@ use super::backend::{Backend, Host};
 use super::plan::{Origin, Plan, Service, Setting};
 use super::site::{Health, Local};
 
-/// Weights of nginx and Caddy begin at 1, and scrimp's default weight is 100.
+/// The scrimp weight for weight 1 of nginx and Caddy. Both are the default.
 const WEIGHT_UNIT: u32 = 100;
+
+/// The largest weight that scrimp accepts.
 const WEIGHT_MAX: u32 = 1000;
 
 impl fmt::Display for Plan {
@@ -30,12 +32,15 @@ impl fmt::Display for Plan {
                 writeln!(f, "{key} = {value}")?;
             }
         }
+
         for (chain, key) in &self.certificates {
             write!(f, "\n[[lb.certificate]]\nchain = {}\nkey = {}\n", text(chain), text(key))?;
         }
+
         for service in self.services.iter().filter(|service| !service.serves_files()) {
             write!(f, "\n{}", self.service(service))?;
         }
+
         for service in self.services.iter().filter(|service| service.serves_files()) {
             writeln!(f, "\n# For the scrimp.toml of the machine with these files, which runs `scrimp backend`:")?;
             for line in self.service(service).lines() {
@@ -51,7 +56,7 @@ impl fmt::Display for Plan {
 struct Machine {
     /// The `--app` arguments.
     specs: String,
-    /// The names of the applications that need a file, because a value has a comma.
+    /// The names of the applications that need a configuration file, because `--app` cannot take a value with a comma.
     copied: Vec<String>,
 }
 
@@ -91,6 +96,7 @@ impl Plan {
         if machines.is_empty() {
             return Ok(());
         }
+
         writeln!(
             f,
             "#\n# That serves the same machines as before, and nothing has to be installed on them. If you can install scrimp on\n\
@@ -98,6 +104,7 @@ impl Plan {
              # balancer for each, run the machine's command, and paste that line into it. Then remove its address from\n\
              # `backends` below, and an [[app]] that has none left."
         )?;
+
         for (ip, Machine { specs, copied }) in machines {
             writeln!(f, "#\n# On {ip}:")?;
             if !specs.is_empty() {
@@ -114,19 +121,22 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the applications of each machine that could run scrimp. A node offers an application only at one
-    /// port, so machines on which it runs several times stay in the list.
+    /// Returns the applications of each machine that could run scrimp. If a machine runs an application at several
+    /// ports, that application is omitted and must stay in `backends`, because a node offers each application at one
+    /// port only.
     fn machines(&self) -> BTreeMap<IpAddr, Machine> {
         let mut machines: BTreeMap<IpAddr, Machine> = BTreeMap::new();
         if self.origin == Origin::ScrimplbBackend {
             return machines;
         }
-        // By default, balancers let backends offer only these ports.
+
+        // By default, balancers let backends claim only ports 80, 443 and 1024 or higher. Skip applications on other
+        // ports.
         let is_allowed = |service: &&Service| matches!(service.app.listen.get(), 80 | 443 | 1024..);
         for Service { app, health, backends, .. } in self.services.iter().filter(is_allowed) {
             let weights = weights(backends);
             for (Backend { host, port, .. }, weight) in backends.iter().zip(weights) {
-                // A name may stand for several machines, or for a container.
+                // Skip host names: a name may stand for several machines, or for a container.
                 let Host::Ip(ip) = host else { continue };
                 let has_one_port = backends.iter().filter(|other| other.host == *host).count() == 1;
                 if ip.is_loopback() || !has_one_port {
@@ -156,8 +166,10 @@ impl Plan {
         if !app.domains.is_empty() {
             lines.push(format!("domains = {}", Setting::Texts(texts(&app.domains))));
         }
+
         lines.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.root)).map(Key::line));
         lines.extend(health.as_ref().map(health_line));
+
         if let Some(Local::Files { directory, fallback }) = local {
             lines.push(format!("files = {}", text(directory)));
             if let Some(file) = fallback {
@@ -171,6 +183,7 @@ impl Plan {
             let all = backends.iter().zip(weights(backends)).map(line).collect();
             lines.push(format!("backends = {}", Setting::Texts(all)));
         }
+
         for rule in &app.settings.rules {
             lines.push(format!("\n[[app.rule]]\npath = \"{}\"", rule.path));
             lines.extend(self.rule_keys(rule).iter().map(Key::line));
@@ -191,6 +204,7 @@ impl Plan {
             (!headers.is_empty()).then(|| Key::Headers(key, pairs.collect()))
         };
         let list = |key, word, values: Vec<String>| (!values.is_empty()).then_some(Key::List(key, word, values));
+
         let respond = rule.respond.as_ref().map(|response| match response.on() {
             None => Key::Text("respond", off()),
             Some(fixed) if fixed.body().is_empty() => Key::Word("respond", fixed.status().to_string()),
@@ -198,6 +212,7 @@ impl Plan {
                 Key::Word("respond", format!("{{ status = {}, body = {} }}", fixed.status(), text(fixed.body())))
             }
         });
+
         let keys = [
             rule.exact.then(|| Key::Word("exact", true.to_string())),
             list("extensions", "extension", rule.extensions.iter().map(ToString::to_string).collect()),
@@ -216,9 +231,11 @@ impl Plan {
         keys.into_iter().flatten().collect()
     }
 
-    /// Returns an application as `--app` takes it, in quotes if a shell needs them. Returns `None` if a value has a comma.
+    /// Formats an application as the argument of `--app`, quoted if a shell needs that. Returns `None` if a value has a
+    /// comma, which `--app` uses as its separator.
     fn spec(&self, app: &App, health: Option<&Health>) -> Option<String> {
-        // On ports that other services commonly use, `scrimp check` wants the protocol HTTP to be explicit.
+        // Omit the protocol only for HTTP on typical web ports. On ports that other services commonly use, `scrimp
+        // check` wants it to be explicit.
         let is_usual = app.protocol == Protocol::Http && matches!(app.port.get(), 80 | 443 | 3000 | 8000..=8999);
         let protocol = if is_usual { String::new() } else { format!("/{}", app.protocol) };
         let mut parts = vec![format!("{}:{}{protocol}", app.name, app.port)];
@@ -232,11 +249,13 @@ impl Plan {
             parts.push(format!("weight={}", app.weight.get()));
         }
         parts.extend(own_keys(app).iter().chain(&self.rule_keys(&app.settings.root)).flat_map(Key::parts));
+
         if let Some(Health { path, port, status, .. }) = health {
             parts.push(format!("health={path}"));
             parts.extend(port.map(|port| format!("health-port={port}")));
             parts.extend(status.iter().map(|status| format!("health-status={status}")));
         }
+
         for rule in &app.settings.rules {
             parts.push(format!("rule={}", rule.path));
             parts.extend(self.rule_keys(rule).iter().flat_map(Key::parts));
@@ -254,17 +273,18 @@ impl Plan {
 
 /// A key of an application or rule, with its value.
 enum Key {
+    /// A string, which a file has in quotes.
     Text(&'static str, String),
-    /// A number or a flag.
+    /// A value without quotes, such as a number or a flag.
     Word(&'static str, String),
-    /// The name in a file, the name that repeats in `--app`, and the values.
+    /// The key's name in a file, its singular name that `--app` repeats for each value, and the values.
     List(&'static str, &'static str, Vec<String>),
-    /// The name in `--app`, and the names and values of the headers.
+    /// The key's singular name, which a file has with an `s`, and the names and values of the headers.
     Headers(&'static str, Vec<(String, String)>),
 }
 
 impl Key {
-    /// Returns the text for a file.
+    /// Formats the key for a TOML file. Headers take one line each.
     fn line(&self) -> String {
         match self {
             Self::Text(key, value) => format!("{key} = {}", text(value)),
@@ -281,7 +301,7 @@ impl Key {
         }
     }
 
-    /// Returns the parts for `--app`.
+    /// Returns the `key=value` parts for `--app`.
     fn parts(&self) -> Vec<String> {
         match self {
             Self::Text(key, value) | Self::Word(key, value) => vec![format!("{key}={value}")],
@@ -317,6 +337,7 @@ fn health_line(health: &Health) -> String {
         status.as_ref().map(|status| format!(", status = {}", text(status))),
         interval.map(|interval| format!(", interval = {}", Setting::Time(interval))),
     ];
+
     match more.into_iter().flatten().collect::<String>().as_str() {
         "" => format!("health = {}", text(path)),
         more => format!("health = {{ path = {}{more} }}", text(path)),
@@ -331,6 +352,7 @@ fn texts(values: &[impl ToString]) -> Vec<String> {
 fn size(bytes: u64) -> String {
     const UNITS: [(u64, &str); 5] =
         [(1 << 30, "GiB"), (1_000_000_000, "GB"), (1 << 20, "MiB"), (1_000_000, "MB"), (1 << 10, "KiB")];
+
     let (factor, unit) = UNITS.into_iter().find(|(factor, _)| bytes.is_multiple_of(*factor)).unwrap_or((1, "B"));
     format!("{}{unit}", bytes / factor)
 }
@@ -351,6 +373,7 @@ fn weights(backends: &[Backend]) -> Vec<Weight> {
             u32::try_from(u64::from(weight) * u64::from(WEIGHT_MAX) / u64::from(largest)).unwrap_or(WEIGHT_MAX)
         }
     };
+
     let weight = |backend: &Backend| u16::try_from(scaled(backend.weight).max(1)).ok()?.try_into().ok();
     backends.iter().map(|backend| weight(backend).unwrap_or_default()).collect()
 }
@@ -369,7 +392,7 @@ impl fmt::Display for Setting {
     }
 }
 
-/// Returns a quoted TOML string. JSON has the same escapes.
+/// Returns a quoted TOML string. It uses the JSON serializer, because JSON has the same escapes.
 fn text(value: &str) -> String {
     serde_json::Value::from(value.replace('\u{7f}', "")).to_string()
 }

@@ -1,7 +1,7 @@
-//! Sample requests for one site: one for each kind of request that its old configuration can tell apart.
+//! Sample requests (probes) for one site: one for each kind of request that its old configuration can distinguish.
 //!
-//! The name `…` stands for any name that the configuration does not mention. For `location /a/`, the paths are `/a`, `/a/…`,
-//! `/a/` and `/a…`, the same with `/A`, and those of `/`.
+//! The name `…` stands for any name that the configuration does not mention. For `location /a/`, the probes have the
+//! paths `/a`, `/a/…`, `/a/` and `/a…`, these four again with `/A`, and the paths `/` and `/…`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,21 +12,23 @@ use crate::pattern::{End, Pattern};
 
 /// A name that no configuration mentions.
 const OTHER: &str = "…";
+
 /// A method that no configuration mentions.
 const OTHER_METHOD: &str = "OTHER";
+
 /// Maximum number of probes of one site.
 const PROBES_MAX: usize = 20_000;
 
-/// The position of a probe's path relative to a path of the configuration, such as `/a`.
+/// How the path of a probe relates to a path of the configuration, such as `/a`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
     /// The path itself, without a trailing slash: `/a`.
     Bare,
-    /// `/a/…`
+    /// Any path below it: `/a/…`.
     Below,
-    /// `/a/`
+    /// The path with a trailing slash: `/a/`.
     Slash,
-    /// `/a/.…`
+    /// A dotfile below the path: `/a/.…`.
     Hidden,
     /// The path with a longer last segment: `/a…`, such as `/a.json`. No route or rule can select these paths, because
     /// scrimp matches whole segments.
@@ -38,7 +40,7 @@ pub(super) enum Shape {
 pub(super) struct Probe {
     pub(super) path: String,
     pub(super) method: String,
-    /// The path of the configuration, without a last slash.
+    /// The path of the configuration from which this probe is derived, without a trailing slash.
     pub(super) base: String,
     pub(super) shape: Shape,
     /// A rule that holds only the extensions and methods that this probe stands for.
@@ -50,17 +52,18 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Returns the path of a rule or route for `base`, with a last slash or without. `None` if scrimp has no such paths.
+    /// Returns `base` as the path of a rule or route, with or without a trailing slash. `None` if scrimp does not
+    /// accept that path.
     pub(super) fn prefix(&self, has_slash: bool) -> Option<PathPrefix> {
         format!("{}{}", self.base, if has_slash || self.base.is_empty() { "/" } else { "" }).parse().ok()
     }
 
-    /// Whether it stands for all extensions and methods that the configuration does not mention.
+    /// Whether this probe stands for all extensions and methods that the configuration does not mention.
     pub(super) fn is_general(&self) -> bool {
         !self.conditions.has_conditions()
     }
 
-    /// Returns the request for a message.
+    /// Describes the request, for a message.
     pub(super) fn text(&self) -> String {
         if self.method == OTHER_METHOD { self.path.clone() } else { format!("{} {}", self.method, self.path) }
     }
@@ -90,7 +93,7 @@ pub(super) struct Mentions {
 }
 
 impl Mentions {
-    /// Adds a pattern for the paths behind `prefix`.
+    /// Adds the paths that `pattern` mentions. The pattern applies to what follows `prefix` in a request's path.
     pub(super) fn add(&mut self, prefix: &str, pattern: &Pattern) {
         let mut extensions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for glob in &pattern.globs {
@@ -104,6 +107,7 @@ impl Mentions {
                 End::Here | End::Any | End::Unknown => {}
             }
         }
+
         self.extensions.extend(extensions.into_values());
     }
 
@@ -118,7 +122,8 @@ impl Mentions {
         self.methods.push(methods);
     }
 
-    /// Returns the probes, the most general first. Those of one `base` follow each other. `None` if they are too many.
+    /// Returns the probes, the most general first. Probes with the same `base` are adjacent. Returns `None` if there
+    /// would be more than [`PROBES_MAX`].
     pub(super) fn probes(&self) -> Option<Vec<Probe>> {
         let paths = self.paths.iter().filter(|path| path.starts_with('/'));
         let bases: BTreeSet<&str> = paths.map(|path| path.strip_suffix('/').unwrap_or(path)).chain([""]).collect();
@@ -192,7 +197,8 @@ impl Mentions {
     }
 }
 
-/// Returns a spelling of `text` for each of its segments, in which one letter of that segment has the other case.
+/// Returns one spelling of `text` for each of its segments, with the case of one letter of that segment flipped. Avoids
+/// the spellings in `taken`.
 fn other_cases(text: &str, taken: &BTreeSet<&str>) -> Vec<String> {
     let mut spellings: BTreeMap<usize, String> = BTreeMap::new();
     for (at, letter) in text.char_indices().filter(|(_, letter)| letter.is_ascii_alphabetic()) {
@@ -205,12 +211,13 @@ fn other_cases(text: &str, taken: &BTreeSet<&str>) -> Vec<String> {
     spellings.into_values().collect()
 }
 
-/// Groups the words that are in the same lists. No group is empty.
+/// Groups the words that appear in exactly the same lists, so that one word can represent its group. No group is empty.
 fn groups(lists: &[Vec<String>]) -> Vec<Vec<&str>> {
     let mut groups: BTreeMap<Vec<bool>, Vec<&str>> = BTreeMap::new();
     for word in lists.iter().flatten().collect::<BTreeSet<_>>() {
         groups.entry(lists.iter().map(|list| list.contains(word)).collect()).or_default().push(word);
     }
+
     let mut groups: Vec<Vec<&str>> = groups.into_values().collect();
     groups.sort_unstable();
     groups

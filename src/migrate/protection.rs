@@ -1,7 +1,8 @@
 //! Leaves out the applications that would get the requests of another site.
 //!
-//! A request for a host without an application at its path goes to a wildcard, or to the application for any host. scrimp
-//! also serves the domains of port 80 on port 443. `layout.rs` has done the same check within each site.
+//! If a host has no application at a request's path, scrimp passes the request to the application of a wildcard domain,
+//! or to the one for any host. It also serves the domains of port 80 on port 443. Both can expose what another site
+//! protected. `layout.rs` does the same check within each site.
 
 #[cfg(test)]
 mod tests;
@@ -23,9 +24,12 @@ pub(super) fn leave_out_exposing_apps(sites: &mut [Site], redirects: &[Redirect]
         DomainPattern::Wildcard(parent) => 256 - parent.as_str().len(),
     };
     order.sort_by_key(|at| sites[*at].domains.iter().map(breadth).max().unwrap_or(usize::MAX));
+
     for at in order {
         let mut left_out: Vec<Draft> = Vec::new();
         let mut drafts = std::mem::take(&mut sites[at].drafts);
+
+        // Go from longer paths to shorter ones, which inherit the requests of an application that is left out.
         for index in (0..drafts.len()).rev() {
             let site = &sites[at];
             let draft = &drafts[index];
@@ -44,6 +48,7 @@ pub(super) fn leave_out_exposing_apps(sites: &mut [Site], redirects: &[Redirect]
             notes.list(&draft.line.position, &draft.line.setting, message);
             left_out.push(drafts.remove(index));
         }
+
         sites[at].drafts = drafts;
     }
 }

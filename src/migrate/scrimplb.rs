@@ -29,6 +29,7 @@ pub(super) fn is_known(json: &Json) -> bool {
         .any(|key| json.get(key).is_some())
 }
 
+/// Adds the documents of one machine to `plan`. Fails if they configure more than one node.
 pub(super) fn read(documents: &[Json], plan: &mut Plan) -> Result<(), MigrateError> {
     let is_app = |json: &&Json| json.get("application-port").is_some();
     let nodes: Vec<&Json> = documents.iter().filter(|json| !is_app(json)).collect();
@@ -36,11 +37,13 @@ pub(super) fn read(documents: &[Json], plan: &mut Plan) -> Result<(), MigrateErr
         let message = "these files are for several machines: run `scrimp migrate` once for each of them";
         return Err(MigrateError::Unknown(message));
     }
+
     let is_balancer = nodes.first().is_some_and(|node| node.text_of("lb") == Some("true"));
     plan.origin = if is_balancer { Origin::ScrimplbBalancer } else { Origin::ScrimplbBackend };
     for node in &nodes {
         self::node(node, documents.len() > 1, plan);
     }
+
     if !is_balancer {
         let inline = nodes.iter().filter_map(|node| node.get("backend-config")?.get("applications"));
         for app in inline.flat_map(Json::elements).chain(documents.iter().filter(is_app)) {
@@ -50,6 +53,7 @@ pub(super) fn read(documents: &[Json], plan: &mut Plan) -> Result<(), MigrateErr
     Ok(())
 }
 
+/// Translates the configuration of a node. `has_apps` says whether the input also has files with single applications.
 fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
     let is_balancer = plan.origin == Origin::ScrimplbBalancer;
     for (key, value) in node.entries() {
@@ -71,6 +75,7 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
             _ => list(plan, value, UNKNOWN),
         }
     }
+
     if is_balancer && node.get("load-balancer-config").is_none() {
         certificate(node, plan);
     }
@@ -78,8 +83,8 @@ fn node(node: &Json, has_apps: bool, plan: &mut Plan) {
     seeds(node, plan);
 }
 
-/// Translates the gossip address. scrimp's default port differs from scrimplb's, so that both can run at the same time.
-/// A custom port stays.
+/// Translates the gossip address. scrimplb's default port becomes scrimp's default port, which differs so that both
+/// programs can run at the same time. A custom port is kept.
 fn bind(node: &Json, plan: &mut Plan) {
     let port = node.text_of("port").filter(|port| *port != GOSSIP_PORT);
     let address = node.text_of("bind-address").filter(|address| *address != "0.0.0.0");
@@ -98,6 +103,7 @@ fn bind(node: &Json, plan: &mut Plan) {
     }
 }
 
+/// Translates scrimplb's `provider` into `cluster.seeds`.
 fn seeds(node: &Json, plan: &mut Plan) {
     let Some(provider) = node.get("provider") else { return };
     let config = |key: &str| node.get("provider-config")?.text_of(key);
@@ -120,10 +126,12 @@ fn seeds(node: &Json, plan: &mut Plan) {
         "dummy" | "" => return plan.notes.skip("provider dummy", "it finds no other nodes"),
         _ => None,
     };
+
     match seed {
         Some(seed) => plan.set(&provider.position, &provider.path, "cluster", "seeds", Setting::Texts(vec![seed])),
         None => list(plan, provider, "set cluster.seeds, see seed-stores.md"),
     }
+
     if let Some(config) = node.get("provider-config") {
         config.note_unknown_keys(&["bucket", "region", "key", "ip", "port"], &mut plan.notes);
     }
@@ -155,17 +163,21 @@ fn balancer(config: &Json, plan: &mut Plan) {
             _ => list(plan, value, UNKNOWN),
         }
     }
+
     certificate(config, plan);
 }
 
-/// scrimplb has one certificate for all applications, and nginx sends the same headers with each response.
+/// Translates the TLS settings of a scrimplb balancer: the one certificate for all applications, and what the nginx
+/// configuration that scrimplb generates always sets, such as HSTS.
 fn certificate(config: &Json, plan: &mut Plan) {
     let file = |key: &str, default: &str| config.text_of(key).unwrap_or(default).to_owned();
     let chain = file("tls-chain-location", "/etc/ssl/chain.pem");
     plan.add_certificate(&config.position, &chain, &file("tls-key-location", "/etc/ssl/key.pem"));
+
     plan.set(&config.position, &config.path, "lb", "hsts", Setting::Text(HSTS.to_owned()));
-    // nginx accepts any certificate of a backend.
+    // scrimplb's nginx does not verify the certificates of backends, so scrimp must not either.
     plan.set(&config.position, &config.path, "lb.backend-tls", "verify", Setting::Text("off".to_owned()));
+
     let message = "scrimplb's nginx also adds X-Frame-Options, X-Content-Type-Options, X-XSS-Protection and Referrer-Policy to \
                    all responses: let the applications send those that they need";
     plan.notes.list(&config.position, "load-balancer-config", message);
@@ -173,10 +185,12 @@ fn certificate(config: &Json, plan: &mut Plan) {
 
 fn application(app: &Json, plan: &mut Plan) {
     app.note_unknown_keys(&["name", "listen-port", "application-port", "protocol", "domains"], &mut plan.notes);
+
     let port = |key: &str| app.text_of(key).and_then(|text| text.parse::<Port>().ok());
     let (Some(listen), Some(port)) = (port("listen-port"), port("application-port")) else {
         return list(plan, app, "this application is left out: it needs listen-port and application-port");
     };
+
     let protocol = match app.text_of("protocol").unwrap_or("http") {
         "http" => Protocol::Http,
         "https" => Protocol::Https,
@@ -186,6 +200,7 @@ fn application(app: &Json, plan: &mut Plan) {
             return list(plan, app, message);
         }
     };
+
     let mut domains = Vec::new();
     for domain in app.get("domains").map(Json::elements).unwrap_or_default() {
         match domain.text().parse::<DomainPattern>() {
@@ -193,20 +208,24 @@ fn application(app: &Json, plan: &mut Plan) {
             Err(_) => list(plan, domain, "scrimp knows hosts like www.example.com and *.example.com"),
         }
     }
+
     if domains.is_empty() {
         return list(plan, app, "this application is left out: it has no domain");
     }
+
     if listen == HTTP_PORT {
         let message = "this application is left out: scrimplb refuses port 80, and scrimp would serve it without TLS. Set \
                        listen-port to 443 and run this again";
         return list(plan, app, message);
     }
+
     let backend = Backend { host: Host::LOOPBACK, port, weight: 1 };
     let upstream = Upstream {
         name: app.text_of("name").unwrap_or("app").to_owned(),
         backends: vec![backend],
         ..Upstream::new(protocol)
     };
+
     let mut keys = Keys::default();
     keys.compress = true;
     plan.add_site(Site { drafts: vec![Draft::plain(app.line(), upstream, &keys)], ..Site::new(listen, true, domains) });

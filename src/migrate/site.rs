@@ -28,9 +28,10 @@ pub(super) struct Health {
 /// A destination of requests that a balancer cannot list in `backends`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Local {
-    /// A directory, for `scrimp backend`. Its application is printed as a comment.
+    /// A directory of static files, which `scrimp backend` must serve. Its application is printed as a comment.
     Files { directory: String, fallback: Option<String> },
-    /// A single file, with its `alias` or `root`. It gets no application.
+    /// A single static file, given by the argument of its `alias` or `root`. It gets no application, because `files`
+    /// serves only directories.
     File(String),
     /// The path of a Unix socket.
     Socket(String),
@@ -39,7 +40,7 @@ pub(super) enum Local {
 /// A group of equivalent backends, and their protocol and settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Upstream {
-    /// A name for the application. It need not be valid or unique. Without one, host and path name it.
+    /// A name for the application. It need not be valid or unique. If it is empty, the name is made from host and path.
     pub(super) name: String,
     pub(super) protocol: Protocol,
     pub(super) policy: Option<PolicyName>,
@@ -63,7 +64,7 @@ impl Upstream {
         }
     }
 
-    /// Returns this upstream with a local destination. Its one backend is a placeholder.
+    /// Returns this upstream with a local destination. Its list of backends then holds only a placeholder.
     pub(super) fn with_local(self, local: Local) -> Self {
         Self {
             backends: vec![Backend { host: Host::LOOPBACK, port: HTTP_PORT, weight: 1 }],
@@ -72,7 +73,8 @@ impl Upstream {
         }
     }
 
-    /// Returns this upstream at a Unix socket. Returns `None` unless `socket` can have that path.
+    /// Returns this upstream with a Unix socket as its destination. Returns `None` if the key `socket` cannot take
+    /// `path`, for example because it is relative or has variables.
     pub(super) fn at_socket(self, path: &str) -> Option<Self> {
         let is_fixed = path.starts_with('/')
             && path.len() <= SOCKET_PATH_BYTES_MAX
@@ -88,7 +90,7 @@ impl Upstream {
         matches!(self.local, Some(Local::File(_)))
     }
 
-    /// Returns its directory, its socket or its first address, for a message.
+    /// Describes the destination for a message: the directory, the socket or the first address.
     pub(super) fn text(&self) -> String {
         match &self.local {
             Some(Local::Files { directory: path, .. } | Local::File(path) | Local::Socket(path)) => path.clone(),
@@ -96,8 +98,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the upstream for a directory. Returns `None` unless that is a fixed, absolute path, and the fallback is an
-    /// HTML file that `fallback` can name.
+    /// Returns the upstream that serves a directory. Returns `None` if `directory` is not a fixed, absolute path, or if
+    /// `fallback` is not an HTML file that the key `fallback` accepts.
     pub(super) fn files(directory: &str, fallback: Option<&str>) -> Option<Self> {
         let is_fixed = directory.starts_with('/') && !directory.contains(|c: char| "${".contains(c) || c.is_control());
         let is_page = |file: &str| {
@@ -141,22 +143,25 @@ pub(super) struct SiteRedirect<'s> {
 /// Hosts that the old server treats alike at one port.
 #[derive(Debug, Clone)]
 pub(super) struct Site {
-    /// The beginning of the names of its applications. It need not be valid or unique.
+    /// The prefix for the names of this site's applications. It need not be valid or unique.
     pub(super) name: String,
     pub(super) port: Port,
     /// Whether clients speak TLS.
     pub(super) is_tls: bool,
     /// The hosts; empty for any host.
     pub(super) domains: Vec<DomainPattern>,
-    /// The requests of an HTTP site, in the order of `Mentions::probes`.
+    /// The sample requests of an HTTP site, in the order of `Mentions::probes`. Empty if the translator has made the
+    /// applications itself.
     pub(super) samples: Vec<Sample>,
     /// The applications. `layout.rs` makes them from the samples.
     pub(super) drafts: Vec<Draft>,
-    /// Whether scrimp does not serve it. Its samples only keep other applications from opening its requests.
+    /// Whether scrimp does not serve this site. Its samples are still needed, so that no application of another site
+    /// exposes requests that this site protected.
     pub(super) is_unserved: bool,
-    /// Whether its samples also hold for the hosts of all other sites at its port.
+    /// Whether this site also got the requests for the hosts of all other sites at its port. Their applications must
+    /// then respect its samples too.
     pub(super) hides_all_hosts: bool,
-    /// The lines with limits, checks and response headers that it loses.
+    /// The lines with limits, checks and response headers that this site loses in the translation.
     pub(super) weaker: Vec<Line>,
 }
 
@@ -181,7 +186,9 @@ impl Site {
         if self.is_tls { "https" } else { "http" }
     }
 
-    /// Returns the site with a sample for each probe of `mentions`. `line` is its first line.
+    /// Returns the site with a sample for each probe of `mentions`. `handle` says what the old server does with a
+    /// probe. If there are too many probes, all requests count as unknown, and `line`, the site's first line, is
+    /// reported.
     pub(super) fn sampled(
         self,
         line: &Line,
@@ -201,7 +208,8 @@ impl Site {
         Self { samples, ..self }
     }
 
-    /// Returns the samples that stand for a path which the configuration does not mention.
+    /// Returns the samples that show how this site handles `path`, which its configuration does not mention. These are
+    /// the samples of the longest mentioned path that `path` begins with.
     pub(super) fn samples_for<'s>(&'s self, path: &str) -> impl Iterator<Item = &'s Sample> {
         let stands_for = move |Sample { probe, .. }: &&Sample| {
             let shape = |rest: &str| if rest.starts_with('/') { Shape::Below } else { Shape::Suffixed };
@@ -213,7 +221,7 @@ impl Site {
         self.samples.iter().filter(stands_for).filter(move |sample| Some(sample.probe.base.len()) == longest)
     }
 
-    /// Whether a request reaches a backend or a file.
+    /// Whether the old server passed any request of this site to a backend, or served a file for it.
     pub(super) fn has_targets(&self) -> bool {
         self.samples.iter().any(|sample| sample.old.target().is_some())
     }
@@ -228,6 +236,7 @@ impl Site {
             }
             Some((*status, to.strip_suffix(&probe.path)?))
         }
+
         let first = self.samples.first()?;
         let (status, origin) = status_and_origin(first)?;
         if !self.samples.iter().all(|sample| status_and_origin(sample) == Some((status, origin))) {
@@ -238,16 +247,18 @@ impl Site {
         Some(SiteRedirect { line: &first.old.line, status, scheme, host })
     }
 
-    /// Returns a name for one of its applications. It need not be valid or unique.
+    /// Returns a name for an application of this site. The name need not be valid or unique.
     pub(super) fn name_of(&self, draft: &Draft) -> String {
         let upstream = &draft.target.upstream.name;
         format!("{}{}", if upstream.is_empty() { &self.name } else { upstream }, draft.path)
     }
 
-    /// Returns the message for an application that would open one of its samples. `is_own` says whether it is of this site.
+    /// Returns the message for an application that is left out because it would expose a sample of this site. `is_own`
+    /// says whether the application belongs to this site too.
     pub(super) fn reason_for_leaving_out(&self, Sample { probe, old }: &Sample, is_own: bool) -> String {
         const REMOVE: &str =
             "If that line refuses requests, let the application refuse them. Then remove the line and run this again";
+
         let base = shown(&probe.base);
         let hint = match probe.shape {
             _ if !is_own => {
@@ -262,6 +273,7 @@ impl Site {
             }
             _ => REMOVE.to_owned(),
         };
+
         let Line { position, setting } = &old.line;
         format!(
             "scrimp cannot protect {}{} as {} line {} does ({}), so this is left out: it would be open to all. {hint}",

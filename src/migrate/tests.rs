@@ -8,7 +8,7 @@ use scrimp_model::name::DomainPattern;
 use super::*;
 use crate::site::Local;
 
-/// The beginning of an application that is not a comment.
+/// The start of an `[[app]]` that is not commented out.
 pub(super) const APP: &str = "\n[[app]]\n";
 
 pub(super) fn plan(text: &str) -> Plan {
@@ -22,7 +22,7 @@ pub(super) fn translated(text: &str) -> (String, String) {
     (plan.to_string(), notes.join("\n"))
 }
 
-/// Returns a server of nginx with an application at `/`.
+/// Returns an nginx server with an application at `/`, and with the directives `more`.
 pub(super) fn site_text(more: &str) -> String {
     let host = "proxy_set_header Host $host;";
     format!("server {{ listen 80 default_server; {host}\nlocation / {{ proxy_pass http://10.0.0.5; }}\n{more} }}")
@@ -32,7 +32,8 @@ pub(super) fn site(more: &str) -> (String, String) {
     translated(&site_text(more))
 }
 
-/// Returns the backend that a stranger's request reaches with the translation. `request` is like `POST a.b/x` or `/x`.
+/// Translates `text`, and returns the backend that a request reaches without a password or an allowed address.
+/// `request` is like `POST a.b/x` or `/x`.
 pub(super) fn reached(text: &str, request: &str) -> Option<String> {
     let (method, target) = request.split_once(' ').unwrap_or(("GET", request));
     let (host, path) = target.split_at(target.find('/').unwrap());
@@ -50,6 +51,7 @@ pub(super) fn reached(text: &str, request: &str) -> Option<String> {
         .max_by_key(|(service, prefix)| {
             (service.app.domains.contains(&host), !service.app.domains.is_empty(), prefix.as_str().len())
         })?;
+
     let settings = [Arc::clone(&service.app.settings)];
     let is_open = RuleTable::merge(prefix, &settings, &settings).is_none_or(|table| {
         let path = &scrimp_model::path::RequestPath::read(path);
@@ -57,6 +59,7 @@ pub(super) fn reached(text: &str, request: &str) -> Option<String> {
         let rule_responds = found.respond().is_some() || found.values.redirect(path).is_some() || table.hides(path);
         found.guard.clients.is_none() && found.guard.users.is_none() && !rule_responds
     });
+
     let backend = if let Some(Local::Socket(path)) = &service.local {
         path.clone()
     } else {
@@ -77,8 +80,10 @@ fn what_scrimp_cannot_do_is_left_out_and_listed() {
         assert!(!config.contains(APP), "{config}");
         assert!(notes.contains("f:3: ") && notes.contains(message), "{notes}");
     }
+
     let (config, notes) = site("location /a/ { root /a; }");
     assert!(config.matches(APP).count() == 1 && notes.contains("a backend serves files"), "{config}{notes}");
+
     let (config, notes) = site("} server { listen 127.0.0.1:81; location / { proxy_pass http://10.0.0.6; }");
     assert!(!config.contains("10.0.0.6") && notes.contains("open to other machines"), "{config}{notes}");
 }
@@ -98,11 +103,14 @@ fn redirect_to_https_keeps_port_80() {
     ] {
         let (config, notes) = translated(&format!("{secure}\nserver {{ listen 80; {redirect} }}"));
         assert!(config.contains(APP) && !config.contains("https-redirect"), "{redirect}\n{config}");
+
         let findings: Vec<&str> = notes.lines().filter(|line| line.starts_with("f:2: ")).collect();
         assert_eq!(findings.len(), usize::from(leads_others), "{redirect}\n{notes}");
+
         let is_named = leads_others && !redirect.contains("server_name _");
         assert_eq!(config.contains("canonical = \"a.b\""), is_named, "{redirect}\n{config}");
     }
+
     let other = "server { server_name a.b www.a.b; if ($host = www.a.b) { return 301 https://a.b$request_uri; } \
                  location / { proxy_pass http://10.0.0.5; } }";
     let (config, notes) = translated(other);
@@ -134,8 +142,10 @@ fn other_formats_are_refused_with_what_to_do() {
     ] {
         assert!(error(caddy).contains("caddy adapt --config"), "{caddy}: {}", error(caddy));
     }
+
     let haproxy = "global\n  maxconn 9\nfrontend a\n  bind :80\n  default_backend b\nbackend b\n  server c 10.0.0.5:80";
     assert!(error(haproxy).contains("HAProxy's configuration is not supported"), "{}", error(haproxy));
+
     for broken in ["server {\n  listen 80\n}", "{\"apps\": 1", "x"] {
         assert!(error(broken).starts_with("f:"), "{broken}: {}", error(broken));
     }
@@ -146,6 +156,7 @@ fn upstream_keeps_weights_and_policy() {
     let upstream = "upstream u { ip_hash; server 10.0.0.5:81 weight=3; server 10.0.0.6:82; server 10.0.0.7 down; }";
     let server = "server { server_name a.b; location / { proxy_pass http://u; } }";
     let (config, _) = translated(&format!("{upstream} {server}"));
+
     assert!(config.contains("backends = [\"10.0.0.5,weight=300\", \"10.0.0.6:82\"]"), "{config}");
     assert!(config.contains("policy = \"hash\"") && config.contains("port = 81"), "{config}");
     let command = "# On 10.0.0.6:\n#   scrimp join - --app u:82/http,domain=a.b,policy=hash,max-body=1MiB\n";
@@ -158,12 +169,15 @@ fn host_names_of_backends_are_kept() {
     let (config, notes) = translated(&format!("{upstream} server {{ location / {{ proxy_pass http://u; }} }}"));
     assert!(config.contains(r#"["web_1,weight=200", "unix-box:80", "127.0.0.1", "[::1]:82"]"#), "{config}");
     assert!(notes.contains("f:1: unix-box\n    the balancer must be able to resolve"), "{notes}");
+
     let stream = translated("stream { server { listen 5432; proxy_pass db.lan:5433; } }").0;
     assert!(stream.contains("port = 5433") && stream.contains(r#"backends = ["db.lan"]"#), "{stream}");
+
     for (dial, host) in [("gate:9000", "gate"), (":9000", "127.0.0.1")] {
         let config = caddy(&[&to_app("", dial)]).0;
         assert!(config.contains("port = 9000") && config.contains(&format!("backends = [\"{host}\"]")), "{config}");
     }
+
     for dial in ["", "a:0", "a:80-89", "a,weight=5", "exec:sh", "srv:a.b", "file:///a", "-", "unix/a"] {
         assert!(!caddy(&[&to_app("", dial)]).0.contains(APP), "{dial}");
     }
@@ -175,6 +189,7 @@ fn no_directive_of_nginx_is_passed_over_in_silence() {
                 location /a { location /a/b { proxy_pass http://u; } } } } \
                 stream { server { listen 81; proxy_pass 10.0.0.5:81; } }";
     assert!(!translated(text).1.contains("strange"));
+
     for (at, _) in text.match_indices('}') {
         let (before, after) = text.split_at(at);
         let notes = translated(&format!("{before}strange on;{after}")).1;
@@ -213,6 +228,7 @@ pub(super) fn subroute(hosts: &str, routes: &[&str]) -> String {
 fn password_of_a_whole_caddy_site_protects_its_paths() {
     let api = to_app(r#""path": ["/api/*"]"#, "10.0.0.5:80");
     assert!(caddy(&[&api]).0.contains("path = \"/api/\""), "{}", caddy(&[&api]).0);
+
     let (config, notes) = caddy(&[r#"{"handle": [{"handler": "authentication"}]}"#, &api]);
     assert!(!config.contains(APP) && notes.contains("f:1: authentication"), "{config}{notes}");
 }
@@ -224,6 +240,7 @@ fn hosts_within_a_caddy_site_become_sites() {
     let wiki = subroute(r#""wiki.a.b""#, &[r#"{"handle": [{"handler": "authentication"}]}"#, &wiki]);
     let rest = r#"{"handle": [{"handler": "static_response", "abort": true}]}"#;
     let (config, notes) = caddy(&[&subroute(r#""*.a.b""#, &[&app, &wiki, rest])]);
+
     assert!(config.matches(APP).count() == 1 && config.contains("domains = [\"app.a.b\"]"), "{config}");
     assert!(notes.contains("f:1: wiki.a.b: authentication"), "{notes}");
 }
@@ -241,6 +258,7 @@ fn redirected_host_within_a_caddy_site_is_listed() {
         r#"{"match": [{"host": ["www.a.b"]}], "handle": [{"handler": "static_response", "status_code": 302}]}"#;
     let site = subroute(r#""a.b", "www.a.b""#, &[redirect, &to_app("", "10.0.0.5:80")]);
     let (config, notes) = caddy(&[&site]);
+
     assert!(config.contains("domains = [\"a.b\"]"), "{config}");
     assert!(notes.contains("got status 302, and gets status 404 now"), "{notes}");
 }
@@ -257,10 +275,12 @@ fn no_key_of_caddy_is_passed_over_in_silence() {
         "automation": {"policies": [{"issuers": [{"module": "acme"}]}]}}}}"#;
     let usual = translated(text);
     assert!(usual.0.contains("mode = \"on\"") && usual.0.contains("health = \"/up\""), "{}", usual.0);
+
     for (at, _) in text.match_indices('{') {
         let (before, after) = text.split_at(at + 1);
         let comma = if after.starts_with('}') { "" } else { "," };
-        // In `servers`, each key is a server.
+
+        // Do not insert the unknown key into `servers`, where any key is valid as the name of a server.
         if !before.ends_with("\"servers\": {") {
             let notes = translated(&format!("{before}\"strange\": [1]{comma}{after}")).1;
             assert_ne!(notes, usual.1, "{before}<strange>");
@@ -280,9 +300,11 @@ fn public_file_keeps_the_application() {
         for path in ["/", "/a.ico", "/a.icon"] {
             assert!(reached(&site_text(location), path).is_some(), "{location} {path}");
         }
+
         let (config, notes) = site(location);
         assert!(!config.contains("files =") && notes.contains("may be missing"), "{config}{notes}");
     }
+
     let (config, notes) = translated("server { root /www; location /a.ico { alias /srv/a.ico; } }");
     assert!(config.contains("files = \"/www\""), "{notes}");
 }
@@ -315,9 +337,11 @@ fn hidden_file_counts_only_below_the_root() {
         let route = format!(r#"{{"handle": [{{"handler": "file_server", "root": "/srv/a", "hide": ["{file}"]}}]}}"#);
         caddy(&[&route]).0.contains("files = ")
     };
+
     for file in ["/etc/caddy/sites/a.caddy", "/srv/a.caddy", "/etc/caddy/Caddyfile", "./Caddyfile"] {
         assert!(is_served(file), "{file}");
     }
+
     for file in "/srv/a/Caddyfile /srv//a/b /srv /srv/*/b /etc/../srv/a/b /{env.A}/b .git ./b Caddyfile".split(' ') {
         assert!(!is_served(file), "{file}");
     }
@@ -327,6 +351,7 @@ fn hidden_file_counts_only_below_the_root() {
 fn body_has_the_escapes_of_nginx() {
     let config = site(r#"location = /a { return 200 "a\nb\tc\r\\n\"\ \d"; }"#).0;
     assert!(config.contains(r#"body = "a\nb\tc\r\\n\"\\ \\d""#), "{config}");
+
     let config = site("location = /a { return 200 a\u{a0}b\\n; }").0;
     assert!(config.contains("body = \"a\u{a0}b\\n\""), "{config}");
 }
@@ -343,6 +368,7 @@ fn summary_says_whether_a_site_works() {
     ] {
         assert_eq!(plan(&site_text(more)).notes.summary(), format!("any host, port 80: {verdict}\n\n"), "{more}");
     }
+
     let summary =
         plan(&site_text("listen 81; listen 443 ssl; server_name a.b; ssl_certificate /c; ssl_certificate_key /k;"))
             .notes
@@ -357,6 +383,7 @@ fn summary_names_the_weaker_lines_of_each_site() {
     let text = format!("limit_conn c 1;\n{}\n{}", server("a.b", "add_header X-A $a;"), server("c.d", ""));
     let shared = "port 80: works\n  weaker: f:1: limit_conn c 1\n";
     assert_eq!(plan(&text).notes.summary(), format!("a.b, {shared}  weaker: f:2: add_header X-A $a\nc.d, {shared}\n"));
+
     let header = r#"{"handle": [{"handler": "headers", "response": {"set": {"X-A": ["{a}"]}}}]}"#;
     let app = to_app("", "10.0.0.5:80");
     let text = caddy_text(&[&subroute(r#""a.b""#, &[header, &app]), &subroute(r#""c.d""#, &[&app])]);

@@ -6,7 +6,7 @@ use super::{Plan, Service};
 use crate::notes::SourceLine;
 use crate::site::Site;
 
-/// The message for a redirect to another host that `canonical` cannot stand for.
+/// The message for a redirect to another host that the key `canonical` cannot express.
 const OTHER_HOST: &str = "`canonical` redirects all other domains of an application to one of them, which does \
                                      not fit here: add the redirected hosts to `domains`, and let the application redirect";
 
@@ -28,6 +28,7 @@ impl Plan {
             Ok(to) if has_usual_port && !site.domains.is_empty() => to,
             _ => return self.notes.list(position, setting, OTHER_HOST),
         };
+
         let own = DomainPattern::Exact(to.clone());
         let from = site.domains.iter().filter(|domain| **domain != own).cloned().collect();
         self.aliases.push(Alias {
@@ -39,7 +40,8 @@ impl Plan {
         });
     }
 
-    /// Gives the redirected hosts to the applications of their target, if these have no other domain.
+    /// Adds the redirected hosts to the applications of the host that they redirect to, and sets `canonical` there.
+    /// Reports the redirect instead if such an application has further domains, which `canonical` would redirect too.
     pub(super) fn apply_aliases(&mut self) {
         let aliases = std::mem::take(&mut self.aliases);
         for Alias { position, setting, from, to, .. } in &aliases {
@@ -57,12 +59,14 @@ impl Plan {
                 self.notes.list(position, setting, OTHER_HOST);
                 continue;
             }
+
             let has_tls = |host| aliases.iter().any(|alias| alias.has_tls && alias.from.contains(host));
             for service in self.services.iter_mut().filter(|service| is_target(service)) {
                 if service.is_secure && !from.iter().all(has_tls) {
                     let message = "scrimp redirects to HTTPS first, so these hosts need a certificate too";
                     self.notes.list(position, setting, message);
                 }
+
                 service.app.domains.extend(from.iter().cloned());
                 service.app.settings_mut().canonical = Some(to.clone());
                 service.app.normalize();

@@ -16,6 +16,7 @@ impl Plan {
         if is_empty || (site.is_unserved && site.domains.is_empty()) {
             return None;
         }
+
         let host = site.domains.first().map_or_else(|| "any host".to_owned(), ToString::to_string);
         let name = format!("{host}, port {}", site.port);
         let is_kept = |draft: &&Draft| self.services.iter().any(|service| service.stands_for(site, draft));
@@ -23,6 +24,9 @@ impl Plan {
         if drafts.is_empty() {
             return Some(format!("{name}: does not work: it is left out"));
         }
+
+        // Replay the usual requests. Keep one broken request for each line, and each line that has lost a limit or
+        // header.
         let mut broken: Vec<&Sample> = Vec::new();
         let mut weaker: Vec<&Line> = site.weaker.iter().collect();
         for sample @ Sample { probe, old } in site.samples.iter().filter(|sample| is_usual(sample)) {
@@ -38,6 +42,7 @@ impl Plan {
                 broken.push(sample);
             }
         }
+
         let files =
             if drafts.iter().any(|draft| draft.serves_files()) { " once a backend serves its files" } else { "" };
         let requests: Vec<String> = broken.iter().map(|sample| shown(&sample.probe.text())).collect();
@@ -52,7 +57,8 @@ impl Plan {
 }
 
 impl Service {
-    /// Whether this application serves a draft of a site. It may have been merged with others.
+    /// Whether this application was made from `draft` of `site`, even if it has since been merged with other
+    /// applications.
     fn stands_for(&self, site: &Site, draft: &Draft) -> bool {
         let app = &self.app;
         let upstream = &draft.target.upstream;
@@ -63,7 +69,8 @@ impl Service {
     }
 }
 
-/// Whether the old server served a request, and the request has a path as the configuration spells it.
+/// Whether the old server served the request, and its path is spelled as in the configuration or lies below such a
+/// path.
 fn is_usual(sample: &Sample) -> bool {
     let probe = &sample.probe;
     !sample.serves_nothing() && !probe.has_other_case && (probe.is_mentioned || probe.shape == Shape::Below)

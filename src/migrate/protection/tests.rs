@@ -1,4 +1,4 @@
-//! No translation opens what the old server protected, and ordinary sites still become applications.
+//! Tests that no translation exposes what the old server protected, and that ordinary sites still become applications.
 
 use crate::tests::{APP, caddy_text, plan, reached, site, site_text, subroute, to_app, translated};
 
@@ -14,6 +14,7 @@ fn assert_kept_away(text: &str, request: &str) {
 #[test]
 fn request_that_nginx_may_refuse_reaches_no_application() {
     assert_eq!(reached(&site_text(""), "/admin").as_deref(), Some(MAIN));
+
     for (protection, request) in [
         ("auth_basic x;", "/"),
         ("ssl_verify_client on;", "/"),
@@ -67,7 +68,8 @@ fn request_that_nginx_may_refuse_reaches_no_application() {
     ] {
         assert_kept_away(&site_text(&protection.replace("PASS", "proxy_pass http://10.0.0.5;")), request);
     }
-    // There is no location `/`.
+
+    // The protections of a server must also hold if it has no location `/`.
     for protection in ["if ($remote_addr != 10.0.0.1) { return 403; }", "deny all;", "auth_basic x;"] {
         assert_kept_away(&format!("server {{ {protection} location /a/ {{ proxy_pass http://10.0.0.5; }} }}"), "/a/b");
     }
@@ -119,6 +121,7 @@ fn open_path_of_a_protected_site_stays_and_is_not_widened() {
     ] {
         let text =
             format!("server {{ server_name a.b; {} }}", locations.replace("PASS", "proxy_pass http://10.0.0.5;"));
+
         assert!(open.is_empty() || reached(&text, open).is_some(), "{locations}\n{:#?}", translated(&text));
         assert_kept_away(&text, closed);
     }
@@ -134,6 +137,7 @@ fn files_that_nginx_hides_are_not_served() {
         let config = translated(&format!("server {{ root /srv; {more} }}")).0;
         assert!(config.contains(expected), "{more}\n{config}");
     }
+
     for more in ["auth_basic x;", "types { } default_type application/octet-stream;", "index home.html;"] {
         let text = format!("server {{ root /srv; {more} }}");
         assert!(!translated(&text).0.contains("files = ") && !plan(&text).is_exact(), "{more}");
@@ -187,12 +191,15 @@ fn port_at_one_address_is_bound_there_or_left_out() {
     let inner = server("in.b", "listen 10.8.0.1:80;");
     let public = server("a.b", "listen 80;");
     let status = server("s.b", "listen 127.0.0.1:81;");
+
     let config = translated(&format!("{inner}{status}")).0;
     assert!(config.contains("bind = [\"10.8.0.1\"]") && config.contains("in.b") && !config.contains("s.b"), "{config}");
+
     for others in [public.clone(), server("a.b", "")] {
         let config = translated(&format!("{inner}{others}")).0;
         assert!(config.contains("\"a.b\"") && !config.contains("in.b") && !config.contains("bind"), "{config}");
     }
+
     let two_ports = server("in.b", "listen 10.8.0.1:80; listen 192.0.2.1:81;");
     let hidden = format!("{public} server {{ listen 192.0.2.1:80; return 444; }}");
     for text in [two_ports, hidden] {
@@ -212,6 +219,7 @@ fn only_the_default_server_gets_unknown_hosts() {
     ] {
         assert!(!translated(&text).0.contains(APP), "{text}");
     }
+
     assert!(translated(&format!("{}{refusing}", server("a.b", ""))).0.contains(APP));
 }
 
@@ -245,6 +253,7 @@ fn request_that_caddy_may_refuse_reaches_no_application() {
         let route = format!(r#"{{"match": [{{{matcher}}}], "handle": [{{"handler": {handler}}}]}}"#);
         caddy_text(&[&subroute(r#""a.b""#, &[&route, &to_app("", "10.0.0.5:80")])])
     };
+
     for (matcher, handler, request) in [
         ("", r#""plugin""#, "/"),
         (admin, r#""static_response", "status_code": 302"#, "/admins"),
@@ -261,6 +270,7 @@ fn request_that_caddy_may_refuse_reaches_no_application() {
     ] {
         assert_kept_away(&text(matcher, handler), request);
     }
+
     for (matcher, handler) in [
         (outsider, r#""headers", "response": {"delete": ["Server"]}"#),
         ("", r#""headers", "request": {"delete": ["Remote-User"]}"#),
@@ -270,8 +280,10 @@ fn request_that_caddy_may_refuse_reaches_no_application() {
     ] {
         assert_eq!(reached(&text(matcher, handler), "/other").as_deref(), Some(MAIN), "{matcher} {handler}");
     }
+
     let guard = format!(r#"{{"match": [{{{admin}}}], "handle": [{{"handler": "error"}}]}}"#);
     assert_kept_away(&caddy_text(&[&guard, &to_app(r#""path": ["/Administrator/*"]"#, MAIN)]), "/Administrator/a");
+
     let rest = r#"{"handle": [{"handler": "error"}]}"#;
     for (open, closed) in [("/a", "/a/b"), ("/a/*", "/a")] {
         let text = caddy_text(&[&to_app(&format!(r#""path": ["{open}"]"#), "10.0.0.5:80"), rest]);
@@ -288,6 +300,7 @@ fn regular_expression_protects_the_applications_that_it_can_match() {
         let text = format!("server {{ {apps} location ~ {pattern} {{ deny all; }} }}");
         NAMES.iter().filter_map(|name| reached(&text, &format!("/{name}/{end}"))).collect()
     };
+
     assert_eq!(open("^/(admin|internal)", "x"), ["static", "version"]);
     assert_eq!(open("^/v[a-z]+/x", "x"), ["admin", "administrator", "static"]);
     for anywhere in ["^/[a-z]+/x", "\\.sql$", "^/admin|/secret", "^/(a|b)/x|y", "^/(?!static)"] {
@@ -300,6 +313,7 @@ fn no_application_gets_the_requests_of_a_left_out_location() {
     let api = "location /a/ { proxy_pass http://10.0.0.6; }";
     let lost = "{ proxy_pass http://gate:9000/x; }";
     let elsewhere = "server { listen 80 default_server; location /a/ { proxy_pass http://10.0.0.5; } }";
+
     for (servers, closed, open) in [
         (server("a.b", &format!("{api} location /b {lost}")), "/bc", "/a/b"),
         (server("a.b", &format!("{api} location /a/b {lost}")), "/a/bc", ""),
@@ -320,11 +334,12 @@ fn application_beyond_the_limit_leaves_its_requests_to_no_other() {
     let location = |number| format!("location /p{number}/ {{ proxy_pass http://gate{number}; }}");
     let more: String = (0..scrimp_model::app::APPS_MAX).map(location).collect();
     let text = site_text(&more);
+
     assert_eq!(reached(&text, "/p0/a").as_deref(), Some("gate0"));
     assert_kept_away(&text, "/p99/a");
 }
 
-/// Returns a server of nginx with a name and an application at `/`.
+/// Returns an nginx server with a name, an application at `/`, and the directives `more`.
 fn server(name: &str, more: &str) -> String {
     format!("server {{ server_name {name}; {more} location / {{ proxy_pass http://10.0.0.5; }} }}\n")
 }
@@ -341,6 +356,7 @@ fn application_that_would_open_a_protected_host_is_left_out() {
     let redirect = "server { server_name admin.a.b; return 301 https://$host$request_uri; }";
     let refused = "server { server_name admin.a.b; return 403; }";
     let files = "server { server_name admin.a.b; auth_basic x; root /srv; }";
+
     for (servers, protected) in [
         ([&*wildcard, &admin, ""], "admin.a.b/"),
         ([&any, &admin, ""], "admin.a.b/"),
@@ -365,6 +381,7 @@ fn application_that_would_open_a_protected_host_is_left_out() {
 fn application_beside_a_protected_host_stays() {
     let public = "location /x/ { auth_basic off; proxy_pass http://10.0.0.5; }";
     let path = "server { server_name *.a.b; location /x/ { proxy_pass http://10.0.0.5; } }";
+
     for (servers, apps) in [
         ([server("app.a.b", ""), server("*.a.b", "auth_basic x;")], 1),
         ([server("a.b", ""), server("a.b", "listen 8080; auth_basic x;")], 1),

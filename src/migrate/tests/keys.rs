@@ -1,4 +1,4 @@
-//! Tests of the keys that translations write, and of the forms that they read.
+//! Tests of the keys that translations write, and of the indirect forms of configuration that they understand.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ fn plan(text: &str, disk: &[(&str, &str)]) -> Plan {
     migrate(&[(Arc::from("f"), text.to_owned())], &disk.iter().copied().collect::<BTreeMap<&str, &str>>()).unwrap()
 }
 
-/// Fails unless the lines follow each other in the configuration. ` | ` stands for the end of a line.
+/// Fails unless the configuration has these consecutive lines. In `lines`, ` | ` stands for a line break.
 #[track_caller]
 fn assert_has(config: &str, lines: &str) {
     assert!(config.contains(&lines.replace(" | ", "\n")), "{lines}\n{config}");
@@ -73,6 +73,7 @@ fn headers_of_one_location_stay_there() {
         site(&format!("add_header Strict-Transport-Security max-age=9; location /a/ {{ add_header A b; {PASS} }}")).0;
     let apps: Vec<&str> = config.split(APP).skip(1).collect();
     assert!(apps[0].contains("max-age=9") && !apps[1].contains("max-age=9") && !config.contains("hsts"), "{config}");
+
     for line in ["add_header Content-Length 1", "add_header A $host"] {
         let (config, notes) = site(&format!("{line};"));
         assert!(!config.contains("headers.") && notes.contains(line), "{config}{notes}");
@@ -103,14 +104,17 @@ fn password_becomes_users_only_with_a_usable_file() {
         format!(r#"{{"handle": [{{"handler": "authentication", "providers": {account}}}]}}, {}"#, to_app("", "b"));
     let caddy =
         format!(r#"{{"apps": {{"http": {{"servers": {{"s": {{"listen": [":80"], "routes": [{routes}]}}}}}}}}}}"#);
+
     for (text, file) in [(&nginx, "/u"), (&caddy, "/etc/scrimp/web.users")] {
         let config = plan(text, &[(file, &format!("a:{HASH}\n"))]).to_string();
         assert!(config.contains(&format!("users = \"{file}\"")) && !config.contains(HASH), "{config}");
+
         for disk in [vec![], vec![(file, "a:$apr1$b$c")]] {
             let plan = plan(text, &disk);
             assert!(plan.is_empty() && !plan.is_exact(), "{plan}");
         }
     }
+
     assert!(plan(&caddy, &[("/etc/scrimp/web.users", &format!("other:{HASH}"))]).is_empty());
 }
 
@@ -168,6 +172,7 @@ fn balancer_gets_room_for_the_largest_upload() {
 fn command_of_a_backend_has_its_rules() {
     let config = site(&format!("add_header A b; location ~ ^/a/ {{ allow ::1; deny all; {PASS} }}")).0;
     assert_has(&config, "--app 'web:80,max-body=1MiB,header=+A:b,rule=/a/,client=::1/128'");
+
     let config = site("add_header A 'b, c';").0;
     assert!(config.contains("copy the [[app]] web") && !config.contains("scrimp join"), "{config}");
 }
@@ -191,6 +196,7 @@ fn handlers_of_caddy_become_keys() {
     let redirect = |to: &str| format!(r#""static_response", "status_code": 301, "headers": {{"Location": ["{to}"]}}"#);
     let outsiders = format!(r#"{below}, "not": [{{"remote_ip": {{"ranges": ["10.0.0.0/8"]}}}}]"#);
     let proxy = |more: &str| route(below, &format!(r#""reverse_proxy", "upstreams": [{{"dial": "b"}}], {more}"#));
+
     for (first, lines) in [
         (route("", r#""request_body", "max_size": 10000000"#), r#"max-body = "10MB" | response-timeout = "1h""#),
         (
@@ -211,7 +217,7 @@ fn handlers_of_caddy_become_keys() {
             proxy(r#""health_checks": {"active": {"uri": "/up", "port": 81, "expect_status": 2}}"#),
             r#"health = { path = "/up", port = 81, status = "200-299" }"#,
         ),
-        // After the strip, this password is for /a/a/x.
+        // The matcher sees the path after `/a` is stripped, so this password protects the client's path `/a/a/x/`.
         (
             inner(&[&strip, &route(r#""path": ["/a/x/*"]"#, r#""authentication""#), &to_app("", "b")]),
             r#"path = "/a/" | clients = "none""#,
