@@ -126,7 +126,9 @@ fn put_identity(buf: &mut impl BufMut, identity: &Identity) {
 
 fn put_pass(buf: &mut impl BufMut, pass: Option<PassDigest>) {
     buf.put_u8(pass.is_some().into());
-    pass.iter().for_each(|pass| buf.put_slice(&pass.0));
+    if let Some(pass) = pass {
+        buf.put_slice(&pass.0);
+    }
 }
 
 fn get_pass(buf: &mut impl Buf) -> Result<Option<PassDigest>, CodecError> {
@@ -139,7 +141,8 @@ fn get_pass(buf: &mut impl Buf) -> Result<Option<PassDigest>, CodecError> {
 
 fn get_identity(buf: &mut impl Buf) -> Result<Identity, CodecError> {
     let addr = get_address(buf)?;
-    let (epoch, node) = (buf.try_get_u64()?, NodeId(buf.try_get_u64()?));
+    let epoch = buf.try_get_u64()?;
+    let node = NodeId(buf.try_get_u64()?);
     Ok(Identity { addr, epoch, node, pass: get_pass(buf)? })
 }
 

@@ -158,9 +158,9 @@ pub(crate) enum Input<'a> {
     /// A member has sent encoded applications over TCP.
     Apps(&'a [u8]),
     /// An [`Effect::DiagnoseSeed`] ended.
-    Contacted { addr: SocketAddr, outcome: Failure, version: Option<Release> },
+    SeedDiagnosed { addr: SocketAddr, outcome: Failure, version: Option<Release> },
     /// A node with the cluster key probed this node over TCP from this address, because it gets no answer over UDP.
-    AskedOverTcp(IpAddr, NodeName, Option<Release>),
+    ProbedOverTcp(IpAddr, NodeName, Option<Release>),
     /// A datagram with an unknown first byte arrived from this address.
     NewerEnvelope(SocketAddr),
     /// The pass or the keys of this node changed.
@@ -461,8 +461,8 @@ impl Core {
             Input::LocalAddresses(addresses) => self.set_local_addresses(now, addresses),
             Input::Advertise(addr) => self.change_address(now, addr),
             Input::Apps(bytes) => self.handle_apps(now, bytes),
-            Input::Contacted { addr, outcome, version } => self.note_contact(now, addr, outcome, version),
-            Input::AskedOverTcp(ip, name, version) => self.note_asker(now, ip, name, version),
+            Input::SeedDiagnosed { addr, outcome, version } => self.note_contact(now, addr, outcome, version),
+            Input::ProbedOverTcp(ip, name, version) => self.note_asker(now, ip, name, version),
             Input::NewerEnvelope(from) => self.note_newer_envelope(now, from),
             Input::Credentials(credentials) => self.set_credentials(now, credentials),
             Input::Removals(removals) => self.set_removals(now, &removals),

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -10,7 +11,6 @@ use scrimp_model::Failure;
 use scrimp_model::document::{Documents, Indexes, Topic};
 use scrimp_model::member::{NodeId, Role, Roster};
 use scrimp_model::name::{ClusterName, Release};
-use scrimp_model::pass::{Credentials, Removals};
 use scrimp_report::log::Limiter;
 use scrimp_report::problem::{Alerting, Kind};
 use scrimp_report::{GossipCounters, JoinReport, KeyReport};
@@ -30,14 +30,17 @@ use super::keyring::{Keyring, Seal};
 use super::request::Request;
 use super::seal::{self, Cipher, OpenError, Opened};
 use super::stream::{self, Received};
-use super::{Bound, Command, listener};
+use super::{Access, Bound, Command, Config, listener};
 
 /// Maximum number of datagrams that are read before the timers run. Answers that have already arrived must be handled
 /// before a timer declares their sender silent.
 pub(super) const DATAGRAMS_PER_ITERATION: usize = 64;
 
+/// Longer datagrams are dropped as malformed.
+const RECEIVED_BYTES_MAX: usize = 1500;
+
 /// If one iteration of the loop takes longer than this, other nodes may suspect this one.
-const SLOW_TURN: Duration = Duration::from_millis(250);
+const SLOW_ITERATION: Duration = Duration::from_millis(250);
 
 /// Interval between two warnings of the same kind, so that datagrams from unknown senders cannot fill the log.
 const WARN_EVERY: Duration = Duration::from_secs(60);
@@ -48,6 +51,10 @@ const RESULTS_MAX: usize = 64;
 const RECEIVED_MAX: usize = 8;
 /// Capacity of the channel for requests for spares. If it is full, the oldest one is dropped.
 const SPARE_REQUESTS_MAX: usize = 64;
+
+/// Problems between this node and others. They are logged only after a delay, because lost datagrams cause some of them
+/// for a few seconds.
+const GOSSIP: Kind = Kind::new("gossip", Alerting::Local("gossip")).logged_after(Duration::from_secs(15));
 
 /// The channels through which the gossip publishes its state.
 pub(super) struct Outputs {
@@ -79,8 +86,7 @@ pub(super) struct Driver {
     pub(super) advertise: SocketAddr,
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) outputs: Outputs,
-    pub(super) credentials: watch::Receiver<Arc<Credentials>>,
-    pub(super) removals: watch::Receiver<Arc<Removals>>,
+    pub(super) access: Access,
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) inviter: Arc<Inviter>,
 }
@@ -92,7 +98,8 @@ enum Event {
     Command(Command),
     /// The applications of this node were sent to this balancer, or that has failed.
     AppsSent(SocketAddr),
-    Contacted {
+    /// The TCP diagnosis of a seed that does not reply over UDP has finished.
+    SeedDiagnosed {
         addr: SocketAddr,
         outcome: Failure,
         version: Option<Release>,
@@ -121,15 +128,21 @@ impl Driver {
         let udp = UdpSocket::from_std(self.bound.udp)?;
         // tokio considers a new socket not writable until its first event, and `try_send_to` would fail.
         udp.writable().await?;
+        let sockets = Sockets {
+            is_ipv6: udp.local_addr()?.is_ipv6(),
+            udp,
+            tcp: self.bound.tcp,
+            is_listening: watch::Sender::new(true),
+        };
+
         let config = self.bound.config;
-        let keyring = Arc::new(Keyring::new(config.cluster.clone(), self.credentials.get()));
-        let (results_tx, results) = mpsc::channel(RESULTS_MAX);
+        let keyring = Arc::new(Keyring::new(config.cluster.clone(), self.access.credentials.get()));
         let (received_tx, received) = mpsc::channel(RECEIVED_MAX);
-        let (documents, is_listening) = (watch::Sender::default(), watch::Sender::new(true));
+        let documents = watch::Sender::default();
+
         let server = stream::Server {
             cluster: config.cluster.clone(),
-            credentials: self.credentials.clone(),
-            removals: self.removals.clone(),
+            access: self.access.clone(),
             tunnels: self.tunnels,
             documents: documents.subscribe(),
             inviter: self.inviter,
@@ -137,81 +150,122 @@ impl Driver {
             received: received_tx,
         };
         let listen = |socket: &std::net::TcpListener| {
-            listener::start(socket.try_clone()?, server, self.outputs.roster.subscribe(), is_listening.subscribe())
+            listener::start(
+                socket.try_clone()?,
+                server,
+                self.outputs.roster.subscribe(),
+                sockets.is_listening.subscribe(),
+            )
         };
-        let listener = self.bound.tcp.as_ref().map(listen).transpose()?;
+        let listener = sockets.tcp.as_ref().map(listen).transpose()?;
         tokio::spawn(heartbeat::beat());
-        let wall = SystemTime::now();
-        let epoch = wall.duration_since(UNIX_EPOCH).map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(1));
-        let pass = (config.role == Role::Backend).then_some(keyring.pass);
-        let identity = Identity { pass, ..Identity::new(self.advertise, epoch, self.secret.node()) };
-        let settings = Settings {
-            cluster: config.cluster,
-            identity,
-            is_auto: config.is_auto,
-            secret: self.secret,
-            role: config.role,
-        };
-        let gossip = Loop {
-            is_ipv6: udp.local_addr()?.is_ipv6(),
-            udp,
-            tcp: self.bound.tcp,
-            is_listening,
-            credentials: self.credentials,
-            removals: self.removals,
-            core: Core::new(settings, Arc::clone(&keyring), Instant::now(), wall, rand::random()),
+
+        let event_loop = EventLoop {
+            sockets,
+            access: self.access,
+            core: new_core(config, self.secret, self.advertise, Arc::clone(&keyring)),
             cipher: Cipher::new(keyring),
             documents,
-            sending_apps: HashSet::new(),
             commands: self.commands,
-            results,
-            results_tx,
+            requests: TcpRequests::new(),
             received,
             outputs: self.outputs,
             warnings: Limiter::new(WARN_EVERY),
-            leaver: None,
-            delivery_waiters: Vec::new(),
-            feedback_waiters: Vec::new(),
+            waiters: Waiters::default(),
             has_left: false,
         };
+
+        let listener_stopped = async {
+            match listener {
+                Some(stopped) => stopped.await,
+                None => std::future::pending().await,
+            }
+        };
         tokio::select! {
-            () = gossip.run() => Ok(()),
-            // Without the listener, no backend can open a tunnel. So its failure is a failure of the gossip.
-            Some(()) = async { listener?.await; Some(()) } => Err(std::io::Error::other("the TCP listener has stopped")),
+        () = event_loop.run() => Ok(()),
+        // Without the listener, no backend can open a tunnel. So its failure is a failure of the gossip.
+        () = listener_stopped => Err(std::io::Error::other("the TCP listener has stopped")),
         }
     }
 }
 
-struct Loop {
+/// Creates the core for a run that starts now. Its epoch is the current Unix time in milliseconds.
+fn new_core(config: Config, secret: RunSecret, advertise: SocketAddr, keyring: Arc<Keyring>) -> Core {
+    let wall = SystemTime::now();
+    let epoch = wall.duration_since(UNIX_EPOCH).map_or(1, |since| u64::try_from(since.as_millis()).unwrap_or(1));
+    let pass = (config.role == Role::Backend).then_some(keyring.pass);
+    let identity = Identity { pass, ..Identity::new(advertise, epoch, secret.node()) };
+
+    let settings = Settings { cluster: config.cluster, identity, is_auto: config.is_auto, secret, role: config.role };
+    Core::new(settings, keyring, Instant::now(), wall, rand::random())
+}
+
+/// The sockets of the running gossip.
+struct Sockets {
     udp: UdpSocket,
-    /// A duplicate of the listener, for the process that replaces this one in an upgrade.
+    /// Whether `udp` is an IPv6 socket, which reaches IPv4 nodes at their IPv6-mapped addresses.
+    is_ipv6: bool,
+    /// A duplicate of the listener's socket, for the process that replaces this one in an upgrade.
     tcp: Option<std::net::TcpListener>,
     /// Whether the listener accepts connections. It ends when this is dropped.
     is_listening: watch::Sender<bool>,
-    credentials: watch::Receiver<Arc<Credentials>>,
-    removals: watch::Receiver<Arc<Removals>>,
-    is_ipv6: bool,
+}
+
+impl Sockets {
+    /// Duplicates the sockets for the process that replaces this one in an upgrade.
+    fn duplicate(&self) -> std::io::Result<Vec<PassedSocket>> {
+        let mut copies = vec![PassedSocket::copy(&self.udp, false)?];
+        if let Some(tcp) = &self.tcp {
+            copies.push(PassedSocket::copy(tcp, false)?);
+        }
+        Ok(copies)
+    }
+}
+
+/// The TCP requests that this node has in progress. Each runs in its own task, and reports its result as an [`Event`].
+struct TcpRequests {
+    /// The balancers to which this node is sending its applications.
+    sending_apps: HashSet<SocketAddr>,
+    results: mpsc::Receiver<Event>,
+    results_tx: mpsc::Sender<Event>,
+}
+
+impl TcpRequests {
+    fn new() -> Self {
+        let (results_tx, results) = mpsc::channel(RESULTS_MAX);
+        Self { sending_apps: HashSet::new(), results, results_tx }
+    }
+}
+
+/// The callers that wait for the gossip to reach some state.
+#[derive(Default)]
+struct Waiters {
+    /// The caller of [`super::Gossip::leave`].
+    leave: Option<oneshot::Sender<()>>,
+    /// The callers of [`super::Gossip::wait_for_delivery`].
+    delivery: Vec<oneshot::Sender<()>>,
+    /// The callers of [`super::Gossip::wait_for_feedback`].
+    feedback: Vec<oneshot::Sender<JoinReport>>,
+}
+
+/// The state of the running gossip thread.
+struct EventLoop {
+    sockets: Sockets,
+    access: Access,
     core: Core,
     cipher: Cipher,
     documents: watch::Sender<BTreeMap<Topic, Arc<Documents>>>,
-    /// The balancers to which this node is sending its applications.
-    sending_apps: HashSet<SocketAddr>,
     commands: mpsc::Receiver<Command>,
-    results: mpsc::Receiver<Event>,
-    results_tx: mpsc::Sender<Event>,
+    requests: TcpRequests,
+    /// The requests that the listener has received for the core.
     received: mpsc::Receiver<Received>,
     outputs: Outputs,
     warnings: Limiter,
-    /// The caller of [`super::Gossip::leave`].
-    leaver: Option<oneshot::Sender<()>>,
-    /// The callers of [`super::Gossip::wait_for_delivery`].
-    delivery_waiters: Vec<oneshot::Sender<()>>,
-    /// The callers of [`super::Gossip::wait_for_feedback`].
-    feedback_waiters: Vec<oneshot::Sender<JoinReport>>,
+    waiters: Waiters,
     has_left: bool,
 }
 
-impl Loop {
+impl EventLoop {
     async fn run(mut self) {
         trace!("started: gossip");
         self.run_effects();
@@ -219,67 +273,89 @@ impl Loop {
             let event = self.next_event().await;
             let began = Instant::now();
             self.core.set_wall_clock(began, SystemTime::now());
-            match event {
-                Event::Wake => {}
-                Event::Command(Command::Input(input)) => self.decide(input),
-                Event::Command(Command::Documents(topic, documents)) => {
-                    let index = documents.index;
-                    self.documents.send_modify(|all| drop(all.insert(topic, documents)));
-                    self.decide(Input::Index(topic, index));
-                }
-                Event::Command(Command::WaitForFeedback(done)) => self.feedback_waiters.push(done),
-                Event::Command(Command::Rekey(done)) => {
-                    self.decide(Input::Credentials(self.credentials.get()));
-                    let _ = done.send(());
-                }
-                Event::Command(Command::WaitForDelivery(done)) => self.wait_for_delivery(done),
-                Event::Command(Command::Sockets(done)) => drop(done.send(self.copy_sockets())),
-                Event::Command(Command::Pause(done, resumed)) => {
-                    self.is_listening.send_replace(false);
-                    let _ = done.send(());
-                    if resumed.await.is_err() {
-                        return;
-                    }
-                    self.is_listening.send_replace(true);
-                }
-                Event::Command(Command::Leave(done)) => {
-                    self.leaver = Some(done);
-                    self.decide(Input::Leave);
-                }
-                Event::AppsSent(to) => drop(self.sending_apps.remove(&to)),
-                Event::Contacted { addr, outcome, version } => {
-                    self.warn("contact", began, || format!("cannot join through seed {addr}: {outcome}"));
-                    self.decide(Input::Contacted { addr, outcome, version });
-                }
-                Event::Received(Received::Hello(ip, name, version)) => {
-                    self.decide(Input::AskedOverTcp(ip, name, version));
-                }
-                Event::Received(Received::Apps(bytes)) => {
-                    self.outputs.counters.offers_pulled.inc();
-                    self.decide(Input::Apps(&bytes));
-                }
-                Event::RemovalsChanged => self.decide(Input::Removals(self.removals.get())),
-                Event::HandlesDropped => return,
+            if self.handle_event(began, event).await.is_break() {
+                return;
             }
             self.read_datagrams();
             if self.core.next_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
-                self.decide(Input::Wake);
+                self.feed_core(Input::Wake);
             }
             self.report_feedback();
-            if began.elapsed() > SLOW_TURN {
+
+            if began.elapsed() > SLOW_ITERATION {
                 let milliseconds = began.elapsed().as_millis();
                 self.warn("slow", began, || {
                     format!("the gossip was blocked for {milliseconds} ms: other nodes may suspect this one")
                 });
             }
         }
-        // The leave messages are sent, so the thread can end.
-        self.leaver.take().map(|done| done.send(()));
+
+        if let Some(done) = self.waiters.leave.take() {
+            let _ = done.send(());
+        }
     }
 
-    fn copy_sockets(&self) -> std::io::Result<Vec<PassedSocket>> {
-        let tcp = self.tcp.iter().map(|tcp| PassedSocket::copy(tcp, false));
-        std::iter::once(PassedSocket::copy(&self.udp, false)).chain(tcp).collect()
+    /// Handles one event. Returns `Break` if the gossip must stop at once, without leaving the cluster.
+    async fn handle_event(&mut self, now: Instant, event: Event) -> ControlFlow<()> {
+        match event {
+            Event::Wake => {}
+            Event::Command(command) => return self.handle_command(command).await,
+            Event::AppsSent(to) => {
+                self.requests.sending_apps.remove(&to);
+            }
+            Event::SeedDiagnosed { addr, outcome, version } => {
+                self.warn("contact", now, || format!("cannot join through seed {addr}: {outcome}"));
+                self.feed_core(Input::SeedDiagnosed { addr, outcome, version });
+            }
+            Event::Received(Received::Hello(ip, name, version)) => {
+                self.feed_core(Input::ProbedOverTcp(ip, name, version));
+            }
+            Event::Received(Received::Apps(bytes)) => {
+                self.outputs.counters.offers_pulled.inc();
+                self.feed_core(Input::Apps(&bytes));
+            }
+            Event::RemovalsChanged => self.feed_core(Input::Removals(self.access.removals.get())),
+            Event::HandlesDropped => return ControlFlow::Break(()),
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Handles a call of a method of [`super::Gossip`]. Returns `Break` if another process has taken over during a
+    /// pause.
+    async fn handle_command(&mut self, command: Command) -> ControlFlow<()> {
+        match command {
+            Command::Input(input) => self.feed_core(input),
+            Command::Documents(topic, documents) => {
+                let index = documents.index;
+                self.documents.send_modify(|by_topic| {
+                    by_topic.insert(topic, documents);
+                });
+                self.feed_core(Input::Index(topic, index));
+            }
+            Command::WaitForFeedback(done) => self.waiters.feedback.push(done),
+            Command::WaitForDelivery(done) => self.wait_for_delivery(done),
+            Command::Rekey(done) => {
+                self.feed_core(Input::Credentials(self.access.credentials.get()));
+                let _ = done.send(());
+            }
+            Command::Sockets(done) => {
+                let _ = done.send(self.sockets.duplicate());
+            }
+            Command::Pause { paused, resumed } => {
+                self.sockets.is_listening.send_replace(false);
+                let _ = paused.send(());
+
+                if resumed.await.is_err() {
+                    return ControlFlow::Break(());
+                }
+                self.sockets.is_listening.send_replace(true);
+            }
+            Command::Leave(done) => {
+                self.waiters.leave = Some(done);
+                self.feed_core(Input::Leave);
+            }
+        }
+        ControlFlow::Continue(())
     }
 
     async fn next_event(&mut self) -> Event {
@@ -287,16 +363,16 @@ impl Loop {
         tokio::select! {
             biased;
             command = self.commands.recv() => command.map_or(Event::HandlesDropped, Event::Command),
-            Some(event) = self.results.recv() => event,
+            Some(event) = self.requests.results.recv() => event,
             Some(received) = self.received.recv() => Event::Received(received),
-            Ok(()) = self.removals.changed() => Event::RemovalsChanged,
-            _ = self.udp.readable() => Event::Wake,
+            Ok(()) = self.access.removals.changed() => Event::RemovalsChanged,
+            _ = self.sockets.udp.readable() => Event::Wake,
             () = sleep_until(deadline) => Event::Wake,
         }
     }
 
     /// Passes an event to the core, counts it if the core drops it, and carries out the effects.
-    fn decide(&mut self, input: Input<'_>) {
+    fn feed_core(&mut self, input: Input<'_>) {
         let counters = &self.outputs.counters;
         match self.core.handle(Instant::now(), input) {
             Ok(()) => {}
@@ -312,34 +388,34 @@ impl Loop {
             match effect {
                 Effect::Send { to, seal, message } => self.send(to, seal, &message),
                 Effect::Keys(keyring) => self.cipher.rekey(keyring),
-                Effect::KeyReport(report) => drop(self.outputs.keys.send_replace(report)),
+                Effect::NewSession => self.cipher.begin_sessions(),
                 Effect::SendApps { to, apps } => self.send_apps(to, apps),
                 Effect::DiagnoseSeed(addr) => self.diagnose_seed(addr),
-                Effect::Roster(roster) => drop(self.outputs.roster.send_replace(roster)),
-                Effect::Indexes(indexes) => drop(self.outputs.indexes.send_replace(indexes)),
+
+                Effect::Roster(roster) => {
+                    self.outputs.roster.send_replace(roster);
+                }
+                Effect::KeyReport(report) => {
+                    self.outputs.keys.send_replace(report);
+                }
+                Effect::Indexes(indexes) => {
+                    self.outputs.indexes.send_replace(indexes);
+                }
                 Effect::Join(join) => {
-                    /// Problems between this node and others. Lost datagrams cause some of them for a few seconds.
-                    const GOSSIP: Kind =
-                        Kind::new("gossip", Alerting::Local("gossip")).logged_after(Duration::from_secs(15));
                     GOSSIP.set(join.problems.iter().cloned());
                     self.outputs.join.send_replace(join);
                 }
-                Effect::DialSpares(request) => drop(self.outputs.spare_requests.send(request)),
+
+                Effect::DialSpares(request) => {
+                    let _ = self.outputs.spare_requests.send(request);
+                }
                 Effect::RecordDelivered => {
-                    for waiter in self.delivery_waiters.drain(..) {
+                    for waiter in self.waiters.delivery.drain(..) {
                         let _ = waiter.send(());
                     }
                 }
-                Effect::NewSession => self.cipher.begin_sessions(),
                 Effect::Renewed => self.outputs.counters.renewals.inc(),
-                Effect::AddressConflict(addr) => {
-                    self.warn("address conflict", Instant::now(), || {
-                        format!(
-                            "another node seems to use the address {addr} too, or this node's backend key: other members see one node that keeps \
-                             restarting. Give each node its own address (node.bind, node.advertise), or stop one of them"
-                        )
-                    });
-                }
+                Effect::AddressConflict(addr) => self.warn_of_address_conflict(addr),
                 Effect::Left => self.has_left = true,
             }
         }
@@ -354,32 +430,46 @@ impl Loop {
         }
     }
 
-    /// Sends to `done` when all members have confirmed the newest record of this node or did not answer.
+    fn warn_of_address_conflict(&mut self, addr: SocketAddr) {
+        self.warn("address conflict", Instant::now(), || {
+            format!(
+                "another node seems to use the address {addr} too, or this node's backend key: other members see one \
+                 node that keeps restarting. Give each node its own address (node.bind, node.advertise), or stop one \
+                 of them"
+            )
+        });
+    }
+
+    /// Signals `done` once every member has acknowledged the newest record of this node, or has ignored all attempts to
+    /// send it.
     fn wait_for_delivery(&mut self, done: oneshot::Sender<()>) {
-        self.delivery_waiters.retain(|waiter| !waiter.is_closed());
+        self.waiters.delivery.retain(|waiter| !waiter.is_closed());
+
         if self.core.is_record_delivered() {
             let _ = done.send(());
         } else {
-            self.delivery_waiters.push(done);
+            self.waiters.delivery.push(done);
         }
     }
 
     /// Answers the commands that wait for feedback once all balancers have evaluated the newest offer of this node.
     fn report_feedback(&mut self) {
-        self.feedback_waiters.retain(|waiter| !waiter.is_closed());
-        if !self.feedback_waiters.is_empty() && self.core.is_offer_judged() {
+        self.waiters.feedback.retain(|waiter| !waiter.is_closed());
+
+        if !self.waiters.feedback.is_empty() && self.core.is_offer_evaluated() {
             let report = self.core.join_report();
-            for waiter in self.feedback_waiters.drain(..) {
+            for waiter in self.waiters.feedback.drain(..) {
                 let _ = waiter.send(report.clone());
             }
         }
     }
 
     fn read_datagrams(&mut self) {
-        // One byte more than the largest accepted datagram, so that a longer one can be detected.
-        let mut buffer = [0; 1501];
+        // The buffer has one byte more than the largest accepted datagram, so that a longer one can be detected.
+        let mut buffer = [0; RECEIVED_BYTES_MAX + 1];
+
         for _ in 0..DATAGRAMS_PER_ITERATION {
-            match self.udp.try_recv_from(&mut buffer) {
+            match self.sockets.udp.try_recv_from(&mut buffer) {
                 Ok((length, from)) => self.open(from, &mut buffer[..length]),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
                 // Such an error concerns an earlier datagram that this node sent, not the socket.
@@ -391,22 +481,22 @@ impl Loop {
     fn open(&mut self, from: SocketAddr, envelope: &mut [u8]) {
         let counters = Arc::clone(&self.outputs.counters);
         counters.datagrams_received.inc();
-        if envelope.len() > 1500 {
+        if envelope.len() > RECEIVED_BYTES_MAX {
             counters.dropped_malformed.inc();
             return;
         }
         let key_byte = envelope.get(1).copied().unwrap_or_default();
         match self.cipher.open(envelope) {
-            Ok(Opened { sender, message }) => self.decide(Input::Message { from, sender, bytes: message }),
+            Ok(Opened { sender, message }) => self.feed_core(Input::Message { from, sender, bytes: message }),
             Err(OpenError::NotForThisNode) => counters.dropped_unknown_key.inc(),
             Err(OpenError::NoClusterKey) => {
                 counters.dropped_unknown_key.inc();
-                self.decide(Input::Undecryptable(from));
+                self.feed_core(Input::Undecryptable(from));
             }
             Err(OpenError::Malformed) => {
                 counters.dropped_malformed.inc();
                 if seal::may_be_newer(envelope) {
-                    self.decide(Input::NewerEnvelope(from));
+                    self.feed_core(Input::NewerEnvelope(from));
                 }
             }
             Err(OpenError::Replayed) => counters.dropped_replayed.inc(),
@@ -440,11 +530,12 @@ impl Loop {
         // A backend has no mesh key until a balancer has admitted it.
         let Some(envelope) = self.cipher.seal(seal, message) else { return };
         let to = match to.ip() {
-            IpAddr::V4(ip) if self.is_ipv6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
+            IpAddr::V4(ip) if self.sockets.is_ipv6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
             _ => to,
         };
-        // The protocol handles lost datagrams, and one that cannot be sent counts as lost.
-        if let Err(error) = self.udp.try_send_to(&envelope, to) {
+
+        // Do not retry a failed send: the protocol already handles lost datagrams.
+        if let Err(error) = self.sockets.udp.try_send_to(&envelope, to) {
             debug!("gossip: send to {to}: {error}");
             return;
         }
@@ -453,13 +544,15 @@ impl Loop {
     }
 
     fn send_apps(&mut self, to: SocketAddr, apps: Arc<[u8]>) {
-        if !self.sending_apps.insert(to) {
+        if !self.requests.sending_apps.insert(to) {
             return;
         }
-        let (credentials, results) = (self.credentials.get(), self.results_tx.clone());
+
+        let credentials = self.access.credentials.get();
+        let results = self.requests.results_tx.clone();
         let counters = Arc::clone(&self.outputs.counters);
         tokio::spawn(async move {
-            if let Err(error) = stream::ask(to, &credentials, Request::Apps(&apps)).await {
+            if let Err(error) = stream::send_request(to, &credentials, Request::Apps(&apps)).await {
                 debug!("gossip: cannot send the offer to {to}: {error}");
                 counters.offer_pulls_failed.inc();
             }
@@ -468,11 +561,12 @@ impl Loop {
     }
 
     fn diagnose_seed(&self, addr: SocketAddr) {
-        let (credentials, results) = (self.credentials.get(), self.results_tx.clone());
+        let credentials = self.access.credentials.get();
+        let results = self.requests.results_tx.clone();
         let cluster = self.outputs.roster.get().cluster.clone();
         tokio::spawn(async move {
             let (outcome, version) = stream::diagnose_seed(addr, &credentials, &cluster).await;
-            let _ = results.send(Event::Contacted { addr, outcome, version }).await;
+            let _ = results.send(Event::SeedDiagnosed { addr, outcome, version }).await;
         });
     }
 }

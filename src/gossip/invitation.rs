@@ -112,7 +112,7 @@ impl Invitation {
         let secret = Ticket::Reusable(name.clone(), rights.clone()).secret(&cluster, key);
         let invitation = Self { kind: InvitationKind::Reusable { cluster, seeds, name, rights }, secret };
         if invitation.to_string().len() > TEXT_BYTES_MAX {
-            return Err("the seeds are too long for an invitation: name fewer with --seed".to_owned());
+            return Err("the seeds are too long for an invitation: list fewer with --seed".to_owned());
         }
         Ok(invitation)
     }
@@ -190,10 +190,18 @@ impl FromStr for Invitation {
             "this is not an invitation, which begins with scrimp1-: run `scrimp invite` on a balancer and copy its \
              output",
         )?;
-        let bytes = Some(encoded).filter(|encoded| encoded.len() <= TEXT_BYTES_MAX).ok_or(DAMAGED)?;
-        let bytes = BASE64_URL_SAFE_NO_PAD.decode(bytes).map_err(|_| DAMAGED)?;
+        if encoded.len() > TEXT_BYTES_MAX {
+            return Err(DAMAGED);
+        }
+
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(encoded).map_err(|_| DAMAGED)?;
         let (content, sum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(DAMAGED)?;
-        if *sum == checksum(content) { decode(content).ok_or(NEWER) } else { Err(DAMAGED) }
+        if *sum != checksum(content) {
+            return Err(DAMAGED);
+        }
+
+        // Content with a valid checksum is intact. If it cannot be decoded, a newer version has written it.
+        decode(content).ok_or(NEWER)
     }
 }
 

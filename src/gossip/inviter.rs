@@ -10,7 +10,6 @@ use std::time::{Instant, SystemTime};
 use parking_lot::{Mutex, MutexGuard};
 use scrimp_model::invitation::Terms;
 use scrimp_model::member::{Member, Role, Roster};
-use scrimp_model::pass::{Credentials, Removals};
 use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::InvitationReport;
 use scrimp_report::problem::{Alerting, Kind, board};
@@ -18,6 +17,7 @@ use scrimp_sys::watch::Watched as _;
 use tokio::sync::watch;
 use tracing::info;
 
+use crate::Access;
 use crate::invitation::Invitation;
 use crate::invitation::issuer::{Admitted, Facts, Issuer};
 use crate::invitation::wire::Request;
@@ -30,8 +30,7 @@ const REFUSED: Kind = Kind::new("refused-invitation", Alerting::Never);
 /// Creates, lists, revokes and answers the invitations of a balancer. Any thread can use it.
 pub struct Inviter {
     issuer: Mutex<Issuer>,
-    credentials: watch::Receiver<Arc<Credentials>>,
-    removals: watch::Receiver<Arc<Removals>>,
+    access: Access,
     knows_removals: AtomicBool,
     roster: watch::Receiver<Arc<Roster>>,
     handout: watch::Sender<Arc<Handout>>,
@@ -47,16 +46,10 @@ pub struct Handout {
 }
 
 impl Inviter {
-    pub(crate) fn new(
-        credentials: watch::Receiver<Arc<Credentials>>,
-        removals: watch::Receiver<Arc<Removals>>,
-        roster: watch::Receiver<Arc<Roster>>,
-    ) -> Self {
-        let issuer = Mutex::new(Issuer::new(Instant::now()));
+    pub(crate) fn new(access: Access, roster: watch::Receiver<Arc<Roster>>) -> Self {
         Self {
-            issuer,
-            credentials,
-            removals,
+            issuer: Mutex::new(Issuer::new(Instant::now())),
+            access,
             knows_removals: AtomicBool::new(false),
             roster,
             handout: watch::Sender::default(),
@@ -114,21 +107,24 @@ impl Inviter {
     }
 
     /// Returns the response to the request of a new machine, or `None` if the request is invalid.
-    pub(crate) fn answer(&self, request: &[u8], from: IpAddr) -> Option<Vec<u8>> {
+    pub(crate) fn respond(&self, request: &[u8], from: IpAddr) -> Option<Vec<u8>> {
         let request = Request::decode(request)?;
-        let answer = self.with_facts(&[], |facts| self.lock().answer(&request, from, facts))?;
+        let outcome = self.with_facts(&[], |facts| self.lock().respond(&request, from, facts))?;
         self.update();
-        if let Some(Admitted { invitation, role, name }) = answer.admitted {
+
+        if let Some(Admitted { invitation, role, name }) = outcome.admitted {
             let key = if role == Role::Balancer { "the cluster key" } else { "a key of its own" };
             info!("{from} has used invitation {invitation}: it is the {} {name}, and has {key} now", role.as_str());
         }
-        Some(answer.response)
+        Some(outcome.response)
     }
 
     fn with_facts<T>(&self, local: &[IpAddr], decide: impl FnOnce(&Facts<'_>) -> T) -> T {
         // The removals are complete before the flag is set, so this order misses none.
         let knows_removals = self.knows_removals.load(Ordering::Acquire);
-        let (roster, removals, handout) = (self.roster.get(), self.removals.get(), self.handout.get());
+        let roster = self.roster.get();
+        let removals = self.access.removals.get();
+        let handout = self.handout.get();
         let addresses = own_addresses(&roster, local);
         decide(&Facts {
             now: Instant::now(),
@@ -144,7 +140,7 @@ impl Inviter {
     /// Locks the issuer, and gives it the present keys.
     fn lock(&self) -> MutexGuard<'_, Issuer> {
         let mut issuer = self.issuer.lock();
-        for id in issuer.set_keys(&self.credentials.get().cluster_keys, Instant::now()) {
+        for id in issuer.set_keys(&self.access.credentials.get().cluster_keys, Instant::now()) {
             info!("invitation {id} was revoked because a cluster key was added or removed");
         }
         issuer

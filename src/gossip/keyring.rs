@@ -48,8 +48,8 @@ pub(crate) enum Sender {
 }
 
 impl Sender {
-    /// Returns the key for an answer.
-    pub(crate) fn answer(self) -> Seal {
+    /// Returns the key with which to seal a reply to this sender.
+    pub(crate) fn reply_seal(self) -> Seal {
         match self {
             Self::Holder(key) => Seal::Cluster(key),
             Self::Invited(pass, key) => Seal::ToBackend(pass, key),
@@ -142,7 +142,7 @@ impl Keyring {
     pub(crate) fn accepts(&self, sender: Sender, secret: &[u8; 32]) -> bool {
         match sender {
             Sender::Mesh => self.mesh.contains(&MeshKey(*secret)),
-            _ => self.secret(sender.answer()).as_ref() == Some(secret),
+            _ => self.secret(sender.reply_seal()).as_ref() == Some(secret),
         }
     }
 }

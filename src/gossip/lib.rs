@@ -136,6 +136,13 @@ pub struct Gossip {
     commands: mpsc::Sender<Command>,
 }
 
+/// This node's current credentials and the removed backends. Together they decide which nodes it accepts.
+#[derive(Debug, Clone)]
+struct Access {
+    credentials: watch::Receiver<Arc<Credentials>>,
+    removals: watch::Receiver<Arc<Removals>>,
+}
+
 /// A call of a method of [`Gossip`], sent to the gossip thread. If the channel is full, the caller waits.
 #[derive(Debug)]
 enum Command {
@@ -145,7 +152,12 @@ enum Command {
     Rekey(oneshot::Sender<()>),
     WaitForDelivery(oneshot::Sender<()>),
     Sockets(oneshot::Sender<std::io::Result<Vec<PassedSocket>>>),
-    Pause(oneshot::Sender<()>, oneshot::Receiver<()>),
+    /// Confirms on `paused` that the gossip is paused, and waits for `resumed`. If its sender is dropped, the gossip
+    /// stops.
+    Pause {
+        paused: oneshot::Sender<()>,
+        resumed: oneshot::Receiver<()>,
+    },
     Leave(oneshot::Sender<()>),
 }
 
@@ -162,12 +174,14 @@ impl Pause {
 
 impl Drop for Pause {
     fn drop(&mut self) {
-        self.0.take().map(|resume| resume.send(()));
+        if let Some(resume) = self.0.take() {
+            let _ = resume.send(());
+        }
     }
 }
 
-/// Tells the user how the backend with this pass gets a new key.
-fn renewal_remedy(pass: &Pass) -> String {
+/// Returns a hint for the user on how the backend with this pass gets a new key.
+fn renewal_hint(pass: &Pass) -> String {
     let name = &pass.node.name;
     format!(
         "run `scrimp invite --renew {name}` on a balancer, and paste the invitation into `scrimp join --renew` here"
@@ -176,6 +190,15 @@ fn renewal_remedy(pass: &Pass) -> String {
 
 /// Capacity of the channel for commands. The gossip thread handles each one within microseconds.
 const COMMANDS_MAX: usize = 64;
+
+/// How many ports the system may choose, for port 0, until one is free for both UDP and TCP.
+const ANY_PORT_ATTEMPTS: u32 = 16;
+
+/// Maximum time for which [`Gossip::leave`] waits.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Requested size of the UDP socket's receive buffer. It holds a burst of datagrams while the thread waits for the CPU.
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
 impl Bound {
     /// Binds the UDP socket, and on a balancer the TCP socket to the same port.
@@ -199,12 +222,17 @@ impl Bound {
         let _ = aws_lc_rs::rand::fill(&mut [0]);
         let config = Config { bind: without_missing_ipv6(config.bind), ..config };
         let is_any_port = config.bind.port() == 0;
-        // A port that is free for UDP may be in use for TCP. Then try again with the next port that the system chooses.
-        for _ in 0..if is_any_port { 16 } else { 1 } {
+        let attempts = if is_any_port { ANY_PORT_ATTEMPTS } else { 1 };
+
+        for _ in 0..attempts {
             let udp = bind_udp(config.bind).map_err(|error| bind_error("UDP", config.bind, &error))?;
             let address = udp.local_addr()?;
-            match (config.role == Role::Balancer).then(|| bind_tcp(address)).transpose() {
-                Ok(tcp) => return Ok(Self { config, udp, tcp, address }),
+            if config.role != Role::Balancer {
+                return Ok(Self { config, udp, tcp: None, address });
+            }
+
+            match bind_tcp(address) {
+                Ok(tcp) => return Ok(Self { config, udp, tcp: Some(tcp), address }),
                 Err(error) if !is_any_port => return Err(bind_error("TCP", address, &error)),
                 Err(_) => {}
             }
@@ -230,9 +258,11 @@ impl Bound {
         let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
         let outputs = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
         let self_issued = || Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
-        let credentials = self.config.invited.clone().unwrap_or_else(self_issued);
-        let (credentials, removals) = (watch::Sender::new(Arc::new(credentials)), watch::Sender::default());
-        let inviter = Arc::new(Inviter::new(credentials.subscribe(), removals.subscribe(), outputs.roster.subscribe()));
+        let credentials = watch::Sender::new(Arc::new(self.config.invited.clone().unwrap_or_else(self_issued)));
+        let removals = watch::Sender::default();
+        let access = Access { credentials: credentials.subscribe(), removals: removals.subscribe() };
+        let inviter = Arc::new(Inviter::new(access.clone(), outputs.roster.subscribe()));
+
         let gossip = Gossip {
             id,
             roster: outputs.roster.subscribe(),
@@ -254,8 +284,7 @@ impl Bound {
             advertise,
             commands: commands_rx,
             outputs,
-            credentials: gossip.credentials.subscribe(),
-            removals: gossip.removals.subscribe(),
+            access,
             tunnels: Arc::clone(&gossip.tunnels),
             inviter: Arc::clone(&gossip.inviter),
         };
@@ -327,11 +356,13 @@ impl Gossip {
     pub async fn rekey(&self, credentials: Credentials) -> anyhow::Result<()> {
         let keys = &credentials.cluster_keys;
         anyhow::ensure!(keys.len() <= KEYS_MAX, "{} cluster keys, but at most {KEYS_MAX} are allowed", keys.len());
-        match (self.has_keys, *keys == [ClusterKey::PUBLIC]) {
-            (true, true) => anyhow::bail!("a node that runs with a cluster key needs a restart to run without one"),
-            (false, false) => anyhow::bail!("a node that runs without a cluster key needs a restart to use one"),
-            (false, true) => return Ok(()),
-            (true, false) => {}
+
+        let will_have_keys = *keys != [ClusterKey::PUBLIC];
+        match (self.has_keys, will_have_keys) {
+            (true, false) => anyhow::bail!("a node that runs with a cluster key needs a restart to run without one"),
+            (false, true) => anyhow::bail!("a node that runs without a cluster key needs a restart to use one"),
+            (false, false) => return Ok(()),
+            (true, true) => {}
         }
         self.credentials.send_replace(Arc::new(credentials));
         let (done, finished) = oneshot::channel();
@@ -402,7 +433,7 @@ impl Gossip {
     pub async fn pause(&self) -> Pause {
         let (resume, resumed) = oneshot::channel();
         let (done, paused) = oneshot::channel();
-        self.command(Command::Pause(done, resumed)).await;
+        self.command(Command::Pause { paused: done, resumed }).await;
         let _ = paused.await;
         Pause(Some(resume))
     }
@@ -411,7 +442,7 @@ impl Gossip {
     pub async fn leave(&self) {
         let (done, finished) = oneshot::channel();
         self.command(Command::Leave(done)).await;
-        let _ = tokio::time::timeout(Duration::from_secs(2), finished).await;
+        let _ = tokio::time::timeout(LEAVE_TIMEOUT, finished).await;
     }
 
     /// Returns a future that completes when the gossip has stopped: after [`Gossip::leave`], or because it failed.
@@ -455,9 +486,8 @@ fn bind_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // A large buffer holds a burst of datagrams while the thread waits for the CPU. The gossip also works with a
-    // smaller one.
-    let _ = socket.set_recv_buffer_size(1 << 20);
+    // Ignore a failure: the gossip also works with the default buffer size.
+    let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
     socket.set_nonblocking(true)?;
     socket.bind(&SockAddr::from(address))?;
     Ok(socket.into())
@@ -488,7 +518,7 @@ fn bind_tcp(address: SocketAddr) -> std::io::Result<TcpListener> {
 
 /// Explains why a socket cannot be bound, and what to do.
 fn bind_error(kind: &str, address: SocketAddr, error: &std::io::Error) -> anyhow::Error {
-    let remedy = match error.kind() {
+    let hint = match error.kind() {
         std::io::ErrorKind::AddrInUse => {
             "is another scrimp running here? Stop it, or set node.bind (--bind) to a free port"
         }
@@ -498,5 +528,5 @@ fn bind_error(kind: &str, address: SocketAddr, error: &std::io::Error) -> anyhow
         }
         _ => "set node.bind (--bind) to another address or port",
     };
-    anyhow::anyhow!("cannot listen for gossip at {kind} {address}: {error}: {remedy}")
+    anyhow::anyhow!("cannot listen for gossip at {kind} {address}: {error}: {hint}")
 }

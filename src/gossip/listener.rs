@@ -32,28 +32,50 @@ pub(super) const BACKLOG: i32 = 1024;
 /// Maximum segment size (MSS) of all connections, in both directions. With its headers, a packet stays below IPv6's
 /// minimum MTU of 1,280 bytes. Path MTU discovery fails where a router drops larger packets and sends no ICMP.
 pub(super) const SEGMENT_BYTES_MAX: u32 = 1200;
-/// Maximum number of slots for members, and the part of the file descriptor limit that they may take.
-const MEMBER_SLOTS: (u64, u64) = (1024, 8);
-/// Maximum number of slots for strangers, and the part of the file descriptor limit that they may take.
-const STRANGER_SLOTS: (u64, u64) = (128, 32);
-/// Pause between two TLS handshakes with strangers. One takes about 0.4 ms of processor time.
-const STRANGER_PAUSE: Duration = Duration::from_millis(2);
+
+/// The limit on connections from the addresses of members.
+const MEMBER_SLOTS: SlotLimit = SlotLimit { max: 1024, descriptor_divisor: 8 };
+
+/// The limit on connections from unknown addresses.
+const UNKNOWN_SLOTS: SlotLimit = SlotLimit { max: 128, descriptor_divisor: 32 };
+
+/// Delay between two TLS handshakes with unknown addresses. One takes about 0.4 ms of CPU time.
+const UNKNOWN_HANDSHAKE_INTERVAL: Duration = Duration::from_millis(2);
+
 /// Timeout for a client to send its first byte. It allows for three retransmissions.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for the rest: the handshake, the request and the response.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after `accept` has failed, probably because no file descriptor is free.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Starts the thread. It accepts connections while `is_open` is true, and ends when that loses its sender. The returned
-/// future completes when the thread has ended.
+/// Timeout for everything after a client's first byte: the handshake, the request and the response.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Delay after `accept` has failed, probably because no file descriptor is free.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// A limit on the number of open connections of one kind.
+#[derive(Clone, Copy)]
+struct SlotLimit {
+    max: u64,
+    /// The connections may take at most the file descriptor limit divided by this number.
+    descriptor_divisor: u64,
+}
+
+impl SlotLimit {
+    /// Returns the number of slots. Reads the file descriptor limit each time, because the proxy raises it when it
+    /// starts.
+    fn count(self) -> usize {
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        (descriptors / self.descriptor_divisor).clamp(1, self.max) as usize
+    }
+}
+
+/// Starts the listener's thread. It accepts connections while `is_open` is true, and exits when the sender of `is_open`
+/// is dropped. The returned future completes when the thread has exited.
 pub(super) fn start(
     socket: std::net::TcpListener,
     server: Server,
     roster: watch::Receiver<Arc<Roster>>,
     is_open: watch::Receiver<bool>,
 ) -> io::Result<impl Future<Output = ()>> {
-    let (running, ended) = oneshot::channel::<()>();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let socket = {
         let _context = runtime.enter();
@@ -61,18 +83,24 @@ pub(super) fn start(
     };
     let listener = Listener {
         server,
-        known: KnownAddresses { roster, proven: HashMap::new(), all: HashSet::new() },
-        members: FairTable::default(),
-        strangers: FairTable::default(),
-        turn: Arc::default(),
+        known: KnownAddresses { roster, proven: HashMap::new(), networks: HashSet::new() },
+        member_slots: FairTable::default(),
+        unknown_slots: FairTable::default(),
+        handshake_queue: Arc::default(),
         tasks: JoinSet::new(),
     };
+
+    // The thread holds `running`, so that `stopped` completes when it exits or panics.
+    let (running, stopped) = oneshot::channel::<()>();
     std::thread::Builder::new().name("listener".to_owned()).spawn(move || {
         let _running = running;
         runtime.spawn(heartbeat::beat());
         runtime.block_on(listener.run(socket, is_open));
     })?;
-    Ok(async move { drop(ended.await) })
+
+    Ok(async move {
+        let _ = stopped.await;
+    })
 }
 
 /// The addresses from which members connect, as networks.
@@ -81,7 +109,7 @@ struct KnownAddresses {
     /// Where the last valid handshake of each member came from. A NAT may use another address for TCP than for UDP.
     proven: HashMap<NodeName, IpAddr>,
     /// The proven addresses and those in the roster.
-    all: HashSet<IpAddr>,
+    networks: HashSet<IpAddr>,
 }
 
 impl KnownAddresses {
@@ -89,7 +117,7 @@ impl KnownAddresses {
         if self.roster.has_changed().unwrap_or_default() {
             self.update();
         }
-        self.all.contains(&network)
+        self.networks.contains(&network)
     }
 
     fn prove(&mut self, node: NodeName, network: IpAddr) {
@@ -103,7 +131,9 @@ impl KnownAddresses {
         let active = || roster.members.iter().filter(|member| member.state.is_active());
         let names: HashSet<&NodeName> = active().filter_map(|member| member.name.as_ref()).collect();
         self.proven.retain(|name, _| names.contains(name));
-        self.all = active().map(|member| network(member.address.ip())).chain(self.proven.values().copied()).collect();
+
+        self.networks =
+            active().map(|member| network(member.address.ip())).chain(self.proven.values().copied()).collect();
     }
 }
 
@@ -120,10 +150,10 @@ struct Outcome {
 struct Listener {
     server: Server,
     known: KnownAddresses,
-    members: FairTable<IpAddr, AbortHandle>,
-    strangers: FairTable<IpAddr, AbortHandle>,
-    /// The queue in which strangers wait for their handshakes.
-    turn: Arc<Mutex<()>>,
+    member_slots: FairTable<IpAddr, AbortHandle>,
+    unknown_slots: FairTable<IpAddr, AbortHandle>,
+    /// Connections from unknown addresses take this lock in turn before their TLS handshakes, which limits their rate.
+    handshake_queue: Arc<Mutex<()>>,
     tasks: JoinSet<Outcome>,
 }
 
@@ -135,7 +165,12 @@ impl Listener {
             tokio::select! {
                 biased;
                 changed = is_open.changed() => if changed.is_err() { return },
-                Some(ended) = self.tasks.join_next() => ended.into_iter().for_each(|outcome| self.finish(outcome)),
+                Some(finished) = self.tasks.join_next() => {
+                    // An aborted task has no outcome. Its slot was freed when it was evicted.
+                    if let Ok(outcome) = finished {
+                        self.finish(outcome);
+                    }
+                }
                 accepted = socket.accept(), if accepts => match accepted {
                     Ok((stream, from)) => {
                         self.admit(stream, from.ip().to_canonical());
@@ -144,7 +179,7 @@ impl Listener {
                     }
                     Err(error) => {
                         debug!("gossip: accept: {error}");
-                        sleep(ACCEPT_PAUSE).await;
+                        sleep(ACCEPT_BACKOFF).await;
                     }
                 },
             }
@@ -153,15 +188,17 @@ impl Listener {
 
     /// Starts the task of a new connection, and evicts another one if there is no free slot.
     fn admit(&mut self, stream: TcpStream, from: IpAddr) {
-        let (network, server) = (network(from), self.server.clone());
+        let network = network(from);
         let is_member = self.known.contains(network);
-        let (slots, limit, turn) = if is_member {
-            (&mut self.members, MEMBER_SLOTS, None)
+        let (slots, limit, queue) = if is_member {
+            (&mut self.member_slots, MEMBER_SLOTS, None)
         } else {
-            (&mut self.strangers, STRANGER_SLOTS, Some(Arc::clone(&self.turn)))
+            (&mut self.unknown_slots, UNKNOWN_SLOTS, Some(Arc::clone(&self.handshake_queue)))
         };
+
+        let server = self.server.clone();
         let task = |slot| async move {
-            let node = answer(&server, stream, from, turn).await.unwrap_or_else(|error| {
+            let node = serve(&server, stream, from, queue).await.unwrap_or_else(|error| {
                 debug!("gossip: refused a connection from {from}: {error}");
                 server.counters.connections_refused.inc();
                 None
@@ -169,42 +206,43 @@ impl Listener {
             Outcome { network, is_member, slot, node }
         };
         slots.insert_with(network, |slot| self.tasks.spawn(task(slot)));
-        if let Some(evicted) = slots.evict_above(slot_count(limit)) {
+
+        if let Some(evicted) = slots.evict_above(limit.count()) {
             evicted.abort();
             self.server.counters.connections_refused.inc();
         }
     }
 
     fn finish(&mut self, Outcome { network, is_member, slot, node }: Outcome) {
-        let slots = if is_member { &mut self.members } else { &mut self.strangers };
+        let slots = if is_member { &mut self.member_slots } else { &mut self.unknown_slots };
         slots.remove(slot);
-        node.into_iter().for_each(|node| self.known.prove(node, network));
+
+        if let Some(node) = node {
+            self.known.prove(node, network);
+        }
     }
 }
 
-/// Returns the number of slots under the present file descriptor limit, which the proxy raises when it starts.
-fn slot_count((most, part): (u64, u64)) -> usize {
-    let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    (descriptors / part).clamp(1, most) as usize
-}
-
-/// Handles one connection. Returns the name in the client's pass, or `None` for a machine with an invitation.
-async fn answer(
+/// Handles one connection. Returns the name in the client's pass, or `None` for a machine with an invitation. With a
+/// `handshake_queue`, waits for its turn before the TLS handshake.
+async fn serve(
     server: &Server,
     stream: TcpStream,
     from: IpAddr,
-    turn: Option<Arc<Mutex<()>>>,
+    handshake_queue: Option<Arc<Mutex<()>>>,
 ) -> io::Result<Option<NodeName>> {
     let mut first = [0];
     timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await??;
     // The frame of an invitation begins with its length, whose first byte is 0.
     if first != [tls::FIRST_BYTE] {
-        return timeout(ANSWER_TIMEOUT, server.answer_invitation(stream, from)).await?.map(|()| None);
+        return timeout(SERVE_TIMEOUT, server.serve_invitation(stream, from)).await?.map(|()| None);
     }
-    if let Some(turn) = turn {
-        let _turn = turn.lock().await;
-        sleep(STRANGER_PAUSE).await;
+
+    if let Some(queue) = handshake_queue {
+        let _turn = queue.lock().await;
+        sleep(UNKNOWN_HANDSHAKE_INTERVAL).await;
     }
-    // The state of a handshake is large, and a silent client must not cause it.
-    timeout(ANSWER_TIMEOUT, Box::pin(server.answer_member(stream, from))).await?.map(Some)
+
+    // Box the future, so that the large state of a TLS handshake is not allocated for clients that send nothing.
+    timeout(SERVE_TIMEOUT, Box::pin(server.serve_member(stream, from))).await?.map(Some)
 }

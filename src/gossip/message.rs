@@ -21,6 +21,12 @@ pub(crate) struct Stamp {
 /// The length of the longest header, including the byte for the kind of message and a [`Hop`].
 pub(crate) const STAMP_BYTES_MAX: usize = 1 + 8 + 4 + 19 + 4 + 9;
 
+/// The first byte of a [`Hop::To`].
+const HOP_TO: u8 = 0x80;
+
+/// The first byte of a [`Hop::Through`].
+const HOP_THROUGH: u8 = 0x81;
+
 /// Precedes a message that a balancer forwards from one backend to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hop {
@@ -33,8 +39,8 @@ pub(crate) enum Hop {
 /// Puts a hop before an encoded message.
 pub(crate) fn wrap(hop: Hop, message: &[u8]) -> Vec<u8> {
     let (kind, node) = match hop {
-        Hop::To(node) => (0x80, node),
-        Hop::Through(node) => (0x81, node),
+        Hop::To(node) => (HOP_TO, node),
+        Hop::Through(node) => (HOP_THROUGH, node),
     };
     [&[kind][..], &node.0.to_be_bytes(), message].concat()
 }
@@ -42,8 +48,8 @@ pub(crate) fn wrap(hop: Hop, message: &[u8]) -> Vec<u8> {
 /// Splits bytes into a hop and an encoded message. Returns `None` if they do not begin with a hop.
 pub(crate) fn split_hop(mut bytes: &[u8]) -> Option<(Hop, &[u8])> {
     let hop = match bytes.try_get_u8().ok()? {
-        0x80 => Hop::To,
-        0x81 => Hop::Through,
+        HOP_TO => Hop::To,
+        HOP_THROUGH => Hop::Through,
         _ => return None,
     };
     Some((hop(NodeId(bytes.try_get_u64().ok()?)), bytes))
@@ -126,69 +132,81 @@ pub(crate) enum Refusal {
     KeyDeleted,
 }
 
+impl Message<'_> {
+    /// Returns the first byte of the encoded message. [`decode`] has the inverse mapping.
+    fn kind(self) -> u8 {
+        match self {
+            Self::Swim(_) => 0,
+            Self::RecordRequest => 1,
+            Self::Record(_) => 2,
+            Self::RecordAck(_) => 3,
+            Self::EchoRequest(_) => 4,
+            Self::EchoReply(_) => 5,
+            Self::JoinReply => 6,
+            Self::NewerEpoch(_) => 7,
+            Self::ObservedAddress(_) => 8,
+            Self::Feedback(_) => 9,
+            Self::TimeRequest => 10,
+            Self::Time(_) => 11,
+            Self::Index(..) => 12,
+            Self::AppsRequest => 20,
+            Self::SpareRequest(_) => 24,
+            Self::AddressRequest(_) => 32,
+            Self::OtherAddress(..) => 33,
+            Self::ShortSwim(_) => 34,
+            Self::Pass(_) => 48,
+            Self::PassRequest => 49,
+            Self::Refused(Refusal::Removed) => 50,
+            Self::Refused(Refusal::KeyDeleted) => 51,
+            Self::Mesh(_) => 52,
+            Self::MeshAck(_) => 53,
+        }
+    }
+
+    fn put_body(self, bytes: &mut Vec<u8>) {
+        match self {
+            Self::Swim(body)
+            | Self::ShortSwim(body)
+            | Self::Pass(body)
+            | Self::Mesh(body)
+            | Self::Record(body)
+            | Self::Feedback(body) => bytes.put_slice(body),
+            Self::RecordAck(number) | Self::MeshAck(number) | Self::EchoRequest(number) | Self::EchoReply(number) => {
+                bytes.put_u32(number);
+            }
+            Self::SpareRequest(waiting) => bytes.put_u16(waiting),
+            Self::NewerEpoch(number) | Self::Time(number) => bytes.put_u64(number),
+            Self::ObservedAddress(addr) => put_address(bytes, addr),
+            Self::AddressRequest(node) => bytes.put_u64(node.0),
+            Self::OtherAddress(node, addr) => {
+                bytes.put_u64(node.0);
+                put_address(bytes, addr);
+            }
+            Self::Index(topic, digest) => {
+                bytes.put_u8(topic as u8);
+                bytes.put_slice(&digest);
+            }
+            Self::AppsRequest
+            | Self::RecordRequest
+            | Self::PassRequest
+            | Self::Refused(_)
+            | Self::JoinReply
+            | Self::TimeRequest => {}
+        }
+    }
+}
+
 /// Encodes a header and a message.
 pub(crate) fn encode(stamp: &Stamp, message: Message<'_>) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(STAMP_BYTES_MAX + 64);
-    bytes.put_u8(match message {
-        Message::Swim(_) => 0,
-        Message::RecordRequest => 1,
-        Message::Record(_) => 2,
-        Message::RecordAck(_) => 3,
-        Message::EchoRequest(_) => 4,
-        Message::EchoReply(_) => 5,
-        Message::JoinReply => 6,
-        Message::NewerEpoch(_) => 7,
-        Message::ObservedAddress(_) => 8,
-        Message::ShortSwim(_) => 34,
-        Message::AddressRequest(_) => 32,
-        Message::OtherAddress(..) => 33,
-        Message::Feedback(_) => 9,
-        Message::AppsRequest => 20,
-        Message::SpareRequest(_) => 24,
-        Message::TimeRequest => 10,
-        Message::Time(_) => 11,
-        Message::Index(..) => 12,
-        Message::Pass(_) => 48,
-        Message::PassRequest => 49,
-        Message::Refused(Refusal::Removed) => 50,
-        Message::Refused(Refusal::KeyDeleted) => 51,
-        Message::Mesh(_) => 52,
-        Message::MeshAck(_) => 53,
-    });
+
+    bytes.put_u8(message.kind());
     bytes.put_u64(stamp.node.0);
     bytes.put_u32(stamp.to.0);
     put_address(&mut bytes, stamp.addr);
     bytes.put_u32(stamp.version);
-    match message {
-        Message::Swim(body)
-        | Message::Pass(body)
-        | Message::Mesh(body)
-        | Message::Record(body)
-        | Message::Feedback(body) => bytes.put_slice(body),
-        Message::RecordAck(number)
-        | Message::MeshAck(number)
-        | Message::EchoRequest(number)
-        | Message::EchoReply(number) => bytes.put_u32(number),
-        Message::SpareRequest(waiting) => bytes.put_u16(waiting),
-        Message::NewerEpoch(number) | Message::Time(number) => bytes.put_u64(number),
-        Message::ObservedAddress(addr) => put_address(&mut bytes, addr),
-        Message::ShortSwim(packet) => bytes.put_slice(packet),
-        Message::AddressRequest(node) => bytes.put_u64(node.0),
-        Message::OtherAddress(node, addr) => {
-            bytes.put_u64(node.0);
-            put_address(&mut bytes, addr);
-        }
-        Message::Index(topic, digest) => {
-            bytes.put_u8(topic as u8);
-            bytes.put_slice(&digest);
-        }
-        Message::AppsRequest => {}
-        Message::RecordRequest
-        | Message::PassRequest
-        | Message::Refused(_)
-        | Message::JoinReply
-        | Message::TimeRequest => {}
-    }
+
+    message.put_body(&mut bytes);
     bytes
 }
 
@@ -217,15 +235,15 @@ pub(crate) fn decode(bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
         6 => Message::JoinReply,
         7 if bytes.len() >= 8 => Message::NewerEpoch(bytes.get_u64()),
         8 => Message::ObservedAddress(get_address(&mut bytes).ok()?),
-        34 => Message::ShortSwim(bytes),
-        32 if bytes.len() >= 8 => Message::AddressRequest(NodeId(bytes.get_u64())),
-        33 if bytes.len() > 8 => Message::OtherAddress(NodeId(bytes.get_u64()), get_address(&mut bytes).ok()?),
         9 => Message::Feedback(bytes),
-        20 => Message::AppsRequest,
-        24 if bytes.len() >= 2 => Message::SpareRequest(bytes.get_u16()),
         10 => Message::TimeRequest,
         11 if bytes.len() >= 8 => Message::Time(bytes.get_u64()),
         12 => Message::Index(Topic::from_byte(*bytes.first()?)?, *bytes.get(1..)?.first_chunk()?),
+        20 => Message::AppsRequest,
+        24 if bytes.len() >= 2 => Message::SpareRequest(bytes.get_u16()),
+        32 if bytes.len() >= 8 => Message::AddressRequest(NodeId(bytes.get_u64())),
+        33 if bytes.len() > 8 => Message::OtherAddress(NodeId(bytes.get_u64()), get_address(&mut bytes).ok()?),
+        34 => Message::ShortSwim(bytes),
         48 => Message::Pass(bytes),
         49 => Message::PassRequest,
         50 => Message::Refused(Refusal::Removed),

@@ -100,8 +100,16 @@ pub(crate) struct Holder {
 impl Holder {
     /// Describes the node with this keyring. Returns `None` for an invited backend.
     pub(crate) fn of(keyring: &Keyring) -> Option<Self> {
-        let pass = Pass::clone(&keyring.credentials.pass);
-        (!keyring.is_invited()).then(|| Self { pass, keys: keyring.ids().collect() })
+        if keyring.is_invited() {
+            return None;
+        }
+        Some(Self { pass: Pass::clone(&keyring.credentials.pass), keys: keyring.ids().collect() })
+    }
+
+    /// Returns whether a received holder has at most [`KEYS_MAX`] keys, and the default permissions of a self-issued
+    /// pass.
+    fn is_valid(&self) -> bool {
+        self.keys.len() <= KEYS_MAX && self.pass.rights == Rights::default()
     }
 }
 
@@ -175,16 +183,24 @@ impl Record {
     pub(crate) fn encode_outline(&self) -> Vec<u8> {
         let apps = if let Apps::Inline(catalog) = &self.apps { catalog.apps.as_slice() } else { &[] };
         let mut empty = Self { apps: Apps::Outline(Vec::new()), states: Vec::new(), ..self.clone() };
-        empty.deploys.last.iter_mut().for_each(|last| last.reason = None);
-        // Each of the two lengths may take one more byte.
-        let mut bytes = wire::encode(&empty).len() + 2;
-        let all =
-            apps.iter().map(|app| (app.name.clone(), Variant(Some(app.protocol)), app.port, app.listen, app.weight));
-        let fitting = all.zip(self.states.iter().copied()).take_while(|entry| {
-            bytes += wire::encode(entry).len();
-            bytes <= RECORD_BYTES_MAX
-        });
-        let (outline, states) = fitting.unzip();
+        if let Some(last) = &mut empty.deploys.last {
+            last.reason = None;
+        }
+
+        // Reserve 2 bytes: the length prefixes of the outline and of the states may each grow by one byte.
+        let mut size = wire::encode(&empty).len() + 2;
+        let mut outline = Vec::new();
+        let mut states = Vec::new();
+        for (app, state) in apps.iter().zip(self.states.iter().copied()) {
+            let entry = (app.name.clone(), Variant(Some(app.protocol)), app.port, app.listen, app.weight);
+            size += wire::encode(&(&entry, state)).len();
+            if size > RECORD_BYTES_MAX {
+                break;
+            }
+            outline.push(entry);
+            states.push(state);
+        }
+
         wire::encode(&Self { apps: Apps::Outline(outline), states, ..empty })
     }
 
@@ -204,18 +220,17 @@ impl Record {
     /// Decodes a received record. Returns `None` if it is malformed or breaks a limit.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut record: Self = wire::decode(bytes)?;
-        if !record.other_address.is_none_or(crate::codec::can_be_node)
-            || record
-                .holder
-                .as_ref()
-                .is_some_and(|holder| holder.keys.len() > KEYS_MAX || holder.pass.rights != Rights::default())
-            || !record.deploys.is_within_limits()
-        {
+        let is_valid = record.other_address.is_none_or(crate::codec::can_be_node)
+            && record.holder.as_ref().is_none_or(Holder::is_valid)
+            && record.deploys.is_within_limits();
+        if !is_valid {
             return None;
         }
         if let Apps::Inline(catalog) = &mut record.apps {
             check_apps(catalog).ok()?;
-            (catalog.apps.len() == record.states.len()).then_some(())?;
+            if catalog.apps.len() != record.states.len() {
+                return None;
+            }
         }
         Some(record)
     }
@@ -245,8 +260,12 @@ pub(crate) fn decode_apps(bytes: &[u8], digest: &AppsDigest) -> Result<Catalog, 
 
 /// Combines applications with their states. Returns `None` if the lengths differ.
 pub(crate) fn build_offer(Catalog { apps, workers }: &Catalog, states: &[AppState]) -> Option<Arc<Offer>> {
-    let offer = || Offer { apps: apps.iter().cloned().zip(states.iter().copied()).collect(), workers: workers.clone() };
-    (apps.len() == states.len()).then(|| Arc::new(offer()))
+    if apps.len() != states.len() {
+        return None;
+    }
+
+    let apps = apps.iter().cloned().zip(states.iter().copied()).collect();
+    Some(Arc::new(Offer { apps, workers: workers.clone() }))
 }
 
 /// Checks received applications. They must be in the order of [`Offer`], because states refer to them by position.
@@ -333,7 +352,9 @@ mod tests {
         record.name = name(0).parse().unwrap();
         let credentials = samples::holder(&name(0), &samples::keys(&[1, 2, 3, 4]));
         record.holder = Holder::of(&Keyring::new("a".parse().unwrap(), credentials));
-        let (port, apps) = (Port::new(u16::MAX).unwrap(), vec![name(0).parse().unwrap(); DEPLOY_APPS_MAX]);
+
+        let port = Port::new(u16::MAX).unwrap();
+        let apps = vec![name(0).parse().unwrap(); DEPLOY_APPS_MAX];
         record.deploys.watched = vec![Takeover { old: port, new: port, deadline_seconds: u16::MAX }; DEPLOY_APPS_MAX];
         record.deploys.last = Some(Deploy {
             number: u32::MAX,

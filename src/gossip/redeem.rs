@@ -55,7 +55,11 @@ pub async fn redeem(
     let mut failures = Vec::new();
     // Only one request is open at a time, so that only one balancer issues a pass.
     while let Some(Ok((address, connected))) = attempts.join_next().await {
-        let failure = match async { exchange(connected?, invitation, applicant).await }.await {
+        let result = match connected {
+            Ok(stream) => exchange(stream, invitation, applicant).await,
+            Err(failure) => Err(failure),
+        };
+        let failure = match result {
             Ok(welcome) => return Ok((address, welcome)),
             Err(failure) => failure,
         };
@@ -102,10 +106,16 @@ async fn exchange(
         write_frame(&mut stream, &request).await?;
         read_frame(&mut stream, RESPONSE_BYTES_MAX).await
     };
-    let stranger = |text: &str| JoinFailure::Unreachable(text.to_owned());
-    let response = timeout(EXCHANGE_TIMEOUT, exchange).await;
-    let response = response.map_err(|_| stranger("accepts connections but does not respond: is it a balancer?"))?;
-    let answer = pending.open(&response.map_err(|_| JoinFailure::Closed)?);
-    let answer = answer.ok_or_else(|| stranger("sends an answer that is not from the balancer of this invitation"))?;
-    answer.map_err(JoinFailure::Refused)
+
+    let not_a_balancer = |text: &str| JoinFailure::Unreachable(text.to_owned());
+    let response = match timeout(EXCHANGE_TIMEOUT, exchange).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(_)) => return Err(JoinFailure::Closed),
+        Err(_) => return Err(not_a_balancer("accepts connections but does not respond: is it a balancer?")),
+    };
+
+    match pending.open(&response) {
+        Some(result) => result.map_err(JoinFailure::Refused),
+        None => Err(not_a_balancer("sends a response that is not from the balancer of this invitation")),
+    }
 }

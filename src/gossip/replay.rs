@@ -64,7 +64,10 @@ mod tests {
         /// Compares the window with a set of all counters seen.
         #[test]
         fn window_agrees_with_set(steps in proptest::collection::vec((0..3000_u64, any::<bool>()), 1..400)) {
-            let (mut window, mut seen, mut newest) = (Window::default(), HashSet::new(), 0_u64);
+            let mut window = Window::default();
+            let mut seen = HashSet::new();
+            let mut newest = 0_u64;
+
             for (step, is_jump) in steps {
                 let counter = if is_jump { newest + step + 1 } else { newest.saturating_sub(step) };
                 let expected = counter > newest

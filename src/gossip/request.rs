@@ -6,6 +6,11 @@ use scrimp_model::document::{DocumentDigest, Topic};
 /// Maximum length of an encoded request.
 pub(super) const REQUEST_BYTES_MAX: usize = 1 + crate::record::CATALOG_BYTES_MAX;
 
+/// The first byte of each kind of request.
+const HELLO: u8 = 1;
+const APPS: u8 = 2;
+const DOCUMENT: u8 = 3;
+
 /// A request to a balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request<'a> {
@@ -21,22 +26,23 @@ pub(super) enum Request<'a> {
 impl<'a> Request<'a> {
     pub(super) fn encode(self) -> Vec<u8> {
         match self {
-            Self::Hello(cluster, version) => [&[1], cluster.as_bytes(), b" ", version.as_bytes()].concat(),
-            Self::Apps(apps) => [&[2], apps].concat(),
-            Self::Document(topic, digest) => [3, topic as u8].into_iter().chain(digest.into_iter().flatten()).collect(),
+            Self::Hello(cluster, version) => [&[HELLO], cluster.as_bytes(), b" ", version.as_bytes()].concat(),
+            Self::Apps(apps) => [&[APPS], apps].concat(),
+            Self::Document(topic, None) => vec![DOCUMENT, topic as u8],
+            Self::Document(topic, Some(digest)) => [&[DOCUMENT, topic as u8][..], &digest].concat(),
         }
     }
 
     /// Decodes a request. Returns `None` if it is malformed.
     pub(super) fn decode(bytes: &'a [u8]) -> Option<Self> {
         Some(match bytes {
-            [1, words @ ..] => {
+            [HELLO, words @ ..] => {
                 let mut words = str::from_utf8(words).ok()?.split(' ');
                 Self::Hello(words.next()?, words.next()?)
             }
-            [2, apps @ ..] => Self::Apps(apps),
-            [3, topic] => Self::Document(Topic::from_byte(*topic)?, None),
-            [3, topic, digest @ ..] => Self::Document(Topic::from_byte(*topic)?, Some(*digest.first_chunk()?)),
+            [APPS, apps @ ..] => Self::Apps(apps),
+            [DOCUMENT, topic] => Self::Document(Topic::from_byte(*topic)?, None),
+            [DOCUMENT, topic, digest @ ..] => Self::Document(Topic::from_byte(*topic)?, Some(*digest.first_chunk()?)),
             _ => return None,
         })
     }

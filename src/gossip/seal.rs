@@ -98,7 +98,7 @@ impl Kind {
 
     /// Returns the secrets that may open an envelope of this kind, each with what it proves.
     fn secrets(self, keyring: &Keyring) -> Vec<(Sender, [u8; 32])> {
-        let with_secret = |sender: Sender| Some((sender, keyring.secret(sender.answer())?));
+        let with_secret = |sender: Sender| Some((sender, keyring.secret(sender.reply_seal())?));
         match self {
             Self::Cluster(byte) => {
                 keyring.ids().filter(|id| id.0[0] == byte).map(Sender::Holder).filter_map(with_secret).collect()
@@ -320,14 +320,18 @@ impl<'a> Header<'a> {
             [MESH, 0] => (Kind::Mesh, 0),
             _ => return None,
         };
-        let (session, counter) = (SessionId { kind, random: *random }, u32::from_be_bytes(*counter));
+
+        let session = SessionId { kind, random: *random };
+        let counter = u32::from_be_bytes(*counter);
         let (bytes, sealed) = envelope.split_at_mut_checked(HEADER_BYTES + pass_bytes)?;
         (sealed.len() >= TAG_BYTES).then_some((Self { session, counter, bytes }, sealed))
     }
 
     fn open(&self, key: &LessSafeKey, sealed: &mut [u8]) -> Result<(), OpenError> {
-        let opened = key.open_in_place(nonce(self.counter), Aad::from(self.bytes), sealed);
-        opened.map(drop).or(Err(OpenError::Unauthenticated))
+        match key.open_in_place(nonce(self.counter), Aad::from(self.bytes), sealed) {
+            Ok(_) => Ok(()),
+            Err(_) => Err(OpenError::Unauthenticated),
+        }
     }
 }
 

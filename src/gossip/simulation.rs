@@ -540,7 +540,7 @@ impl Simulation {
         match completion {
             Completion::Apps(apps) => self.input(host, Input::Apps(&apps)),
             Completion::Contacted { addr, outcome } => {
-                self.input(host, Input::Contacted { addr, outcome, version: None });
+                self.input(host, Input::SeedDiagnosed { addr, outcome, version: None });
             }
             Completion::Found(found) => self.input(host, Input::Seeds(found)),
         }

@@ -16,7 +16,7 @@ use std::time::Duration;
 use scrimp_model::Failure;
 use scrimp_model::document::{DOCUMENT_BYTES_MAX, DocumentDigest, Documents, Topic, digest_of};
 use scrimp_model::name::{ClusterName, NodeName, Release};
-use scrimp_model::pass::{Credentials, Origin, Pass, Removals};
+use scrimp_model::pass::{Credentials, Origin, Pass};
 use scrimp_model::version::VERSION;
 use scrimp_report::GossipCounters;
 use scrimp_sys::watch::Watched as _;
@@ -27,9 +27,9 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::invitation;
 use super::inviter::Inviter;
 use super::request::{REQUEST_BYTES_MAX, Request};
+use super::{Access, invitation};
 
 pub(super) const RESPONSE_BYTES_MAX: usize = 1 + DOCUMENT_BYTES_MAX;
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -51,8 +51,7 @@ pub(super) enum Received {
 #[derive(Clone)]
 pub(super) struct Server {
     pub(super) cluster: ClusterName,
-    pub(super) credentials: watch::Receiver<Arc<Credentials>>,
-    pub(super) removals: watch::Receiver<Arc<Removals>>,
+    pub(super) access: Access,
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) documents: watch::Receiver<BTreeMap<Topic, Arc<Documents>>>,
     pub(super) inviter: Arc<Inviter>,
@@ -61,9 +60,10 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Handles a TLS connection: gives it to the tunnel, or answers a request. Returns the name in the client's pass.
-    pub(super) async fn answer_member(&self, stream: TcpStream, from: IpAddr) -> io::Result<NodeName> {
-        let mut accepted = tls::accept(stream, &self.credentials.get(), &self.removals.get()).await?;
+    /// Handles a TLS connection: hands it to the tunnel, or responds to its request. Returns the name in the client's
+    /// pass.
+    pub(super) async fn serve_member(&self, stream: TcpStream, from: IpAddr) -> io::Result<NodeName> {
+        let mut accepted = tls::accept(stream, &self.access.credentials.get(), &self.access.removals.get()).await?;
         let node = accepted.pass.node.name.clone();
         if accepted.purpose == Purpose::Spare {
             self.check_pass(&accepted.pass)?;
@@ -83,31 +83,44 @@ impl Server {
 
     /// Fails if the node was removed. It may have kept its handshake open since before that.
     fn check_pass(&self, pass: &Pass) -> io::Result<()> {
-        if self.removals.get().revokes(pass) { Err(refused("the node was removed")) } else { Ok(()) }
+        if self.access.removals.get().revokes(pass) { Err(refused("the node was removed")) } else { Ok(()) }
     }
 
     async fn respond(&self, request: Request<'_>, pass: &Pass, from: IpAddr) -> io::Result<Vec<u8>> {
-        let (received, response) = match request {
+        match request {
             Request::Hello(cluster, version) if cluster == self.cluster.as_str() => {
-                (Received::Hello(from, pass.node.name.clone(), version.parse().ok()), VERSION)
+                self.pass_to_core(Received::Hello(from, pass.node.name.clone(), version.parse().ok())).await?;
+                Ok(VERSION.into())
             }
-            Request::Hello(..) => return Err(refused("the node has another cluster name")),
-            Request::Apps(apps) => (Received::Apps(apps.to_vec()), ""),
+            Request::Hello(..) => Err(refused("the node has another cluster name")),
+            Request::Apps(apps) => {
+                self.pass_to_core(Received::Apps(apps.to_vec())).await?;
+                Ok(Vec::new())
+            }
             Request::Document(topic, digest) if pass.origin == Origin::ClusterKey => {
-                let (all, digest) = (self.documents.get(), digest.as_ref().map_or(&[][..], |digest| digest));
-                let document = all.get(&topic).and_then(|documents| documents.get(digest));
-                return Ok(document.map(|document| [&[FOUND], &document[..]].concat()).unwrap_or_default());
+                Ok(self.document_response(topic, digest))
             }
-            Request::Document(..) => return Err(refused("a backend asks for a document")),
-        };
-        self.received.send(received).await.map_err(|_| refused("the gossip has stopped"))?;
-        Ok(response.into())
+            Request::Document(..) => Err(refused("a backend requests a document")),
+        }
     }
 
-    /// Answers a new machine, if it has a valid invitation.
-    pub(super) async fn answer_invitation(&self, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
+    async fn pass_to_core(&self, received: Received) -> io::Result<()> {
+        self.received.send(received).await.map_err(|_| refused("the gossip has stopped"))
+    }
+
+    /// Returns the response with a document, or with the topic's index if there is no digest. The response is empty if
+    /// this balancer does not have the document.
+    fn document_response(&self, topic: Topic, digest: Option<DocumentDigest>) -> Vec<u8> {
+        let by_topic = self.documents.get();
+        let digest = digest.as_ref().map_or(&[][..], |digest| digest);
+        let document = by_topic.get(&topic).and_then(|documents| documents.get(digest));
+        document.map(|document| [&[FOUND], &document[..]].concat()).unwrap_or_default()
+    }
+
+    /// Responds to a new machine, if it has a valid invitation.
+    pub(super) async fn serve_invitation(&self, mut stream: TcpStream, from: IpAddr) -> io::Result<()> {
         let request = read_frame(&mut stream, invitation::REQUEST_BYTES_MAX).await?;
-        let response = self.inviter.answer(&request, from).ok_or_else(|| refused("it has no valid invitation"))?;
+        let response = self.inviter.respond(&request, from).ok_or_else(|| refused("it has no valid invitation"))?;
         write_frame(&mut stream, &response).await
     }
 }
@@ -131,7 +144,7 @@ pub(super) enum StreamError {
 }
 
 /// Sends a request to a balancer and returns the response.
-pub(super) async fn ask(
+pub(super) async fn send_request(
     to: SocketAddr,
     credentials: &Credentials,
     request: Request<'_>,
@@ -154,7 +167,8 @@ pub(super) async fn fetch(
     topic: Topic,
     digest: Option<DocumentDigest>,
 ) -> Result<Vec<u8>, String> {
-    let response = ask(from, credentials, Request::Document(topic, digest)).await.map_err(|error| error.to_string())?;
+    let response =
+        send_request(from, credentials, Request::Document(topic, digest)).await.map_err(|error| error.to_string())?;
     match response.as_slice() {
         [FOUND, document @ ..] if digest.is_none_or(|digest| digest_of(document) == digest) => Ok(document.to_vec()),
         [] => Err("the document has changed meanwhile".to_owned()),
@@ -172,7 +186,7 @@ pub(super) async fn diagnose_seed(
     cluster: &ClusterName,
 ) -> (Failure, Option<Release>) {
     let port = addr.port();
-    let response = ask(addr, credentials, Request::Hello(cluster.as_str(), VERSION)).await;
+    let response = send_request(addr, credentials, Request::Hello(cluster.as_str(), VERSION)).await;
     let version = response.as_ref().ok().and_then(|words| str::from_utf8(words).ok()?.split(' ').next()?.parse().ok());
     let failure = match response {
         Ok(_) => Failure::new(
@@ -197,8 +211,8 @@ pub(super) async fn diagnose_seed(
 
 /// Explains why a seed has ended the connection.
 fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u16) -> Failure {
-    let renew = crate::renewal_remedy(&credentials.pass);
-    let other = if port == USUAL_PORT {
+    let renew = crate::renewal_hint(&credentials.pass);
+    let other_cause = if port == USUAL_PORT {
         String::new()
     } else {
         format!(", or port {port} belongs to another program (scrimp usually has {USUAL_PORT})")
@@ -207,12 +221,12 @@ fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u1
         Some(Refusal::Removed) => Failure::new("it says that this node was removed from the cluster", renew),
         _ if credentials.pass.origin != Origin::ClusterKey => Failure::new(
             format!(
-                "it closes the connection, so it has another cluster key or cluster name than this node's invitation{other}"
+                "it closes the connection, so it has another cluster key or cluster name than this node's invitation{other_cause}"
             ),
             renew,
         ),
         _ => Failure::new(
-            format!("it closes the connection, so it has another cluster key or cluster name{other}"),
+            format!("it closes the connection, so it has another cluster key or cluster name{other_cause}"),
             "give both nodes the same cluster.key file and the same cluster.name",
         ),
     }

@@ -119,8 +119,8 @@ pub fn invite(bytes: &[u8]) {
     if let Some(invitation) = str::from_utf8(bytes).ok().and_then(|text| text.parse::<Invitation>().ok()) {
         assert_eq!(invitation.to_string().as_bytes(), bytes);
     }
-    if let Some(answer) = wire::decode_answer(bytes) {
-        assert_eq!(wire::decode_answer(&wire::encode_answer(answer.clone())), Some(answer));
+    if let Some(answer) = wire::decode_response(bytes) {
+        assert_eq!(wire::decode_response(&wire::encode_response(answer.clone())), Some(answer));
     }
     let _ = super::invitation::decode::<wire::Claim>(bytes);
     let roster = Roster { cluster: "fuzz".parse().expect("a valid name"), me: NodeId(1), members: Vec::new() };
@@ -138,7 +138,7 @@ pub fn invite(bytes: &[u8]) {
     let terms = scrimp_model::invitation::Terms::Backend(Duration::from_secs(3600), None);
     let invitation = issuer.create(terms, secret, &facts).expect("no other invitation is open");
     let mut answer =
-        |request: &[u8]| Some(issuer.answer(&wire::Request::decode(request)?, address(1).ip(), &facts)?.response);
+        |request: &[u8]| Some(issuer.respond(&wire::Request::decode(request)?, address(1).ip(), &facts)?.response);
     assert_eq!(answer(bytes), None, "a request without a secret was answered");
     let (pending, request) =
         wire::Request::create(&invitation, &Applicant::Backend("web".parse().expect("a valid name")));
@@ -385,9 +385,9 @@ impl Live {
                 return self.act(bound);
             }
             14 if script.byte() % 4 == 3 => {
-                Input::AskedOverTcp(address(script.byte()).ip(), "asker".parse().expect("a valid name"), None)
+                Input::ProbedOverTcp(address(script.byte()).ip(), "asker".parse().expect("a valid name"), None)
             }
-            14 => Input::Contacted { addr: address(script.byte()), outcome: "fuzzed".into(), version: None },
+            14 => Input::SeedDiagnosed { addr: address(script.byte()), outcome: "fuzzed".into(), version: None },
             _ => match script.byte() % 32 {
                 0 => Input::Leave,
                 1 => Input::Removals(Arc::new(samples::removal(node_name(script.byte()).as_str()))),
@@ -678,7 +678,7 @@ mod tests {
         check("invitation", "line-", |bytes| str::from_utf8(bytes).unwrap().parse::<Invitation>().is_ok());
         check("invitation", "request-", |bytes| wire::Request::decode(bytes).is_some());
         check("invitation", "claim-", |bytes| crate::invitation::decode::<wire::Claim>(bytes).is_some());
-        check("invitation", "answer-", |bytes| wire::decode_answer(bytes).is_some());
+        check("invitation", "answer-", |bytes| wire::decode_response(bytes).is_some());
         check("gossip", "decode-pass", |bytes| Pass::decode(&bytes[1..]).is_some());
         check("gossip", "decode-stamp", |bytes| message::decode(&bytes[1..]).is_some());
         check("gossip", "decode-hop", |bytes| {

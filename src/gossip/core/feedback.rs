@@ -169,7 +169,7 @@ impl Core {
     /// have sent no feedback yet. Balancers do not evaluate an empty offer.
     ///
     /// Feedback counts once it is published. Otherwise the status could lack a problem after a command has waited for it.
-    pub(crate) fn is_offer_judged(&self) -> bool {
+    pub(crate) fn is_offer_evaluated(&self) -> bool {
         if self.record.states.is_empty() {
             return true;
         }

@@ -152,7 +152,7 @@ impl Core {
 
     /// Describes for the user that this node's key is refused, or that several machines use one key.
     pub(super) fn key_problems(&self) -> impl Iterator<Item = Problem> {
-        let renew = crate::renewal_remedy(&self.keyring.credentials.pass);
+        let renew = crate::renewal_hint(&self.keyring.credentials.pass);
         let refused = self.key_problems.refused.map(|(_, by, refusal)| match refusal {
             Refusal::Removed => {
                 Problem::new("key", format!("this node was removed from the cluster, says the balancer at {by}"))

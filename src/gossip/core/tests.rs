@@ -543,9 +543,9 @@ fn feedback_counts_once_it_is_published() {
     let mut core = balancer(now);
     core.handle(now, Input::Offer(offer(1, 1, 1))).unwrap();
     core.schedule_publish(now);
-    assert!(!core.is_offer_judged());
+    assert!(!core.is_offer_evaluated());
     core.publish(now);
-    assert!(core.is_offer_judged());
+    assert!(core.is_offer_evaluated());
 }
 
 #[test]

@@ -91,7 +91,7 @@ impl Core {
             Sender::Invited(..) => {
                 // The answer to this request is a join request. To ask again then could go on forever.
                 if stamp.to != Tag::ANY {
-                    self.send_sealed(plain(from), stamp.node, sender.answer(), Message::PassRequest);
+                    self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::PassRequest);
                 }
                 return Err(Dropped::Misaddressed);
             }
@@ -178,11 +178,11 @@ impl Core {
         }
         // This may be a replay. The request has the id of this run, and only a running backend can repeat that.
         if stamp.to != Tag::of(self.settings.identity.node) {
-            self.send_sealed(plain(from), stamp.node, sender.answer(), Message::PassRequest);
+            self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::PassRequest);
             return Ok(());
         }
         if self.removals.revokes(&pass) {
-            self.send_sealed(plain(from), stamp.node, sender.answer(), Message::Refused(Refusal::Removed));
+            self.send_sealed(plain(from), stamp.node, sender.reply_seal(), Message::Refused(Refusal::Removed));
             // The datagram may be late, from before the run got a new pass.
             if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender.is_none()) {
                 self.expel(now, stamp.node);
@@ -210,7 +210,7 @@ impl Core {
         let member = self.foca.iter_members().map(|member| *member.id()).find(|id| id.node == stamp.node);
         if let Some(id) = member {
             self.member_up(now, id);
-            self.send_sealed(plain(from), id.node, sender.answer(), Message::RecordRequest);
+            self.send_sealed(plain(from), id.node, sender.reply_seal(), Message::RecordRequest);
         }
         self.schedule_publish(now);
         Ok(())
@@ -277,7 +277,7 @@ impl Core {
     /// the key of its request.
     fn seals(&self, node: NodeId) -> Vec<Seal> {
         let peer = self.peers.get(&node);
-        let known = self.present_sender(node).map(Sender::answer).or_else(|| self.seal_of(peer?));
+        let known = self.present_sender(node).map(Sender::reply_seal).or_else(|| self.seal_of(peer?));
         let is_invited = self.keyring.is_invited();
         match known {
             Some(Seal::Mesh) | None if is_invited && self.is_known_balancer(node) => vec![Seal::ToBalancer],
@@ -315,7 +315,7 @@ impl Core {
         let common = self.keyring.ids().find(|id| peer.claimed_keys().contains(id));
         Some(match (sender, common) {
             (Sender::Holder(_), Some(id)) if !peer.is_record_outdated() => Seal::Cluster(id),
-            _ => sender.answer(),
+            _ => sender.reply_seal(),
         })
     }
 }

@@ -17,7 +17,7 @@ use scrimp_model::shared_settings::SharedSetting;
 use scrimp_report::InvitationReport;
 use scrimp_report::problem::Problem;
 
-use super::wire::{Claim, Grant, Refusal, Request, SEEDS_MAX, Welcome, encode_answer};
+use super::wire::{Claim, Grant, Refusal, Request, SEEDS_MAX, Welcome, encode_response};
 use super::{Invitation, Ticket, encode};
 use crate::KEYS_MAX;
 
@@ -125,8 +125,15 @@ struct Proved {
     key: ClusterKey,
 }
 
+impl Proved {
+    /// Creates a pass under this invitation, for the current generation of `name`.
+    fn issue_pass(&self, id: [u8; 16], name: &NodeName, rights: Rights, removals: &Removals) -> Pass {
+        Pass { id, node: removals.issue(self.key.id(), name), origin: self.origin.clone(), rights }
+    }
+}
+
 /// The result of a valid request.
-pub(crate) struct Answer {
+pub(crate) struct Outcome {
     pub(crate) response: Vec<u8>,
     /// The machine that was admitted. `None` for a refusal or a replay.
     pub(crate) admitted: Option<Admitted>,
@@ -157,9 +164,9 @@ impl Issuer {
     pub(crate) fn set_keys(&mut self, keys: &[ClusterKey], now: Instant) -> Vec<String> {
         let keys = keys.iter().filter(|key| **key != ClusterKey::PUBLIC).cloned().collect();
         let mut deleted = std::mem::replace(&mut self.keys, keys);
-        let count = deleted.len();
+        let old_count = deleted.len();
         deleted.retain(|key| !self.keys.contains(key));
-        if deleted.is_empty() && count == self.keys.len() {
+        if deleted.is_empty() && old_count == self.keys.len() {
             return Vec::new();
         }
         self.retired = deleted.into_iter().chain(self.retired.drain(..)).take(KEYS_MAX).collect();
@@ -181,7 +188,7 @@ impl Issuer {
             Terms::Backend(valid_for, rights) => (Role::Backend, valid_for, rights, None),
             Terms::Renewal(valid_for, name, rights) => (Role::Backend, valid_for, rights, Some(name)),
             Terms::Extension(valid_for, name, more) => {
-                (Role::Backend, valid_for, Some(present_rights(&name, facts)?.and(more)?), Some(name))
+                (Role::Backend, valid_for, Some(current_rights(&name, facts)?.and(more)?), Some(name))
             }
         };
         self.expire(facts.now);
@@ -221,8 +228,8 @@ impl Issuer {
     /// Returns a problem for each invitation that was refused lately, and was not used or revoked since.
     pub(crate) fn problems(&self, now: Instant) -> Vec<Problem> {
         let problem = |Refused { id, from, refusal, .. }: &Refused| {
-            let (reason, remedy) = refusal.explain();
-            Problem::new(id, format!("invitation {id} was refused for {from}: {reason}")).with_remedy(remedy)
+            let (reason, hint) = refusal.explain();
+            Problem::new(id, format!("invitation {id} was refused for {from}: {reason}")).with_remedy(hint)
         };
         self.refused.iter().filter(|refused| refused.until > now).map(problem).collect()
     }
@@ -243,8 +250,8 @@ impl Issuer {
         ids
     }
 
-    /// Answers a request from the address `from`. Returns `None` if it is invalid.
-    pub(crate) fn answer(&mut self, request: &Request, from: IpAddr, facts: &Facts<'_>) -> Option<Answer> {
+    /// Responds to a request from the address `from`. Returns `None` if it lacks the secret of a known invitation.
+    pub(crate) fn respond(&mut self, request: &Request, from: IpAddr, facts: &Facts<'_>) -> Option<Outcome> {
         self.expire(facts.now);
         let (proved, (responder, claim)) = self
             .candidates(request, facts)
@@ -254,14 +261,18 @@ impl Issuer {
         let grant = match self.grant(request, claim, &proved, facts) {
             Ok(grant) => grant,
             Err(refusal) => {
-                let response = responder.respond(&encode_answer(Err(refusal.clone())))?;
+                let response = responder.respond(&encode_response(Err(refusal.clone())))?;
                 self.note_refusal(Refused { id: proved.id, from, refusal, until: facts.now + REFUSAL_SHOWN });
-                return Some(Answer { response, admitted: None });
+                return Some(Outcome { response, admitted: None });
             }
         };
-        let response = responder.respond(&encode_answer(Ok(welcome(grant.clone(), facts))))?;
+
+        let response = responder.respond(&encode_response(Ok(welcome(grant.clone(), facts))))?;
+        if is_replay {
+            return Some(Outcome { response, admitted: None });
+        }
+
         let (role, name) = match grant {
-            _ if is_replay => return Some(Answer { response, admitted: None }),
             Grant::Balancer { name, .. } => (Role::Balancer, name),
             Grant::Backend(Credentials { pass, .. }) => {
                 let until = facts.now + RESERVED_FOR;
@@ -272,7 +283,7 @@ impl Issuer {
         let used = || End::Used(request.id(), Refusal::Used(from, role, name.clone()));
         self.end(|open| open.ticket == request.ticket, used);
         self.refused.retain(|refused| refused.id != proved.id);
-        Some(Answer { response, admitted: Some(Admitted { invitation: proved.id, role, name }) })
+        Some(Outcome { response, admitted: Some(Admitted { invitation: proved.id, role, name }) })
     }
 
     /// Remembers a refusal for the status, unless the machine tries again by itself.
@@ -286,39 +297,57 @@ impl Issuer {
 
     /// Returns the secrets that a request may have, each with the terms that it would prove.
     fn candidates(&self, request: &Request, facts: &Facts<'_>) -> Vec<([u8; 16], Proved)> {
-        let ticket = &request.ticket;
-        match ticket {
-            Ticket::Once(_) => {
-                let ended = self.ended.iter().map(|(open, end)| (open, Some(end)));
-                let all = self.open.iter().map(|open| (open, None)).chain(ended);
-                let candidate = |((open, end), key): ((&Open, Option<&End>), &ClusterKey)| {
-                    let ended = match end {
-                        None => None,
-                        // An eavesdropper can send the same request again.
-                        Some(End::Used(by, _)) if *by == request.id() => return None,
-                        Some(End::Used(_, refusal)) => Some(refusal.clone()),
-                        Some(End::Expired) => Some(Refusal::Expired((facts.now - open.until).as_secs() / 60 + 1)),
-                        Some(End::Revoked) => Some(Refusal::Revoked),
-                    };
-                    let (id, rights) = (open.report.id.clone(), open.invitation.rights().cloned());
-                    let (role, origin, renews) = (open.role, Origin::Invitation, open.renews.clone());
-                    Some((open.invitation.secret, Proved { id, role, origin, rights, renews, ended, key: key.clone() }))
-                };
-                all.filter(|(open, _)| open.ticket == *ticket).zip(self.keys.first()).filter_map(candidate).collect()
-            }
+        match &request.ticket {
+            Ticket::Once(_) => self.one_time_candidates(request, facts.now),
             Ticket::Reusable(name, rights) => {
+                // The ticket does not say from which cluster key the invitation is derived, so each is a candidate.
                 let candidate = |key: &ClusterKey| {
-                    let (id, origin) = (name.name.to_string(), Origin::Reusable(name.clone()));
-                    let (role, rights) = (Role::Backend, Some(rights.clone()));
-                    let proved = Proved { id, role, origin, rights, renews: None, ended: None, key: key.clone() };
-                    (ticket.secret(&facts.roster.cluster, key), proved)
+                    let proved = Proved {
+                        id: name.name.to_string(),
+                        role: Role::Backend,
+                        origin: Origin::Reusable(name.clone()),
+                        rights: Some(rights.clone()),
+                        renews: None,
+                        ended: None,
+                        key: key.clone(),
+                    };
+                    (request.ticket.secret(&facts.roster.cluster, key), proved)
                 };
                 self.keys.iter().map(candidate).collect()
             }
         }
     }
 
-    /// Returns the pass that the same request has got before.
+    /// Returns the secret and the terms of the one-time invitation that a request is for, even if that is no longer
+    /// valid. The list is empty if the invitation is unknown, or if the request is a replay of the one that used it.
+    fn one_time_candidates(&self, request: &Request, now: Instant) -> Vec<([u8; 16], Proved)> {
+        let ended = self.ended.iter().map(|(open, end)| (open, Some(end)));
+        let mut known = self.open.iter().map(|open| (open, None)).chain(ended);
+        let Some((open, end)) = known.find(|(open, _)| open.ticket == request.ticket) else { return Vec::new() };
+        let Some(key) = self.keys.first() else { return Vec::new() };
+
+        let ended = match end {
+            None => None,
+            // Ignore a replay instead of reporting a second use: any eavesdropper can send the request again.
+            Some(End::Used(by, _)) if *by == request.id() => return Vec::new(),
+            Some(End::Used(_, refusal)) => Some(refusal.clone()),
+            Some(End::Expired) => Some(Refusal::Expired((now - open.until).as_secs() / 60 + 1)),
+            Some(End::Revoked) => Some(Refusal::Revoked),
+        };
+
+        let proved = Proved {
+            id: open.report.id.clone(),
+            role: open.role,
+            origin: Origin::Invitation,
+            rights: open.invitation.rights().cloned(),
+            renews: open.renews.clone(),
+            ended,
+            key: key.clone(),
+        };
+        vec![(open.invitation.secret, proved)]
+    }
+
+    /// Returns the pass that was issued for this request before, if the request is a replay.
     fn replayed(&self, request: &Request) -> Option<&Pass> {
         let id = request.id();
         self.reserved.iter().find(|reserved| reserved.request == id).map(|reserved| &reserved.pass)
@@ -328,9 +357,13 @@ impl Issuer {
         if let Some(refusal) = &proved.ended {
             return Err(refusal.clone());
         }
-        let is_known_key = |old: &Pass| request.proves(old, &self.keys) || request.proves(old, &self.retired);
+
+        let is_proved_renewal_of = |name: &NodeName| match &claim {
+            Claim::Renewal(old) => is_same_name(&old.node.name, name) && self.proves_old_key(request, old),
+            Claim::Balancer(_) | Claim::Backend(_) => false,
+        };
         if let Some(name) = &proved.renews
-            && !matches!(&claim, Claim::Renewal(old) if is_same(&old.node.name, name) && is_known_key(old))
+            && !is_proved_renewal_of(name)
         {
             return Err(Refusal::OnlyRenewalOf(name.clone()));
         }
@@ -338,7 +371,7 @@ impl Issuer {
             Claim::Balancer(_) if proved.role != Role::Balancer => return Err(Refusal::OnlyBackend),
             // A balancer may replace a dead one under the same name.
             Claim::Balancer(wanted) => {
-                let name = free_name(&wanted, request.id(), |name| is_living(facts.roster, name));
+                let name = free_name(&wanted, request.id(), |name| is_active_member(facts.roster, name));
                 return Ok(Grant::Balancer { name, keys: self.keys.clone(), settings: facts.settings.to_vec() });
             }
             Claim::Backend(wanted) => (wanted, None),
@@ -346,44 +379,66 @@ impl Issuer {
         };
         let removals = facts.removals.ok_or(Refusal::TryLater)?;
         self.check_reusable(&proved.origin, removals, facts.now)?;
-        let is_taken = |name: &NodeName| self.is_taken(name, &proved.origin, facts.roster, removals);
-        let pass = |id, name: &NodeName, rights| Pass {
-            id,
-            node: removals.issue(proved.key.id(), name),
-            origin: proved.origin.clone(),
-            rights,
-        };
+
         let pass = match (self.replayed(request), old) {
-            (Some(same), _) => same.clone(),
-            (None, None) => pass(
-                request.id(),
-                &free_name(&wanted, request.id(), is_taken),
-                proved.rights.clone().unwrap_or_default(),
-            ),
-            (None, Some(old)) => {
-                let is_valid = !removals.revokes(&old) && !is_superseded(&old, facts.roster);
-                let proves = |keys: &[ClusterKey]| is_valid && request.proves(&old, keys);
-                // With the same id, terms and cluster key, the backend stays the same member.
-                let id = if proves(&self.keys) {
-                    if old.origin == Origin::ClusterKey { request.id() } else { old.id }
-                } else if !is_taken(&wanted) || (proves(&self.retired) && !is_living(facts.roster, &wanted)) {
-                    request.id()
-                } else {
-                    return Err(Refusal::NameTaken(wanted.clone()));
-                };
-                // Without a proof, the old pass is only the machine's own word.
-                let kept = || is_known_key(&old).then(|| old.rights.clone());
-                let new = pass(id, &wanted, proved.rights.clone().or_else(kept).ok_or(Refusal::UnknownDomains)?);
-                match (&old.origin, &new.origin) {
-                    // `scrimp remove` with the name of the reusable invitation must still expel the machine.
-                    (Origin::Reusable(invitation), Origin::Invitation) if is_valid && is_known_key(&old) => {
-                        Pass { origin: Origin::Reusable(removals.issue(proved.key.id(), &invitation.name)), ..new }
-                    }
-                    _ => new,
-                }
+            (Some(issued), _) => issued.clone(),
+            (None, None) => {
+                let is_taken = |name: &NodeName| self.is_taken(name, &proved.origin, facts.roster, removals);
+                let name = free_name(&wanted, request.id(), is_taken);
+                proved.issue_pass(request.id(), &name, proved.rights.clone().unwrap_or_default(), removals)
             }
+            (None, Some(old)) => self.renew_pass(request, &old, proved, facts.roster, removals)?,
         };
         Ok(Grant::Backend(Credentials::invited(pass, &proved.key)))
+    }
+
+    /// Issues a new pass, with the same name, to a backend that claims to have the pass `old`.
+    fn renew_pass(
+        &self,
+        request: &Request,
+        old: &Pass,
+        proved: &Proved,
+        roster: &Roster,
+        removals: &Removals,
+    ) -> Result<Pass, Refusal> {
+        let name = &old.node.name;
+        let is_valid = !removals.revokes(old) && !is_superseded(old, roster);
+        let proves = |keys: &[ClusterKey]| is_valid && request.proves(old, keys);
+
+        // A deleted cluster key may be stolen, so it never takes the name of an active member.
+        let may_reclaim_name = || proves(&self.retired) && !is_active_member(roster, name);
+        let id = if proves(&self.keys) {
+            // An invited backend keeps the id of its pass. If its terms and the cluster key stay too, it stays the same
+            // member.
+            if old.origin == Origin::ClusterKey { request.id() } else { old.id }
+        } else if !self.is_taken(name, &proved.origin, roster, removals) || may_reclaim_name() {
+            request.id()
+        } else {
+            return Err(Refusal::NameTaken(name.clone()));
+        };
+
+        let rights = match &proved.rights {
+            Some(rights) => rights.clone(),
+            None if self.proves_old_key(request, old) => old.rights.clone(),
+            // Never copy the permissions of an unproved pass, because the machine could have made them up.
+            None => return Err(Refusal::UnknownDomains),
+        };
+        let mut pass = proved.issue_pass(id, name, rights, removals);
+
+        // Keep the origin of a backend that joined with a reusable invitation, so that `scrimp remove` with the name of
+        // that invitation still expels it.
+        if let (Origin::Reusable(invitation), Origin::Invitation) = (&old.origin, &proved.origin)
+            && is_valid
+            && self.proves_old_key(request, old)
+        {
+            pass.origin = Origin::Reusable(removals.issue(proved.key.id(), &invitation.name));
+        }
+        Ok(pass)
+    }
+
+    /// Returns whether a request proves the key of the pass `old`, under a current or a deleted cluster key.
+    fn proves_old_key(&self, request: &Request, old: &Pass) -> bool {
+        request.proves(old, &self.keys) || request.proves(old, &self.retired)
     }
 
     /// Checks that a reusable invitation may admit a machine now.
@@ -399,9 +454,11 @@ impl Issuer {
     /// Whether a name belongs to a member, also one that is down, or to a machine that is about to join. The names of
     /// reusable invitations are taken too, because `scrimp remove` would end the invitation together with the machine.
     fn is_taken(&self, name: &NodeName, origin: &Origin, roster: &Roster, removals: &Removals) -> bool {
-        let names_invitation = |origin: &Origin| matches!(origin, Origin::Reusable(one) if is_same(&one.name, name));
-        let holds =
-            |pass: &Pass| !removals.revokes(pass) && (is_same(&pass.node.name, name) || names_invitation(&pass.origin));
+        let names_invitation =
+            |origin: &Origin| matches!(origin, Origin::Reusable(one) if is_same_name(&one.name, name));
+        let holds = |pass: &Pass| {
+            !removals.revokes(pass) && (is_same_name(&pass.node.name, name) || names_invitation(&pass.origin))
+        };
         let was_removed = |member: &Member| !member.state.is_active() && removals.has(name);
         let member_holds = |member: &Member| match &member.pass {
             Some(pass) => holds(pass),
@@ -413,20 +470,23 @@ impl Issuer {
     }
 }
 
-/// Returns the rights of the backend with this name: those of its running nodes, or else of its last one.
-fn present_rights(name: &NodeName, Facts { roster, removals, .. }: &Facts<'_>) -> Result<Rights, String> {
+/// Returns the permissions of the backend with this name: those of its active runs, or else of its last one. Fails if
+/// they are unknown or differ between its runs.
+fn current_rights(name: &NodeName, Facts { roster, removals, .. }: &Facts<'_>) -> Result<Rights, String> {
     let removals = removals.ok_or(NO_REMOVALS)?;
     let runs = roster.members.iter().filter(|member| member.state.is_active()).chain(roster.last_runs());
     let passes =
         runs.filter(|run| run.role == Some(Role::Backend) && has_name(run, name)).filter_map(|run| run.pass.as_ref());
     let mut rights = passes.filter(|pass| !removals.revokes(pass)).map(|pass| &pass.rights);
-    // A thief may run with an earlier key that has more rights.
-    rights.next().filter(|first| rights.all(|other| other == *first)).cloned().ok_or_else(|| {
-        format!(
-            "this balancer does not know the present rights of {name}: check the name in `scrimp members`, or name all \
-             its rights and add --only"
-        )
-    })
+
+    // Require all runs to agree, because an attacker may run with a stolen earlier key that has more permissions.
+    match rights.next() {
+        Some(first) if rights.all(|other| other == first) => Ok(first.clone()),
+        _ => Err(format!(
+            "this balancer does not know the current permissions of {name}: check the name in `scrimp members`, or \
+             list all its permissions and add --only"
+        )),
+    }
 }
 
 fn welcome(grant: Grant, facts: &Facts<'_>) -> Welcome {
@@ -435,16 +495,16 @@ fn welcome(grant: Grant, facts: &Facts<'_>) -> Welcome {
     Welcome { cluster: facts.roster.cluster.clone(), grant, seeds, time }
 }
 
-/// Whether people would take two names for the same.
-fn is_same(a: &NodeName, b: &NodeName) -> bool {
+/// Returns whether two names differ at most in case, so that people would confuse them.
+fn is_same_name(a: &NodeName, b: &NodeName) -> bool {
     a.as_str().eq_ignore_ascii_case(b.as_str())
 }
 
 fn has_name(member: &Member, name: &NodeName) -> bool {
-    member.name.as_ref().is_some_and(|own| is_same(own, name))
+    member.name.as_ref().is_some_and(|own| is_same_name(own, name))
 }
 
-fn is_living(roster: &Roster, name: &NodeName) -> bool {
+fn is_active_member(roster: &Roster, name: &NodeName) -> bool {
     roster.members.iter().any(|member| member.state.is_active() && has_name(member, name))
 }
 
@@ -454,7 +514,7 @@ fn is_superseded(old: &Pass, roster: &Roster) -> bool {
     let passes =
         roster.members.iter().filter(|member| member.state.is_active()).filter_map(|member| member.pass.as_deref());
     let mut namesakes =
-        passes.filter(|pass| pass.origin != Origin::ClusterKey && is_same(&pass.node.name, &old.node.name));
+        passes.filter(|pass| pass.origin != Origin::ClusterKey && is_same_name(&pass.node.name, &old.node.name));
     namesakes.clone().next().is_some() && namesakes.all(|pass| pass != old)
 }
 

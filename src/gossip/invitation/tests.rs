@@ -81,7 +81,7 @@ impl Balancer {
     }
 
     fn respond(&mut self, request: &[u8]) -> Option<Vec<u8>> {
-        Some(self.with(|issuer, facts| issuer.answer(&Request::decode(request)?, FROM, facts))?.response)
+        Some(self.with(|issuer, facts| issuer.respond(&Request::decode(request)?, FROM, facts))?.response)
     }
 
     fn ask(&mut self, invitation: &Invitation, applicant: &Applicant) -> Option<Result<Welcome, Refusal>> {
@@ -102,7 +102,8 @@ impl Balancer {
         let invitation = self.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
         let credentials = self.admit(&invitation, &backend(wanted));
         let member = &mut self.roster.members[1];
-        (member.name, member.pass) = (Some(name(wanted)), Some(credentials.pass.clone()));
+        member.name = Some(name(wanted));
+        member.pass = Some(credentials.pass.clone());
         credentials
     }
 
@@ -131,7 +132,8 @@ fn first_valid_request_gets_a_backend_key_and_the_second_learns_who_has_it() {
 
 #[test]
 fn only_a_balancers_invitation_gives_the_cluster_key() {
-    let (mut lb, applicant) = (Balancer::new(), Applicant::Balancer(name("lb-2")));
+    let mut lb = Balancer::new();
+    let applicant = Applicant::Balancer(name("lb-2"));
     for invitation in [lb.once(), lb.reusable()] {
         assert_eq!(lb.ask(&invitation, &applicant), Some(Err(Refusal::OnlyBackend)));
         lb.admit(&invitation, &backend("web"));
@@ -144,7 +146,8 @@ fn only_a_balancers_invitation_gives_the_cluster_key() {
 #[test]
 fn ended_invitation_gets_only_the_reason() {
     let mut lb = Balancer::new();
-    let (expired, revoked) = (lb.once(), lb.once());
+    let expired = lb.once();
+    let revoked = lb.once();
     lb.issuer.revoke(Some(&revoked.id()), lb.now);
     lb.now += HOUR;
     assert_eq!(lb.ask(&expired, &backend("web")), Some(Err(Refusal::Expired(1))));
@@ -159,13 +162,14 @@ fn ended_invitation_gets_only_the_reason() {
 #[test]
 fn refusals_in_the_status_are_few_and_end() {
     let mut lb = Balancer::new();
-    let all: Vec<Invitation> = (0..=REFUSED_MAX).map(|_| lb.once()).collect();
-    for invitation in all.iter().chain(all.last()) {
+    let invitations: Vec<Invitation> = (0..=REFUSED_MAX).map(|_| lb.once()).collect();
+    for invitation in invitations.iter().chain(invitations.last()) {
         lb.ask(invitation, &Applicant::Balancer(name("lb-2"))).unwrap().unwrap_err();
     }
     assert_eq!(lb.problems().len(), REFUSED_MAX);
-    lb.admit(&all[1], &backend("web"));
-    lb.issuer.revoke(Some(&all[2].id()), lb.now);
+
+    lb.admit(&invitations[1], &backend("web"));
+    lb.issuer.revoke(Some(&invitations[2].id()), lb.now);
     assert_eq!(lb.problems().len(), REFUSED_MAX - 2);
     lb.now += REFUSAL_SHOWN;
     assert_eq!(lb.problems(), [""; 0]);
@@ -226,7 +230,9 @@ fn largest_welcome_fits_into_a_response() {
     let settings = |bytes| vec![SharedSetting { key: "k".repeat(bytes), value: SharedValue::Unset }];
     lb.settings = settings(SETTINGS_BYTES_MAX);
     assert!(lb.create(Terms::Balancer(HOUR)).is_err());
-    (lb.settings, lb.seeds) = (settings(SETTINGS_BYTES_MAX - 5), vec!["s".repeat(SEED_BYTES_MAX); SEEDS_MAX + 1]);
+
+    lb.settings = settings(SETTINGS_BYTES_MAX - 5);
+    lb.seeds = vec!["s".repeat(SEED_BYTES_MAX); SEEDS_MAX + 1];
     let invitation = lb.create(Terms::Balancer(HOUR)).unwrap();
     let welcome = lb.ask(&invitation, &Applicant::Balancer(name(&"n".repeat(64)))).unwrap().unwrap();
     assert_eq!(welcome.seeds.len(), SEEDS_MAX);
@@ -235,7 +241,8 @@ fn largest_welcome_fits_into_a_response() {
 #[test]
 fn names_in_use_are_not_given_again() {
     let mut lb = Balancer::new();
-    let (invitation, long) = (lb.reusable(), "n".repeat(64));
+    let invitation = lb.reusable();
+    let long = "n".repeat(64);
     lb.roster.members[1].state = MemberState::Down;
     assert_eq!(lb.admit(&invitation, &backend(&long)).pass.node.name, name(&long));
     for taken in ["lb", "LB", "n1", "fleet", &long] {
@@ -263,7 +270,8 @@ fn terms_of_a_reusable_invitation_cannot_be_changed() {
     let Invitation { secret, .. } = lb.reusable();
     lb.remove("fleet");
     for (text, generation, rights) in [("fleet", 1, shop()), ("other", 0, shop()), ("fleet", 0, Rights::default())] {
-        let (cluster, name) = (lb.roster.cluster.clone(), IssuedName { name: name(text), key: OLD.id(), generation });
+        let cluster = lb.roster.cluster.clone();
+        let name = IssuedName { name: name(text), key: OLD.id(), generation };
         let kind = InvitationKind::Reusable { cluster, seeds: Vec::new(), name, rights };
         assert_eq!(lb.ask(&Invitation { kind, secret }, &backend("web")), None);
     }
@@ -271,7 +279,8 @@ fn terms_of_a_reusable_invitation_cannot_be_changed() {
 
 #[test]
 fn reusable_invitation_works_at_each_balancer_until_it_is_removed() {
-    let (old, mut lb) = (Balancer::new().reusable(), Balancer::new());
+    let old = Balancer::new().reusable();
+    let mut lb = Balancer::new();
     lb.admit(&old, &backend("web"));
     lb.remove("fleet");
     assert_eq!(lb.ask(&old, &backend("web")), Some(Err(Refusal::Removed(name("fleet")))));
@@ -283,7 +292,9 @@ fn reusable_invitation_works_at_each_balancer_until_it_is_removed() {
 #[test]
 fn balancer_that_knows_too_little_admits_no_backend() {
     let mut lb = Balancer::new();
-    let (once, reusable) = (lb.once(), lb.reusable());
+    let once = lb.once();
+    let reusable = lb.reusable();
+
     lb.now -= WARM_UP;
     assert_eq!(lb.ask(&reusable, &backend("web")), Some(Err(Refusal::TryLater)));
     let removals = lb.removals.take();
@@ -307,9 +318,13 @@ fn reusable_invitation_of_an_old_key_gives_no_new_key() {
 #[test]
 fn replays_and_a_flood_crowd_out_no_other_invitation() {
     let mut lb = Balancer::new();
-    let (flooded, other) = (lb.reusable(), lb.create(Terms::Reusable(name("other"), Rights::default())).unwrap());
+    let flooded = lb.reusable();
+    let other = lb.create(Terms::Reusable(name("other"), Rights::default())).unwrap();
+
     let (_, request) = Request::create(&flooded, &backend("web"));
-    (0..10).for_each(|_| assert!(lb.respond(&request).is_some()));
+    for _ in 0..10 {
+        assert!(lb.respond(&request).is_some());
+    }
     let admitted = (0..RESERVED_MAX).filter(|_| lb.ask(&flooded, &backend("web")).unwrap().is_ok()).count();
     assert_eq!(admitted, RESERVED_MAX - 1, "the replays count as one machine");
     lb.admit(&other, &backend("db"));
@@ -329,7 +344,8 @@ fn renewal_keeps_the_terms_and_gets_the_new_key() {
 #[test]
 fn renewed_backend_still_ends_with_its_reusable_invitation() {
     let mut lb = Balancer::new();
-    let (reusable, once) = (lb.reusable(), lb.once());
+    let reusable = lb.reusable();
+    let once = lb.once();
     let old = lb.admit(&reusable, &backend("web"));
     let new = lb.admit(&once, &Applicant::Renewal(old));
     lb.remove("fleet");
@@ -367,7 +383,8 @@ fn renewal_needs_the_old_key_to_keep_a_members_name() {
 fn line_for_a_renewal_needs_the_key_of_its_backend() {
     for keys in [&[NEW, OLD][..], &[NEW]] {
         let mut lb = Balancer::new();
-        let (other, old) = (lb.join("db"), lb.join("web"));
+        let other = lb.join("db");
+        let old = lb.join("web");
         lb.roster.members[1].state = MemberState::Down;
         lb.issuer.set_keys(keys, lb.now);
         let invitation = lb.renewal("web");
@@ -387,15 +404,20 @@ fn old_cluster_key_cannot_widen_a_running_backend() {
     let mut lb = Balancer::new();
     lb.join("web");
     lb.issuer.set_keys(&[NEW, OLD], lb.now);
-    let (invitation, made_up) = (lb.renewal("web"), Credentials::self_issued(&[OLD], &name("web"), (FROM, 1).into()));
+
+    let invitation = lb.renewal("web");
+    let made_up = Credentials::self_issued(&[OLD], &name("web"), (FROM, 1).into());
     assert_eq!(lb.ask(&invitation, &Applicant::Renewal(made_up)), Some(Err(Refusal::NameTaken(name("web")))));
 }
 
 #[test]
 fn unproved_renewal_gets_only_the_domains_of_its_line() {
     let unlimited = Credentials::self_issued(&[NEW], &name("web"), (FROM, 1).into());
-    let (mut lb, unknown) = (Balancer::new(), Applicant::Renewal(unlimited));
-    let (plain, limited) = (lb.once(), lb.create(Terms::Backend(HOUR, Some(shop()))).unwrap());
+    let unknown = Applicant::Renewal(unlimited);
+    let mut lb = Balancer::new();
+    let plain = lb.once();
+    let limited = lb.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
+
     assert_eq!(lb.ask(&plain, &unknown), Some(Err(Refusal::UnknownDomains)));
     assert_eq!(lb.admit(&limited, &unknown).pass.rights, shop());
 }
@@ -404,7 +426,10 @@ fn unproved_renewal_gets_only_the_domains_of_its_line() {
 fn invitations_match_the_vectors() {
     use scrimp_model::testing::{self, CLUSTER_KEY, vector, vector_bytes};
 
-    let (web, cluster, address) = (testing::backend(), "shop".parse::<ClusterName>().unwrap(), "10.0.0.1:7377");
+    let web = testing::backend();
+    let cluster = "shop".parse::<ClusterName>().unwrap();
+    let address = "10.0.0.1:7377";
+
     let once = Invitation::once(vec![address.parse().unwrap()], Role::Backend, UNIX_EPOCH + HOUR, None, [6; 16]);
     assert_eq!(vector("one-time invitation"), once.to_string());
     assert_eq!(vector_bytes("ticket"), encode(&once.ticket()));
@@ -414,8 +439,10 @@ fn invitations_match_the_vectors() {
     assert_eq!(request.open(once.secret).unwrap().1, wire::Claim::Renewal(Pass::clone(&web.pass)));
     assert!(request.ticket == once.ticket() && request.proves(&web.pass, &[CLUSTER_KEY]));
     let welcome = Welcome { cluster: cluster.clone(), grant: Grant::Backend(web.clone()), seeds: Vec::new(), time: 0 };
-    assert_eq!(vector_bytes("welcome"), wire::encode_answer(Ok(welcome)));
-    let (fleet, domains) = (Removals::default().issue(CLUSTER_KEY.id(), &name("fleet")), web.pass.rights.clone());
+    assert_eq!(vector_bytes("welcome"), wire::encode_response(Ok(welcome)));
+
+    let fleet = Removals::default().issue(CLUSTER_KEY.id(), &name("fleet"));
+    let domains = web.pass.rights.clone();
     let reusable = Invitation::reusable(&CLUSTER_KEY, cluster, vec![address.to_owned()], fleet, domains).unwrap();
     assert_eq!(vector("reusable invitation"), reusable.to_string());
 }

@@ -80,7 +80,10 @@ impl Request {
         let (responder, payload) =
             noise::Handshake::new(&pre_shared_key(secret), &encode(&self.ticket)).accept(&self.message)?;
         let claim = wire::decode(&payload)?;
-        (matches!(claim, Claim::Renewal(_)) == self.proof.is_some()).then_some((responder, claim))
+
+        // A renewal must come with a proof, and any other claim without one.
+        let is_renewal = matches!(claim, Claim::Renewal(_));
+        (is_renewal == self.proof.is_some()).then_some((responder, claim))
     }
 
     /// Whether the sender has the backend key of this pass under one of these cluster keys.
@@ -110,7 +113,7 @@ pub(crate) struct Pending(noise::Initiator);
 impl Pending {
     /// Opens the response. Returns `None` if it is not a balancer's response to this request.
     pub(crate) fn open(self, response: &[u8]) -> Option<Result<Welcome, Refusal>> {
-        Some(decode_answer(&self.0.open(response)?).unwrap_or(Err(Refusal::Newer)))
+        Some(decode_response(&self.0.open(response)?).unwrap_or(Err(Refusal::Newer)))
     }
 }
 
@@ -173,7 +176,8 @@ impl Refusal {
     pub(crate) fn explain(&self) -> (String, String) {
         const INVITE_AGAIN: &str = "run `scrimp invite` on a balancer for a new invitation";
         const WITH_DOMAINS: &str =
-            "renew with an invitation from `scrimp invite --domain DOMAIN`, which names all its domains";
+            "renew with an invitation from `scrimp invite --domain DOMAIN`, which lists all its domains";
+
         match self {
             Self::OnlyBackend => (
                 "this invitation is for a backend, and was not used".into(),
@@ -213,7 +217,7 @@ impl Refusal {
                 )
             }
             Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), INVITE_AGAIN.into()),
-            Self::Newer => (format!("its answer is {NEWER}"), format!("upgrade this machine, and {INVITE_AGAIN}")),
+            Self::Newer => (format!("its response is {NEWER}"), format!("upgrade this machine, and {INVITE_AGAIN}")),
             Self::Revoked => {
                 ("it was revoked by a command or by a change of the cluster keys".into(), INVITE_AGAIN.into())
             }
@@ -223,8 +227,8 @@ impl Refusal {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (reason, remedy) = self.explain();
-        write!(f, "{reason}: {remedy}")
+        let (reason, hint) = self.explain();
+        write!(f, "{reason}: {hint}")
     }
 }
 
@@ -235,11 +239,12 @@ enum EncodedGrant {
     Backend(Vec<u8>, [u8; 32]),
 }
 
-type EncodedAnswer = Result<(ClusterName, EncodedGrant, Vec<String>, u64), Refusal>;
+/// The payload of a response on the wire: the fields of a [`Welcome`], or a refusal.
+type EncodedResponse = Result<(ClusterName, EncodedGrant, Vec<String>, u64), Refusal>;
 
 /// Encodes the payload of a response.
-pub(crate) fn encode_answer(answer: Result<Welcome, Refusal>) -> Vec<u8> {
-    let encoded: EncodedAnswer = answer.map(|Welcome { cluster, grant, seeds, time }| {
+pub(crate) fn encode_response(result: Result<Welcome, Refusal>) -> Vec<u8> {
+    let encoded: EncodedResponse = result.map(|Welcome { cluster, grant, seeds, time }| {
         let grant = match grant {
             Grant::Balancer { name, keys, settings } => {
                 EncodedGrant::Balancer(name, keys.into_iter().map(|key| key.0).collect(), settings)
@@ -252,8 +257,8 @@ pub(crate) fn encode_answer(answer: Result<Welcome, Refusal>) -> Vec<u8> {
 }
 
 /// Decodes the payload of a response. Returns `None` if it is malformed or has too many parts.
-pub(crate) fn decode_answer(bytes: &[u8]) -> Option<Result<Welcome, Refusal>> {
-    let (cluster, grant, seeds, time) = match wire::decode::<EncodedAnswer>(bytes)? {
+pub(crate) fn decode_response(bytes: &[u8]) -> Option<Result<Welcome, Refusal>> {
+    let (cluster, grant, seeds, time) = match wire::decode::<EncodedResponse>(bytes)? {
         Ok(welcome) => welcome,
         Err(refusal) => return Some(Err(refusal)),
     };

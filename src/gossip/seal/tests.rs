@@ -33,13 +33,16 @@ fn open(cipher: &mut Cipher, envelope: &[u8]) -> Result<Sender, OpenError> {
 /// Returns for each kind of key a seal, an envelope, its receiver, and what the key proves there.
 fn each_kind() -> Vec<(Seal, Vec<u8>, Cipher, Sender)> {
     let web = invited("web", 1).pass.digest();
-    let all = [
+    let cases = [
         (balancer(&[1]), Seal::Cluster(id(1)), balancer(&[2, 1]), Sender::Holder(id(1))),
         (backend("web", &[]), Seal::ToBalancer, balancer(&[2, 1]), Sender::Invited(web, id(1))),
         (balancer(&[2, 1]), Seal::ToBackend(web, id(1)), backend("web", &[]), Sender::Balancer),
         (backend("web", &[5]), Seal::Mesh, backend("db", &[6, 5]), Sender::Mesh),
     ];
-    all.into_iter().map(|(mut from, seal, to, sender)| (seal, from.seal(seal, b"hello").unwrap(), to, sender)).collect()
+    cases
+        .into_iter()
+        .map(|(mut from, seal, to, sender)| (seal, from.seal(seal, b"hello").unwrap(), to, sender))
+        .collect()
 }
 
 #[test]
@@ -80,10 +83,12 @@ fn envelope_opens_only_with_its_key_and_cluster() {
 /// An envelope names its key by one byte, so this happens in one of 256 key changes.
 #[test]
 fn keys_whose_ids_share_the_first_byte_are_not_confused() {
-    let (old, new) = (3, 6);
+    let old = 3;
+    let new = 6;
     assert_eq!(id(old).0[0], id(new).0[0]);
     for (key, other) in [(old, new), (new, old)] {
-        let (mut sender, mut receiver) = (balancer(&[key]), balancer(&[new, old]));
+        let mut sender = balancer(&[key]);
+        let mut receiver = balancer(&[new, old]);
         let [first, second] = [(); 2].map(|()| sender.seal(Seal::Cluster(id(key)), b"hello").unwrap());
         assert_eq!(open(&mut receiver, &first), Ok(Sender::Holder(id(key))));
         assert_eq!(open(&mut balancer(&[other]), &first), Err(OpenError::Unauthenticated));
@@ -94,7 +99,8 @@ fn keys_whose_ids_share_the_first_byte_are_not_confused() {
 
 #[test]
 fn backend_key_is_of_no_use_for_another_node() {
-    let (mut thief, web) = (backend("thief", &[5]), invited("web", 1).pass.digest());
+    let mut thief = backend("thief", &[5]);
+    let web = invited("web", 1).pass.digest();
     for seal in [Seal::Cluster(id(1)), Seal::ToBackend(web, id(1))] {
         assert_eq!(thief.seal(seal, b"hello"), None);
     }
@@ -108,7 +114,8 @@ fn backend_key_is_of_no_use_for_another_node() {
 
 #[test]
 fn replay_is_refused_after_key_changes() {
-    let (mut sender, mut receiver) = (backend("web", &[]), balancer(&[1]));
+    let mut sender = backend("web", &[]);
+    let mut receiver = balancer(&[1]);
     let rekey = |cipher: &mut Cipher, bytes: &[u8]| cipher.rekey(keyring("a", holder("lb", &keys(bytes)), &[]));
     let recorded = sender.seal(Seal::ToBalancer, b"hello").unwrap();
     assert!(open(&mut receiver, &recorded).is_ok());
@@ -122,7 +129,9 @@ fn replay_is_refused_after_key_changes() {
 
 #[test]
 fn session_ends_before_its_counter_repeats() {
-    let (mut sender, mut receiver, seal) = (balancer(&[1]), balancer(&[1]), Seal::Cluster(id(1)));
+    let mut sender = balancer(&[1]);
+    let mut receiver = balancer(&[1]);
+    let seal = Seal::Cluster(id(1));
     sender.seal(seal, b"hello").unwrap();
     sender.sending.get_mut(&seal).unwrap().counter = u32::MAX - 1;
     for _ in 0..2 {
@@ -133,7 +142,8 @@ fn session_ends_before_its_counter_repeats() {
 
 #[test]
 fn number_of_sessions_is_limited() {
-    let (mut sender, mut receiver) = (balancer(&[1]), balancer(&[1]));
+    let mut sender = balancer(&[1]);
+    let mut receiver = balancer(&[1]);
     let seal = Seal::Cluster(id(1));
     for _ in 0..SESSIONS_MAX + 10 {
         sender.begin_sessions();
@@ -144,7 +154,8 @@ fn number_of_sessions_is_limited() {
 
 #[test]
 fn flood_of_sessions_evicts_only_those_of_its_key() {
-    let (mut thief, web) = (backend("thief", &[5]), invited("web", 1).pass.digest());
+    let mut thief = backend("thief", &[5]);
+    let web = invited("web", 1).pass.digest();
     let to_balancer = vec![(backend("web", &[]), Seal::ToBalancer), (balancer(&[1]), Seal::Cluster(id(1)))];
     let to_backend = vec![(balancer(&[1]), Seal::ToBackend(web, id(1)))];
     for (mut receiver, flood, mut honest) in
@@ -171,7 +182,8 @@ fn flood_of_sessions_evicts_only_those_of_its_key() {
 
 #[test]
 fn mesh_key_changes_with_removals_and_keys_but_not_their_order() {
-    let (none, one) = (Removals::default(), crate::keyring::samples::removal("web"));
+    let none = Removals::default();
+    let one = crate::keyring::samples::removal("web");
     let key = MeshKey::of(&keys(&[2, 1]), &none);
     assert_eq!(key, MeshKey::of(&keys(&[1, 2]), &none));
     assert_ne!(key, MeshKey::of(&keys(&[2]), &none));
@@ -185,7 +197,8 @@ fn envelopes_match_the_vectors() {
 
     use crate::message::{Message, Stamp, Tag, encode};
 
-    let (web, node) = (Arc::new(testing::backend()), crate::identity::RunSecret([3; 16]).node());
+    let web = Arc::new(testing::backend());
+    let node = crate::identity::RunSecret([3; 16]).node();
     assert_eq!(vector_bytes("key id"), CLUSTER_KEY.id().0);
     assert_eq!(vector_bytes("pass"), web.pass.encode());
     assert_eq!(vector_bytes("pass digest"), web.pass.digest().0);
