@@ -41,10 +41,12 @@ impl foca::Codec<Identity> for Codec {
     type Error = CodecError;
 
     fn encode_header(&mut self, header: &Header<Identity>, mut buf: impl BufMut) -> Result<(), CodecError> {
-        // This never fails in practice: foca encodes the header first, into an empty packet.
+        // Reserve room for the longest header, which has three identities. In practice this never fails, because foca
+        // encodes the header first, into an empty packet.
         if buf.remaining_mut() < 3 * IDENTITY_BYTES_MAX + 4 {
             return Err(CodecError::Full);
         }
+
         put_identity(&mut buf, &header.src);
         buf.put_u16(header.src_incarnation);
         put_identity(&mut buf, &header.dst);
@@ -65,6 +67,7 @@ impl foca::Codec<Identity> for Codec {
         if buf.remaining_mut() < IDENTITY_BYTES_MAX + 3 {
             return Err(CodecError::Full);
         }
+
         put_identity(&mut buf, member.id());
         buf.put_u16(member.incarnation());
         buf.put_u8(match member.state() {
@@ -88,12 +91,13 @@ impl foca::Codec<Identity> for Codec {
     }
 }
 
-/// Removes from a packet's header what its receiver knows anyway: the sender's address and id, and all about the receiver
-/// but its epoch. That saves a quarter of an idle node's traffic. Returns `None` for an announcement, whose sender may
-/// not know the receiver.
+/// Removes from a packet's header what its receiver knows anyway: the sender's address and id, and all about the
+/// receiver but its epoch. That saves a quarter of an idle node's traffic. Returns `None` for an announcement, whose
+/// sender may not know the receiver.
 pub(crate) fn shorten(mut packet: &[u8]) -> Option<Vec<u8>> {
     let mut short = Vec::with_capacity(packet.len());
     let header = Codec.decode_header(&mut packet).ok().filter(|header| header.message != Message::Announce)?;
+
     short.put_u64(header.src.epoch);
     put_pass(&mut short, header.src.pass);
     short.put_u16(header.src_incarnation);
@@ -112,6 +116,7 @@ pub(crate) fn expand(mut short: &[u8], sender: (SocketAddr, NodeId), me: Identit
         dst: Identity { epoch: short.try_get_u64()?, ..me },
         message: get_message(&mut short)?,
     };
+
     Codec.encode_header(&header, &mut packet)?;
     packet.put_slice(short);
     Ok(packet)
@@ -161,7 +166,7 @@ pub(crate) fn put_address(buf: &mut impl BufMut, addr: SocketAddr) {
     buf.put_u16(addr.port());
 }
 
-/// Reads an address that [`put_address`] wrote. Refuses an address that no node can have, so nothing is ever sent
+/// Reads an address that [`put_address`] wrote. Rejects an address that no node can have, so nothing is ever sent
 /// there.
 pub(crate) fn get_address(buf: &mut impl Buf) -> Result<SocketAddr, CodecError> {
     let ip = match buf.try_get_u8()? {
@@ -173,7 +178,7 @@ pub(crate) fn get_address(buf: &mut impl Buf) -> Result<SocketAddr, CodecError> 
     if can_be_node(addr) { Ok(addr) } else { Err(CodecError::Address) }
 }
 
-/// Whether a node can be reached at the address.
+/// Returns whether a node can have this address: it is a unicast address with a port.
 pub(crate) fn can_be_node(addr: SocketAddr) -> bool {
     let ip = addr.ip();
     let is_unusable = ip.is_unspecified() || ip.is_multicast() || ip == IpAddr::V4(Ipv4Addr::BROADCAST);
@@ -194,6 +199,7 @@ fn put_message(buf: &mut impl BufMut, message: &Message<Identity>) {
         Message::Broadcast => (9, None, None),
         Message::TurnUndead => (10, None, None),
     };
+
     buf.put_u8(tag);
     if let Some(number) = number {
         buf.put_u8(number);
@@ -265,9 +271,11 @@ mod tests {
             let mut bytes = bytes::BytesMut::with_capacity(200);
             Codec.encode_header(&header, &mut bytes).unwrap();
             prop_assert_eq!(Codec.decode_header(&bytes[..]).unwrap(), header);
+
             if let Some(short) = shorten(&bytes) {
                 prop_assert_eq!(expand(&short, (src.addr, src.node), Identity { epoch: 0, ..dst }).unwrap(), &bytes[..]);
             }
+
             for length in 0..bytes.len() {
                 prop_assert!(Codec.decode_header(&bytes[..length]).is_err());
             }

@@ -32,8 +32,8 @@ use super::seal::{self, Cipher, OpenError, Opened};
 use super::stream::{self, Received};
 use super::{Access, Bound, Command, Config, listener};
 
-/// Maximum number of datagrams that are read before the timers run. Answers that have already arrived must be handled
-/// before a timer declares their sender silent.
+/// Maximum number of datagrams that are read before the timers run. Datagrams come first, so that a timer does not
+/// declare a node silent whose reply has already arrived.
 pub(super) const DATAGRAMS_PER_ITERATION: usize = 64;
 
 /// Longer datagrams are dropped as malformed.
@@ -47,9 +47,11 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Capacity of the channel for the results of TCP requests. There are never more than a few at a time.
 const RESULTS_MAX: usize = 64;
+
 /// Capacity of the channel from the listener. Each entry has up to 64 KiB.
 const RECEIVED_MAX: usize = 8;
-/// Capacity of the channel for requests for spares. If it is full, the oldest one is dropped.
+
+/// Capacity of the channel for requests for spare tunnel connections. If it is full, the oldest request is dropped.
 const SPARE_REQUESTS_MAX: usize = 64;
 
 /// Problems between this node and others. They are logged only after a delay, because lost datagrams cause some of them
@@ -80,6 +82,7 @@ impl Outputs {
     }
 }
 
+/// Everything that the gossip thread needs to start.
 pub(super) struct Driver {
     pub(super) bound: Bound,
     pub(super) secret: RunSecret,
@@ -96,7 +99,7 @@ enum Event {
     /// A datagram has arrived, or a timer is due.
     Wake,
     Command(Command),
-    /// The applications of this node were sent to this balancer, or that has failed.
+    /// The transfer of this node's applications to the balancer at this address has finished or failed.
     AppsSent(SocketAddr),
     /// The TCP diagnosis of a seed that does not reply over UDP has finished.
     SeedDiagnosed {
@@ -104,6 +107,7 @@ enum Event {
         outcome: Failure,
         version: Option<Release>,
     },
+    /// The listener has received a request for the core.
     Received(Received),
     RemovalsChanged,
     /// All handles to the gossip were dropped.
@@ -124,9 +128,10 @@ impl Driver {
         }
     }
 
+    /// Starts the TCP listener and the core, and runs the event loop.
     async fn serve(self) -> std::io::Result<()> {
         let udp = UdpSocket::from_std(self.bound.udp)?;
-        // tokio considers a new socket not writable until its first event, and `try_send_to` would fail.
+        // Wait once: tokio considers a new socket not writable until its first event, so `try_send_to` would fail.
         udp.writable().await?;
         let sockets = Sockets {
             is_ipv6: udp.local_addr()?.is_ipv6(),
@@ -207,7 +212,7 @@ struct Sockets {
     is_ipv6: bool,
     /// A duplicate of the listener's socket, for the process that replaces this one in an upgrade.
     tcp: Option<std::net::TcpListener>,
-    /// Whether the listener accepts connections. It ends when this is dropped.
+    /// Whether the listener accepts connections. Dropping this sender stops the listener.
     is_listening: watch::Sender<bool>,
 }
 
@@ -254,6 +259,7 @@ struct EventLoop {
     access: Access,
     core: Core,
     cipher: Cipher,
+    /// The documents that the listener serves to other balancers.
     documents: watch::Sender<BTreeMap<Topic, Arc<Documents>>>,
     commands: mpsc::Receiver<Command>,
     requests: TcpRequests,
@@ -269,6 +275,7 @@ impl EventLoop {
     async fn run(mut self) {
         trace!("started: gossip");
         self.run_effects();
+
         while !self.has_left {
             let event = self.next_event().await;
             let began = Instant::now();
@@ -276,6 +283,7 @@ impl EventLoop {
             if self.handle_event(began, event).await.is_break() {
                 return;
             }
+
             self.read_datagrams();
             if self.core.next_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
                 self.feed_core(Input::Wake);
@@ -380,6 +388,7 @@ impl EventLoop {
             Err(Dropped::Misaddressed) => counters.dropped_misaddressed.inc(),
             Err(Dropped::Excess) => counters.dropped_excess.inc(),
         }
+
         self.run_effects();
     }
 
@@ -452,7 +461,8 @@ impl EventLoop {
         }
     }
 
-    /// Answers the commands that wait for feedback once all balancers have evaluated the newest offer of this node.
+    /// Sends the join report to the callers that wait for feedback, once all balancers have evaluated this node's
+    /// newest offer.
     fn report_feedback(&mut self) {
         self.waiters.feedback.retain(|waiter| !waiter.is_closed());
 
@@ -472,12 +482,14 @@ impl EventLoop {
             match self.sockets.udp.try_recv_from(&mut buffer) {
                 Ok((length, from)) => self.open(from, &mut buffer[..length]),
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return,
-                // Such an error concerns an earlier datagram that this node sent, not the socket.
+                // Keep reading: other errors concern an earlier datagram that this node sent, and the socket still
+                // works.
                 Err(error) => debug!("gossip: receive: {error}"),
             }
         }
     }
 
+    /// Decrypts a datagram and passes its message to the core, or counts why it was dropped.
     fn open(&mut self, from: SocketAddr, envelope: &mut [u8]) {
         let counters = Arc::clone(&self.outputs.counters);
         counters.datagrams_received.inc();
@@ -485,6 +497,7 @@ impl EventLoop {
             counters.dropped_malformed.inc();
             return;
         }
+
         let key_byte = envelope.get(1).copied().unwrap_or_default();
         match self.cipher.open(envelope) {
             Ok(Opened { sender, message }) => self.feed_core(Input::Message { from, sender, bytes: message }),
@@ -527,7 +540,7 @@ impl EventLoop {
     }
 
     fn send(&mut self, to: SocketAddr, seal: Seal, message: &[u8]) {
-        // A backend has no mesh key until a balancer has admitted it.
+        // Drop the message if its key is missing: a backend has no mesh key until a balancer has admitted it.
         let Some(envelope) = self.cipher.seal(seal, message) else { return };
         let to = match to.ip() {
             IpAddr::V4(ip) if self.sockets.is_ipv6 => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
@@ -539,6 +552,7 @@ impl EventLoop {
             debug!("gossip: send to {to}: {error}");
             return;
         }
+
         self.outputs.counters.datagrams_sent.inc();
         self.outputs.counters.bytes_sent.add(envelope.len() as u64);
     }

@@ -32,12 +32,12 @@ pub(crate) struct Identity {
 pub(crate) enum MemberKey {
     /// A balancer is known by its address.
     Address(SocketAddr),
-    /// A backend is known by its pass, because backends in two homes may have the same address.
+    /// A backend is known by its pass, because backends in two home networks may have the same private address.
     Pass(PassDigest),
 }
 
-/// The random secret of one run of a node. Its node id is derived from it, and only balancers see it. So a backend can
-/// prove that an id is its own.
+/// The random secret of one run of a node, from which its node id is derived. Only balancers see the secret, so a
+/// backend can use it to prove that an id is its own.
 #[derive(Clone, Copy)]
 pub(crate) struct RunSecret(pub(crate) [u8; 16]);
 
@@ -98,6 +98,7 @@ mod tests {
         assert!(at(2, 1).win_addr_conflict(&at(1, 9)));
         assert!(at(1, 2).win_addr_conflict(&at(1, 1)));
         assert!(!at(1, 1).win_addr_conflict(&at(1, 2)));
+
         let renewed = at(1, 1).renew().unwrap();
         assert!(renewed.win_addr_conflict(&at(1, 1)));
     }

@@ -1,12 +1,13 @@
 //! Invitations: the tokens with which a new machine gets its key from a balancer.
 //!
-//! `scrimp invite` prints an invitation, and `scrimp join` on the new machine uses it. It has 128 secret bits, from which
-//! both sides derive the pre-shared key of a Noise handshake (`noise`). So the new machine knows that the answer is from
-//! a balancer, and no eavesdropper can read it. `wire` has the messages, and `issuer` the balancer's decisions.
+//! `scrimp invite` prints an invitation, and `scrimp join` on the new machine uses it. It has 128 secret bits, from
+//! which both sides derive the pre-shared key of a Noise handshake (`noise`). So the new machine knows that the
+//! response is from a balancer, and no eavesdropper can read it. `wire` has the messages, and `issuer` the balancer's
+//! decisions.
 //!
-//! The secret of a one-time invitation is random, and only one balancer knows it. The secret of a reusable invitation is
-//! derived from the cluster key, the name with its generation, and the rights. So each balancer can check it without
-//! any state, and a machine cannot change the terms. This module does no I/O.
+//! The secret of a one-time invitation is random, and only one balancer knows it. The secret of a reusable invitation
+//! is derived from the cluster key, the name with its generation, and the permissions. So each balancer can check it
+//! without any state, and a machine cannot change the terms. This module does no I/O.
 
 pub(crate) mod issuer;
 pub(crate) mod wire;
@@ -28,12 +29,16 @@ use serde::{Deserialize, Serialize};
 
 /// The first byte of a request.
 pub(super) const VERSION: u8 = 0x52;
-/// Maximum length of a request. It has up to two lists of rights, and about 400 other bytes.
+
+/// Maximum length of a request. It has up to two lists of permissions, and about 400 other bytes.
 pub(super) const REQUEST_BYTES_MAX: usize = 2048;
+
 /// The text of an invitation begins with this, so that secret scanners can find it.
 const PREFIX: &str = "scrimp1-";
+
 /// Maximum length of the text after the prefix. It fits into the line buffer of a terminal, which has 4,096 bytes.
 const TEXT_BYTES_MAX: usize = 3800;
+
 const CHECKSUM_BYTES: usize = 4;
 
 /// A token for joining a cluster. Its text form is `scrimp1-` followed by base64url, and is a secret.
@@ -46,18 +51,19 @@ pub struct Invitation {
 /// The public part of an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum InvitationKind {
-    /// One machine can use it, at one balancer. The terms only inform the machine: the balancer enforces its own copy.
+    /// An invitation that one machine can use, at one balancer. These terms only inform the machine: the balancer
+    /// enforces its own copy.
     Once {
         /// The addresses of the balancer, at most one of each IP version.
         addresses: Vec<SocketAddr>,
-        /// The role that it allows.
+        /// The role that the invitation allows.
         role: Role,
         /// The expiry in Unix seconds, by the balancer's clock.
         until: u64,
-        /// The rights that it gives. `None` if it names none.
+        /// The permissions that the invitation gives. `None` if it specifies none.
         rights: Option<Rights>,
     },
-    /// Any number of backends can use it, at each balancer.
+    /// An invitation that any number of backends can use, at any balancer.
     Reusable {
         /// The name of the cluster.
         cluster: ClusterName,
@@ -65,12 +71,12 @@ pub enum InvitationKind {
         seeds: Vec<String>,
         /// The name of the invitation, for `scrimp remove`.
         name: IssuedName,
-        /// The rights of its machines.
+        /// The permissions of the machines that use the invitation.
         rights: Rights,
     },
 }
 
-/// Tells a balancer which invitation a request is for. It is sent in clear text.
+/// Identifies the invitation that a request is for. It is sent in clear text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 enum Ticket {
     /// A digest of the secret.
@@ -111,6 +117,7 @@ impl Invitation {
     ) -> Result<Self, String> {
         let secret = Ticket::Reusable(name.clone(), rights.clone()).secret(&cluster, key);
         let invitation = Self { kind: InvitationKind::Reusable { cluster, seeds, name, rights }, secret };
+
         if invitation.to_string().len() > TEXT_BYTES_MAX {
             return Err("the seeds are too long for an invitation: list fewer with --seed".to_owned());
         }
@@ -123,7 +130,8 @@ impl Invitation {
         &self.kind
     }
 
-    /// Returns the rights that it gives. Returns `None` if it names none: a renewed backend then keeps its own.
+    /// Returns the permissions that the invitation gives. Returns `None` if it specifies none: a renewed backend then
+    /// keeps its own.
     #[must_use]
     pub fn rights(&self) -> Option<&Rights> {
         match &self.kind {
@@ -132,7 +140,7 @@ impl Invitation {
         }
     }
 
-    /// Returns what names the invitation in the log and in commands: 8 hex digits, or the name of a reusable one. It
+    /// Returns the id of the invitation for the log and for commands: 8 hex digits, or the name of a reusable one. It
     /// reveals nothing of the secret.
     #[must_use]
     pub fn id(&self) -> String {
@@ -182,10 +190,12 @@ impl FromStr for Invitation {
             env!("CARGO_PKG_VERSION"),
             ": upgrade this machine"
         );
+
         let format = text.strip_prefix("scrimp").and_then(|rest| rest.split_once('-')?.0.parse::<u32>().ok());
         if format > Some(1) {
             return Err(NEWER);
         }
+
         let encoded = text.strip_prefix(PREFIX).ok_or(
             "this is not an invitation, which begins with scrimp1-: run `scrimp invite` on a balancer and copy its \
              output",

@@ -24,10 +24,12 @@ use crate::invitation::wire::Request;
 
 /// Maximum number of balancers whose addresses a new machine gets.
 const BALANCERS_MAX: usize = 8;
-/// A machine with the secret of an invitation got no key.
+
+/// The problem that a machine with the secret of an invitation was refused a key.
 const REFUSED: Kind = Kind::new("refused-invitation", Alerting::Never);
 
-/// Creates, lists, revokes and answers the invitations of a balancer. Any thread can use it.
+/// Creates, lists and revokes the invitations of a balancer, and responds to the machines that use them. Any thread can
+/// use it.
 pub struct Inviter {
     issuer: Mutex<Issuer>,
     access: Access,
@@ -56,24 +58,26 @@ impl Inviter {
         }
     }
 
-    /// Replaces what new machines get.
+    /// Replaces the seeds and settings that new machines get.
     pub fn set_handout(&self, handout: Handout) {
         self.handout.send_replace(Arc::new(handout));
     }
 
-    /// Begins to admit backends. Before a balancer knows the removals, it might issue a pass that is revoked already.
+    /// Begins to admit backends. Call it once the balancer has read the removals: before that, it might issue a pass
+    /// that is revoked already.
     pub fn set_removals_known(&self) {
         self.knows_removals.store(true, Ordering::Release);
     }
 
-    /// Takes the present cluster keys from the credentials. Adding or removing a key revokes all one-time invitations.
+    /// Takes the current cluster keys from the credentials. Adding or removing a key revokes all one-time invitations.
     /// Also updates the refused invitations in the status.
     pub fn update(&self) {
         let issuer = self.lock();
         board().set_with_endings(REFUSED, issuer.problems(Instant::now()), |_| None);
     }
 
-    /// Creates an invitation. It names the advertised address, and the first of `local` that has the other IP version.
+    /// Creates an invitation. It contains this balancer's advertised address, and the first address in `local` that has
+    /// the other IP version.
     ///
     /// # Errors
     /// If this node has no cluster key, or if too many invitations are unused. The error says what to do.
@@ -86,6 +90,7 @@ impl Inviter {
             }
             Terms::Reusable(..) => "any number of backends can use it".to_owned(),
         };
+
         let invitation = self.with_facts(local, |facts| self.lock().create(terms, rand::random(), facts))?;
         info!("invitation {} was created: {allows}", invitation.id());
         Ok(invitation)
@@ -102,6 +107,7 @@ impl Inviter {
         for id in &revoked {
             info!("invitation {id} was revoked by a command");
         }
+
         self.update();
         revoked.len()
     }
@@ -119,13 +125,16 @@ impl Inviter {
         Some(outcome.response)
     }
 
+    /// Calls `decide` with a snapshot of the balancer's state. `local` are this machine's addresses.
     fn with_facts<T>(&self, local: &[IpAddr], decide: impl FnOnce(&Facts<'_>) -> T) -> T {
-        // The removals are complete before the flag is set, so this order misses none.
+        // Read the flag before the removals. It is set after they are complete, so a set flag guarantees a complete
+        // list.
         let knows_removals = self.knows_removals.load(Ordering::Acquire);
         let roster = self.roster.get();
         let removals = self.access.removals.get();
         let handout = self.handout.get();
         let addresses = own_addresses(&roster, local);
+
         decide(&Facts {
             now: Instant::now(),
             wall: SystemTime::now(),
@@ -137,7 +146,7 @@ impl Inviter {
         })
     }
 
-    /// Locks the issuer, and gives it the present keys.
+    /// Locks the issuer, and gives it the current cluster keys.
     fn lock(&self) -> MutexGuard<'_, Issuer> {
         let mut issuer = self.issuer.lock();
         for id in issuer.set_keys(&self.access.credentials.get().cluster_keys, Instant::now()) {
@@ -153,18 +162,20 @@ impl fmt::Debug for Inviter {
     }
 }
 
+/// Returns this balancer's advertised address, followed by the first address in `local` that has the other IP version.
 fn own_addresses(roster: &Roster, local: &[IpAddr]) -> Vec<SocketAddr> {
     let Some(me) = roster.this_node().map(|member| member.address) else { return Vec::new() };
     let other = local.iter().find(|ip| ip.is_ipv4() != me.is_ipv4()).map(|ip| SocketAddr::new(*ip, me.port()));
     std::iter::once(me).chain(other).collect()
 }
 
-/// Returns the seeds for a new machine: the addresses of the balancers, this one first, and the configured seeds. So the
-/// machine can join while it has no access to a seed store yet.
+/// Returns the seeds for a new machine: the addresses of the balancers, this one first, and the configured seeds. So
+/// the machine can join while it has no access to a seed store yet.
 fn seeds(own: &[SocketAddr], roster: &Roster, configured: &[String]) -> Vec<String> {
     let is_other_balancer =
         |member: &&Member| member.id != roster.me && member.role == Some(Role::Balancer) && member.state.is_active();
     let others = roster.members.iter().filter(is_other_balancer).map(|member| &member.address).take(BALANCERS_MAX - 1);
+
     let mut seeds: Vec<String> = own.iter().chain(others).map(ToString::to_string).collect();
     for url in configured {
         if !seeds.contains(url) {

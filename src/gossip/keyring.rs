@@ -24,7 +24,7 @@ pub const KEYS_MAX: usize = 4;
 /// The key with which a message is sealed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Seal {
-    /// This cluster key.
+    /// The cluster key with this id.
     Cluster(KeyId),
     /// This node's backend key.
     ToBalancer,
@@ -37,13 +37,13 @@ pub(crate) enum Seal {
 /// What the key of an opened message proves about its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
-    /// It holds this cluster key.
+    /// The sender holds the cluster key with this id.
     Holder(KeyId),
-    /// It is the backend with this pass. Its key is derived from this cluster key.
+    /// The sender is the invited backend with this pass. Its key is derived from the cluster key with this id.
     Invited(PassDigest, KeyId),
-    /// It is a balancer, because it has the key of this node, an invited backend.
+    /// The sender is a balancer, because it has the key of this node, an invited backend.
     Balancer,
-    /// It is some backend. It may claim to be any other backend.
+    /// The sender is some backend. The mesh key does not prove which one, so it can claim to be any other backend.
     Mesh,
 }
 
@@ -58,7 +58,8 @@ impl Sender {
         }
     }
 
-    /// Whether the sender has the cluster key. Other senders are believed only about themselves, or not even that.
+    /// Returns whether the sender has the cluster key. Invited backends are trusted only about themselves, and senders
+    /// under the mesh key not at all.
     pub(crate) fn is_trusted(self) -> bool {
         matches!(self, Self::Holder(_) | Self::Balancer)
     }
@@ -106,10 +107,11 @@ impl Keyring {
                 cluster_keys.push(entry);
             }
         }
+
         Self { cluster, pass: credentials.pass.digest(), credentials, cluster_keys, mesh: Vec::new() }
     }
 
-    /// Whether this node has no cluster key.
+    /// Returns whether this node is an invited backend, which has no cluster key.
     pub(crate) fn is_invited(&self) -> bool {
         self.cluster_keys.is_empty()
     }
@@ -177,7 +179,7 @@ pub(crate) mod samples {
         Arc::new(Credentials::invited(pass, &ClusterKey([key; 32])))
     }
 
-    /// Returns the removal of a name under the key 1.
+    /// Returns a list of removals with only this name, under the cluster key that repeats the byte 1.
     pub(crate) fn removal(name: &str) -> Removals {
         Removals::of(ClusterKey([1; 32]).id(), [(name.parse().expect("a valid name"), 1)])
     }

@@ -6,8 +6,8 @@
 //! - `seal.rs` encrypts ("seals") and decrypts ("opens") messages with the keys of `keyring.rs`, and drops replays
 //!   (`replay.rs`).
 //! - `message.rs`, `record.rs`, `codec.rs` and `identity.rs` are the wire format.
-//! - `listener.rs` accepts TCP connections on a balancer. `stream.rs` answers them, and sends requests (`request.rs`).
-//!   They transfer large offers and documents, and find out why a seed does not answer.
+//! - `listener.rs` accepts TCP connections on a balancer. `stream.rs` serves them, and sends requests (`request.rs`).
+//!   These transfer large offers and documents, and find out why a seed does not reply over UDP.
 //! - `invitation.rs` gives a new machine its key through a Noise handshake (`noise.rs`). `inviter.rs` is the balancer's
 //!   side, and `redeem.rs` the machine's.
 //!
@@ -118,13 +118,13 @@ pub struct Gossip {
     pub join: watch::Receiver<Arc<JoinReport>>,
     /// The cluster keys of this node and of the other members.
     pub keys: watch::Receiver<Arc<KeyReport>>,
-    /// The requests of balancers for more tunnel connections from this node.
+    /// The requests of balancers that this node open more tunnel connections to them.
     pub spare_requests: broadcast::Sender<SpareRequest>,
     /// The counters for the metrics.
     pub counters: Arc<GossipCounters>,
     /// The tunnel connections that backends have dialed to this node.
     pub tunnels: Arc<Tunnels>,
-    /// The invitations of this node. Only a balancer answers them.
+    /// The invitations that this node has issued. Only a balancer accepts them from new machines.
     pub inviter: Arc<Inviter>,
     /// The pass and the keys of this node.
     pub credentials: watch::Sender<Arc<Credentials>>,
@@ -161,12 +161,12 @@ enum Command {
     Leave(oneshot::Sender<()>),
 }
 
-/// A pause of the gossip, while another process uses its sockets. Dropping it ends the pause.
+/// A pause of the gossip, while another process uses its sockets. Dropping it resumes the gossip.
 #[derive(Debug)]
 pub struct Pause(Option<oneshot::Sender<()>>);
 
 impl Pause {
-    /// Stops the gossip without telling the other members, because the new process has taken over as this node.
+    /// Stops the gossip without notifying the other members, because the new process has taken over as this node.
     pub fn end_gossip(mut self) {
         self.0 = None;
     }
@@ -217,9 +217,11 @@ impl Bound {
             "{} cluster keys, but at most {KEYS_MAX} are allowed",
             config.keys.len()
         );
+
         // The first use of the random number generator takes up to 0.3 s. Do it now, so that it does not delay the
         // first message during an upgrade.
         let _ = aws_lc_rs::rand::fill(&mut [0]);
+
         let config = Config { bind: without_missing_ipv6(config.bind), ..config };
         let is_any_port = config.bind.port() == 0;
         let attempts = if is_any_port { ANY_PORT_ATTEMPTS } else { 1 };
@@ -234,9 +236,12 @@ impl Bound {
             match bind_tcp(address) {
                 Ok(tcp) => return Ok(Self { config, udp, tcp: Some(tcp), address }),
                 Err(error) if !is_any_port => return Err(bind_error("TCP", address, &error)),
+                // A port that is free for UDP may be in use for TCP. Try again with the next port that the system
+                // chooses.
                 Err(_) => {}
             }
         }
+
         anyhow::bail!("no port is free for both UDP and TCP on {}", config.bind.ip())
     }
 
@@ -253,10 +258,12 @@ impl Bound {
     /// thread cannot be started.
     pub fn start(self, advertise: SocketAddr, counters: Arc<GossipCounters>) -> anyhow::Result<Gossip> {
         self.check_advertise(advertise)?;
+
         let secret = identity::RunSecret(rand::random());
         let id = secret.node();
         let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
         let outputs = driver::Outputs::new(&self.config.cluster, id, Arc::clone(&counters));
+
         let self_issued = || Credentials::self_issued(&self.config.keys, &self.config.name, advertise);
         let credentials = watch::Sender::new(Arc::new(self.config.invited.clone().unwrap_or_else(self_issued)));
         let removals = watch::Sender::default();
@@ -278,6 +285,7 @@ impl Bound {
             has_keys: self.config.has_key(),
             commands,
         };
+
         let driver = driver::Driver {
             bound: self,
             secret,
@@ -292,6 +300,7 @@ impl Bound {
             .name("gossip".to_owned())
             .spawn(move || driver.run())
             .context("cannot start the gossip thread")?;
+
         Ok(gossip)
     }
 
@@ -316,13 +325,13 @@ impl Gossip {
         self.command(Command::Input(Input::Seeds(found))).await;
     }
 
-    /// Sends one join request to each of at most 16 addresses, unless a member has it. The seeds do not change.
+    /// Sends one join request to each of at most 16 addresses, except those of members. The seeds do not change.
     pub async fn request_join(&self, addresses: Vec<SocketAddr>) {
         self.command(Command::Input(Input::RequestJoin(addresses))).await;
     }
 
-    /// Adds members that an earlier process of this node has seen going down. The roster lists them without their
-    /// applications, until they return or have been down for an hour.
+    /// Adds members that an earlier process of this node saw go down. The roster lists them without their applications,
+    /// until they return or have been down for an hour.
     pub async fn remember(&self, vanished: Vec<Member>) {
         self.command(Command::Input(Input::Remember(vanished))).await;
     }
@@ -332,23 +341,25 @@ impl Gossip {
         self.command(Command::Input(Input::Offer(offer))).await;
     }
 
-    /// Asks backends for more tunnel connections. A request may get lost, here or in the network.
+    /// Requests more tunnel connections from backends. A request is dropped if the gossip thread is busy, and may get
+    /// lost in the network.
     pub fn request_spares(&self, requests: Vec<SpareRequest>) {
         let _ = self.commands.try_send(Command::Input(Input::RequestSpares(requests)));
     }
 
-    /// Tells the members whether this balancer is about to stop, so that they do not count on it.
+    /// Announces to the members whether this balancer is about to stop, so that they do not count on it.
     pub async fn set_stopping(&self, is_stopping: bool) {
         self.command(Command::Input(Input::Stopping(is_stopping))).await;
     }
 
-    /// Tells the members about the deploys of this node. They refuse a value that is not [`Deploys::is_within_limits`].
+    /// Announces the deploys of this node to the members. They reject a value that is not
+    /// [`Deploys::is_within_limits`].
     pub async fn set_deploys(&self, deploys: Deploys) {
         self.command(Command::Input(Input::Deploys(deploys))).await;
     }
 
-    /// Replaces the pass and the keys, and returns when the new ones are in use. Members that still share a key with this
-    /// node lose no message. The others leave its roster.
+    /// Replaces the pass and the keys, and returns when the new ones are in use. Members that still share a key with
+    /// this node lose no message. All other members leave its roster.
     ///
     /// # Errors
     /// If there are too many keys, or if this would change a node without a key to one with keys or the other way
@@ -364,6 +375,7 @@ impl Gossip {
             (false, false) => return Ok(()),
             (true, true) => {}
         }
+
         self.credentials.send_replace(Arc::new(credentials));
         let (done, finished) = oneshot::channel();
         self.command(Command::Rekey(done)).await;
@@ -371,21 +383,22 @@ impl Gossip {
         Ok(())
     }
 
-    /// Waits until each member has confirmed the newest offer of this node or did not answer. Returns `false` if the
-    /// timeout `limit` expires first.
+    /// Waits until each member has acknowledged the newest offer of this node, or has ignored all attempts to send it.
+    /// Returns `false` if the timeout `limit` expires first.
     pub async fn wait_for_delivery(&self, limit: Duration) -> bool {
         let (done, finished) = oneshot::channel();
         self.command(Command::WaitForDelivery(done)).await;
         tokio::time::timeout(limit, finished).await.is_ok_and(|finished| finished.is_ok())
     }
 
-    /// Tells each backend in `roster` the feedback of this balancer about its applications. A backend without an entry is
-    /// told that there are no problems.
+    /// Sends each backend in `roster` this balancer's feedback about its applications. A backend without an entry in
+    /// `feedback` gets empty feedback, which means that there are no problems.
     pub async fn offer_feedback(&self, roster: Arc<Roster>, feedback: HashMap<NodeId, OfferFeedback>) {
         self.command(Command::Input(Input::OfferFeedback { roster, feedback })).await;
     }
 
-    /// Replaces the documents about a topic that other balancers can fetch from this one, and tells them the new index.
+    /// Replaces the documents about a topic that other balancers can fetch from this one, and announces the new index
+    /// to them.
     pub async fn offer_documents(&self, topic: Topic, documents: Arc<Documents>) {
         self.command(Command::Documents(topic, documents)).await;
     }
@@ -393,7 +406,7 @@ impl Gossip {
     /// Fetches a document from another balancer. Without a digest, fetches its newest index about the topic.
     ///
     /// # Errors
-    /// If the balancer does not answer, or no longer has the document.
+    /// If the balancer does not respond, or no longer has the document.
     pub async fn fetch(&self, node: NodeId, topic: Topic, digest: Option<DocumentDigest>) -> Result<Vec<u8>, String> {
         let roster = self.roster.get();
         let member = roster.members.iter().find(|member| member.id == node).ok_or("the node is not a member")?;
@@ -428,8 +441,8 @@ impl Gossip {
         sockets.await.unwrap_or_else(|_| Err(std::io::Error::other("the gossip has stopped")))
     }
 
-    /// Stops sending and receiving until the returned value is dropped. For the other members, that is like a pause of the
-    /// whole process.
+    /// Stops sending and receiving until the returned value is dropped. For the other members, that is like a pause of
+    /// the whole process.
     pub async fn pause(&self) -> Pause {
         let (resume, resumed) = oneshot::channel();
         let (done, paused) = oneshot::channel();
@@ -438,7 +451,8 @@ impl Gossip {
         Pause(Some(resume))
     }
 
-    /// Leaves the cluster gracefully and stops the gossip. Returns when the other members were told, after at most 2 s.
+    /// Leaves the cluster gracefully and stops the gossip. Returns when the other members were notified, after at most
+    /// 2 s.
     pub async fn leave(&self) {
         let (done, finished) = oneshot::channel();
         self.command(Command::Leave(done)).await;
@@ -452,7 +466,7 @@ impl Gossip {
     }
 
     async fn command(&self, command: Command) {
-        // This fails only after the gossip has stopped. Commands have no effect then.
+        // Ignore a failed send: it means that the gossip has stopped, and commands have no effect then.
         let _ = self.commands.send(command).await;
     }
 }
@@ -474,6 +488,7 @@ fn take_inherited(kind: Type, address: SocketAddr) -> std::io::Result<Option<Soc
     if address.ip() == Ipv6Addr::UNSPECIFIED && given.socket.only_v6()? {
         return Err(std::io::Error::other("systemd has opened it without IPv4 (BindIPv6Only= in the .socket unit)"));
     }
+
     given.socket.set_nonblocking(true)?;
     Ok(Some(given.socket))
 }
@@ -482,6 +497,7 @@ fn bind_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
     if let Some(given) = take_inherited(Type::DGRAM, address)? {
         return Ok(given.into());
     }
+
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
@@ -489,6 +505,7 @@ fn bind_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
     // Ignore a failure: the gossip also works with the default buffer size.
     let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES);
     socket.set_nonblocking(true)?;
+
     socket.bind(&SockAddr::from(address))?;
     Ok(socket.into())
 }
@@ -496,20 +513,23 @@ fn bind_udp(address: SocketAddr) -> std::io::Result<UdpSocket> {
 fn bind_tcp(address: SocketAddr) -> std::io::Result<TcpListener> {
     let limit_segments = |socket: &Socket| {
         if !address.ip().is_loopback() {
-            // Most paths work without this option too.
+            // Ignore a failure: most network paths also work with the default segment size.
             let _ = socket.set_tcp_mss(listener::SEGMENT_BYTES_MAX);
         }
     };
+
     if let Some(given) = take_inherited(Type::STREAM, address)? {
         limit_segments(&given);
         return Ok(given.into());
     }
+
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;
     }
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
+
     socket.bind(&SockAddr::from(address))?;
     limit_segments(&socket);
     socket.listen(listener::BACKLOG)?;

@@ -1,9 +1,9 @@
 //! The TCP port of a balancer. It has its own thread, so that handshakes never delay the gossip.
 //!
-//! A connection takes a slot until it is answered, or has become a spare of the tunnel. Connections from the addresses
-//! of members and those of strangers have separate slots, so a flood from any number of addresses takes none from a
-//! member. Within each kind, the address with the most connections loses its oldest one. Strangers also take turns for
-//! their TLS handshakes, which limits the processor time that they can cause.
+//! A connection takes a slot until it has got its response, or has become a spare of the tunnel. Connections from the
+//! addresses of members and from unknown addresses have separate slots, so a flood from any number of addresses takes
+//! none from a member. If the slots of one kind are full, the address with the most connections loses its oldest one.
+//! TLS handshakes with unknown addresses are also rate-limited, which limits the CPU time that an attacker can cause.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -29,8 +29,10 @@ use super::stream::Server;
 
 /// Length of the listen backlog. It holds the bursts of four backends, which dial up to 256 connections at once.
 pub(super) const BACKLOG: i32 = 1024;
+
 /// Maximum segment size (MSS) of all connections, in both directions. With its headers, a packet stays below IPv6's
-/// minimum MTU of 1,280 bytes. Path MTU discovery fails where a router drops larger packets and sends no ICMP.
+/// minimum MTU of 1,280 bytes. That avoids path MTU discovery, which fails where a router drops larger packets and
+/// sends no ICMP.
 pub(super) const SEGMENT_BYTES_MAX: u32 = 1200;
 
 /// The limit on connections from the addresses of members.
@@ -81,6 +83,7 @@ pub(super) fn start(
         let _context = runtime.enter();
         TcpListener::from_std(socket)?
     };
+
     let listener = Listener {
         server,
         known: KnownAddresses { roster, proven: HashMap::new(), networks: HashSet::new() },
@@ -120,6 +123,7 @@ impl KnownAddresses {
         self.networks.contains(&network)
     }
 
+    /// Records that a member has completed a valid handshake from this network.
     fn prove(&mut self, node: NodeName, network: IpAddr) {
         if self.proven.insert(node, network) != Some(network) {
             self.update();
@@ -137,10 +141,10 @@ impl KnownAddresses {
     }
 }
 
-/// The end of a connection's task.
+/// The result of a connection's task.
 struct Outcome {
     network: IpAddr,
-    /// Whether the connection has a slot for members.
+    /// Whether the connection has one of the slots for members.
     is_member: bool,
     slot: Key<IpAddr>,
     /// The node that has proven its pass, if any.
@@ -160,6 +164,7 @@ struct Listener {
 impl Listener {
     async fn run(mut self, socket: TcpListener, mut is_open: watch::Receiver<bool>) {
         trace!("started: answers over TCP");
+
         loop {
             let accepts = is_open.get_and_update();
             tokio::select! {
@@ -174,7 +179,8 @@ impl Listener {
                 accepted = socket.accept(), if accepts => match accepted {
                     Ok((stream, from)) => {
                         self.admit(stream, from.ip().to_canonical());
-                        // An evicted connection is closed only when its task runs.
+                        // Yield before the next accept, because an evicted connection is closed only when its task
+                        // runs.
                         tokio::task::yield_now().await;
                     }
                     Err(error) => {
@@ -233,7 +239,9 @@ async fn serve(
 ) -> io::Result<Option<NodeName>> {
     let mut first = [0];
     timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await??;
-    // The frame of an invitation begins with its length, whose first byte is 0.
+
+    // The first byte tells the two protocols apart: an invitation's frame begins with its length, whose first byte is
+    // 0.
     if first != [tls::FIRST_BYTE] {
         return timeout(SERVE_TIMEOUT, server.serve_invitation(stream, from)).await?.map(|()| None);
     }

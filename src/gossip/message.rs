@@ -8,17 +8,21 @@ use scrimp_model::member::NodeId;
 
 use super::codec::{get_address, put_address};
 
-/// The header of every message: its sender, the run of the node that it is for, the advertised address of the sender,
-/// and the version of the sender's record. A node that missed a change notices the newer version in any later message.
+/// The header of every message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Stamp {
+    /// The id of the sender.
     pub(crate) node: NodeId,
+    /// The run of the node that the message is for.
     pub(crate) to: Tag,
+    /// The address that the sender advertises.
     pub(crate) addr: SocketAddr,
+    /// The version of the sender's record. A receiver that missed a change notices it here in any later message.
     pub(crate) version: u32,
 }
 
-/// The length of the longest header, including the byte for the kind of message and a [`Hop`].
+/// The length of the longest header: the kind of message (1), the sender's id (8), the tag (4), an IPv6 address with
+/// its port (19), the record version (4) and a [`Hop`] (9).
 pub(crate) const STAMP_BYTES_MAX: usize = 1 + 8 + 4 + 19 + 4 + 9;
 
 /// The first byte of a [`Hop::To`].
@@ -30,9 +34,9 @@ const HOP_THROUGH: u8 = 0x81;
 /// Precedes a message that a balancer forwards from one backend to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hop {
-    /// Asks the balancer to forward the message to this backend.
+    /// Requests that the balancer forward the message to the backend with this id.
     To(NodeId),
-    /// Says that this balancer has forwarded the message.
+    /// Marks a message that the balancer with this id has forwarded.
     Through(NodeId),
 }
 
@@ -78,48 +82,50 @@ pub(crate) enum Message<'a> {
     Swim(&'a [u8]),
     /// A packet of foca with a shortened header: see [`super::codec::shorten`].
     ShortSwim(&'a [u8]),
-    /// Asks for the receiver's record.
+    /// Requests the receiver's record.
     RecordRequest,
     /// Contains the sender's record. The receiver acknowledges it.
     Record(&'a [u8]),
     /// Acknowledges the receiver's record of this version.
     RecordAck(u32),
-    /// Asks whether the receiver is reachable. The reply repeats the number.
+    /// Tests whether the receiver is reachable. The reply repeats the number.
     EchoRequest(u32),
-    /// Answers an echo request.
+    /// Replies to an echo request, with its number.
     EchoReply(u32),
-    /// Answers a join request. The newcomer learns the sender's id from the header and can then join.
+    /// Replies to a join request. The newcomer learns the sender's id from the header and can then join.
     JoinReply,
-    /// Answers a join request that came from this address, which is not the one that the newcomer advertises.
+    /// Replies to a join request that came from this address, which is not the one that the newcomer advertises.
     ObservedAddress(SocketAddr),
-    /// Asks a balancer for the present addresses of this other balancer.
+    /// Requests from a balancer the current addresses of the other balancer with this id.
     AddressRequest(NodeId),
-    /// Answers an address request with one of these addresses.
+    /// Replies to an address request with one address of the balancer with this id.
     OtherAddress(NodeId, SocketAddr),
-    /// Tells the receiver that a run with this newer epoch is known at its address: its clock went back, or another
+    /// Notifies the receiver that a run with this newer epoch is known at its address: its clock went back, or another
     /// node uses the same address.
     NewerEpoch(u64),
-    /// Tells a backend which problems the sender, a balancer, has with its applications.
+    /// Reports to a backend which problems the sender, a balancer, has with its applications.
     Feedback(&'a [u8]),
-    /// Asks the receiver to send its applications over TCP to the sender, a balancer. They did not fit into the record.
+    /// Requests that the receiver send its applications over TCP to the sender, a balancer, because they did not fit
+    /// into the record.
     AppsRequest,
-    /// Asks a backend for more tunnel connections. This number of clients wait for one.
+    /// Requests more tunnel connections from a backend. The number says how many clients wait for one.
     SpareRequest(u16),
-    /// Asks for the time of the receiver's clock.
+    /// Requests the time of the receiver's clock.
     TimeRequest,
     /// The time of the sender's clock in Unix seconds.
     Time(u64),
-    /// Tells a balancer the digest of the sender's newest index of documents about a topic.
+    /// Announces to a balancer the digest of the sender's newest index of documents about a topic.
     Index(Topic, DocumentDigest),
     /// Shows a balancer the secret of the sender's run and the sender's pass.
     Pass(&'a [u8]),
-    /// Asks an invited backend for its pass, with the tag of the sender's run.
+    /// Requests the pass of an invited backend. The header gives the backend the id of the balancer's run, to which it
+    /// must address the pass.
     PassRequest,
-    /// Tells an invited backend that the sender, a balancer, does not accept its key.
+    /// Notifies an invited backend that the sender, a balancer, does not accept its key.
     Refused(Refusal),
-    /// Tells a backend the mesh key and the other balancers.
+    /// Gives a backend the mesh key and the list of the other balancers.
     Mesh(&'a [u8]),
-    /// Acknowledges this version of the announcement of the mesh.
+    /// Acknowledges this version of a balancer's [`Message::Mesh`].
     MeshAck(u32),
 }
 
@@ -128,7 +134,7 @@ pub(crate) enum Message<'a> {
 pub(crate) enum Refusal {
     /// The backend was removed with `scrimp remove`.
     Removed,
-    /// The cluster key from which its key is derived was deleted.
+    /// The cluster key from which the backend's key is derived was deleted.
     KeyDeleted,
 }
 
@@ -222,7 +228,8 @@ pub(crate) fn decode_stamp(mut bytes: &[u8]) -> Option<(Stamp, u8, &[u8])> {
     Some((stamp, kind, bytes))
 }
 
-/// Decodes a header and a message, and ignores the bytes behind it. Returns `None` if it is malformed, or of a new kind.
+/// Decodes a header and a message, and ignores trailing bytes. Returns `None` if the message is malformed or of an
+/// unknown kind.
 pub(crate) fn decode(bytes: &[u8]) -> Option<(Stamp, Message<'_>)> {
     let (stamp, kind, mut bytes) = decode_stamp(bytes)?;
     let message = match kind {

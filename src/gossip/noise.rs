@@ -15,7 +15,8 @@
 use snow::{Builder, HandshakeState};
 
 const PROTOCOL: &str = "Noise_NNpsk0_25519_ChaChaPoly_SHA256";
-/// The bytes of a message besides its payload: the ephemeral public key and the tag.
+
+/// The bytes that a message has in addition to its payload: the ephemeral public key and the tag.
 const OVERHEAD_BYTES: usize = 32 + 16;
 
 /// One side of a handshake, before its first message.
@@ -28,7 +29,8 @@ impl<'a> Handshake<'a> {
         Self(builder.psk(0, secret).and_then(|builder| builder.prologue(prologue)).expect("each is set once"))
     }
 
-    /// Creates a request with a short payload. Each holder of the secret can read that, also later.
+    /// Creates a request with a short payload. The payload has no forward secrecy: any holder of the secret can decrypt
+    /// it, even later.
     pub(super) fn request(self, payload: &[u8]) -> (Initiator, Vec<u8>) {
         let mut state = self.0.build_initiator().expect("snow is built with these algorithms");
         let request = write(&mut state, payload).expect("the system has random bytes");
@@ -57,8 +59,8 @@ impl Responder {
 pub(super) struct Initiator(HandshakeState);
 
 impl Initiator {
-    /// Opens the response and returns its payload. Returns `None` if the response is not for this request, or not from a
-    /// holder of the secret.
+    /// Opens the response and returns its payload. Returns `None` if the response is not for this request, or not from
+    /// a holder of the secret.
     pub(super) fn open(mut self, response: &[u8]) -> Option<Vec<u8>> {
         read(&mut self.0, response)
     }
@@ -95,13 +97,16 @@ mod tests {
             bytes("8f62f7aa40615eb4fa33c89b6ae158224cc67974e74427c19c4135f706492a7e").try_into().unwrap();
         let ours = bytes("6baa9994be2d00af1462dfd51c05459e44817de9455170604c9edcf1f3fb1065");
         let theirs = bytes("1127b76e8f06360bbba719c2a7ebaeff4302cf01109c2f0882b14693e3f25cab");
+
         let with_key =
             |key| Handshake(Handshake::new(&secret, b"scrimp test").0.fixed_ephemeral_key_for_testing_only(key));
+
         let (initiator, request) = with_key(&ours).request(&[]);
         assert_eq!(
             request,
             bytes("d07daf86ea923e6aadba77d16e03505bc5ee1d369f9dc7f3b8b3744661c2f412ee2440265b66d001e992ac13804deabb")
         );
+
         let response = with_key(&theirs).accept(&request).unwrap().0.respond(b"response").unwrap();
         assert_eq!(
             response,

@@ -2,8 +2,8 @@
 //! new version.
 //!
 //! The record fits into one datagram. It contains the name, the role, the state of each application and, if they fit,
-//! the applications. Otherwise it contains a digest of them, and the node sends them over TCP. Only
-//! balancers get these, because settings can hold password hashes. Backends get an outline.
+//! the applications. Otherwise it contains a digest of them, and the node sends them over TCP. Only balancers get the
+//! full applications, because their settings can hold password hashes. Backends get an outline.
 //!
 //! This module does no I/O.
 
@@ -40,19 +40,20 @@ pub(crate) struct Record {
     pub(crate) version: u32,
     /// The node's name.
     pub(crate) name: NodeName,
-    /// Whether it is a balancer or a backend.
+    /// Whether the node is a balancer or a backend.
     #[serde(deserialize_with = "role_or_backend")]
     pub(crate) role: Role,
-    /// Its version of scrimp.
+    /// The node's version of scrimp.
     pub(crate) scrimp_version: Option<Release>,
     /// Whether the node stays in the cluster.
     #[serde(deserialize_with = "presence_or_staying")]
     pub(crate) presence: Presence,
     /// The address of a balancer in the IP family that it does not advertise.
     pub(crate) other_address: Option<SocketAddr>,
-    /// Its pass and its keys, if it has the cluster key. An invited backend shows its pass only to balancers.
+    /// The node's pass and key ids, if it has the cluster key. `None` for an invited backend, which shows its pass only
+    /// to balancers.
     pub(crate) holder: Option<Holder>,
-    /// The deploys of its program.
+    /// The deploys of the node's programs.
     pub(crate) deploys: Deploys,
     /// The state of each application, in the order of the applications.
     #[serde(deserialize_with = "states_or_starting")]
@@ -61,7 +62,8 @@ pub(crate) struct Record {
     pub(crate) apps: Apps,
 }
 
-/// The first fields of a [`Record`]. No version changes them, so they name the writer of a record that is unreadable.
+/// The first fields of a [`Record`]. No version of scrimp changes them, so they identify the sender even if the rest of
+/// the record is unreadable.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Head {
     _run: (NodeId, u32),
@@ -70,11 +72,12 @@ pub(crate) struct Head {
     pub(crate) scrimp_version: Option<Release>,
 }
 
+/// Deserializes a length-prefixed catalog, and fails if its content cannot be decoded.
 fn whole_catalog<'de, D: Deserializer<'de>>(input: D) -> Result<Catalog, D::Error> {
     wire::Part::deserialize(input)?.0.ok_or_else(|| serde::de::Error::custom("the catalog is malformed"))
 }
 
-/// A node with an unknown role gets no secrets.
+/// Deserializes a role. An unknown one counts as backend, so that the node gets no secrets.
 fn role_or_backend<'de, D: Deserializer<'de>>(input: D) -> Result<Role, D::Error> {
     Ok(Variant::deserialize(input)?.0.unwrap_or(Role::Backend))
 }
@@ -83,7 +86,8 @@ fn presence_or_staying<'de, D: Deserializer<'de>>(input: D) -> Result<Presence, 
     Ok(Variant::deserialize(input)?.0.unwrap_or(Presence::Staying))
 }
 
-/// An application with an unknown state gets no requests. That counts as an outage, and not as maintenance.
+/// Deserializes the states of applications. An unknown state counts as starting: the application gets no requests, and
+/// that is reported as an outage instead of maintenance.
 fn states_or_starting<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<AppState>, D::Error> {
     Ok(Vec::deserialize(input)?.into_iter().map(|Variant(state)| state.unwrap_or(AppState::Starting)).collect())
 }
@@ -91,9 +95,9 @@ fn states_or_starting<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<AppStat
 /// What a node with the cluster key says about its keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Holder {
-    /// The pass that it has issued to itself.
+    /// The pass that the node has issued to itself.
     pub(crate) pass: Pass,
-    /// Its cluster keys, the preferred one first.
+    /// The ids of the node's cluster keys, the preferred one first.
     pub(crate) keys: Vec<KeyId>,
 }
 
@@ -113,11 +117,11 @@ impl Holder {
     }
 }
 
-/// Whether a node stays in the cluster. Gossip encodes the position in this list.
+/// Whether a node stays in the cluster. Do not reorder the variants: the wire format has their positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Presence {
     Staying,
-    /// This is its last record.
+    /// The node leaves the cluster, and this record is its last.
     Leaving,
     /// The balancer still serves, but is about to stop.
     Stopping,
@@ -204,7 +208,7 @@ impl Record {
         wire::encode(&Self { apps: Apps::Outline(outline), states, ..empty })
     }
 
-    /// Returns the applications that the record contains or outlines.
+    /// Returns the applications that the record contains or outlines. Returns `None` if it has only their digest.
     pub(crate) fn contained_apps(&self) -> Option<Catalog> {
         let outlined = |(name, Variant::<Protocol>(protocol), port, listen, weight)| App {
             weight,
@@ -226,12 +230,14 @@ impl Record {
         if !is_valid {
             return None;
         }
+
         if let Apps::Inline(catalog) = &mut record.apps {
             check_apps(catalog).ok()?;
             if catalog.apps.len() != record.states.len() {
                 return None;
             }
         }
+
         Some(record)
     }
 }
@@ -252,6 +258,7 @@ pub(crate) fn decode_apps(bytes: &[u8], digest: &AppsDigest) -> Result<Catalog, 
     if digest_of(bytes) != *digest {
         return Err("the applications do not match the digest that the node has announced".to_owned());
     }
+
     let mut apps: Catalog =
         wire::decode(bytes).ok_or_else(|| format!("its applications are {}", scrimp_model::version::NEWER))?;
     check_apps(&mut apps)?;
@@ -273,11 +280,13 @@ fn check_apps(Catalog { apps, workers }: &mut Catalog) -> Result<(), String> {
     if workers.len() > WORKERS_MAX || !workers.is_sorted_by(|one, next| one.name < next.name) {
         return Err(format!("the workers are not sorted, or more than {WORKERS_MAX}"));
     }
+
     let sent = apps.clone();
     apps.iter_mut().for_each(App::normalize);
     if sent != *apps || !apps.is_sorted() {
         return Err("the applications are not normalised and sorted".to_owned());
     }
+
     let offer = Offer::new(apps.iter().map(|app| (app.clone(), AppState::Ready)).collect());
     offer.check().map_err(|error| error.to_string())
 }
@@ -335,10 +344,12 @@ mod tests {
         let apps: Vec<App> = (0..256).map(|i| app(&format!("a{i:03}"), 4)).collect();
         let encoded = record(apps.clone()).encode();
         assert!(encoded.len() <= RECORD_BYTES_MAX, "{} bytes", encoded.len());
+
         let decoded = Record::decode(&encoded).unwrap();
         let apps = Catalog::from(apps);
         let bytes = encode_apps(&apps);
         let Apps::Digest(digest) = decoded.apps else { panic!("the record contains the applications") };
+
         assert_eq!(decode_apps(&bytes, &digest).unwrap(), apps);
         assert_eq!(build_offer(&apps, &decoded.states).unwrap().apps.len(), 256);
         assert!(decode_apps(&bytes[1..], &digest).is_err());
@@ -364,9 +375,11 @@ mod tests {
             reason: None,
             only_check: Some(scrimp_model::deploy::OnlyCheck::SmokeTest),
         });
+
         assert!(record.encode().len() <= RECORD_BYTES_MAX, "{} bytes", record.encode().len());
         assert_eq!(Record::decode(&record.encode()).unwrap().deploys, record.deploys);
         assert!(record.encode_outline().len() <= RECORD_BYTES_MAX);
+
         record.deploys.watched.push(Takeover { old: port, new: port, deadline_seconds: u16::MAX });
         assert_eq!(Record::decode(&record.encode()), None);
     }

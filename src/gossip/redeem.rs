@@ -15,17 +15,21 @@ use crate::stream::{EXCHANGE_TIMEOUT, read_frame, write_frame};
 
 /// Timeout for connecting. It is long enough for a lost packet to be retransmitted.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Delay between the attempts to connect to two addresses, as in Happy Eyeballs (RFC 8305).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+
 /// Maximum number of addresses that are tried.
 const ADDRESSES_MAX: u32 = 32;
+
 /// Maximum length of a Noise message.
 const RESPONSE_BYTES_MAX: usize = 65_535;
 
-/// Why an address has given no key. The message begins after the address.
+/// Why redeeming an invitation at one address has failed. The message is written to follow the address, as in
+/// "10.0.0.1:7377 refuses this invitation".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinFailure {
-    /// No balancer answers there.
+    /// No balancer responds at the address. The string has the cause and a hint.
     #[error("{0}")]
     Unreachable(String),
     /// The connection was closed without a response, as a balancer does for an invalid invitation.
@@ -52,8 +56,9 @@ pub async fn redeem(
             (address, connect(address).await)
         });
     }
+
     let mut failures = Vec::new();
-    // Only one request is open at a time, so that only one balancer issues a pass.
+    // Connect in parallel, but send one request at a time, so that only one balancer issues a pass.
     while let Some(Ok((address, connected))) = attempts.join_next().await {
         let result = match connected {
             Ok(stream) => exchange(stream, invitation, applicant).await,
@@ -63,13 +68,16 @@ pub async fn redeem(
             Ok(welcome) => return Ok((address, welcome)),
             Err(failure) => failure,
         };
-        // Another balancer may not know the reason yet, such as a removal.
+
+        // Stop after a definite refusal. Another balancer may not know its reason yet, such as a removal, and would
+        // accept.
         let is_final = matches!(&failure, JoinFailure::Refused(refusal) if *refusal != Refusal::TryLater);
         failures.push((address, failure));
         if is_final {
             break;
         }
     }
+
     Err(failures)
 }
 
@@ -78,12 +86,14 @@ async fn connect(address: SocketAddr) -> Result<TcpStream, JoinFailure> {
     connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())).map_err(|error| unreachable(address, &error))
 }
 
+/// Explains why connecting to a balancer has failed, and what to do.
 fn unreachable(address: SocketAddr, error: &io::Error) -> JoinFailure {
     if error.kind() == ErrorKind::ConnectionRefused {
         return JoinFailure::Unreachable(
             "refuses connections: no balancer runs there, or a firewall rejects them".into(),
         );
     }
+
     let port = address.port();
     let private = if is_private(address.ip()) {
         ". It is a private address: if this machine is in another network, set node.advertise on the balancer to its \
@@ -91,11 +101,13 @@ fn unreachable(address: SocketAddr, error: &io::Error) -> JoinFailure {
     } else {
         ""
     };
+
     JoinFailure::Unreachable(format!(
         "does not answer: if the balancer there is up, allow TCP and UDP port {port} to it ({error}){private}"
     ))
 }
 
+/// Sends the request with an invitation, and returns the balancer's welcome.
 async fn exchange(
     mut stream: TcpStream,
     invitation: &Invitation,

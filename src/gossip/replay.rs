@@ -2,8 +2,8 @@
 //!
 //! This module does no I/O.
 
-/// A datagram is accepted only if its counter is less than this much behind the newest one. A node that sends 250
-/// datagrams a second needs 4 s for 1,024.
+/// Size of the replay window. A datagram whose counter is this far or further behind the newest one is rejected. A node
+/// that sends 250 datagrams a second fills the window in 4 s.
 const WIDTH: u64 = 1024;
 
 /// The newest counter, and one bit for each of the last [`WIDTH`] counters.
@@ -25,12 +25,14 @@ impl Window {
     /// Marks a counter as seen. Call it only for authentic messages, because it moves the window.
     pub(crate) fn mark(&mut self, counter: u64) {
         if counter > self.newest {
+            // The bits are a ring buffer. Clear those that the new counters take over from old ones.
             let first = (self.newest + 1).max(counter.saturating_sub(WIDTH - 1));
             for passed in first..=counter {
                 self.bits[word(passed)] &= !mask(passed);
             }
             self.newest = counter;
         }
+
         self.bits[word(counter)] |= mask(counter);
     }
 
@@ -73,6 +75,7 @@ mod tests {
                 let expected = counter > newest
                     || (counter > 0 && newest - counter < WIDTH && !seen.contains(&counter));
                 prop_assert_eq!(window.is_new(counter), expected, "{} after {}", counter, newest);
+
                 if expected {
                     window.mark(counter);
                     seen.insert(counter);

@@ -14,12 +14,13 @@ const DOCUMENT: u8 = 3;
 /// A request to a balancer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request<'a> {
-    /// Asks whether the receiver is a balancer of the cluster with this name. The sender gets no answer over UDP.
-    /// The second word is its version of scrimp, and the response is that of the receiver. More words may follow both.
+    /// Checks whether the receiver is a balancer of this cluster, after it did not reply over UDP. Has the cluster's
+    /// name and the sender's version of scrimp, separated by a space. The response is the receiver's version. Further
+    /// words in the request or the response are ignored.
     Hello(&'a str, &'a str),
     /// Delivers encoded applications that do not fit into a record.
     Apps(&'a [u8]),
-    /// Asks for a document. Without a digest, asks for the newest index about the topic.
+    /// Requests a document by its digest. Without a digest, requests the newest index about the topic.
     Document(Topic, Option<DocumentDigest>),
 }
 

@@ -1,5 +1,5 @@
-//! Authenticated encryption of datagrams. To "seal" is to encrypt, to "open" is to decrypt and verify, and an "envelope"
-//! is the encrypted message. Forged, damaged, foreign and replayed messages are rejected.
+//! Authenticated encryption of datagrams. To "seal" is to encrypt, to "open" is to decrypt and verify, and an
+//! "envelope" is the encrypted message. Forged, damaged, foreign and replayed messages are rejected.
 //!
 //! ```text
 //! offset  length
@@ -38,8 +38,9 @@ pub(crate) const OVERHEAD_BYTES: usize = overhead_bytes(Seal::ToBalancer);
 
 /// Maximum number of remembered sessions in each direction.
 const SESSIONS_MAX: usize = 8192;
-/// A key with more sessions than this loses its own when room is needed. A process has one session for each key, so a
-/// backend's pass never has that many in use.
+
+/// When the table of sessions is full, a key with more sessions than this has its own evicted first. A process has one
+/// session for each key, so an honest backend never has that many in use.
 const SESSIONS_SHARE: usize = SESSIONS_MAX / 8;
 
 /// Returns how many bytes encryption with this key adds to a message.
@@ -52,11 +53,11 @@ pub(crate) const fn overhead_bytes(seal: Seal) -> usize {
 pub(crate) enum OpenError {
     /// The envelope is too short or has an unknown kind.
     Malformed,
-    /// The envelope names a cluster key that this node does not have, although it has others.
+    /// The envelope is sealed with a cluster key that this node does not have, although it has others.
     UnknownKey,
     /// The envelope is sealed with a cluster key, and this node is an invited backend.
     NoClusterKey,
-    /// The envelope is for another kind of node, or has another mesh key. Both are normal while nodes meet.
+    /// The envelope is for another kind of node, or has another mesh key. Both are normal while a node joins.
     NotForThisNode,
     /// The envelope is damaged, or sealed with another key or for another cluster name.
     Unauthenticated,
@@ -119,7 +120,7 @@ impl Kind {
     }
 }
 
-/// Names a session: the messages of one process under one key.
+/// Identifies a session: the messages of one process under one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct SessionId {
     kind: Kind,
@@ -153,6 +154,7 @@ impl SendSession {
             Seal::ToBackend(..) => Kind::ToBackend,
             Seal::Mesh => Kind::Mesh,
         };
+
         let mut id = SessionId { kind, random: [0; SESSION_BYTES] };
         rand::fill(&mut id.random).expect("the system has random bytes");
         Some(Self { id, secret, key: id.key(&secret, keyring), counter: 0 })
@@ -164,10 +166,11 @@ struct ReceiveSession {
     sender: Sender,
     secret: [u8; 32],
     key: LessSafeKey,
-    /// Whether this node still has the key. If the key returns, replays of earlier messages must still be rejected.
+    /// Whether this node still has the session's key. The session is kept without it, so that replays of earlier
+    /// messages are still rejected if the key is added again.
     is_accepted: bool,
     window: Window,
-    /// The value of [`Cipher::opened`] at the last message.
+    /// The value of [`Cipher::opened`] at the session's last message, for evicting the least recently used session.
     last_opened: u64,
 }
 
@@ -213,10 +216,12 @@ impl Cipher {
         if self.sending.len() > SESSIONS_MAX {
             self.begin_sessions();
         }
+
         let session = match self.sending.entry(seal) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(vacant) => vacant.insert(SendSession::begin(seal, &self.keyring)?),
         };
+
         session.counter += 1;
         let mut envelope = Vec::with_capacity(message.len() + OVERHEAD_BYTES);
         envelope.extend(session.id.kind.bytes());
@@ -225,11 +230,14 @@ impl Cipher {
         if let Kind::ToBalancer(pass) = session.id.kind {
             envelope.extend(pass.0);
         }
+
         let header_bytes = envelope.len();
         envelope.extend(message);
         let (header, body) = envelope.split_at_mut(header_bytes);
         let tag = session.key.seal_in_place_separate_tag(nonce(session.counter), Aad::from(&*header), body);
         envelope.extend(tag.expect("a message is far below the limit of 64 GiB for AES-GCM-SIV").as_ref());
+
+        // Close the session before its counter wraps around, because a nonce must never repeat.
         if session.counter == u32::MAX {
             self.sending.remove(&seal);
         }
@@ -240,6 +248,7 @@ impl Cipher {
     pub(crate) fn open<'a>(&mut self, envelope: &'a mut [u8]) -> Result<Opened<'a>, OpenError> {
         let (header, sealed) = Header::split(envelope).ok_or(OpenError::Malformed)?;
         let kind = header.session.kind;
+
         let sender = match self.receiving.get_mut(&header.session) {
             Some(known) if !known.is_accepted => return Err(kind.missing(&self.keyring)),
             Some(known) if !known.window.is_new(header.counter.into()) => return Err(OpenError::Replayed),
@@ -251,6 +260,7 @@ impl Cipher {
             }
             None => self.open_first(&header, sealed)?,
         };
+
         self.opened += 1;
         Ok(Opened { sender, message: &sealed[..sealed.len() - TAG_BYTES] })
     }
@@ -259,12 +269,15 @@ impl Cipher {
     fn open_first(&mut self, header: &Header<'_>, sealed: &mut [u8]) -> Result<Sender, OpenError> {
         let kind = header.session.kind;
         let secrets = kind.secrets(&self.keyring);
-        // A failed attempt destroys the ciphertext.
+
+        // Keep a copy if several keys may match, because a failed attempt destroys the ciphertext.
         let copy = if secrets.len() > 1 { sealed.to_vec() } else { Vec::new() };
+
         for (tried, (sender, secret)) in secrets.iter().copied().enumerate() {
             if tried > 0 {
                 sealed.copy_from_slice(&copy);
             }
+
             let key = header.session.key(&secret, &self.keyring);
             if header.open(&key, sealed).is_ok() {
                 let mut window = Window::default();
@@ -277,19 +290,25 @@ impl Cipher {
                 return Ok(sender);
             }
         }
+
+        // Count a failure with the mesh keys as a missing key: envelopes do not identify their mesh key, so it may be
+        // another one.
         let is_missing = secrets.is_empty() || kind == Kind::Mesh;
         Err(if is_missing { kind.missing(&self.keyring) } else { OpenError::Unauthenticated })
     }
 
-    /// Evicts the least recently used session if the table is full. Its datagrams can then be replayed, so it is taken
-    /// from the key with most sessions if that key exceeds its share.
+    /// Evicts the least recently used session if the table is full. The datagrams of an evicted session can be
+    /// replayed. So if one key exceeds its share, one of its own sessions is evicted, and a flood cannot expose those
+    /// of other keys.
     fn make_room(&mut self) {
         if self.receiving.len() < SESSIONS_MAX {
             return;
         }
+
         let largest = self.shares.iter().filter(|(_, count)| **count > SESSIONS_SHARE).max_by_key(|(_, count)| **count);
         let sessions = self.receiving.iter().filter(|(id, _)| largest.is_none_or(|(kind, _)| id.kind == *kind));
         let Some(oldest) = sessions.min_by_key(|(_, session)| session.last_opened).map(|(id, _)| *id) else { return };
+
         self.receiving.remove(&oldest);
         if let Entry::Occupied(mut share) = self.shares.entry(oldest.kind) {
             *share.get_mut() -= 1;

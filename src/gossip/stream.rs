@@ -1,5 +1,5 @@
-//! Requests to a balancer over TCP. They transfer documents and offers that do not fit into a datagram, and find out why
-//! a seed does not answer over UDP.
+//! Requests to a balancer over TCP. They transfer documents and offers that do not fit into a datagram, and find out
+//! why a seed does not reply over UDP.
 //!
 //! A member connects with TLS and proves its pass, as for the tunnel. The connection carries one request and one
 //! response. Each is a frame: a length of 4 bytes in big-endian order, then the content. A response is empty, or one
@@ -41,13 +41,13 @@ const FOUND: u8 = 0;
 /// A request that concerns the gossip's core.
 #[derive(Debug)]
 pub(super) enum Received {
-    /// A node at this address asks over TCP, because it gets no answer over UDP.
+    /// The node with this address, name and version probes over TCP, because it gets no reply over UDP.
     Hello(IpAddr, NodeName, Option<Release>),
     /// A node has sent encoded applications.
     Apps(Vec<u8>),
 }
 
-/// Answers the connections of the listener. All of them share these parts.
+/// Serves the connections that the listener accepts. Each connection's task has a clone.
 #[derive(Clone)]
 pub(super) struct Server {
     pub(super) cluster: ClusterName,
@@ -65,6 +65,7 @@ impl Server {
     pub(super) async fn serve_member(&self, stream: TcpStream, from: IpAddr) -> io::Result<NodeName> {
         let mut accepted = tls::accept(stream, &self.access.credentials.get(), &self.access.removals.get()).await?;
         let node = accepted.pass.node.name.clone();
+
         if accepted.purpose == Purpose::Spare {
             self.check_pass(&accepted.pass)?;
             self.tunnels.add_spare(accepted);
@@ -73,15 +74,18 @@ impl Server {
         if accepted.purpose != Purpose::Request {
             return self.tunnels.add_user(accepted).await.map(|()| node);
         }
+
         let frame = read_frame(&mut accepted.stream, REQUEST_BYTES_MAX).await?;
         self.check_pass(&accepted.pass)?;
         let request = Request::decode(&frame).ok_or_else(|| refused("the request is malformed"))?;
+
         let response = self.respond(request, &accepted.pass, from).await?;
         write_frame(&mut accepted.stream, &response).await?;
         Ok(node)
     }
 
-    /// Fails if the node was removed. It may have kept its handshake open since before that.
+    /// Fails if the node was removed. The check in the TLS handshake is not enough, because a node can keep its
+    /// handshake open until after its removal.
     fn check_pass(&self, pass: &Pass) -> io::Result<()> {
         if self.access.removals.get().revokes(pass) { Err(refused("the node was removed")) } else { Ok(()) }
     }
@@ -138,7 +142,7 @@ pub(super) enum StreamError {
     /// The response did not arrive in time.
     #[error("no response within {EXCHANGE_TIMEOUT:?}")]
     Timeout,
-    /// The handshake failed, or the connection ended without a response.
+    /// The handshake failed, or the connection was closed without a response.
     #[error(transparent)]
     Closed(io::Error),
 }
@@ -152,6 +156,7 @@ pub(super) async fn send_request(
     let too_long = |_| Err(io::Error::new(ErrorKind::TimedOut, "connecting took too long"));
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(to)).await.unwrap_or_else(too_long);
     let stream = connected.map_err(StreamError::Unreachable)?;
+
     let exchange = Box::pin(async {
         let mut stream = tls::connect(stream, credentials, Purpose::Request).await?;
         write_frame(&mut stream, &request.encode()).await?;
@@ -179,7 +184,8 @@ pub(super) async fn fetch(
 /// The default gossip port.
 const USUAL_PORT: u16 = 7377;
 
-/// Finds out why a seed does not answer over UDP. Returns a text for the administrator, and the seed's version.
+/// Finds out why a seed does not reply over UDP. Returns an explanation for the user, and the seed's version of scrimp
+/// if it has reported one.
 pub(super) async fn diagnose_seed(
     addr: SocketAddr,
     credentials: &Credentials,
@@ -188,6 +194,7 @@ pub(super) async fn diagnose_seed(
     let port = addr.port();
     let response = send_request(addr, credentials, Request::Hello(cluster.as_str(), VERSION)).await;
     let version = response.as_ref().ok().and_then(|words| str::from_utf8(words).ok()?.split(' ').next()?.parse().ok());
+
     let failure = match response {
         Ok(_) => Failure::new(
             "it answers over TCP but not over UDP",
@@ -209,7 +216,7 @@ pub(super) async fn diagnose_seed(
     (failure, version)
 }
 
-/// Explains why a seed has ended the connection.
+/// Explains why a seed has closed the connection.
 fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u16) -> Failure {
     let renew = crate::renewal_hint(&credentials.pass);
     let other_cause = if port == USUAL_PORT {
@@ -217,6 +224,7 @@ fn explain_refusal(refusal: Option<Refusal>, credentials: &Credentials, port: u1
     } else {
         format!(", or port {port} belongs to another program (scrimp usually has {USUAL_PORT})")
     };
+
     match refusal {
         Some(Refusal::Removed) => Failure::new("it says that this node was removed from the cluster", renew),
         _ if credentials.pass.origin != Origin::ClusterKey => Failure::new(
@@ -238,6 +246,7 @@ pub(super) async fn read_frame(stream: &mut (impl AsyncRead + Unpin), bytes_max:
     if length > bytes_max {
         return Err(io::Error::new(ErrorKind::InvalidData, "a frame longer than allowed"));
     }
+
     let mut frame = Vec::new();
     if stream.take(length as u64).read_to_end(&mut frame).await? < length {
         return Err(ErrorKind::UnexpectedEof.into());

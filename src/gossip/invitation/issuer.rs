@@ -1,8 +1,8 @@
 //! A balancer's decisions about invitations: which requests are valid, and which name and key a machine gets.
 //!
-//! One-time invitations are kept only in memory, so a restart revokes them. So does adding or removing a cluster key. The
-//! balancer remembers why the last ones have ended. A request without the secret of a known invitation gets no response.
-//! This module does no I/O.
+//! One-time invitations are kept only in memory, so a restart revokes them. So does adding or removing a cluster key.
+//! For the most recent ones that are no longer valid, the balancer remembers why. A request without the secret of a
+//! known invitation gets no response. This module does no I/O.
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, SocketAddr};
@@ -23,20 +23,29 @@ use crate::KEYS_MAX;
 
 /// Maximum number of unused one-time invitations.
 pub(super) const OPEN_MAX: usize = 64;
-/// Maximum number of remembered one-time invitations that have ended.
+
+/// Maximum number of remembered one-time invitations that were used, have expired or were revoked.
 pub(super) const ENDED_MAX: usize = 64;
+
 /// Maximum number of invitations whose last refusal is remembered.
 pub(super) const REFUSED_MAX: usize = 10;
-/// How long a refusal is a problem in the status.
+
+/// How long the status reports a refused invitation as a problem.
 pub(super) const REFUSAL_SHOWN: Duration = Duration::from_secs(600);
+
 /// Maximum length of a seed in a welcome. The largest welcome must fit into one Noise message of 65,535 bytes.
 pub(super) const SEED_BYTES_MAX: usize = 500;
+
 /// Maximum size of the encoded settings in a welcome.
 pub(super) const SETTINGS_BYTES_MAX: usize = 32_000;
-/// Time after the start in which reusable invitations wait, so that the balancer learns which names are taken.
+
+/// Time after the balancer's start in which it admits no machine with a reusable invitation, because it must first
+/// learn which names are taken.
 pub(super) const WARM_UP: Duration = Duration::from_secs(2);
-/// How long the name in a new pass is reserved. Then its machine is in the roster.
+
+/// How long the name in a new pass is reserved. By then its machine is in the roster, which keeps the name taken.
 const RESERVED_FOR: Duration = Duration::from_secs(60);
+
 /// Maximum number of machines that one reusable invitation admits within [`RESERVED_FOR`].
 pub(super) const RESERVED_MAX: usize = 256;
 
@@ -48,7 +57,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) now: Instant,
     pub(crate) wall: SystemTime,
     pub(crate) roster: &'a Roster,
-    /// `None` until the balancer has read them.
+    /// The removed names. `None` until the balancer has read them.
     pub(crate) removals: Option<&'a Removals>,
     /// The addresses of this balancer.
     pub(crate) addresses: &'a [SocketAddr],
@@ -63,12 +72,13 @@ pub(crate) struct Issuer {
     started: Instant,
     /// The cluster keys, the one in use first.
     keys: Vec<ClusterKey>,
-    /// The last keys that were deleted. They only prove the name and the rights of a backend that is out of the cluster.
+    /// The most recently deleted cluster keys. They serve only to verify the name and the permissions of a backend that
+    /// is out of the cluster and renews its key.
     retired: Vec<ClusterKey>,
     open: Vec<Open>,
-    /// The newest is the last.
+    /// The one-time invitations that are no longer valid, each with the reason, the oldest first.
     ended: VecDeque<(Open, End)>,
-    /// The newest is the last.
+    /// The last refusal of each invitation, the oldest first.
     refused: VecDeque<Refused>,
     reserved: Vec<Reserved>,
 }
@@ -78,13 +88,13 @@ struct Open {
     invitation: Invitation,
     ticket: Ticket,
     role: Role,
-    /// See [`Terms::Renewal`].
+    /// The backend whose key the invitation renews. No other machine can use it then.
     renews: Option<NodeName>,
     until: Instant,
     report: InvitationReport,
 }
 
-/// Why a one-time invitation has ended.
+/// Why a one-time invitation is no longer valid.
 enum End {
     /// The request with this id has used it. Later requests get this refusal.
     Used([u8; 16], Refusal),
@@ -94,14 +104,14 @@ enum End {
 
 /// The last refused use of an invitation.
 struct Refused {
-    /// See [`Invitation::id`].
+    /// The id of the invitation, from [`Invitation::id`].
     id: String,
     from: IpAddr,
     refusal: Refusal,
     until: Instant,
 }
 
-/// A pass that was issued recently.
+/// A pass that was issued recently. Its name counts as taken, and a replay of its request gets the same pass.
 struct Reserved {
     request: [u8; 16],
     pass: Pass,
@@ -110,18 +120,19 @@ struct Reserved {
 
 /// The terms of the invitation that a request has proved.
 struct Proved {
-    /// See [`Invitation::id`].
+    /// The id of the invitation, from [`Invitation::id`].
     id: String,
     role: Role,
     origin: Origin,
-    /// See [`Terms::Backend`].
+    /// The permissions that the invitation gives. `None` if it specifies none.
     rights: Option<Rights>,
-    /// See [`Terms::Renewal`].
+    /// The backend whose key the invitation renews. No other machine can use it then.
     renews: Option<NodeName>,
-    /// The refusal for an invitation that has ended.
+    /// The refusal to send, if the invitation is no longer valid.
     ended: Option<Refusal>,
-    /// The cluster key from which a backend's key is derived. A reusable invitation gives only keys that end together
-    /// with it. Otherwise the thief of an old cluster key could get a key that survives the rotation.
+    /// The cluster key from which the backend's key is derived. For a reusable invitation it is the invitation's own
+    /// cluster key, so that deleting that key invalidates both. Otherwise an attacker with an old cluster key could get
+    /// a backend key that survives the rotation.
     key: ClusterKey,
 }
 
@@ -141,7 +152,7 @@ pub(crate) struct Outcome {
 
 /// A machine that has got a key, for the log.
 pub(crate) struct Admitted {
-    /// See [`Invitation::id`].
+    /// The id of the invitation that the machine has used, from [`Invitation::id`].
     pub(crate) invitation: String,
     pub(crate) role: Role,
     pub(crate) name: NodeName,
@@ -169,6 +180,7 @@ impl Issuer {
         if deleted.is_empty() && old_count == self.keys.len() {
             return Vec::new();
         }
+
         self.retired = deleted.into_iter().chain(self.retired.drain(..)).take(KEYS_MAX).collect();
         self.revoke(None, now)
     }
@@ -191,16 +203,19 @@ impl Issuer {
                 (Role::Backend, valid_for, Some(current_rights(&name, facts)?.and(more)?), Some(name))
             }
         };
+
         self.expire(facts.now);
         if self.open.len() >= OPEN_MAX {
             return Err(format!(
                 "{OPEN_MAX} invitations were not used yet: use one of them, or run `scrimp invite --revoke all`"
             ));
         }
+
         let ends = facts.now.checked_add(valid_for).zip(facts.wall.checked_add(valid_for));
         let (until, expires) = ends.ok_or("this time is too long")?;
         let invitation = Invitation::once(facts.addresses.to_vec(), role, expires, rights, random);
         let report = InvitationReport { id: invitation.id(), expires: expires.into() };
+
         self.open.push(Open {
             invitation: invitation.clone(),
             ticket: invitation.ticket(),
@@ -217,7 +232,8 @@ impl Issuer {
         self.open.iter().filter(|open| open.until > now).map(|open| open.report.clone()).collect()
     }
 
-    /// Revokes the one-time invitation with this id, or all for `None`. Returns the ids of those that were still valid.
+    /// Revokes the one-time invitation with this id, or all for `None`. Returns the ids of the revoked invitations that
+    /// were still valid.
     pub(crate) fn revoke(&mut self, id: Option<&str>, now: Instant) -> Vec<String> {
         self.expire(now);
         let is_named = |other: &str| id.is_none_or(|id| other == id);
@@ -239,13 +255,14 @@ impl Issuer {
         self.reserved.retain(|reserved| reserved.until > now);
     }
 
-    /// Ends the one-time invitations that match, and returns their ids.
+    /// Invalidates the open one-time invitations that match, and returns their ids.
     fn end(&mut self, matches: impl Fn(&Open) -> bool, why: impl Fn() -> End) -> Vec<String> {
         let mut ids = Vec::new();
         for open in self.open.extract_if(.., |open| matches(open)) {
             ids.push(open.report.id.clone());
             self.ended.push_back((open, why()));
         }
+
         self.ended.drain(..self.ended.len().saturating_sub(ENDED_MAX));
         ids
     }
@@ -257,6 +274,7 @@ impl Issuer {
             .candidates(request, facts)
             .into_iter()
             .find_map(|(secret, proved)| Some((proved, request.open(secret)?)))?;
+
         let is_replay = self.replayed(request).is_some();
         let grant = match self.grant(request, claim, &proved, facts) {
             Ok(grant) => grant,
@@ -280,13 +298,14 @@ impl Issuer {
                 (Role::Backend, pass.node.name.clone())
             }
         };
+
         let used = || End::Used(request.id(), Refusal::Used(from, role, name.clone()));
         self.end(|open| open.ticket == request.ticket, used);
         self.refused.retain(|refused| refused.id != proved.id);
         Some(Outcome { response, admitted: Some(Admitted { invitation: proved.id, role, name }) })
     }
 
-    /// Remembers a refusal for the status, unless the machine tries again by itself.
+    /// Remembers a refusal for the status. Skips [`Refusal::TryLater`], because the machine then retries by itself.
     fn note_refusal(&mut self, new: Refused) {
         if new.refusal != Refusal::TryLater {
             self.refused.retain(|refused| refused.id != new.id);
@@ -353,6 +372,7 @@ impl Issuer {
         self.reserved.iter().find(|reserved| reserved.request == id).map(|reserved| &reserved.pass)
     }
 
+    /// Decides which name and keys the sender of a request gets under the invitation that it has proved.
     fn grant(&self, request: &Request, claim: Claim, proved: &Proved, facts: &Facts<'_>) -> Result<Grant, Refusal> {
         if let Some(refusal) = &proved.ended {
             return Err(refusal.clone());
@@ -367,9 +387,10 @@ impl Issuer {
         {
             return Err(Refusal::OnlyRenewalOf(name.clone()));
         }
+
         let (wanted, old) = match claim {
             Claim::Balancer(_) if proved.role != Role::Balancer => return Err(Refusal::OnlyBackend),
-            // A balancer may replace a dead one under the same name.
+            // Only active members block the name, so that a balancer can replace a dead one under the same name.
             Claim::Balancer(wanted) => {
                 let name = free_name(&wanted, request.id(), |name| is_active_member(facts.roster, name));
                 return Ok(Grant::Balancer { name, keys: self.keys.clone(), settings: facts.settings.to_vec() });
@@ -377,6 +398,7 @@ impl Issuer {
             Claim::Backend(wanted) => (wanted, None),
             Claim::Renewal(old) => (old.node.name.clone(), Some(old)),
         };
+
         let removals = facts.removals.ok_or(Refusal::TryLater)?;
         self.check_reusable(&proved.origin, removals, facts.now)?;
 
@@ -447,12 +469,14 @@ impl Issuer {
         if removals.revokes_name(invitation) {
             return Err(Refusal::Removed(invitation.name.clone()));
         }
+
         let admitted = self.reserved.iter().filter(|reserved| reserved.pass.origin == *origin).count();
         if now < self.started + WARM_UP || admitted >= RESERVED_MAX { Err(Refusal::TryLater) } else { Ok(()) }
     }
 
-    /// Whether a name belongs to a member, also one that is down, or to a machine that is about to join. The names of
-    /// reusable invitations are taken too, because `scrimp remove` would end the invitation together with the machine.
+    /// Returns whether a name belongs to a member, even one that is down, or to a machine that is about to join. The
+    /// names of reusable invitations are taken too, because `scrimp remove` would revoke the invitation together with
+    /// the machine.
     fn is_taken(&self, name: &NodeName, origin: &Origin, roster: &Roster, removals: &Removals) -> bool {
         let names_invitation =
             |origin: &Origin| matches!(origin, Origin::Reusable(one) if is_same_name(&one.name, name));
@@ -464,6 +488,7 @@ impl Issuer {
             Some(pass) => holds(pass),
             None => has_name(member, name) && !was_removed(member),
         };
+
         names_invitation(origin)
             || roster.members.iter().any(member_holds)
             || self.reserved.iter().any(|reserved| holds(&reserved.pass))
@@ -508,8 +533,8 @@ fn is_active_member(roster: &Roster, name: &NodeName) -> bool {
     roster.members.iter().any(|member| member.state.is_active() && has_name(member, name))
 }
 
-/// Whether an invited backend runs under the name in `old`, but none with this pass. It may be an earlier pass with more
-/// rights, or one that the thief of a cluster key has made up.
+/// Returns whether invited backends run under the name in `old`, but none with this pass. Then `old` may be an earlier
+/// pass with more permissions, or one that an attacker has forged with a stolen cluster key.
 fn is_superseded(old: &Pass, roster: &Roster) -> bool {
     let passes =
         roster.members.iter().filter(|member| member.state.is_active()).filter_map(|member| member.pass.as_deref());
@@ -524,6 +549,7 @@ fn free_name(wanted: &NodeName, [a, b, ..]: [u8; 16], is_taken: impl Fn(&NodeNam
     let stem: String = wanted.as_str().chars().take(56).collect();
     let numbers = u32::from(u16::from_be_bytes([a, b]))..u32::MAX;
     let others = numbers.filter_map(|number| format!("{stem}-{number:04x}").parse().ok());
+
     let mut names = std::iter::once(wanted.clone()).chain(others);
     names.find(|name| !is_taken(name)).expect("there are more names than members")
 }

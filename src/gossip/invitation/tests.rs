@@ -31,7 +31,7 @@ fn shop() -> Rights {
     Rights::parse(&["shop.example"], &[], &["db"]).unwrap().unwrap()
 }
 
-/// The balancer `lb` with the member `n1`.
+/// A balancer named `lb` whose roster has one other member, `n1`.
 struct Balancer {
     issuer: Issuer,
     now: Instant,
@@ -46,6 +46,7 @@ impl Balancer {
         let started = Instant::now();
         let mut issuer = Issuer::new(started);
         issuer.set_keys(&[OLD], started);
+
         let roster = Roster::of_one("10.0.0.2:80".parse().unwrap(), Protocol::Tcp, Port::MIN, Reach::Answers);
         let removals = Some(Removals::default());
         Self { issuer, now: started + WARM_UP, roster, removals, seeds: Vec::new(), settings: Vec::new() }
@@ -97,10 +98,11 @@ impl Balancer {
         }
     }
 
-    /// Admits a backend, and makes it the member.
+    /// Admits a backend, and puts it into the roster in place of the other member.
     fn join(&mut self, wanted: &str) -> Credentials {
         let invitation = self.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
         let credentials = self.admit(&invitation, &backend(wanted));
+
         let member = &mut self.roster.members[1];
         member.name = Some(name(wanted));
         member.pass = Some(credentials.pass.clone());
@@ -120,10 +122,13 @@ fn first_valid_request_gets_a_backend_key_and_the_second_learns_who_has_it() {
     let invitation = lb.create(Terms::Backend(HOUR, Some(shop()))).unwrap();
     let (pending, request) = Request::create(&invitation, &backend("web"));
     let (second, _) = Request::create(&invitation, &backend("web"));
+
     let response = lb.respond(&request).unwrap();
     assert_eq!((lb.respond(&request), lb.problems().len()), (None, 0), "a replay has an effect");
+
     let used = Refusal::Used(FROM, Role::Backend, name("web"));
     assert_eq!(lb.ask(&invitation, &backend("other")), Some(Err(used)));
+
     assert_eq!(second.open(&response), None, "another holder of the invitation cannot read the response");
     let Grant::Backend(got) = pending.open(&response).unwrap().unwrap().grant else { panic!() };
     assert_eq!((&got.pass.node.name, &got.pass.rights), (&name("web"), &shop()));
@@ -138,6 +143,7 @@ fn only_a_balancers_invitation_gives_the_cluster_key() {
         assert_eq!(lb.ask(&invitation, &applicant), Some(Err(Refusal::OnlyBackend)));
         lb.admit(&invitation, &backend("web"));
     }
+
     let invitation = lb.create(Terms::Balancer(HOUR)).unwrap();
     let grant = lb.ask(&invitation, &applicant).unwrap().unwrap().grant;
     assert_eq!(grant, Grant::Balancer { name: name("lb-2"), keys: vec![OLD], settings: Vec::new() });
@@ -150,8 +156,10 @@ fn ended_invitation_gets_only_the_reason() {
     let revoked = lb.once();
     lb.issuer.revoke(Some(&revoked.id()), lb.now);
     lb.now += HOUR;
+
     assert_eq!(lb.ask(&expired, &backend("web")), Some(Err(Refusal::Expired(1))));
     assert_eq!(lb.ask(&revoked, &backend("web")), Some(Err(Refusal::Revoked)));
+
     for _ in 0..ENDED_MAX {
         lb.once();
     }
@@ -171,6 +179,7 @@ fn refusals_in_the_status_are_few_and_end() {
     lb.admit(&invitations[1], &backend("web"));
     lb.issuer.revoke(Some(&invitations[2].id()), lb.now);
     assert_eq!(lb.problems().len(), REFUSED_MAX - 2);
+
     lb.now += REFUSAL_SHOWN;
     assert_eq!(lb.problems(), [""; 0]);
 }
@@ -244,6 +253,7 @@ fn names_in_use_are_not_given_again() {
     let invitation = lb.reusable();
     let long = "n".repeat(64);
     lb.roster.members[1].state = MemberState::Down;
+
     assert_eq!(lb.admit(&invitation, &backend(&long)).pass.node.name, name(&long));
     for taken in ["lb", "LB", "n1", "fleet", &long] {
         let given = lb.admit(&invitation, &backend(taken)).pass.node.name.to_string();
@@ -282,8 +292,10 @@ fn reusable_invitation_works_at_each_balancer_until_it_is_removed() {
     let old = Balancer::new().reusable();
     let mut lb = Balancer::new();
     lb.admit(&old, &backend("web"));
+
     lb.remove("fleet");
     assert_eq!(lb.ask(&old, &backend("web")), Some(Err(Refusal::Removed(name("fleet")))));
+
     let new = lb.reusable();
     let pass = lb.admit(&new, &backend("web")).pass;
     assert!(pass.node.name == name("web") && !lb.removals.unwrap().revokes(&pass));
@@ -297,9 +309,11 @@ fn balancer_that_knows_too_little_admits_no_backend() {
 
     lb.now -= WARM_UP;
     assert_eq!(lb.ask(&reusable, &backend("web")), Some(Err(Refusal::TryLater)));
+
     let removals = lb.removals.take();
     assert_eq!(lb.ask(&once, &backend("web")), Some(Err(Refusal::TryLater)));
     assert!(lb.create(Terms::Reusable(name("fleet"), Rights::default())).is_err());
+
     lb.removals = removals;
     lb.admit(&once, &backend("web"));
 }
@@ -311,6 +325,7 @@ fn reusable_invitation_of_an_old_key_gives_no_new_key() {
     lb.issuer.set_keys(&[NEW, OLD], lb.now);
     let got = lb.admit(&invitation, &backend("web"));
     assert_eq!(got.key, BackendKey::of(got.pass.digest(), &OLD));
+
     lb.issuer.set_keys(&[NEW], lb.now);
     assert_eq!(lb.ask(&invitation, &backend("web")), None);
 }
@@ -327,6 +342,7 @@ fn replays_and_a_flood_crowd_out_no_other_invitation() {
     }
     let admitted = (0..RESERVED_MAX).filter(|_| lb.ask(&flooded, &backend("web")).unwrap().is_ok()).count();
     assert_eq!(admitted, RESERVED_MAX - 1, "the replays count as one machine");
+
     lb.admit(&other, &backend("db"));
 }
 
@@ -335,6 +351,7 @@ fn renewal_keeps_the_terms_and_gets_the_new_key() {
     let mut lb = Balancer::new();
     let old = lb.join("web");
     lb.issuer.set_keys(&[NEW, OLD], lb.now);
+
     let invitation = lb.once();
     let new = lb.admit(&invitation, &Applicant::Renewal(old.clone()));
     let pass = Pass { node: IssuedName { key: NEW.id(), ..old.pass.node.clone() }, ..Pass::clone(&old.pass) };
@@ -348,6 +365,7 @@ fn renewed_backend_still_ends_with_its_reusable_invitation() {
     let once = lb.once();
     let old = lb.admit(&reusable, &backend("web"));
     let new = lb.admit(&once, &Applicant::Renewal(old));
+
     lb.remove("fleet");
     assert!(lb.removals.unwrap().revokes(&new.pass));
 }
@@ -370,10 +388,12 @@ fn renewal_needs_the_old_key_to_keep_a_members_name() {
     let taken = Some(Err(Refusal::NameTaken(name("web"))));
     let invitation = lb.once();
     assert_eq!(lb.ask(&invitation, &forged), taken);
+
     // A deleted key may be stolen, so it never takes the name of a living member.
     lb.issuer.set_keys(&[NEW], lb.now);
     let invitation = lb.once();
     assert_eq!(lb.ask(&invitation, &Applicant::Renewal(old.clone())), taken);
+
     lb.roster.members[1].state = MemberState::Down;
     assert_eq!(lb.ask(&invitation, &forged), taken);
     assert_eq!(lb.admit(&invitation, &Applicant::Renewal(old)).pass.node.name, name("web"));
@@ -388,12 +408,14 @@ fn line_for_a_renewal_needs_the_key_of_its_backend() {
         lb.roster.members[1].state = MemberState::Down;
         lb.issuer.set_keys(keys, lb.now);
         let invitation = lb.renewal("web");
+
         let widened =
             Credentials { pass: Pass { rights: Rights::default(), ..Pass::clone(&old.pass) }.into(), ..old.clone() };
         let balancer = Applicant::Balancer(name("web"));
         for thief in [backend("web"), balancer, Applicant::Renewal(other), Applicant::Renewal(widened)] {
             assert_eq!(lb.ask(&invitation, &thief), Some(Err(Refusal::OnlyRenewalOf(name("web")))), "{thief:?}");
         }
+
         let new = lb.admit(&invitation, &Applicant::Renewal(old));
         assert_eq!((&new.pass.rights, new.key), (&shop(), BackendKey::of(new.pass.digest(), &NEW)));
     }
@@ -434,10 +456,12 @@ fn invitations_match_the_vectors() {
     assert_eq!(vector("one-time invitation"), once.to_string());
     assert_eq!(vector_bytes("ticket"), encode(&once.ticket()));
     assert_eq!(vector_bytes("pre-shared key"), wire::pre_shared_key(once.secret));
-    // The ephemeral key of a request is random, so this one is checked as a balancer does.
+
+    // A request has a random ephemeral key, so it cannot be compared byte by byte. Open the vector as a balancer does.
     let request = Request::decode(&vector_bytes("request")).unwrap();
     assert_eq!(request.open(once.secret).unwrap().1, wire::Claim::Renewal(Pass::clone(&web.pass)));
     assert!(request.ticket == once.ticket() && request.proves(&web.pass, &[CLUSTER_KEY]));
+
     let welcome = Welcome { cluster: cluster.clone(), grant: Grant::Backend(web.clone()), seeds: Vec::new(), time: 0 };
     assert_eq!(vector_bytes("welcome"), wire::encode_response(Ok(welcome)));
 

@@ -6,8 +6,8 @@
 //! ```
 //!
 //! The ticket is the prologue of the handshake. The proof is derived from the Noise message, which has the sender's
-//! ephemeral key. So another holder of a reusable invitation cannot use a proof that it has recorded. This module does no
-//! I/O.
+//! ephemeral key. So another holder of a reusable invitation cannot use a proof that it has recorded. This module does
+//! no I/O.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -63,6 +63,7 @@ impl Request {
             Applicant::Backend(name) => (Claim::Backend(name.clone()), None),
             Applicant::Renewal(old) => (Claim::Renewal(Pass::clone(&old.pass)), Some(&old.key)),
         };
+
         let ticket = invitation.ticket();
         let (initiator, message) =
             noise::Handshake::new(&pre_shared_key(invitation.secret), &encode(&ticket)).request(&encode(&claim));
@@ -86,14 +87,15 @@ impl Request {
         (is_renewal == self.proof.is_some()).then_some((responder, claim))
     }
 
-    /// Whether the sender has the backend key of this pass under one of these cluster keys.
+    /// Returns whether the request proves that its sender has the backend key of this pass, under one of these cluster
+    /// keys.
     pub(super) fn proves(&self, pass: &Pass, keys: &[ClusterKey]) -> bool {
         let is_equal = |a: [u8; 32], b: [u8; 32]| aws_lc_rs::constant_time::verify_slices_are_equal(&a, &b).is_ok();
         let mut expected = keys.iter().map(|key| proof(&BackendKey::of(pass.digest(), key), &self.message));
         self.proof.is_some_and(|given| expected.any(|expected| is_equal(given, expected)))
     }
 
-    /// Returns an id that only a replay of this request has too. The sender cannot choose it.
+    /// Returns an id that is unique to this request and its replays. It is a digest, so the sender cannot choose it.
     pub(super) fn id(&self) -> [u8; 16] {
         digest_of(&self.message)
     }
@@ -135,7 +137,7 @@ pub struct Welcome {
 pub enum Grant {
     /// The machine is a balancer.
     Balancer {
-        /// Its name.
+        /// The new balancer's name.
         name: NodeName,
         /// The cluster keys, the one in use first.
         keys: Vec<ClusterKey>,
@@ -149,7 +151,7 @@ pub enum Grant {
 /// Why a balancer refuses a request that has the secret of an invitation. A refusal does not use the invitation up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The invitation is for a backend.
+    /// The machine wants to become a balancer, but the invitation is for a backend.
     OnlyBackend,
     /// The reusable invitation with this name was removed.
     Removed(NodeName),
@@ -159,20 +161,20 @@ pub enum Refusal {
     TryLater,
     /// The invitation renews the backend with this name, and the request does not prove that backend's key.
     OnlyRenewalOf(NodeName),
-    /// The old key is not proved, and the invitation does not say which domains the new one has.
+    /// The request does not prove the old key, and the invitation does not specify the domains for the new key.
     UnknownDomains,
     /// The machine at this address has used the invitation, and has got this role and name.
     Used(IpAddr, Role, NodeName),
-    /// The invitation has expired this number of minutes ago.
+    /// The invitation expired this many minutes ago.
     Expired(u64),
     /// The invitation was revoked.
     Revoked,
-    /// The answer is authentic, but this version cannot read it.
+    /// The response is authentic, but this version of scrimp cannot read it.
     Newer,
 }
 
 impl Refusal {
-    /// Returns the reason and the remedy. The machine prints them, and the balancer has them in its status.
+    /// Returns the reason and a hint on what to do. The machine prints them, and the balancer shows them in its status.
     pub(crate) fn explain(&self) -> (String, String) {
         const INVITE_AGAIN: &str = "run `scrimp invite` on a balancer for a new invitation";
         const WITH_DOMAINS: &str =
@@ -206,6 +208,7 @@ impl Refusal {
                 "the balancer cannot check the machine's old key, and so does not know its domains".into(),
                 format!("if it is your backend, {WITH_DOMAINS}"),
             ),
+
             Self::Used(by, role, name) => {
                 let undo = match role {
                     Role::Balancer => "replace the cluster key, as `scrimp keygen --help` says".to_owned(),
@@ -216,6 +219,7 @@ impl Refusal {
                     format!("if that was not you, the invitation has leaked, so {undo}, then {INVITE_AGAIN}"),
                 )
             }
+
             Self::Expired(minutes) => (format!("it has expired {minutes} min ago"), INVITE_AGAIN.into()),
             Self::Newer => (format!("its response is {NEWER}"), format!("upgrade this machine, and {INVITE_AGAIN}")),
             Self::Revoked => {
@@ -262,6 +266,7 @@ pub(crate) fn decode_response(bytes: &[u8]) -> Option<Result<Welcome, Refusal>> 
         Ok(welcome) => welcome,
         Err(refusal) => return Some(Err(refusal)),
     };
+
     let grant = match grant {
         EncodedGrant::Balancer(_, keys, _) if !(1..=KEYS_MAX).contains(&keys.len()) => return None,
         EncodedGrant::Balancer(name, keys, settings) => {
@@ -272,5 +277,6 @@ pub(crate) fn decode_response(bytes: &[u8]) -> Option<Result<Welcome, Refusal>> 
             Grant::Backend(Credentials { pass, key: BackendKey(key), cluster_keys: Vec::new() })
         }
     };
+
     (seeds.len() <= SEEDS_MAX).then_some(Ok(Welcome { cluster, grant, seeds, time }))
 }

@@ -66,6 +66,7 @@ fn damaged_or_truncated_envelope_is_refused() {
         for length in 0..envelope.len() {
             assert!(open(&mut receiver, &envelope[..length]).is_err(), "{seal:?}, {length} bytes");
         }
+
         assert!(receiver.receiving.is_empty(), "an envelope that is not authentic created a session");
         assert!(open(&mut receiver, &envelope).is_ok());
     }
@@ -76,22 +77,25 @@ fn envelope_opens_only_with_its_key_and_cluster() {
     let envelope = balancer(&[1]).seal(Seal::Cluster(id(1)), b"hello").unwrap();
     assert_eq!(open(&mut balancer(&[2]), &envelope), Err(OpenError::UnknownKey));
     assert_eq!(open(&mut backend("web", &[1]), &envelope), Err(OpenError::NoClusterKey));
+
     let mut other_cluster = Cipher::new(keyring("b", holder("lb", &keys(&[1])), &[]));
     assert_eq!(open(&mut other_cluster, &envelope), Err(OpenError::Unauthenticated));
 }
 
-/// An envelope names its key by one byte, so this happens in one of 256 key changes.
+/// An envelope identifies its key by only one byte, so two keys collide in one of 256 key changes.
 #[test]
 fn keys_whose_ids_share_the_first_byte_are_not_confused() {
     let old = 3;
     let new = 6;
     assert_eq!(id(old).0[0], id(new).0[0]);
+
     for (key, other) in [(old, new), (new, old)] {
         let mut sender = balancer(&[key]);
         let mut receiver = balancer(&[new, old]);
         let [first, second] = [(); 2].map(|()| sender.seal(Seal::Cluster(id(key)), b"hello").unwrap());
         assert_eq!(open(&mut receiver, &first), Ok(Sender::Holder(id(key))));
         assert_eq!(open(&mut balancer(&[other]), &first), Err(OpenError::Unauthenticated));
+
         receiver.rekey(keyring("a", holder("lb", &keys(&[other])), &[]));
         assert_eq!(open(&mut receiver, &second), Err(OpenError::UnknownKey), "a session has outlived its key");
     }
@@ -104,9 +108,11 @@ fn backend_key_is_of_no_use_for_another_node() {
     for seal in [Seal::Cluster(id(1)), Seal::ToBackend(web, id(1))] {
         assert_eq!(thief.seal(seal, b"hello"), None);
     }
+
     for (seal, envelope, ..) in each_kind().into_iter().filter(|(seal, ..)| *seal != Seal::Mesh) {
         assert!(open(&mut thief, &envelope).is_err(), "{seal:?}");
     }
+
     let changed = Credentials { pass: Arc::clone(&invited("web", 1).pass), ..Credentials::clone(&invited("thief", 1)) };
     let forged = Cipher::new(keyring("a", Arc::new(changed), &[])).seal(Seal::ToBalancer, b"hello").unwrap();
     assert_eq!(open(&mut balancer(&[1]), &forged), Err(OpenError::Unauthenticated));
@@ -119,9 +125,11 @@ fn replay_is_refused_after_key_changes() {
     let rekey = |cipher: &mut Cipher, bytes: &[u8]| cipher.rekey(keyring("a", holder("lb", &keys(bytes)), &[]));
     let recorded = sender.seal(Seal::ToBalancer, b"hello").unwrap();
     assert!(open(&mut receiver, &recorded).is_ok());
+
     rekey(&mut receiver, &[2]);
     let next = sender.seal(Seal::ToBalancer, b"hello").unwrap();
     assert!(open(&mut receiver, &next).is_err(), "a session has outlived its key");
+
     rekey(&mut receiver, &[2, 1]);
     assert_eq!(open(&mut receiver, &recorded), Err(OpenError::Replayed), "the key was removed and added again");
     assert!(open(&mut receiver, &next).is_ok());
@@ -134,6 +142,7 @@ fn session_ends_before_its_counter_repeats() {
     let seal = Seal::Cluster(id(1));
     sender.seal(seal, b"hello").unwrap();
     sender.sending.get_mut(&seal).unwrap().counter = u32::MAX - 1;
+
     for _ in 0..2 {
         assert!(open(&mut receiver, &sender.seal(seal, b"hello").unwrap()).is_ok());
     }
@@ -145,6 +154,7 @@ fn number_of_sessions_is_limited() {
     let mut sender = balancer(&[1]);
     let mut receiver = balancer(&[1]);
     let seal = Seal::Cluster(id(1));
+
     for _ in 0..SESSIONS_MAX + 10 {
         sender.begin_sessions();
         assert!(open(&mut receiver, &sender.seal(seal, b"hello").unwrap()).is_ok());
@@ -158,6 +168,7 @@ fn flood_of_sessions_evicts_only_those_of_its_key() {
     let web = invited("web", 1).pass.digest();
     let to_balancer = vec![(backend("web", &[]), Seal::ToBalancer), (balancer(&[1]), Seal::Cluster(id(1)))];
     let to_backend = vec![(balancer(&[1]), Seal::ToBackend(web, id(1)))];
+
     for (mut receiver, flood, mut honest) in
         [(balancer(&[1]), Seal::ToBalancer, to_balancer), (backend("web", &[5]), Seal::Mesh, to_backend)]
     {
@@ -173,6 +184,7 @@ fn flood_of_sessions_evicts_only_those_of_its_key() {
                 assert!(open(&mut receiver, &thief.seal(flood, b"hello").unwrap()).is_ok());
             }
         }
+
         for envelope in recorded {
             assert_eq!(open(&mut receiver, &envelope), Err(OpenError::Replayed), "{flood:?}");
         }
@@ -204,9 +216,11 @@ fn envelopes_match_the_vectors() {
     assert_eq!(vector_bytes("pass digest"), web.pass.digest().0);
     assert_eq!(vector_bytes("backend key"), web.key.0);
     assert_eq!(vector_bytes("node id"), node.0.to_be_bytes());
+
     let stamp = Stamp { node, to: Tag::of(NodeId(0x5566_7788)), addr: ([10, 0, 0, 11], 7377).into(), version: 1 };
     let message = encode(&stamp, Message::EchoRequest(7));
     assert_eq!(vector_bytes("message"), message);
+
     let lb = holder("lb", &[CLUSTER_KEY]);
     for (name, sender, seal) in [
         ("envelope 0x58", &lb, Seal::Cluster(CLUSTER_KEY.id())),
@@ -219,6 +233,7 @@ fn envelopes_match_the_vectors() {
         session.id.random = [4; SESSION_BYTES];
         session.key = session.id.key(&session.secret, &cipher.keyring);
         cipher.sending.insert(seal, session);
+
         assert_eq!(Some(vector_bytes(name)), cipher.seal(seal, &message), "{name}");
     }
 }
