@@ -82,10 +82,11 @@ use scrimp_report::{JoinReport, KeyReport, OfferFeedback};
 use scrimp_tunnel::SpareRequest;
 
 use self::address::ObservedAddresses;
-use self::clock::Clocks;
+use self::clock::{ClockReading, Clocks};
 use self::echo::Echo;
 pub(crate) use self::extension::Extension;
 use self::feedback::PeerFeedback;
+use self::firewall::TcpProbe;
 use self::guard::Suspicions;
 use self::hints::Hints;
 #[cfg(test)]
@@ -93,15 +94,19 @@ pub(crate) use self::hints::{BACKEND_HINTS_MAX, BALANCER_HINTS_MAX};
 use self::index::Index;
 use self::join::Joining;
 use self::keys::KeyProblems;
+use self::large_offer::AppsFetch;
+use self::leave::Lifecycle;
 use self::mesh::Mesh;
-use self::route::{Arrival, Path, Route};
+use self::publish::Published;
+use self::records::{EncodedRecord, RecordExchange};
+use self::route::{Arrival, Path, Route, Routing};
 use self::swim::{foca_config, read_header};
-use self::trust::PeerTrust;
+use self::trust::{Greetings, PeerTrust};
 use super::codec::Codec;
 use super::identity::{Identity, RunSecret};
 use super::keyring::{Keyring, Seal, Sender};
 use super::message::{self, Hop, Message, Stamp, Tag};
-use super::record::{Apps, AppsDigest, Holder, Presence, Record};
+use super::record::{Apps, AppsDigest, Catalog, Holder, Presence, Record};
 
 /// The longest UDP payload that is sent: IPv6's minimum MTU of 1,280 bytes, minus 48 bytes of headers, minus a margin
 /// for tunnels. QUIC uses the same number (RFC 9000, 14).
@@ -110,6 +115,10 @@ pub(crate) const DATAGRAM_BYTES_MAX: usize = 1200;
 /// The core accepts no more members than this. Clusters are much smaller; the limit protects the memory of all nodes
 /// from a faulty member that has the cluster key.
 pub(crate) const MEMBERS_MAX: usize = 4096;
+
+/// Maximum number of nodes that can become a [`Peer`] by sending a record or a pass. It exceeds [`MEMBERS_MAX`],
+/// because peers also include former and future members.
+const PEERS_MAX: usize = 2 * MEMBERS_MAX;
 
 /// Interval of [`Timer::Upkeep`].
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -242,102 +251,154 @@ enum Timer {
     Leave(u8),
 }
 
+/// The scheduled timers of the core.
+#[derive(Debug, Default)]
+struct Timers {
+    /// Keyed by deadline and sequence number, so that timers with equal deadlines fire in the order of their
+    /// scheduling.
+    queue: BTreeMap<(Instant, u64), Timer>,
+    last_sequence: u64,
+}
+
+impl Timers {
+    fn insert(&mut self, deadline: Instant, timer: Timer) {
+        self.last_sequence += 1;
+        self.queue.insert((deadline, self.last_sequence), timer);
+    }
+
+    /// Removes the timers that match.
+    fn cancel(&mut self, matches: impl Fn(&Timer) -> bool) {
+        self.queue.retain(|_, timer| !matches(timer));
+    }
+
+    /// Adds `delay` to the deadlines of the timers that match.
+    fn postpone(&mut self, delay: Duration, matches: impl Fn(&Timer) -> bool) {
+        for ((deadline, sequence), timer) in std::mem::take(&mut self.queue) {
+            let deadline = if matches(&timer) { deadline + delay } else { deadline };
+            self.queue.insert((deadline, sequence), timer);
+        }
+    }
+
+    fn next_deadline(&self) -> Option<Instant> {
+        self.queue.keys().next().map(|(deadline, _)| *deadline)
+    }
+
+    /// Removes and returns the earliest timer. Returns `None` if no timer is due at `now`.
+    fn pop_due(&mut self, now: Instant) -> Option<Timer> {
+        if self.next_deadline()? > now {
+            return None;
+        }
+        self.queue.pop_first().map(|(_, timer)| timer)
+    }
+}
+
 /// Everything known about another node. It may be a member, a former member or not yet a member.
 #[derive(Debug)]
 struct Peer {
     addr: SocketAddr,
-    record: Option<Record>,
-    /// The newest complete list of its applications, with its digest. The digest is zero if the record contained them.
-    apps: Option<(AppsDigest, crate::record::Catalog)>,
-    offer: Option<Arc<Offer>>,
-    /// Its state, and since when.
-    state: (MemberState, SystemTime),
-    /// Whether the published roster has ever contained it.
+    state: MemberState,
+    state_since: SystemTime,
+    /// Whether the published roster has ever contained the peer.
     was_in_roster: bool,
-    /// When its last message arrived.
+    /// The member from which this node learned of the peer. `None` once the peer itself has sent a message.
+    introducer: Option<NodeId>,
+
+    /// The peer's newest record.
+    record: Option<Record>,
+    /// The newest complete list of the peer's applications, with its digest. The digest is zero if the list came inside
+    /// a record.
+    apps: Option<(AppsDigest, Catalog)>,
+    /// The peer's applications combined with their states, as the roster gets them.
+    offer: Option<Arc<Offer>>,
+    exchange: RecordExchange,
+    apps_fetch: AppsFetch,
+    feedback: PeerFeedback,
+    /// The digest of the newest index of documents that the peer has announced, for each topic.
+    indexes: BTreeMap<Topic, DocumentDigest>,
+
+    /// When the peer's last message arrived.
     last_heard: Option<Instant>,
     /// When its last reply to an echo request arrived.
     last_reply: Option<Instant>,
+    echo: Option<Echo>,
     route: Route,
     trust: PeerTrust,
     /// The version of this balancer's announcement of the mesh that it has acknowledged.
     mesh_version: u32,
-    /// The member that named it first, until a message arrives from the node itself.
-    introducer: Option<NodeId>,
-    /// The highest record version that its messages have named.
-    announced_version: u32,
-    /// How often this node's record was sent to it without an acknowledgement. `None`: nothing to send.
-    push_attempts: Option<u32>,
-    /// Whether it has acknowledged none of several copies of this node's record.
-    ignores_record: bool,
-    /// The backoff before its record is requested again. `None`: no request is scheduled.
-    request_delay: Option<Duration>,
-    /// The backoff before its applications are requested again. `None`: no request is scheduled.
-    apps_delay: Option<Duration>,
-    /// Why its applications are still missing.
-    apps_error: Option<Failure>,
     unreadable: versions::Unreadable,
-    echo: Option<Echo>,
-    feedback: PeerFeedback,
-    /// The newest index of documents that it has named for each topic.
-    indexes: BTreeMap<Topic, DocumentDigest>,
+}
+
+impl Peer {
+    /// Creates a peer that counts as alive since `wall`. `sender` is what the key of its first message proves, or
+    /// `None` if only another node has mentioned it.
+    fn new(addr: SocketAddr, wall: SystemTime, sender: Option<Sender>) -> Self {
+        Self {
+            addr,
+            state: MemberState::Alive,
+            state_since: wall,
+            was_in_roster: false,
+            introducer: None,
+            record: None,
+            apps: None,
+            offer: None,
+            exchange: RecordExchange::default(),
+            apps_fetch: AppsFetch::default(),
+            feedback: PeerFeedback::default(),
+            indexes: BTreeMap::new(),
+            last_heard: None,
+            last_reply: None,
+            echo: None,
+            route: Route::default(),
+            trust: PeerTrust { sender, ..PeerTrust::default() },
+            mesh_version: 0,
+            unreadable: versions::Unreadable::default(),
+        }
+    }
 }
 
 /// The membership state machine of one node.
 pub(crate) struct Core {
     settings: Settings,
+    lifecycle: Lifecycle,
+    /// When this core was created.
+    started: ClockReading,
+    /// The time of the last call of [`Core::handle`].
+    last_event: Instant,
+    /// The message that is being handled. `None` for other events.
+    arrival: Option<Arrival>,
+    rng: StdRng,
+    timers: Timers,
+    effects: VecDeque<Effect>,
+    published: Published,
+
+    /// This node's own record.
+    record: Record,
+    encoded_record: EncodedRecord,
+    /// The newest version of `record` that every member has acknowledged, except members that ignored all attempts.
+    delivered_version: u32,
+    index: Index,
+
     foca: Foca<Identity, Codec, StdRng, NoCustomBroadcast>,
     runtime: AccumulatingRuntime<Identity>,
-    rng: StdRng,
-    /// By deadline, then in the order in which they were scheduled.
-    timers: BTreeMap<(Instant, u64), Timer>,
-    timer_count: u64,
-    effects: VecDeque<Effect>,
-    record: Record,
-    /// `record`, encoded.
-    record_bytes: Vec<u8>,
-    /// `record`, encoded for backends.
-    outline_bytes: Vec<u8>,
-    keyring: Arc<Keyring>,
-    removals: Arc<Removals>,
-    mesh: Mesh,
-    key_problems: KeyProblems,
-    published_keys: Arc<KeyReport>,
-    /// The sender of the message that is being handled, and what its key proves. `None` for a forwarded message.
-    present: Option<(NodeId, Sender)>,
-    /// When this node last answered an [`Input::Undecryptable`].
-    last_undecryptable: Option<Instant>,
-    /// The address and the id of the balancer that has last asked for this node's pass.
-    pass_asker: Option<(SocketAddr, NodeId)>,
     /// All other nodes that this node knows.
     peers: HashMap<NodeId, Peer>,
     joining: Joining,
-    observed: ObservedAddresses,
-    /// The route of the message that is being handled.
-    arrival: Option<Arrival>,
-    /// The balancer that this node has heard last.
-    forwarder: Option<NodeId>,
-    /// The number of the last of foca's probes that this node has repeated.
-    repeated_probe: Option<u8>,
-    /// Counts the calls of [`Core::tend_routes`].
-    route_rounds: u32,
     suspicions: Suspicions,
+    observed: ObservedAddresses,
+    routing: Routing,
+
+    keyring: Arc<Keyring>,
+    removals: Arc<Removals>,
+    mesh: Mesh,
+    greetings: Greetings,
     hints: Hints,
+
+    key_problems: KeyProblems,
     clocks: Clocks,
-    index: Index,
-    /// The nodes that probed this node over TCP because UDP got no answer, and when they last did.
-    askers: BTreeMap<IpAddr, (Instant, NodeName, Option<Release>)>,
+    /// The last TCP probe from each address. A node probes over TCP if it gets no reply over UDP.
+    tcp_probes: BTreeMap<IpAddr, TcpProbe>,
     newer_envelopes: versions::NewerEnvelopes,
-    /// The start of this core, by the monotonic clock and by the wall clock.
-    started: (Instant, SystemTime),
-    /// The time of the last call of [`Core::handle`].
-    last_turn: Instant,
-    publish_due: bool,
-    published: (Option<Arc<Roster>>, Option<Arc<JoinReport>>),
-    /// `None` until the node leaves, `Some(false)` while members acknowledge its last record, `Some(true)` after that.
-    leaving: Option<bool>,
-    /// The record version that all members have acknowledged. Members that did not answer are ignored.
-    delivered_version: u32,
+
     /// The extension that a simulation has disabled.
     #[cfg(any(test, feature = "testing"))]
     without: Option<Extension>,
@@ -354,48 +415,51 @@ impl Core {
         random_seed: u64,
     ) -> Self {
         let mut rng = StdRng::seed_from_u64(random_seed);
-        let (node, name) = (settings.identity.node, keyring.credentials.pass.node.name.clone());
+        let foca = Foca::new(settings.identity, foca_config(|_| true), StdRng::from_rng(&mut rng), Codec);
+        let started = ClockReading { instant: now, wall };
+
+        let node = settings.identity.node;
+        let name = keyring.credentials.pass.node.name.clone();
         let record = Record { version: 1, holder: Holder::of(&keyring), ..Record::new(node, name, settings.role) };
+        let encoded_record = EncodedRecord::of(&record);
+
         let mut core = Self {
-            foca: Foca::new(settings.identity, foca_config(|_| true), StdRng::from_rng(&mut rng), Codec),
-            runtime: AccumulatingRuntime::new(),
+            settings,
+            lifecycle: Lifecycle::Running,
+            started,
+            last_event: now,
+            arrival: None,
             rng,
-            timers: BTreeMap::new(),
-            timer_count: 0,
+            timers: Timers::default(),
             effects: VecDeque::new(),
-            record_bytes: record.encode(),
-            outline_bytes: record.encode_outline(),
+            published: Published::default(),
+
+            record,
+            encoded_record,
+            delivered_version: 1,
+            index: Index::default(),
+
+            foca,
+            runtime: AccumulatingRuntime::new(),
+            peers: HashMap::new(),
+            joining: Joining::new(now),
+            suspicions: Suspicions::default(),
+            observed: ObservedAddresses::default(),
+            routing: Routing::default(),
+
             keyring,
             removals: Arc::default(),
             mesh: Mesh::default(),
-            key_problems: KeyProblems::default(),
-            published_keys: Arc::default(),
-            present: None,
-            last_undecryptable: None,
-            pass_asker: None,
-            record,
-            peers: HashMap::new(),
-            joining: Joining::new(now),
-            observed: ObservedAddresses::default(),
-            arrival: None,
-            forwarder: None,
-            repeated_probe: None,
-            route_rounds: 0,
-            suspicions: Suspicions::default(),
+            greetings: Greetings::default(),
             hints: Hints::default(),
-            clocks: Clocks::new(now, wall),
-            index: Index::default(),
-            askers: BTreeMap::new(),
+
+            key_problems: KeyProblems::default(),
+            clocks: Clocks::new(started),
+            tcp_probes: BTreeMap::new(),
             newer_envelopes: versions::NewerEnvelopes::default(),
-            started: (now, wall),
-            last_turn: now,
-            publish_due: false,
-            published: (None, None),
-            leaving: None,
-            delivered_version: 1,
+
             #[cfg(any(test, feature = "testing"))]
             without: None,
-            settings,
         };
         core.begin_joining(now);
         core.schedule(now, UPKEEP_INTERVAL, Timer::Upkeep);
@@ -410,9 +474,12 @@ impl Core {
     pub(crate) fn handle(&mut self, now: Instant, input: Input<'_>) -> Result<(), Dropped> {
         let identity_before = *self.foca.identity();
         self.correct_for_stall(now);
-        let outcome = self.decide(now, input);
+
+        let outcome = self.dispatch(now, input);
         self.drain_foca(now);
-        (self.arrival, self.present) = (None, None);
+        self.arrival = None;
+
+        // A changed address does not count as a renewal, because the node chose it itself.
         let identity = *self.foca.identity();
         // A changed address does not count as a renewal, because the node chose it itself.
         if identity != identity_before && identity.addr == identity_before.addr {
@@ -434,7 +501,7 @@ impl Core {
 
     /// Returns when [`Input::Wake`] is due.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
-        self.timers.keys().next().map(|(deadline, _)| *deadline)
+        self.timers.next_deadline()
     }
 
     /// Returns the identity under which other nodes know this one now.
@@ -443,12 +510,12 @@ impl Core {
         *self.foca.identity()
     }
 
-    fn decide(&mut self, now: Instant, input: Input<'_>) -> Result<(), Dropped> {
+    fn dispatch(&mut self, now: Instant, input: Input<'_>) -> Result<(), Dropped> {
         match input {
-            // After the leave message, any received message could make this node join again.
-            Input::Message { .. } if self.leaving == Some(true) => {}
+            // Ignore messages once the leave message is sent: any of them could make this node join again.
+            Input::Message { .. } if self.lifecycle == Lifecycle::Left => {}
             Input::Message { from, sender, bytes } => return self.receive(now, from, sender, bytes),
-            Input::Undecryptable(from) => self.answer_undecryptable(now, from),
+            Input::Undecryptable(from) => self.handle_undecryptable(now, from),
             Input::Seeds(found) => self.set_seeds(now, &found),
             Input::RequestJoin(addresses) => self.request_join(&addresses),
             Input::Remember(vanished) => self.remember(now, vanished),
@@ -461,8 +528,8 @@ impl Core {
             Input::LocalAddresses(addresses) => self.set_local_addresses(now, addresses),
             Input::Advertise(addr) => self.change_address(now, addr),
             Input::Apps(bytes) => self.handle_apps(now, bytes),
-            Input::SeedDiagnosed { addr, outcome, version } => self.note_contact(now, addr, outcome, version),
-            Input::ProbedOverTcp(ip, name, version) => self.note_asker(now, ip, name, version),
+            Input::SeedDiagnosed { addr, outcome, version } => self.note_diagnosis(now, addr, outcome, version),
+            Input::ProbedOverTcp(ip, name, version) => self.note_tcp_probe(now, ip, name, version),
             Input::NewerEnvelope(from) => self.note_newer_envelope(now, from),
             Input::Credentials(credentials) => self.set_credentials(now, credentials),
             Input::Removals(removals) => self.set_removals(now, &removals),
@@ -473,13 +540,11 @@ impl Core {
     }
 
     fn schedule(&mut self, now: Instant, after: Duration, timer: Timer) {
-        self.timer_count += 1;
-        self.timers.insert((now + after, self.timer_count), timer);
+        self.timers.insert(now + after, timer);
     }
 
     fn fire_due(&mut self, now: Instant) {
-        while let Some(due) = self.timers.first_entry().filter(|first| first.key().0 <= now) {
-            let timer = due.remove();
+        while let Some(timer) = self.timers.pop_due(now) {
             self.fire(now, timer);
             self.drain_foca(now);
         }
@@ -500,19 +565,25 @@ impl Core {
             Timer::GreetBalancers(attempts) => self.greet_balancers(now, attempts),
             Timer::ExpireMeshKeys => self.choose_mesh_keys(now),
             Timer::CheckKeys => self.check_keys(now),
-            Timer::Upkeep => {
-                self.schedule(now, UPKEEP_INTERVAL, Timer::Upkeep);
-                self.repeat_ignored_record();
-                self.repeat_feedback(now);
-                self.repeat_index();
-                self.forget_askers(now);
-                self.forget_newer_envelopes(now);
-                self.forget_hints();
-                self.review_key_problems(now);
-                self.ask_time();
-            }
+            Timer::Upkeep => self.run_upkeep(now),
             Timer::Leave(round) => self.continue_leaving(now, round),
         }
+    }
+
+    /// Does the periodic work, and schedules its next round.
+    fn run_upkeep(&mut self, now: Instant) {
+        self.schedule(now, UPKEEP_INTERVAL, Timer::Upkeep);
+
+        self.repeat_ignored_record();
+        self.repeat_feedback(now);
+        self.repeat_index();
+
+        self.forget_tcp_probes(now);
+        self.forget_newer_envelopes(now);
+        self.forget_hints();
+
+        self.review_key_problems(now);
+        self.request_time();
     }
 
     // === messages ===
@@ -525,7 +596,10 @@ impl Core {
             None => {}
         }
         let (stamp, message) = message::decode(bytes).ok_or(Dropped::Invalid)?;
-        self.arrival = Some(Arrival { node: stamp.node, path: Path::Direct(plain(from)) });
+        let arrival = Arrival { node: stamp.node, path: Path::Direct(plain(from)), sender: None };
+        self.arrival = Some(arrival);
+
+        // This node receives its own join request if one of its seeds is its own address.
         if stamp.node == self.settings.identity.node {
             if let Message::Swim(packet) = message {
                 self.note_own_request(packet);
@@ -536,13 +610,14 @@ impl Core {
             return self.handle_pass(now, from, sender, &stamp, bytes);
         }
         self.authorize(now, from, sender, &stamp, message)?;
-        self.present = Some((stamp.node, sender));
+        self.arrival = Some(Arrival { sender: Some(sender), ..arrival });
+
         match message {
             _ if stamp.to == Tag::of(self.settings.identity.node) => {
                 self.note_key(now, stamp.node, sender);
                 self.handle_message(now, from, stamp, message)
             }
-            Message::Swim(packet) if stamp.to == Tag::ANY => self.answer_join_request(now, from, &stamp, packet),
+            Message::Swim(packet) if stamp.to == Tag::ANY => self.handle_join_request(now, from, &stamp, packet),
             _ => Err(Dropped::Misaddressed),
         }
     }
@@ -567,17 +642,17 @@ impl Core {
             Message::EchoReply(number) => self.handle_echo_reply(now, stamp.node, number),
             Message::JoinReply => self.handle_join_reply(now, from, &stamp),
             Message::ObservedAddress(addr) => self.handle_observed_address(now, from, &stamp, addr),
-            Message::AddressRequest(about) => self.answer_address_request(&stamp, about),
+            Message::AddressRequest(about) => self.handle_address_request(&stamp, about),
             Message::OtherAddress(about, addr) => self.handle_other_address(stamp.node, about, addr),
             Message::NewerEpoch(epoch) => self.handle_newer_epoch(now, &stamp, epoch),
             Message::AppsRequest => self.send_apps(stamp.node),
             Message::SpareRequest(waiting) => self.handle_spare_request(stamp.node, waiting),
-            Message::TimeRequest => self.answer_time_request(now, &stamp),
+            Message::TimeRequest => self.handle_time_request(now, &stamp),
             Message::Time(seconds) => self.handle_time(now, stamp.node, seconds),
             Message::Feedback(bytes) => self.handle_feedback(now, stamp.node, bytes)?,
             Message::Index(topic, digest) => self.handle_index(now, stamp.node, topic, digest),
             Message::Pass(_) => return Err(Dropped::Invalid),
-            Message::PassRequest => self.answer_pass_request(plain(from), stamp.node),
+            Message::PassRequest => self.handle_pass_request(plain(from), stamp.node),
             Message::Refused(refusal) => self.handle_refusal(now, &stamp, refusal),
             Message::Mesh(bytes) => self.handle_mesh(now, from, &stamp, bytes)?,
             Message::MeshAck(version) => self.handle_mesh_ack(stamp.node, version),
@@ -595,43 +670,28 @@ impl Core {
         };
         peer.last_heard = Some(now);
         peer.introducer = None;
-        peer.announced_version = peer.announced_version.max(stamp.version);
-        if peer.is_record_outdated() && peer.request_delay.is_none() {
-            peer.request_delay = Some(records::REQUEST_BACKOFF.initial);
+        peer.exchange.announced_version = peer.exchange.announced_version.max(stamp.version);
+
+        if peer.is_record_outdated() && peer.exchange.request_delay.is_none() {
+            peer.exchange.request_delay = Some(records::REQUEST_BACKOFF.initial);
             self.schedule(now, records::REQUEST_BACKOFF.initial, Timer::RequestRecord(stamp.node));
         }
     }
 
     /// Returns the entry of a node, and creates it if the node is unknown.
     fn peer_entry(&mut self, now: Instant, node: NodeId, addr: SocketAddr) -> &mut Peer {
-        let (wall, sender) = (self.wall_time(now), self.present_sender(node));
-        self.peers.entry(node).or_insert_with(|| Peer {
-            addr,
-            record: None,
-            apps: None,
-            offer: None,
-            state: (MemberState::Alive, wall),
-            was_in_roster: false,
-            last_heard: None,
-            last_reply: None,
-            route: Route::default(),
-            trust: PeerTrust { sender, ..PeerTrust::default() },
-            mesh_version: 0,
-            introducer: None,
-            announced_version: 0,
-            push_attempts: None,
-            ignores_record: false,
-            request_delay: None,
-            apps_delay: None,
-            apps_error: None,
-            unreadable: versions::Unreadable::default(),
-            echo: None,
-            feedback: PeerFeedback::default(),
-            indexes: BTreeMap::new(),
-        })
+        let wall = self.wall_time(now);
+        let sender = self.current_sender(node);
+        self.peers.entry(node).or_insert_with(|| Peer::new(addr, wall, sender))
     }
 
+    /// Returns whether `node` is a peer already, or may become one without exceeding [`PEERS_MAX`].
+    fn has_room_for_peer(&self, node: NodeId) -> bool {
+        self.peers.contains_key(&node) || self.peers.len() < PEERS_MAX
+    }
+
+    /// Converts `now` to wall-clock time. Ignores changes of the system clock since the start, so it never goes back.
     fn wall_time(&self, now: Instant) -> SystemTime {
-        self.started.1 + (now - self.started.0)
+        self.started.wall_at(now)
     }
 }

@@ -171,7 +171,7 @@ impl Core {
         // A member answers twice. If it has a private address too, its reply over the public network must not win the race.
         let is_detour = |[advertised, source]: &[SocketAddr; 2]| is_hidden(*advertised, *source);
         let expects_more = self.observed.has_private_address() && self.observed.join_replies.values().any(is_detour);
-        if self.observed.local.len() < 2 || self.have_all_seeds_answered() && !expects_more {
+        if self.observed.local.len() < 2 || self.have_all_seeds_replied() && !expects_more {
             self.choose_address(now);
         } else if !self.observed.is_choice_scheduled {
             self.observed.is_choice_scheduled = true;
@@ -248,7 +248,7 @@ impl Core {
         let me = self.foca.identity().addr;
         let other = self.observed.local.iter().find(|ip| ip.is_ipv4() != me.is_ipv4());
         let other = other.filter(|_| self.settings.role == Role::Balancer).map(|ip| SocketAddr::new(*ip, me.port()));
-        if self.record.other_address != other && self.leaving.is_none() {
+        if self.record.other_address != other && !self.is_leaving() {
             self.record.other_address = other;
             self.distribute_record(now);
         }

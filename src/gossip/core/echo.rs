@@ -88,7 +88,7 @@ impl Core {
         let Some(peer) = self.peers.get_mut(&node) else {
             return;
         };
-        let (addr, is_down) = (peer.addr, !peer.state.0.is_active());
+        let (addr, is_down) = (peer.addr, !peer.state.is_active());
         let proves_address = peer.is_at_advertised_address();
         if !peer.is_probed() {
             peer.echo = None;
@@ -147,8 +147,8 @@ impl Core {
             return;
         }
         let has_moved = echo.unanswered_since.take().is_some() && echo.distance.record(now - echo.began, now);
-        let is_news = !peer.route.has_answered || (echo.proves_address && !peer.route.is_verified);
-        peer.route.has_answered = true;
+        let is_news = !peer.route.has_replied || (echo.proves_address && !peer.route.is_verified);
+        peer.route.has_replied = true;
         peer.route.is_verified |= echo.proves_address;
         if echo.reach != Reach::Answers || is_news {
             echo.reach = Reach::Answers;
@@ -165,7 +165,7 @@ impl super::Peer {
     /// balancer. A node that is down counts too, until it is forgotten.
     fn is_probed(&self) -> bool {
         self.record.as_ref().is_some_and(|record| record.presence != Presence::Leaving)
-            && self.state.0 != MemberState::Left
+            && self.state != MemberState::Left
             && (self.is_balancer()
                 || self.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty() || !offer.workers.is_empty()))
     }

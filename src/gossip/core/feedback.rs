@@ -25,6 +25,10 @@ const FORGET_AFTER: Duration = Duration::from_secs(15);
 /// Maximum length of a feedback message without its problems and its traffic, but with [`OfferProblem::More`].
 const FRAME_BYTES_MAX: usize = 38;
 
+/// How many copies of its first feedback a balancer sends to a backend. The new process of an upgrade gives up if that
+/// feedback is lost.
+const FIRST_FEEDBACK_COPIES: usize = 3;
+
 /// The body of a feedback message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Feedback {
@@ -55,48 +59,63 @@ fn shorten(OfferFeedback { problems, traffic, floating, .. }: &mut OfferFeedback
 /// The feedback between this node and another. A balancer uses the first two fields, a backend the last one.
 #[derive(Debug, Default)]
 pub(super) struct PeerFeedback {
-    /// The last offer of the backend that this balancer has evaluated, and the feedback about it.
-    judged: Option<(Arc<Offer>, OfferFeedback)>,
-    /// The last message to the backend.
+    /// On a balancer: the last offer of the backend that it has evaluated, and its feedback about that offer.
+    evaluated: Option<(Arc<Offer>, OfferFeedback)>,
+    /// On a balancer: the last encoded feedback that it has sent to the backend.
     sent: Vec<u8>,
     /// The last feedback from the balancer, and when it arrived.
     received: Option<(Instant, Feedback)>,
 }
 
+impl PeerFeedback {
+    fn last_received(&self) -> Option<&Feedback> {
+        self.received.as_ref().map(|(_, feedback)| feedback)
+    }
+}
+
 impl Core {
     /// Stores the feedback of this balancer about the offers in `roster`, and sends it to each backend whose feedback
     /// has changed.
-    pub(super) fn set_offer_feedback(&mut self, roster: &Roster, mut all: HashMap<NodeId, OfferFeedback>) {
+    pub(super) fn set_offer_feedback(&mut self, roster: &Roster, mut by_node: HashMap<NodeId, OfferFeedback>) {
         for member in &roster.members {
             if let (Some(peer), Some(offer)) = (self.peers.get_mut(&member.id), &member.offer) {
-                let mut feedback = all.remove(&member.id).unwrap_or_default();
+                let mut feedback = by_node.remove(&member.id).unwrap_or_default();
                 shorten(&mut feedback);
-                peer.feedback.judged = Some((Arc::clone(offer), feedback));
-                self.send_feedback(member.id, false);
+                peer.feedback.evaluated = Some((Arc::clone(offer), feedback));
+                self.send_feedback(member.id);
             }
         }
     }
 
-    /// Sends the feedback for a backend if it has changed. With `is_repetition`, also resends feedback that is not
-    /// empty.
-    pub(super) fn send_feedback(&mut self, node: NodeId, is_repetition: bool) {
-        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.state.0.is_active()) else { return };
+    /// Sends a backend its feedback, if that has changed since it was last sent.
+    pub(super) fn send_feedback(&mut self, node: NodeId) {
+        self.send_feedback_if(node, |_| false);
+    }
+
+    /// Sends a backend its feedback, if that has changed or `must_repeat` returns `true` for it.
+    fn send_feedback_if(&mut self, node: NodeId, must_repeat: impl FnOnce(&OfferFeedback) -> bool) {
+        let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.state.is_active()) else { return };
         let Some(feedback) = peer.current_feedback() else { return };
-        let is_due = is_repetition && feedback.offer != OfferFeedback::default();
         let bytes = wire::encode(&feedback);
-        if is_due || bytes != peer.feedback.sent {
-            // The new process of an upgrade gives up without the first one.
-            let copies = if peer.feedback.sent.is_empty() { 3 } else { 1 };
-            peer.feedback.sent.clone_from(&bytes);
-            let addr = peer.addr;
-            (0..copies).for_each(|_| self.send(addr, node, Message::Feedback(&bytes)));
+        if bytes == peer.feedback.sent && !must_repeat(&feedback.offer) {
+            return;
+        }
+
+        let copies = if peer.feedback.sent.is_empty() { FIRST_FEEDBACK_COPIES } else { 1 };
+        peer.feedback.sent.clone_from(&bytes);
+        let addr = peer.addr;
+        for _ in 0..copies {
+            self.send(addr, node, Message::Feedback(&bytes));
         }
     }
 
     /// Repeats the problems of this balancer, and forgets those of balancers that did not repeat theirs.
     pub(super) fn repeat_feedback(&mut self, now: Instant) {
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
-        nodes.into_iter().for_each(|node| self.send_feedback(node, true));
+        for node in nodes {
+            self.send_feedback_if(node, |feedback| *feedback != OfferFeedback::default());
+        }
+
         let mut has_changed = false;
         for (last, feedback) in self.peers.values_mut().filter_map(|peer| peer.feedback.received.as_mut()) {
             if now - *last >= FORGET_AFTER && !feedback.offer.problems.is_empty() {
@@ -111,14 +130,18 @@ impl Core {
 
     pub(super) fn handle_feedback(&mut self, now: Instant, node: NodeId, bytes: &[u8]) -> Result<(), Dropped> {
         let feedback: Option<Feedback> = wire::decode(bytes);
-        let Some(peer) = self.peers.get_mut(&node) else { return feedback.map(drop).ok_or(Dropped::Invalid) };
+        let Some(peer) = self.peers.get_mut(&node) else {
+            return if feedback.is_some() { Ok(()) } else { Err(Dropped::Invalid) };
+        };
+
         peer.unreadable.feedback = feedback.is_none();
         let Some(feedback) = feedback else {
             self.schedule_publish(now);
             return Err(Dropped::Invalid);
         };
-        // Datagrams may arrive out of order.
-        if peer.feedback.received.as_ref().is_none_or(|(_, last)| last.version <= feedback.version) {
+
+        // Datagrams may arrive out of order, so ignore feedback about an older record than the last feedback.
+        if peer.feedback.last_received().is_none_or(|last| last.version <= feedback.version) {
             peer.feedback.received = Some((now, feedback));
             self.schedule_publish(now);
         }
@@ -128,25 +151,31 @@ impl Core {
     /// Returns the feedback of each active balancer about the applications of this node. [`OfferFeedback::open`] counts
     /// only if it is about the newest record, because an earlier one may have been about an earlier drain.
     pub(super) fn feedback(&self) -> BTreeMap<NodeName, OfferFeedback> {
-        let mut all: BTreeMap<NodeName, OfferFeedback> = BTreeMap::new();
+        let mut by_name: BTreeMap<NodeName, OfferFeedback> = BTreeMap::new();
         for peer in self.peers.values().filter(|peer| peer.is_active_balancer()) {
             let Some(record) = &peer.record else { continue };
-            let received = peer.feedback.received.as_ref().map(|(_, feedback)| feedback);
+            let received = peer.feedback.last_received();
             let open = received.filter(|last| last.version >= self.record.version).and_then(|last| last.offer.open);
             let idle = received.map(|last| last.offer.idle).unwrap_or_default();
-            // Two balancers may have the same name.
-            let entry = all
+
+            // Two balancers may have the same name. Merge their feedback into one entry.
+            let entry = by_name
                 .entry(record.name.clone())
                 .and_modify(|other| {
                     other.open = other.open.zip(open).map(|(a, b)| a.saturating_add(b));
                     other.idle = other.idle.and(idle);
                 })
                 .or_insert_with(|| OfferFeedback { open, idle, ..OfferFeedback::default() });
-            entry.floating.extend(received.into_iter().flat_map(|last| last.offer.floating.iter().take(2)));
-            entry.problems.extend(received.into_iter().flat_map(|last| last.offer.problems.iter().cloned()));
+            if let Some(last) = received {
+                entry.floating.extend(last.offer.floating.iter().take(2));
+                entry.problems.extend(last.offer.problems.iter().cloned());
+            }
         }
-        all.values_mut().for_each(|feedback| feedback.problems.sort());
-        all
+
+        for feedback in by_name.values_mut() {
+            feedback.problems.sort();
+        }
+        by_name
     }
 
     /// See [`JoinReport::has_offer`](scrimp_report::JoinReport::has_offer).
@@ -159,7 +188,7 @@ impl Core {
     /// Returns the name and the last report about traffic of each active balancer.
     pub(super) fn traffic(&self) -> BTreeMap<NodeId, (NodeName, TrafficReport)> {
         let report = |(node, peer): (&NodeId, &Peer)| {
-            let traffic = peer.feedback.received.as_ref().map(|(_, last)| last.offer.traffic.clone());
+            let traffic = peer.feedback.last_received().map(|last| last.offer.traffic.clone());
             Some((*node, (peer.record.as_ref()?.name.clone(), traffic.unwrap_or_default())))
         };
         self.peers.iter().filter(|(_, peer)| peer.is_active_balancer()).filter_map(report).collect()
@@ -173,10 +202,12 @@ impl Core {
         if self.record.states.is_empty() {
             return true;
         }
-        let mut received =
-            self.peers.values().filter(|peer| peer.is_active_balancer()).map(|peer| &peer.feedback.received);
-        !self.publish_due
-            && received.all(|received| received.as_ref().is_none_or(|(_, last)| last.version >= self.record.version))
+        if self.published.is_due {
+            return false;
+        }
+
+        let balancers = self.peers.values().filter(|peer| peer.is_active_balancer());
+        balancers.filter_map(|peer| peer.feedback.last_received()).all(|last| last.version >= self.record.version)
     }
 }
 
@@ -190,12 +221,13 @@ impl Peer {
             let open = self.offer.is_none().then_some(0);
             return Some(Feedback { version, offer: OfferFeedback { problems, open, ..OfferFeedback::default() } });
         }
-        let (offer, feedback) = self.feedback.judged.as_ref()?;
-        let is_present = self.missing_apps().is_none() && self.offer.as_ref() == Some(offer);
-        is_present.then(|| Feedback { version, offer: feedback.clone() })
+
+        let (offer, feedback) = self.feedback.evaluated.as_ref()?;
+        let is_current = self.missing_apps().is_none() && self.offer.as_ref() == Some(offer);
+        is_current.then(|| Feedback { version, offer: feedback.clone() })
     }
 
     pub(super) fn is_active_balancer(&self) -> bool {
-        self.is_balancer() && self.state.0.is_active()
+        self.is_balancer() && self.state.is_active()
     }
 }

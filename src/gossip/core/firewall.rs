@@ -9,7 +9,7 @@ use scrimp_model::Failure;
 use scrimp_model::name::{NodeName, Release};
 use scrimp_report::problem::Problem;
 
-use super::{Core, MemberState, Peer, Reach};
+use super::{Core, MemberState, NodeId, Peer, Reach};
 
 /// Requests for a record use exponential backoff. A backoff above this value means that five requests within 3 s had no
 /// answer.
@@ -19,74 +19,95 @@ const FORGET_AFTER: Duration = Duration::from_secs(20);
 /// Time after a new member has joined in which TCP probes are ignored: it may have sent them before it joined.
 const JOIN_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of remembered nodes that probed over TCP.
-const ASKERS_MAX: usize = 16;
+const PROBERS_MAX: usize = 16;
+
+/// A TCP request from a node that gets no reply over UDP.
+pub(super) struct TcpProbe {
+    at: Instant,
+    name: NodeName,
+    /// The node's version of scrimp.
+    version: Option<Release>,
+}
 
 impl Core {
-    /// Records a TCP probe from a node with the cluster key, which it sends if it gets no answer over UDP.
-    pub(super) fn note_asker(&mut self, now: Instant, ip: IpAddr, name: NodeName, version: Option<Release>) {
-        let has_room = self.askers.len() < ASKERS_MAX || self.askers.contains_key(&ip);
+    /// Records a TCP probe, which a node with a valid key sends if it gets no reply over UDP.
+    pub(super) fn note_tcp_probe(&mut self, now: Instant, ip: IpAddr, name: NodeName, version: Option<Release>) {
+        let has_room = self.tcp_probes.len() < PROBERS_MAX || self.tcp_probes.contains_key(&ip);
         if has_room && now - self.joining.last_new_member > JOIN_TIME {
-            self.askers.insert(ip, (now, name, version));
+            self.tcp_probes.insert(ip, TcpProbe { at: now, name, version });
             self.schedule_publish(now);
         }
     }
 
     /// Expires old TCP probes. A node that still cannot join probes again.
-    pub(super) fn forget_askers(&mut self, now: Instant) {
-        let count = self.askers.len();
-        self.askers.retain(|_, (last, ..)| now - *last < FORGET_AFTER);
-        if self.askers.len() < count {
+    pub(super) fn forget_tcp_probes(&mut self, now: Instant) {
+        let count = self.tcp_probes.len();
+        self.tcp_probes.retain(|_, probe| now - probe.at < FORGET_AFTER);
+        if self.tcp_probes.len() < count {
             self.schedule_publish(now);
         }
     }
 
     /// Describes for the user between which machines UDP is blocked.
-    pub(super) fn firewall_problems(&self) -> impl Iterator<Item = Problem> {
+    pub(super) fn firewall_problems(&self) -> Vec<Problem> {
         let port = self.foca.identity().addr.port();
-        let askers = self.askers.iter().map(move |(ip, (_, name, version))| {
+        let mut problems = Vec::new();
+
+        for (ip, TcpProbe { name, version, .. }) in &self.tcp_probes {
             let text = format!("a node at {ip} reaches this node over TCP but not over UDP, so it cannot join");
-            Problem::new(
-                ip,
-                self.explain_silence(name.as_str(), *ip, version.as_ref(), Failure::new(text, allow_udp(port))),
-            )
-        });
-        // With only one other member, no third node can confirm that it is alive.
-        let peers = self.peers.iter().filter(|_| self.foca.num_members() > 1);
-        // A member that was frozen can still name a dead node. The balancers do not.
-        let peers =
-            peers.filter(|(node, peer)| peer.record.is_some() || self.may_be_balancer(**node)).map(|(_, peer)| peer);
+            let firewall = Failure::new(text, allow_udp(port));
+            problems.push(Problem::new(ip, self.explain_silence(name.as_str(), *ip, version.as_ref(), firewall)));
+        }
+
+        // A silent member suggests a firewall only if a third node confirms that it is alive.
+        if self.foca.num_members() > 1 {
+            let expected = self.peers.iter().filter(|(node, peer)| self.expects_replies(**node, peer));
+            problems.extend(expected.filter_map(|(_, peer)| peer.silence_problem(self)));
+        }
+
+        problems
+    }
+
+    /// Returns whether this node needs a direct route to a peer, so that its silence is worth reporting.
+    fn expects_replies(&self, node: NodeId, peer: &Peer) -> bool {
+        // A member that was frozen can introduce a node that has died meanwhile. So count a node without a record only
+        // if it may be a balancer according to the balancers' announcements.
+        let exists = peer.record.is_some() || self.may_be_balancer(node);
+
         // Two backends need no route to each other, because balancers forward their gossip.
-        let peers = peers.filter(|peer| !self.is_between_backends(peer) && !peer.trust.is_expelled);
-        askers.chain(peers.filter_map(|peer| peer.silence_problem(self)))
+        exists && !self.is_between_backends(peer) && !peer.trust.is_expelled
     }
 }
 
 impl Peer {
     /// Returns whether the node has left several requests unanswered.
     pub(super) fn is_silent(&self) -> bool {
-        self.ignores_record
+        self.exchange.ignores_record
             || self.echo.as_ref().is_some_and(|echo| echo.reach == Reach::Silent)
-            || self.request_delay.is_some_and(|delay| delay > SILENT_REQUEST_DELAY)
+            || self.exchange.request_delay.is_some_and(|delay| delay > SILENT_REQUEST_DELAY)
     }
 
     /// Describes a member that does not answer this node although other members hear it.
     fn silence_problem(&self, core: &Core) -> Option<Problem> {
+        // Check `was_in_roster` too: a node that went down before its first roster keeps its initial state, `Alive`.
+        let is_alive = self.was_in_roster && self.state == MemberState::Alive;
+        if !is_alive || !self.is_silent() || self.unreadable.record {
+            return None;
+        }
+
+        // For a backend behind NAT, suggest this node's port: the router's port is random, and the backend sends first.
         let me = core.foca.identity().addr;
-        let name = self.record.as_ref().map_or_else(|| "a member".to_owned(), |record| record.name.to_string());
         let addr = self.address();
-        // The port of a NAT router is random, and the backend behind it sends first.
         let port = if self.is_behind_nat() && self.is_backend() { me.port() } else { addr.port() };
-        // A node that was down before the next roster still has its initial state.
-        let is_alive = self.was_in_roster && self.state.0 == MemberState::Alive;
-        (is_alive && self.is_silent() && !self.unreadable.record).then(|| {
-            let text = format!("{name} at {addr} does not answer this node, but other members hear it");
-            let mut remedy = allow_udp(port);
-            if addr.is_ipv4() != me.is_ipv4() {
-                remedy += ", and give the balancer both IPv4 and IPv6 if they have no IP family in common";
-            }
-            let version = self.record.as_ref().and_then(|record| record.scrimp_version.as_ref());
-            Problem::new(addr, core.explain_silence(&name, addr.ip(), version, Failure::new(text, remedy)))
-        })
+        let mut hint = allow_udp(port);
+        if addr.is_ipv4() != me.is_ipv4() {
+            hint += ", and give the balancer both IPv4 and IPv6 if they have no IP family in common";
+        }
+
+        let name = self.record.as_ref().map_or_else(|| "a member".to_owned(), |record| record.name.to_string());
+        let text = format!("{name} at {addr} does not answer this node, but other members hear it");
+        let version = self.record.as_ref().and_then(|record| record.scrimp_version.as_ref());
+        Some(Problem::new(addr, core.explain_silence(&name, addr.ip(), version, Failure::new(text, hint))))
     }
 }
 

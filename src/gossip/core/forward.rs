@@ -18,9 +18,10 @@ use super::{Codec, Core, Dropped, Extension, Identity, Message, NodeId, Peer, Ro
 use crate::keyring::Sender;
 use crate::message::Hop;
 
-/// A direct request that has no answer after this time counts as blocked. It is shorter than the 200 ms after which foca
-/// asks other members to probe, and than the 150 ms after which a record is sent for the third time.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(140);
+/// Time without a reply after which the direct route to another backend counts as blocked. It is shorter than the 200
+/// ms after which foca has other members probe, and than the 150 ms after which a record is sent for the third time.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(140);
+
 /// Outside a private network, a direct route counts as open for this long after the last datagram. Some NAT routers and
 /// stateful firewalls forget a flow after 20 s.
 const OPEN_FOR: Duration = Duration::from_secs(15);
@@ -29,16 +30,21 @@ const FORWARDER_HEARD: Duration = Duration::from_millis(700);
 
 /// A balancer forwards about this many datagrams per second at most. All members get an equal share.
 const FORWARDS_MAX: usize = 32_768;
-/// The smallest and the largest share. A backend sends 4 datagrams per second, and up to 20 while it spreads news. After
-/// a change it sends its record to each member.
-const SHARE: (usize, usize) = (32, 512);
+
+/// Minimum number of datagrams per second that a balancer forwards for one backend. A backend sends 4 per second, and
+/// up to 20 while it spreads updates.
+const SHARE_MIN: usize = 32;
+
+/// Maximum number of datagrams per second that a balancer forwards for one backend. It allows for the burst after a
+/// change, when a backend sends its record to each member.
+const SHARE_MAX: usize = 512;
 
 /// The state of forwarding for one backend.
 #[derive(Debug, Default)]
 pub(super) struct Link {
-    /// When this backend sent it the first request after its last direct datagram.
-    asked_at: Option<Instant>,
-    /// The balancer that has forwarded its last message.
+    /// When this node sent the backend the first request since the last direct datagram from it.
+    requested_at: Option<Instant>,
+    /// The balancer that has forwarded the backend's last indirect message.
     through: Option<NodeId>,
     /// The start of the current second, and how many of its datagrams this balancer has forwarded in it.
     forwarded: Option<(Instant, usize)>,
@@ -47,7 +53,7 @@ pub(super) struct Link {
 impl Link {
     pub(super) fn note(&mut self, path: Path) {
         match path {
-            Path::Direct(_) => self.asked_at = None,
+            Path::Direct(_) => self.requested_at = None,
             Path::Through(balancer) => self.through = Some(balancer),
         }
     }
@@ -72,8 +78,10 @@ impl Peer {
     fn is_open(&self, now: Instant) -> bool {
         let ip = self.addr.ip();
         let is_private = self.is_at_advertised_address() && (is_private(ip) || ip.is_loopback());
-        self.route.link.asked_at.is_none_or(|asked| now - asked < ANSWER_TIMEOUT)
-            && (is_private || self.route.source.is_some_and(|(_, heard)| now - heard < OPEN_FOR))
+        let is_blocked = self.route.link.requested_at.is_some_and(|requested| now - requested >= REPLY_TIMEOUT);
+        let was_heard_directly = self.route.source.is_some_and(|source| now - source.heard < OPEN_FOR);
+
+        !is_blocked && (is_private || was_heard_directly)
     }
 }
 
@@ -94,23 +102,30 @@ impl Core {
         if self.settings.role == Role::Balancer || !self.has(Extension::Forwarding) {
             return;
         }
-        let now = self.last_turn;
-        let (mut is_needed, mut through) = (false, None);
+
+        let now = self.last_event;
+        let mut is_needed = false;
+        let mut through = None;
         if let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.is_backend()) {
-            (is_needed, through) = (!peer.is_open(now), peer.route.link.through);
-            if peer.route.link.asked_at.is_none() && is_request(message) {
-                peer.route.link.asked_at = Some(now);
+            is_needed = !peer.is_open(now);
+            through = peer.route.link.through;
+            if peer.route.link.requested_at.is_none() && is_request(message) {
+                peer.route.link.requested_at = Some(now);
             }
         }
         let last_heard = |id: &NodeId| self.peers.get(id)?.last_heard;
         let is_heard = |id: &NodeId| last_heard(id).is_some_and(|heard| now - heard < FORWARDER_HEARD);
         let balancer = match self.arrival {
-            Some(Arrival { node: sender, path: Path::Through(balancer) }) if sender == node => Some(balancer),
-            _ if is_needed => through.filter(is_heard).or(self.forwarder),
+            // A reply to a forwarded message goes back through the same balancer.
+            Some(Arrival { node: origin, path: Path::Through(balancer), .. }) if origin == node => Some(balancer),
+            _ if is_needed => through.filter(is_heard).or(self.routing.forwarder),
             _ => None,
         };
-        if let Some((balancer, addr)) = balancer.and_then(|id| Some((id, self.peers.get(&id)?.addr))) {
-            self.emit_directly(addr, balancer, &message::wrap(Hop::To(node), bytes));
+
+        if let Some(balancer) = balancer
+            && let Some(peer) = self.peers.get(&balancer)
+        {
+            self.emit_directly(peer.addr, balancer, &message::wrap(Hop::To(node), bytes));
         }
     }
 
@@ -118,7 +133,8 @@ impl Core {
     /// request to another member to probe the target. That member may not reach it either.
     pub(super) fn repeat_probe(&mut self, header: &foca::Header<Identity>) {
         let foca::Message::PingReq { target, probe_number } = header.message else { return };
-        let is_new = self.repeated_probe.replace(probe_number) != Some(probe_number);
+
+        let is_new = self.routing.repeated_probe.replace(probe_number) != Some(probe_number);
         let is_backend = self.peers.get(&target.node).is_some_and(|peer| self.is_between_backends(peer));
         let ping = foca::Header { dst: target, message: foca::Message::Ping(probe_number), ..*header };
         let mut packet = BytesMut::new();
@@ -133,14 +149,17 @@ impl Core {
         if self.settings.role != Role::Balancer || stamp.to != Tag::of(to) || stamp.node == to {
             return Err(Dropped::Invalid);
         }
-        let is_its_own = |peer: &Peer| peer.trust.sender == Some(from) && from != Sender::Mesh;
-        if !from.is_trusted() && !self.peers.get(&stamp.node).is_some_and(is_its_own) {
+
+        // A backend without the cluster key may only have messages forwarded that carry its own id.
+        let is_authentic = |peer: &Peer| peer.trust.sender == Some(from) && from != Sender::Mesh;
+        if !from.is_trusted() && !self.peers.get(&stamp.node).is_some_and(is_authentic) {
             return Err(Dropped::Misaddressed);
         }
         let target = self.peers.get(&to).filter(|peer| peer.is_backend() && peer.route.source.is_some());
         // News of a member may reach a backend before the member has reached this balancer.
         let Some(addr) = target.map(|peer| peer.addr) else { return Ok(()) };
-        let share = (FORWARDS_MAX / self.foca.num_members().max(1)).clamp(SHARE.0, SHARE.1);
+
+        let share = (FORWARDS_MAX / self.foca.num_members().max(1)).clamp(SHARE_MIN, SHARE_MAX);
         let Some(sender) = self.peers.get_mut(&stamp.node).filter(|peer| peer.is_backend()) else { return Ok(()) };
         if !sender.route.link.admit(now, share) {
             return Err(Dropped::Excess);
@@ -166,7 +185,8 @@ impl Core {
             return Err(Dropped::Misaddressed);
         }
         allow_from_backend(message)?;
-        self.arrival = Some(Arrival { node: stamp.node, path: Path::Through(balancer) });
+
+        self.arrival = Some(Arrival { node: stamp.node, path: Path::Through(balancer), sender: None });
         self.handle_message(now, from, stamp, message)
     }
 }

@@ -50,7 +50,7 @@ enum Stage {
     /// This node has heard from too few other members to mark the suspect as down.
     Postponed,
     /// This node sends echo requests to the suspect.
-    Asked,
+    Probing,
 }
 
 impl Suspicions {
@@ -70,16 +70,17 @@ impl Core {
     /// If this node did not run for a while, extends the timeouts for all other nodes by that time: their answers may
     /// still wait in the socket. foca alone would send a probe, give up on it at once and suspect the member.
     pub(super) fn correct_for_stall(&mut self, now: Instant) {
-        let last_turn = std::mem::replace(&mut self.last_turn, now);
-        let gap = self.next_deadline().map_or(Duration::ZERO, |deadline| now - deadline.max(last_turn));
+        let last_event = std::mem::replace(&mut self.last_event, now);
+        let gap = self.next_deadline().map_or(Duration::ZERO, |deadline| now - deadline.max(last_event));
         if gap < STALL || !self.has(Extension::StallCorrection) {
             return;
         }
-        for ((deadline, number), timer) in std::mem::take(&mut self.timers) {
-            let deadline = if timer.detects_failures() { deadline + gap } else { deadline };
-            self.timers.insert((deadline, number), timer);
+
+        self.timers.postpone(gap, Timer::detects_failures);
+        for suspicion in self.suspicions.0.values_mut() {
+            suspicion.since += gap;
         }
-        self.suspicions.0.values_mut().for_each(|suspicion| suspicion.since += gap);
+
         for peer in self.peers.values_mut() {
             for last in [&mut peer.last_heard, &mut peer.last_reply] {
                 *last = last.map(|last| (last + gap).min(now));
@@ -99,51 +100,62 @@ impl Core {
     /// suspect remains a member as long as it replies. Other messages from it prove little, because a node that cannot
     /// receive still sends. A suspect behind NAT is always asked: its refutation may need two hops, and each can lose it.
     pub(super) fn postpone_down(&mut self, now: Instant, suspect: Identity, incarnation: u16) -> Option<Duration> {
-        let key = (suspect.node, incarnation);
-        let Suspicion { since, stage } =
-            *self.suspicions.0.get(&key).filter(|_| self.has(Extension::DownConfirmation))?;
-        let was_heard =
-            |node: NodeId| self.peers.get(&node).and_then(|peer| peer.last_heard).is_some_and(|heard| heard >= since);
-        let (mut is_suspect, mut others, mut heard) = (false, 0, 0);
-        for member in self.foca.iter_members() {
-            if *member.id() == suspect {
-                is_suspect = member.state() == foca::State::Suspect && member.incarnation() == incarnation;
-            } else {
-                others += 1;
-                heard += usize::from(was_heard(member.id().node));
-            }
+        if !self.has(Extension::DownConfirmation) {
+            return None;
         }
-        let has_replied =
-            || self.peers.get(&suspect.node).and_then(|peer| peer.last_reply).is_some_and(|reply| reply >= since);
-        let is_behind_nat =
-            self.peers.get(&suspect.node).is_some_and(|peer| peer.is_behind_nat() || peer.is_forwarded());
-        let (next, wait) = match stage {
-            // The suspect has refuted the suspicion.
-            _ if !is_suspect => return self.end_suspicion(key),
-            _ if heard < others.min(HEARD_MEMBERS_MIN) => (Suspicion { since, stage: Stage::Postponed }, RECHECK),
-            Stage::First if !was_heard(suspect.node) && !is_behind_nat => return self.end_suspicion(key),
-            Stage::Asked if now < since + SUSPICION_TIMEOUT => (Suspicion { since, stage }, RECHECK),
-            Stage::Asked if !has_replied() => return self.end_suspicion(key),
-            Stage::First | Stage::Postponed | Stage::Asked => (Suspicion { since: now, stage: Stage::Asked }, RECHECK),
+        let key = (suspect.node, incarnation);
+        let Suspicion { since, stage } = *self.suspicions.0.get(&key)?;
+
+        let peer = self.peers.get(&suspect.node);
+        let was_heard = self.was_heard_since(suspect.node, since);
+        let has_replied = peer.and_then(|peer| peer.last_reply).is_some_and(|reply| reply >= since);
+        let is_behind_nat = peer.is_some_and(|peer| peer.is_behind_nat() || peer.is_forwarded());
+
+        let next = match stage {
+            _ if !self.is_still_suspected(suspect, incarnation) => None,
+            _ if !self.has_heard_enough_others(suspect, since) => Some(Suspicion { since, stage: Stage::Postponed }),
+            Stage::First if !was_heard && !is_behind_nat => None,
+            Stage::Probing if now < since + SUSPICION_TIMEOUT => Some(Suspicion { since, stage }),
+            Stage::Probing if !has_replied => None,
+            Stage::First | Stage::Postponed | Stage::Probing => Some(Suspicion { since: now, stage: Stage::Probing }),
         };
-        // Repeated at each check, because a request may be lost.
-        if next.stage == Stage::Asked && !has_replied() {
-            // The address in the entry may be unverified.
-            let peer = self.peers.get(&suspect.node).filter(|peer| peer.route.member_key == Some(suspect.member_key()));
+        let Some(next) = next else {
+            self.suspicions.0.remove(&key);
+            return None;
+        };
+
+        // Send an echo request at each check until the suspect replies, because a request may be lost.
+        if next.stage == Stage::Probing && !has_replied {
+            // Prefer the peer's address, because the one in foca's entry may come from an unverified update.
+            let peer = peer.filter(|peer| peer.route.member_key == Some(suspect.member_key()));
             let addr = peer.map_or(suspect.addr, |peer| peer.addr);
             self.send(addr, suspect.node, Message::EchoRequest(0));
         }
         self.suspicions.0.insert(key, next);
-        Some(wait)
+        Some(RECHECK)
     }
 
-    fn end_suspicion(&mut self, suspicion: (NodeId, u16)) -> Option<Duration> {
-        self.suspicions.0.remove(&suspicion);
-        None
+    /// Returns whether foca still suspects this incarnation of a member, which means that the member has not refuted
+    /// it.
+    fn is_still_suspected(&self, suspect: Identity, incarnation: u16) -> bool {
+        let member = self.foca.iter_members().find(|member| *member.id() == suspect);
+        member.is_some_and(|member| member.state() == foca::State::Suspect && member.incarnation() == incarnation)
     }
 
-    /// Returns the members that a packet of `src` names and that this node does not know. Refuses the packet if there
-    /// are too many, or if they need more entries than are free.
+    /// Returns whether this node has heard [`HEARD_MEMBERS_MIN`] members other than `suspect` since `since`, or all of
+    /// them if there are fewer.
+    fn has_heard_enough_others(&self, suspect: Identity, since: Instant) -> bool {
+        let others = || self.foca.iter_members().map(foca::Member::id).filter(|id| **id != suspect);
+        let heard_count = others().filter(|id| self.was_heard_since(id.node, since)).count();
+        heard_count >= others().count().min(HEARD_MEMBERS_MIN)
+    }
+
+    fn was_heard_since(&self, node: NodeId, since: Instant) -> bool {
+        self.peers.get(&node).and_then(|peer| peer.last_heard).is_some_and(|heard| heard >= since)
+    }
+
+    /// Returns the members that a packet of `src` mentions and that this node does not know. Rejects the packet if
+    /// there are too many, or if they need more entries than are free.
     pub(super) fn find_new_members(&self, src: &Identity, mut updates: &[u8]) -> Result<NewMembers, Dropped> {
         let me = self.foca.identity();
         // The packet continues with a number and that many members. foca checks the rest.
@@ -151,7 +163,9 @@ impl Core {
         let free = MEMBERS_MAX.saturating_sub(self.foca.iter_membership_state().len());
         // The search is only needed near the limit.
         let needs_entry = |id: &Identity| count >= free && id != me && self.listed_identity(id.member_key()).is_none();
-        let (mut new_members, mut new_entries) = (NewMembers::new(), usize::from(needs_entry(src)));
+
+        let mut new_members = NewMembers::new();
+        let mut new_entries = usize::from(needs_entry(src));
         for _ in 0..count {
             let member = Codec.decode_member(&mut updates).map_err(|_| Dropped::Invalid)?;
             let id = member.id();

@@ -36,7 +36,7 @@ impl Core {
     /// Returns whether `id`, which `src` names, may have its entry, and counts a new entry that is a hint. `pending`
     /// are the identities that were accepted from the same packet, which foca has not seen yet.
     pub(super) fn grant_entry(&mut self, src: &Identity, id: &Identity, pending: &[Identity]) -> bool {
-        let (me, member_key, sender) = (self.foca.identity(), id.member_key(), self.present_sender(src.node));
+        let (me, member_key, sender) = (self.foca.identity(), id.member_key(), self.current_sender(src.node));
         if member_key == me.member_key() || id.node == me.node {
             return member_key == me.member_key();
         }

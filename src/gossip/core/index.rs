@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use scrimp_model::document::{DocumentDigest, Indexes, Topic};
 
-use super::{Core, Effect, Message, NodeId, Peer, Reach, Timer};
+use super::{Core, Effect, Message, NodeId, Reach, Timer};
 
 /// Times from a change until it is sent again. At 10 % loss, all four messages are lost once in 10,000 changes.
 const REPEATS: [Duration; 3] = [Duration::from_millis(200), Duration::from_millis(500), Duration::from_millis(900)];
@@ -28,22 +28,31 @@ impl Core {
     pub(super) fn set_index(&mut self, now: Instant, topic: Topic, digest: DocumentDigest) {
         if self.index.own.insert(topic, digest) != Some(digest) {
             self.repeat_index();
-            self.timers.retain(|_, timer| *timer != Timer::RepeatIndex);
-            REPEATS.into_iter().for_each(|after| self.schedule(now, after, Timer::RepeatIndex));
+
+            self.timers.cancel(|timer| *timer == Timer::RepeatIndex);
+            for after in REPEATS {
+                self.schedule(now, after, Timer::RepeatIndex);
+            }
         }
     }
 
     /// Tells all other balancers the indexes of this node.
     pub(super) fn repeat_index(&mut self) {
         let nodes: Vec<NodeId> = self.peers.keys().copied().collect();
-        nodes.into_iter().for_each(|node| self.send_index(node));
+        for node in nodes {
+            self.send_index(node);
+        }
     }
 
     /// Tells one node the indexes of this node, if that node is a balancer that is active or answers.
     pub(super) fn send_index(&mut self, node: NodeId) {
-        let answers = |peer: &Peer| peer.echo.as_ref().is_some_and(|echo| echo.reach == Reach::Answers);
-        let listens = |peer: &&Peer| peer.is_balancer() && (peer.state.0.is_active() || answers(peer));
-        let Some(addr) = self.peers.get(&node).filter(listens).map(|peer| peer.addr) else { return };
+        let Some(peer) = self.peers.get(&node).filter(|peer| peer.is_balancer()) else { return };
+        let replies = peer.echo.as_ref().is_some_and(|echo| echo.reach == Reach::Answers);
+        if !peer.state.is_active() && !replies {
+            return;
+        }
+
+        let addr = peer.addr;
         for (topic, digest) in self.index.own.clone() {
             self.send(addr, node, Message::Index(topic, digest));
         }
@@ -60,17 +69,19 @@ impl Core {
     /// Publishes the indexes of the active balancers if they have changed. A replaced run counts while the roster lists it:
     /// without its votes, a database with a rival would take no connections.
     pub(super) fn publish_indexes(&mut self) {
-        let members = self.published.0.as_ref().map(|roster| roster.members.as_slice()).unwrap_or_default();
+        let members = self.published.roster.as_ref().map(|roster| roster.members.as_slice()).unwrap_or_default();
         let is_listed = |node: NodeId| members.iter().any(|member| member.id == node && member.state.is_active());
         let balancers = self.peers.iter().filter(|(_, peer)| peer.is_balancer());
-        let mut all: BTreeMap<Topic, Indexes> = BTreeMap::new();
+
+        let mut by_topic: BTreeMap<Topic, Indexes> = BTreeMap::new();
         for (node, peer) in balancers.filter(|(node, peer)| peer.is_active_balancer() || is_listed(**node)) {
             for (topic, digest) in &peer.indexes {
-                all.entry(*topic).or_default().insert(*node, *digest);
+                by_topic.entry(*topic).or_default().insert(*node, *digest);
             }
         }
-        if *self.index.published != all {
-            self.index.published = Arc::new(all);
+
+        if *self.index.published != by_topic {
+            self.index.published = Arc::new(by_topic);
             self.effects.push_back(Effect::Indexes(Arc::clone(&self.index.published)));
         }
     }

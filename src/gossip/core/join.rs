@@ -34,17 +34,22 @@ const JOIN_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration:
 const JOIN_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of seeds that are tried at once.
 const SEEDS_MAX: usize = 16;
-/// Maximum number of remembered addresses at which a node has answered.
-const ANSWERED_MAX: usize = 256;
-/// A node that tries to join seals under a new session this often. A virtual machine that was restored from a memory
-/// snapshot repeats its old message counters, and other nodes drop such messages as replays.
+
+/// Maximum number of remembered addresses from which a reply to a join request came.
+const REPLY_SOURCES_MAX: usize = 256;
+
+/// Interval at which a node that tries to join starts a new encryption session. A virtual machine that was restored
+/// from a memory snapshot repeats the message counters of its old session, and other nodes drop such messages as
+/// replays.
 const SESSION_AGE_MAX: Duration = Duration::from_secs(20);
 /// Join requests go to at most this many known nodes in addition to the seeds.
 const PEERS_TRIED_MAX: usize = 3;
-/// A seed that has not answered for this long is contacted over TCP to find out why, and again every
-/// [`CONTACT_INTERVAL`].
-const CONTACT_AFTER: Duration = Duration::from_secs(1);
-const CONTACT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Time after which a seed that has not replied over UDP is contacted over TCP to find out why.
+const DIAGNOSE_AFTER: Duration = Duration::from_secs(1);
+
+/// Interval at which a seed that still does not reply over UDP is contacted over TCP again.
+const DIAGNOSE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A node that has heard fewer than [`HEARD_MEMBERS_MIN`] members for this long is isolated. The others are most likely
 /// healthy, so the node does not mark them as down but joins again as a newcomer.
@@ -82,13 +87,15 @@ pub(super) struct Joining {
     pub(super) last_new_member: Instant,
     /// See [`JoinReport::misses_balancers`].
     misses_balancers: bool,
-    /// The number of renewals in a row, and the time of the last.
-    renewals: (u32, Instant),
+    /// The number of consecutive renewals, each within [`RENEWAL_GAP_MAX`] of the previous one.
+    renewals: u32,
+    last_renewal: Instant,
+    /// When this node last started a new encryption session.
     session_began: Instant,
     seeds: BTreeMap<SocketAddr, Seed>,
-    /// The addresses at which a node has answered a join request, at most [`ANSWERED_MAX`]. Each has the address of that
-    /// member, which differs if it has several.
-    answered: BTreeMap<SocketAddr, SocketAddr>,
+    /// Maps the source address of each reply to a join request to the address that its sender advertises. The two
+    /// differ if the sender has several addresses. Has at most [`REPLY_SOURCES_MAX`] entries.
+    reply_sources: BTreeMap<SocketAddr, SocketAddr>,
     /// The backoff before the next join request.
     delay: Duration,
 }
@@ -100,8 +107,8 @@ struct Seed {
     /// The member that answers at the seed's address.
     member: Option<NodeId>,
     /// When the seed was last contacted over TCP.
-    contacted: Option<Instant>,
-    /// The state of the seed, described for the user.
+    last_diagnosis: Option<Instant>,
+    /// Why the seed does not reply, described for the user.
     outcome: Option<Failure>,
     /// The version of scrimp that it has named over TCP.
     version: Option<Release>,
@@ -110,11 +117,13 @@ struct Seed {
     is_this_node: bool,
 }
 
-impl Joining {
-    pub(super) fn version_of(&self, seed: SocketAddr) -> Option<&Release> {
-        self.seeds.get(&seed)?.version.as_ref()
+impl Seed {
+    fn new(now: Instant) -> Self {
+        Self { since: now, member: None, last_diagnosis: None, outcome: None, version: None, is_this_node: false }
     }
+}
 
+impl Joining {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             has_joined: false,
@@ -122,15 +131,22 @@ impl Joining {
             last_request: None,
             last_new_member: now,
             misses_balancers: false,
-            renewals: (0, now),
+            renewals: 0,
+            last_renewal: now,
             session_began: now,
             seeds: BTreeMap::new(),
-            answered: BTreeMap::new(),
+            reply_sources: BTreeMap::new(),
             delay: JOIN_BACKOFF.initial,
         }
     }
 
-    /// Returns the factor by which a timer of foca is delayed.
+    /// Returns the version of scrimp that a seed has reported over TCP.
+    pub(super) fn version_of(&self, seed: SocketAddr) -> Option<&Release> {
+        self.seeds.get(&seed)?.version.as_ref()
+    }
+
+    /// Returns the factor for the delay of one of foca's timers. It slows down periodic announcements once no new
+    /// member has appeared for [`SETTLED_AFTER`].
     pub(super) fn delay_factor(&self, now: Instant, timer: &foca::Timer<Identity>) -> u32 {
         let is_settled = now - self.last_new_member > SETTLED_AFTER;
         if is_settled && matches!(timer, foca::Timer::PeriodicAnnounce(_)) { 3 } else { 1 }
@@ -148,26 +164,14 @@ impl Core {
         let found: Vec<SocketAddr> = found.collect();
         let mut untried = Vec::new();
         for addr in found.iter().take(SEEDS_MAX) {
-            let node = self.joining.seeds.get(addr).and_then(|seed| seed.member);
-            let members = self.foca.iter_members().map(foca::Member::id);
-            // An unverified update must not keep an invited backend away from a balancer.
-            let is_proved = |id: &&Identity| self.peers.get(&id.node).is_some_and(|peer| peer.trust.is_proved());
-            let mut members = members.filter(|id| !self.keyring.is_invited() || is_proved(id));
-            let is_member = members.any(|id| id.addr == *addr || Some(id.node) == node);
-            if !is_member && (!self.is_alone() || !self.joining.seeds.contains_key(addr)) {
+            let is_being_retried = self.is_alone() && self.joining.seeds.contains_key(addr);
+            if !self.is_seed_a_member(*addr) && !is_being_retried {
                 untried.push(*addr);
             }
         }
         self.joining.seeds.retain(|addr, _| found.contains(addr));
         for addr in found.into_iter().take(SEEDS_MAX) {
-            self.joining.seeds.entry(addr).or_insert(Seed {
-                since: now,
-                member: None,
-                contacted: None,
-                outcome: None,
-                version: None,
-                is_this_node: false,
-            });
+            self.joining.seeds.entry(addr).or_insert_with(|| Seed::new(now));
         }
         if self.is_alone() && !untried.is_empty() {
             self.begin_joining(now);
@@ -178,19 +182,32 @@ impl Core {
         self.schedule_publish(now);
     }
 
+    /// Returns whether a member advertises the address of a seed, or has replied from it.
+    fn is_seed_a_member(&self, addr: SocketAddr) -> bool {
+        let replier = self.joining.seeds.get(&addr).and_then(|seed| seed.member);
+
+        // An invited backend counts only members that have proved their key. Otherwise a forged update that claims a
+        // balancer's address could keep the backend from joining that balancer.
+        let is_proved = |id: &Identity| self.peers.get(&id.node).is_some_and(|peer| peer.trust.is_proved());
+        let members = self.foca.iter_members().map(foca::Member::id);
+        members
+            .filter(|id| !self.keyring.is_invited() || is_proved(id))
+            .any(|id| id.addr == addr || Some(id.node) == replier)
+    }
+
     /// Sends one join request to each address that no member has. Unlike a seed, such an address is not tried again.
     pub(super) fn request_join(&mut self, addresses: &[SocketAddr]) {
         for addr in addresses.iter().take(SEEDS_MAX).map(|addr| plain(*addr)) {
             let is_member = self.foca.iter_members().any(|member| member.id().addr == addr);
-            if !is_member && can_be_node(addr) && !self.is_this_node(addr) && self.leaving.is_none() {
+            if !is_member && can_be_node(addr) && !self.is_this_node(addr) && !self.is_leaving() {
                 self.announce(Identity::unknown_at(addr));
             }
         }
     }
 
     pub(super) fn announce(&mut self, to: Identity) {
-        // Every error concerns foca's own state, and an announcement is allowed in all states.
-        drop(self.foca.announce(to, &mut self.runtime));
+        // Ignore the result: foca fails only in a state that forbids an action, and every state allows an announcement.
+        let _ = self.foca.announce(to, &mut self.runtime);
     }
 
     pub(super) fn note_joined(&mut self, now: Instant) {
@@ -209,14 +226,13 @@ impl Core {
     }
 
     pub(super) fn schedule_join_attempt(&mut self, now: Instant, after: Duration) {
-        // At most one such timer exists.
-        self.timers.retain(|_, timer| *timer != Timer::JoinAttempt);
+        self.timers.cancel(|timer| *timer == Timer::JoinAttempt);
         self.schedule(now, after, Timer::JoinAttempt);
     }
 
     /// Sends join requests to all seeds and to some known nodes.
     pub(super) fn attempt_join(&mut self, now: Instant) {
-        if self.joining.has_joined || self.leaving.is_some() || !self.has(Extension::JoinRetries) {
+        if self.joining.has_joined || self.is_leaving() || !self.has(Extension::JoinRetries) {
             return;
         }
         if now - self.joining.session_began >= SESSION_AGE_MAX {
@@ -224,11 +240,14 @@ impl Core {
             self.effects.push_back(Effect::NewSession);
         }
         self.observed.forget_replies();
-        self.joining.seeds.values_mut().for_each(|seed| seed.member = None);
+        for seed in self.joining.seeds.values_mut() {
+            seed.member = None;
+        }
+
         let seeds: Vec<SocketAddr> = self.joining.seeds.keys().copied().collect();
         for addr in &seeds {
             self.announce(Identity::unknown_at(*addr));
-            self.contact_if_silent(now, *addr);
+            self.diagnose_if_silent(now, *addr);
         }
         let known = self.peers.values().map(Peer::address).filter(|addr| self.may_reach(*addr));
         let mut others: Vec<SocketAddr> = known.filter(|addr| !seeds.contains(addr)).collect();
@@ -241,14 +260,17 @@ impl Core {
         self.joining.delay = JOIN_BACKOFF.after(self.joining.delay);
     }
 
-    fn contact_if_silent(&mut self, now: Instant, addr: SocketAddr) {
-        let is_alone = self.is_alone();
-        let Some(seed) = self.joining.seeds.get_mut(&addr).filter(|seed| is_alone && !seed.is_this_node) else {
+    /// Starts a diagnosis over TCP for a seed that has not replied for a while, as long as this node is alone.
+    fn diagnose_if_silent(&mut self, now: Instant, addr: SocketAddr) {
+        if !self.is_alone() {
             return;
-        };
-        let is_due = seed.contacted.is_none_or(|last| now - last >= CONTACT_INTERVAL);
-        if now - seed.since >= CONTACT_AFTER && is_due {
-            seed.contacted = Some(now);
+        }
+        let Some(seed) = self.joining.seeds.get_mut(&addr).filter(|seed| !seed.is_this_node) else { return };
+
+        let is_silent = now - seed.since >= DIAGNOSE_AFTER;
+        let is_due = seed.last_diagnosis.is_none_or(|last| now - last >= DIAGNOSE_INTERVAL);
+        if is_silent && is_due {
+            seed.last_diagnosis = Some(now);
             self.effects.push_back(Effect::DiagnoseSeed(addr));
         }
     }
@@ -262,8 +284,14 @@ impl Core {
         }
     }
 
-    /// Records why a seed does not answer.
-    pub(super) fn note_contact(&mut self, now: Instant, addr: SocketAddr, outcome: Failure, version: Option<Release>) {
+    /// Records why a seed does not reply over UDP.
+    pub(super) fn note_diagnosis(
+        &mut self,
+        now: Instant,
+        addr: SocketAddr,
+        outcome: Failure,
+        version: Option<Release>,
+    ) {
         if let Some(seed) = self.joining.seeds.get_mut(&addr) {
             seed.outcome = Some(outcome);
             seed.version = version;
@@ -274,9 +302,9 @@ impl Core {
     /// Answers a join request, whose sender does not know the id of this node.
     ///
     /// A known member is accepted directly. Any other node is sent the id of this node, with which it can join. If the
-    /// request came from another address than the one it advertises, a second reply goes there and names that address.
-    /// The replies are no longer than the request, and the request changes nothing in the member list.
-    pub(super) fn answer_join_request(
+    /// request came from an address that its sender does not advertise, a second reply goes to that source and reports
+    /// it. The replies are no longer than the request, and the request changes nothing in the member list.
+    pub(super) fn handle_join_request(
         &mut self,
         now: Instant,
         from: SocketAddr,
@@ -315,16 +343,17 @@ impl Core {
     /// Records which member answered at a seed's address.
     pub(super) fn note_seed_reply(&mut self, from: SocketAddr, stamp: &Stamp) {
         let from = plain(from);
-        if self.joining.answered.len() < ANSWERED_MAX || self.joining.answered.contains_key(&from) {
-            self.joining.answered.insert(from, stamp.addr);
+        if self.joining.reply_sources.len() < REPLY_SOURCES_MAX || self.joining.reply_sources.contains_key(&from) {
+            self.joining.reply_sources.insert(from, stamp.addr);
         }
         if let Some(seed) = self.joining.seeds.get_mut(&from) {
             seed.member = Some(stamp.node);
         }
     }
 
-    /// Returns `false` while no seed is known: the first reply is then from one of several remembered members.
-    pub(super) fn have_all_seeds_answered(&self) -> bool {
+    /// Returns whether every seed has replied to the last join attempt. Returns `false` if no seed is known: the
+    /// requests then went to remembered members, and more of them may still reply.
+    pub(super) fn have_all_seeds_replied(&self) -> bool {
         !self.joining.seeds.is_empty() && self.joining.seeds.values().all(|seed| seed.member.is_some())
     }
 
@@ -332,11 +361,13 @@ impl Core {
     /// epoch, and the node's own renewals add only 1 ms each, so alone it could not join until the clock has caught up.
     pub(super) fn report_newer_epoch(&mut self, src: &Identity) {
         use foca::Identity as _;
-        let newer = self.listed_identity(src.member_key());
-        if let Some(newer) = newer.filter(|known| *known != src && known.win_addr_conflict(src))
+
+        if let Some(listed) = self.listed_identity(src.member_key())
+            && listed != src
+            && listed.win_addr_conflict(src)
             && self.has(Extension::NewerEpochNotice)
         {
-            let epoch = newer.epoch;
+            let epoch = listed.epoch;
             self.send(src.addr, src.node, Message::NewerEpoch(epoch));
         }
     }
@@ -345,11 +376,11 @@ impl Core {
     /// stopped. foca answers each packet of an older run by making it renew itself, and each renewal postpones its join
     /// request. So that run has to learn the newer epoch without one.
     pub(super) fn is_other_run_gone(&self, src: &Identity) -> bool {
-        let listed_identity =
-            self.foca.iter_membership_state().find(|member| member.id().member_key() == src.member_key());
-        let is_expelled = |node| self.peers.get(&node).is_some_and(|peer| peer.trust.is_expelled);
-        let other = listed_identity.filter(|member| member.id().node != src.node);
-        other.is_some_and(|member| member.state() == foca::State::Down || is_expelled(member.id().node))
+        let listed = self.foca.iter_membership_state().find(|member| member.id().member_key() == src.member_key());
+        let Some(other_run) = listed.filter(|member| member.id().node != src.node) else { return false };
+
+        other_run.state() == foca::State::Down
+            || self.peers.get(&other_run.id().node).is_some_and(|peer| peer.trust.is_expelled)
     }
 
     /// Takes a newer epoch than the one that another member knows for this address.
@@ -364,18 +395,21 @@ impl Core {
 
     /// Counts a renewal. After [`CONTESTED_RENEWALS`] in a row, warns that another node seems to use the same address.
     pub(super) fn count_renewal(&mut self, now: Instant) {
-        let (count, last) = self.joining.renewals;
-        let count = if now - last < RENEWAL_GAP_MAX { count.saturating_add(1) } else { 1 };
-        self.joining.renewals = (count, now);
-        if count >= CONTESTED_RENEWALS {
+        let joining = &mut self.joining;
+        let is_consecutive = now - joining.last_renewal < RENEWAL_GAP_MAX;
+        joining.renewals = if is_consecutive { joining.renewals.saturating_add(1) } else { 1 };
+        joining.last_renewal = now;
+
+        if joining.renewals >= CONTESTED_RENEWALS {
             self.effects.push_back(Effect::AddressConflict(self.foca.identity().addr));
         }
     }
 
     pub(super) fn change_identity(&mut self, now: Instant, next: Identity) {
         self.settings.identity = next;
-        // The only possible error is that the identity is unchanged, and all callers change it.
-        drop(self.foca.change_identity(next, &mut self.runtime));
+        // Ignore the result: foca fails only if the identity is unchanged, and all callers change it.
+        let _ = self.foca.change_identity(next, &mut self.runtime);
+
         self.begin_joining(now);
         self.schedule_publish(now);
     }
@@ -386,27 +420,35 @@ impl Core {
         if needed < 2 || !self.has(Extension::Rejoin) || now - self.joining.joined_at < after {
             return false;
         }
-        let is_heard = |heard: Instant| now - heard < after;
+
         let nodes = self.foca.iter_members().map(|member| member.id().node);
-        let heard = nodes.filter_map(|node| self.peers.get(&node)?.last_heard).filter(|heard| is_heard(*heard));
-        heard.take(needed).count() < needed
+        let last_heard = nodes.filter_map(|node| self.peers.get(&node)?.last_heard);
+        let heard_count = last_heard.filter(|heard| now - *heard < after).take(needed).count();
+        heard_count < needed
     }
 
     /// Notes whether this backend misses all its balancers, so that it looks for new ones. If several die at once, it may
     /// hear too few members to mark them as down. foca does not report suspicions, so this runs with each probe.
     pub(super) fn check_balancers(&mut self, now: Instant) {
-        let is_missed = |member: &foca::Member<Identity>| {
-            let peer = self.peers.get(&member.id().node).filter(|peer| peer.is_balancer())?;
-            let is_silent = peer.last_heard.is_none_or(|heard| now - heard >= BALANCER_SILENCE);
-            Some(is_silent && member.state() == foca::State::Suspect)
-        };
-        let misses_all = self.settings.role == Role::Backend && {
-            let mut balancers = self.foca.iter_members().filter_map(is_missed);
-            balancers.next() == Some(true) && balancers.all(|is_missed| is_missed)
-        };
-        if std::mem::replace(&mut self.joining.misses_balancers, misses_all) != misses_all {
+        let misses_all = self.settings.role == Role::Backend && self.are_all_balancers_missing(now);
+        if self.joining.misses_balancers != misses_all {
+            self.joining.misses_balancers = misses_all;
             self.schedule_publish(now);
         }
+    }
+
+    /// Returns whether at least one member is a balancer, and all balancers are suspected and silent.
+    fn are_all_balancers_missing(&self, now: Instant) -> bool {
+        let mut has_balancer = false;
+        for member in self.foca.iter_members() {
+            let Some(peer) = self.peers.get(&member.id().node).filter(|peer| peer.is_balancer()) else { continue };
+            let is_silent = peer.last_heard.is_none_or(|heard| now - heard >= BALANCER_SILENCE);
+            if !is_silent || member.state() != foca::State::Suspect {
+                return false;
+            }
+            has_balancer = true;
+        }
+        has_balancer
     }
 
     /// Forgets the member list but not the records of the nodes, and joins again as a newcomer. If this node marked the
@@ -416,42 +458,48 @@ impl Core {
         self.settings.identity = next;
         let config = foca_config(|extension| self.has(extension));
         self.foca = Foca::new(next, config, StdRng::from_rng(&mut self.rng), Codec);
-        self.timers.retain(|_, timer| !matches!(*timer, Timer::Foca(_)));
+        self.timers.cancel(|timer| matches!(timer, Timer::Foca(_)));
         self.suspicions.clear();
-        self.joining.seeds.values_mut().for_each(|seed| seed.since = now);
+
+        for seed in self.joining.seeds.values_mut() {
+            seed.since = now;
+        }
         self.begin_joining(now);
         self.schedule_publish(now);
     }
 
     pub(crate) fn join_report(&self) -> JoinReport {
         let alone = self.is_alone();
-        let mut contacts: Vec<ContactReport> = self
-            .joining
-            .seeds
-            .iter()
-            .filter(|(_, seed)| alone && !seed.is_this_node)
-            .map(|(addr, seed)| ContactReport {
-                address: *addr,
-                outcome: self.explain_seed(*addr, seed.outcome.clone().unwrap_or_else(|| "no answer yet".into())),
-            })
-            .collect();
-        contacts.sort_by_key(|contact| contact.address);
-        let mut problems: Vec<Problem> = self.address_problem().into_iter().chain(self.clock_problem()).collect();
-        problems.extend(self.peers.values().filter_map(Peer::fetch_problem).chain(self.firewall_problems()));
-        problems.extend(self.key_problems());
-        problems.extend(self.peers.values().filter_map(Peer::version_problem));
-        problems.sort_by_cached_key(ToString::to_string);
-        let answered = self.joining.answered.clone();
-        let misses_balancers = self.joining.misses_balancers;
         JoinReport {
             alone,
-            misses_balancers,
-            contacts,
-            answered,
-            problems,
+            misses_balancers: self.joining.misses_balancers,
+            contacts: if alone { self.seed_reports() } else { Vec::new() },
+            answered: self.joining.reply_sources.clone(),
+            problems: self.problems(),
             feedback: self.feedback(),
             traffic: self.traffic(),
             has_offer: self.balancers_with_offer(),
         }
+    }
+
+    /// Explains for each seed why this node has not joined through it, in the order of their addresses.
+    fn seed_reports(&self) -> Vec<ContactReport> {
+        let report = |(addr, seed): (&SocketAddr, &Seed)| {
+            let outcome = seed.outcome.clone().unwrap_or_else(|| "no reply yet".into());
+            ContactReport { address: *addr, outcome: self.explain_seed(*addr, outcome) }
+        };
+        self.joining.seeds.iter().filter(|(_, seed)| !seed.is_this_node).map(report).collect()
+    }
+
+    /// Collects the problems that the submodules have found, sorted by their message.
+    fn problems(&self) -> Vec<Problem> {
+        let mut problems: Vec<Problem> = self.address_problem().into_iter().chain(self.clock_problem()).collect();
+        problems.extend(self.peers.values().filter_map(Peer::fetch_problem));
+        problems.extend(self.firewall_problems());
+        problems.extend(self.key_problems());
+        problems.extend(self.peers.values().filter_map(Peer::version_problem));
+
+        problems.sort_by_cached_key(ToString::to_string);
+        problems
     }
 }

@@ -111,7 +111,7 @@ impl Core {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.forget_claims();
         peer.trust = PeerTrust { is_expelled: true, ..PeerTrust::default() };
-        (peer.push_attempts, peer.was_in_roster) = (None, false);
+        (peer.exchange.push_attempts, peer.was_in_roster) = (None, false);
         self.schedule_publish(now);
     }
 
@@ -170,13 +170,13 @@ impl Core {
     pub(super) fn publish_keys(&mut self) {
         let is_public = self.keyring.credentials.cluster_keys == [ClusterKey::PUBLIC];
         let own = if is_public { Vec::new() } else { self.keyring.ids().collect() };
-        let members = self.peers.iter().filter(|(_, peer)| peer.was_in_roster && peer.state.0.is_active());
+        let members = self.peers.iter().filter(|(_, peer)| peer.was_in_roster && peer.state.is_active());
         let members = members.filter_map(|(node, peer)| Some((*node, peer.keys(&self.keyring)?))).collect();
         let expelled = self.peers.iter().filter(|(_, peer)| peer.trust.is_expelled).map(|(node, _)| *node).collect();
         let report = KeyReport { own, members, expelled };
-        if *self.published_keys != report {
-            self.published_keys = Arc::new(report);
-            self.effects.push_back(Effect::KeyReport(Arc::clone(&self.published_keys)));
+        if *self.published.keys != report {
+            self.published.keys = Arc::new(report);
+            self.effects.push_back(Effect::KeyReport(Arc::clone(&self.published.keys)));
         }
     }
 }

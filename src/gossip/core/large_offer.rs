@@ -17,14 +17,23 @@ const REQUEST_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Durati
 /// A backoff above this value means that four requests within 3 s had no result.
 const OVERDUE_DELAY: Duration = Duration::from_secs(3);
 
+/// The progress of fetching a peer's applications over TCP.
+#[derive(Debug, Default)]
+pub(super) struct AppsFetch {
+    /// The backoff before the applications are requested again. `None` if no request is scheduled.
+    pub(super) delay: Option<Duration>,
+    /// Why the applications are still missing.
+    pub(super) error: Option<Failure>,
+}
+
 impl Core {
     /// Begins to request the applications of a node, if this balancer lacks those that its new record names.
     pub(super) fn begin_requesting_apps(&mut self, now: Instant, node: NodeId) {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         if peer.missing_apps().is_none() {
-            peer.apps_error = None;
-        } else if self.settings.role == Role::Balancer && peer.apps_delay.is_none() {
-            peer.apps_delay = Some(REQUEST_BACKOFF.initial);
+            peer.apps_fetch.error = None;
+        } else if self.settings.role == Role::Balancer && peer.apps_fetch.delay.is_none() {
+            peer.apps_fetch.delay = Some(REQUEST_BACKOFF.initial);
             self.schedule(now, Duration::ZERO, Timer::RequestApps(node));
         }
     }
@@ -33,15 +42,21 @@ impl Core {
     pub(super) fn request_apps(&mut self, now: Instant, node: NodeId) {
         let port = self.foca.identity().addr.port();
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        let Some(delay) = peer.apps_delay.take().filter(|_| peer.missing_apps().is_some()) else { return };
-        peer.apps_delay = Some(REQUEST_BACKOFF.after(delay));
-        let (addr, is_active) = (peer.addr, peer.state.0.is_active());
-        if delay > OVERDUE_DELAY && peer.apps_error.is_none() {
-            peer.apps_error = Some(Failure::new(
+        let Some(delay) = peer.apps_fetch.delay.take() else { return };
+        if peer.missing_apps().is_none() {
+            return;
+        }
+
+        peer.apps_fetch.delay = Some(REQUEST_BACKOFF.after(delay));
+        let addr = peer.addr;
+        let is_active = peer.state.is_active();
+
+        if delay > OVERDUE_DELAY && peer.apps_fetch.error.is_none() {
+            peer.apps_fetch.error = Some(Failure::new(
                 "nothing arrives over TCP",
                 format!("allow TCP port {port} from the backends to the balancers"),
             ));
-            self.send_feedback(node, false);
+            self.send_feedback(node);
             self.schedule_publish(now);
         }
         if is_active {
@@ -71,14 +86,15 @@ impl Core {
         let decoded = decode_apps(bytes, &digest);
         for node in owners {
             let Some(peer) = self.peers.get_mut(&node) else { continue };
-            peer.apps_error = decoded.as_ref().err().cloned().map(Into::into);
+            peer.apps_fetch.error = decoded.as_ref().err().cloned().map(Into::into);
             if let Ok(apps) = &decoded {
-                (peer.apps, peer.apps_delay) = (Some((digest, apps.clone())), None);
+                peer.apps = Some((digest, apps.clone()));
+                peer.apps_fetch.delay = None;
                 peer.refresh_offer();
-                self.timers.retain(|_, timer| *timer != Timer::RequestApps(node));
+                self.timers.cancel(|timer| *timer == Timer::RequestApps(node));
             }
             self.start_echo(now, node);
-            self.send_feedback(node, false);
+            self.send_feedback(node);
         }
         self.schedule_publish(now);
     }

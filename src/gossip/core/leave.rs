@@ -6,16 +6,35 @@ use std::time::{Duration, Instant};
 use super::{Core, Effect, Presence, Timer};
 
 /// Timeout for the acknowledgements of the last record.
-const LEAVE_DELAY: Duration = Duration::from_secs(1);
-/// foca's leave message is sent until this round, at intervals of [`LEAVE_ROUND`].
+const LAST_RECORD_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How often foca's leave message is sent, in case a datagram is lost.
 const LEAVE_ROUNDS: u8 = 4;
-const LEAVE_ROUND: Duration = Duration::from_millis(60);
+
+/// Interval between two rounds of foca's leave message.
+const ROUND_INTERVAL: Duration = Duration::from_millis(60);
+
+/// How far this node has got with leaving the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Lifecycle {
+    /// The node is not leaving.
+    Running,
+    /// The node waits for the members to acknowledge its last record.
+    SendingLastRecord,
+    /// The node has sent foca's leave message, and ignores all messages.
+    Left,
+}
 
 impl Core {
-    /// Tells the members whether this node is about to stop.
+    /// Returns whether this node has started to leave the cluster, or has left it.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.lifecycle != Lifecycle::Running
+    }
+
+    /// Announces to the members whether this node is about to stop.
     pub(super) fn set_stopping(&mut self, now: Instant, is_stopping: bool) {
         let presence = if is_stopping { Presence::Stopping } else { Presence::Staying };
-        if self.leaving.is_none() && self.record.presence != presence {
+        if !self.is_leaving() && self.record.presence != presence {
             self.record.presence = presence;
             self.distribute_record(now);
         }
@@ -23,38 +42,43 @@ impl Core {
 
     /// Sends the last record of this node, which says that it leaves.
     pub(super) fn start_leaving(&mut self, now: Instant) {
-        if self.leaving.is_some() {
+        if self.is_leaving() {
             return;
         }
-        self.leaving = Some(false);
+
+        self.lifecycle = Lifecycle::SendingLastRecord;
         self.record.presence = Presence::Leaving;
         self.distribute_record(now);
-        let delay = if self.is_alone() { Duration::ZERO } else { LEAVE_DELAY };
+
+        let delay = if self.is_alone() { Duration::ZERO } else { LAST_RECORD_TIMEOUT };
         self.schedule(now, delay, Timer::Leave(0));
     }
 
     /// Leaves foca's membership. From now on the core ignores messages.
     pub(super) fn leave_foca(&mut self, now: Instant) {
-        if self.leaving == Some(true) {
+        if self.lifecycle == Lifecycle::Left {
             return;
         }
-        self.leaving = Some(true);
-        drop(self.foca.leave_cluster(&mut self.runtime));
+
+        self.lifecycle = Lifecycle::Left;
+        let _ = self.foca.leave_cluster(&mut self.runtime);
         self.drain_foca(now);
-        self.schedule(now, LEAVE_ROUND, Timer::Leave(1));
+        self.schedule(now, ROUND_INTERVAL, Timer::Leave(1));
     }
 
     /// Takes the next step of leaving. Step 0 ends the wait for acknowledgements, the others repeat foca's leave
     /// message.
     pub(super) fn continue_leaving(&mut self, now: Instant, round: u8) {
         match round {
-            0 if self.is_alone() && self.leaving == Some(false) => self.effects.push_back(Effect::Left),
+            0 if self.is_alone() && self.lifecycle == Lifecycle::SendingLastRecord => {
+                self.effects.push_back(Effect::Left);
+            }
             0 => self.leave_foca(now),
             LEAVE_ROUNDS => self.effects.push_back(Effect::Left),
             _ => {
-                drop(self.foca.gossip(&mut self.runtime));
+                let _ = self.foca.gossip(&mut self.runtime);
                 self.drain_foca(now);
-                self.schedule(now, LEAVE_ROUND, Timer::Leave(round + 1));
+                self.schedule(now, ROUND_INTERVAL, Timer::Leave(round + 1));
             }
         }
     }

@@ -23,7 +23,11 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_
 const PREVIOUS_ACCEPTED: Duration = Duration::from_secs(3);
 /// Maximum number of balancers in the announcement. So many fit into a datagram with IPv6 addresses.
 const BALANCERS_MAX: usize = 32;
-/// The announcement of a balancer that is not a member is kept for this long.
+
+/// Maximum number of balancers whose announcements a backend stores.
+const ANNOUNCEMENTS_MAX: usize = 4 * BALANCERS_MAX;
+
+/// How long a backend keeps the announcement of a balancer that is not a member.
 const KEPT_WITHOUT_MEMBER: Duration = Duration::from_secs(60);
 
 /// What a balancer tells backends.
@@ -92,29 +96,35 @@ impl Core {
 
     fn change_announcement(&mut self, now: Instant, announcement: Announcement) {
         self.mesh.own = Some(announcement);
-        self.timers.retain(|_, timer| !matches!(*timer, Timer::SendMesh(..)));
+        self.timers.cancel(|timer| matches!(timer, Timer::SendMesh(..)));
+
         let mut nodes: Vec<NodeId> = self.peers.keys().copied().collect();
         nodes.sort();
-        nodes.into_iter().for_each(|node| self.schedule(now, Duration::ZERO, Timer::SendMesh(node, 0)));
+        for node in nodes {
+            self.schedule(now, Duration::ZERO, Timer::SendMesh(node, 0));
+        }
     }
 
     fn schedule_mesh(&mut self, now: Instant, node: NodeId) {
-        self.timers.retain(|_, timer| !matches!(*timer, Timer::SendMesh(other, _) if other == node));
+        self.timers.cancel(|timer| matches!(*timer, Timer::SendMesh(other, _) if other == node));
         self.schedule(now, Duration::ZERO, Timer::SendMesh(node, 0));
     }
 
     /// Sends the announcement to a backend that has not acknowledged it, and schedules a retry.
     pub(super) fn send_mesh(&mut self, now: Instant, node: NodeId, attempts: u32) {
         let (Some(announcement), Some(peer)) = (&self.mesh.own, self.peers.get(&node)) else { return };
-        let is_there = peer.state.0.is_active() || peer.is_recently_verified(now);
-        if peer.needs_mesh() && is_there && peer.mesh_version < announcement.version {
+
+        let is_alive = peer.state.is_active() || peer.is_recently_verified(now);
+        if peer.needs_mesh() && is_alive && peer.mesh_version < announcement.version {
             self.send(peer.addr, node, Message::Mesh(&wire::encode(announcement)));
             self.schedule(now, BACKOFF.delay(attempts), Timer::SendMesh(node, attempts.saturating_add(1)));
         }
     }
 
     pub(super) fn handle_mesh_ack(&mut self, node: NodeId, version: u32) {
-        self.peers.get_mut(&node).into_iter().for_each(|peer| peer.mesh_version = version.max(peer.mesh_version));
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.mesh_version = peer.mesh_version.max(version);
+        }
     }
 
     // === backends ===
@@ -146,12 +156,12 @@ impl Core {
         let received = &mut self.mesh.received;
         let is_new = match received.get(&stamp.node) {
             Some((_, last)) => last.version < announcement.version,
-            None => received.len() < 4 * BALANCERS_MAX,
+            None => received.len() < ANNOUNCEMENTS_MAX,
         };
         if is_new {
             received.insert(stamp.node, (now, announcement));
             self.choose_mesh_keys(now);
-            self.timers.retain(|_, timer| !matches!(*timer, Timer::GreetBalancers(_)));
+            self.timers.cancel(|timer| matches!(timer, Timer::GreetBalancers(_)));
             self.greet_balancers(now, 0);
         }
         Ok(())
@@ -159,16 +169,15 @@ impl Core {
 
     /// Returns the announcements of the balancers that are not known to be down.
     fn valid_announcements(&self) -> impl Iterator<Item = &Announcement> {
-        let is_there = |node: &NodeId| self.peers.get(node).is_none_or(|peer| peer.state.0.is_active());
-        self.mesh.received.iter().filter(move |(node, _)| is_there(node)).map(|(_, (_, announcement))| announcement)
+        let is_alive = |node: &NodeId| self.peers.get(node).is_none_or(|peer| peer.state.is_active());
+        self.mesh.received.iter().filter(move |(node, _)| is_alive(node)).map(|(_, (_, announcement))| announcement)
     }
 
     /// Whether this node, a backend, has been told that `node` is a balancer.
     pub(super) fn is_known_balancer(&self, node: NodeId) -> bool {
-        let names = |(sender, (_, announcement)): (&NodeId, &(Instant, Announcement))| {
+        self.mesh.received.iter().any(|(sender, (_, announcement))| {
             *sender == node || announcement.balancers.iter().any(|(other, _)| *other == node)
-        };
-        self.mesh.received.iter().any(names)
+        })
     }
 
     /// Whether `node` may be a balancer. A backend with an announcement knows all of them.
@@ -181,10 +190,13 @@ impl Core {
         let has_met = |node: &NodeId| {
             self.mesh.received.contains_key(node) && self.foca.iter_membership_state().any(|one| one.id().node == *node)
         };
-        let named = self.valid_announcements().flat_map(|announcement| announcement.balancers.iter().copied());
-        let unmet: BTreeMap<NodeId, SocketAddr> = named.filter(|(node, _)| !has_met(node)).collect();
+        let listed = self.valid_announcements().flat_map(|announcement| announcement.balancers.iter().copied());
+        let unmet: BTreeMap<NodeId, SocketAddr> = listed.filter(|(node, _)| !has_met(node)).collect();
+
         if self.keyring.is_invited() && !unmet.is_empty() {
-            unmet.into_values().for_each(|addr| self.greet(addr));
+            for addr in unmet.into_values() {
+                self.greet(addr);
+            }
             self.schedule(now, BACKOFF.delay(attempts + 1), Timer::GreetBalancers(attempts.saturating_add(1).min(16)));
         }
     }
@@ -196,15 +208,8 @@ impl Core {
             Some(peer) => !peer.trust.is_expelled,
             None => now - *at < KEPT_WITHOUT_MEMBER,
         });
-        let most = self.valid_announcements().map(|announcement| announcement.removals).max();
-        let mut keys: Vec<MeshKey> = self
-            .valid_announcements()
-            .filter(|announcement| Some(announcement.removals) == most)
-            .map(|announcement| announcement.key)
-            .collect();
-        keys.sort();
-        keys.dedup();
-        keys.truncate(KEYS_MAX);
+
+        let keys = self.newest_mesh_keys();
         if !keys.is_empty() && keys != self.mesh.current {
             let replaced = std::mem::replace(&mut self.mesh.current, keys);
             self.mesh.previous.splice(..0, replaced.into_iter().map(|key| (key, now + PREVIOUS_ACCEPTED)));
@@ -219,6 +224,22 @@ impl Core {
             keyring.mesh = accepted;
             self.set_keyring(keyring);
         }
+    }
+
+    /// Returns the mesh keys of the balancers that know the most removals. Each removal changes the key, so a removed
+    /// backend may still have the keys of the other balancers.
+    fn newest_mesh_keys(&self) -> Vec<MeshKey> {
+        let most_removals = self.valid_announcements().map(|announcement| announcement.removals).max();
+        let mut keys: Vec<MeshKey> = self
+            .valid_announcements()
+            .filter(|announcement| Some(announcement.removals) == most_removals)
+            .map(|announcement| announcement.key)
+            .collect();
+
+        keys.sort();
+        keys.dedup();
+        keys.truncate(KEYS_MAX);
+        keys
     }
 }
 

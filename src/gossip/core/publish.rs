@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use scrimp_model::member::Member;
+use scrimp_report::{JoinReport, KeyReport};
 
 use super::{Apps, Core, Effect, Extension, Identity, MemberState, NodeId, Peer, Presence, Reach, Role, Roster, Timer};
 use crate::identity::MemberKey;
@@ -23,29 +24,50 @@ const KEPT_AFTER_MESSAGE: Duration = Duration::from_secs(60);
 /// A replaced run stays in the roster until the offer of the new one arrives. This is the timeout of that wait.
 const HANDOVER_MAX: Duration = Duration::from_secs(5);
 
+/// The snapshots that the core has emitted last. A new snapshot is emitted only if it differs.
+#[derive(Default)]
+pub(super) struct Published {
+    /// Whether a [`Timer::Publish`] is scheduled, because something may have changed since.
+    pub(super) is_due: bool,
+    pub(super) roster: Option<Arc<Roster>>,
+    join: Option<Arc<JoinReport>>,
+    pub(super) keys: Arc<KeyReport>,
+}
+
+/// A node's entry in foca's list.
+#[derive(Clone, Copy)]
+struct Entry {
+    id: Identity,
+    state: MemberState,
+}
+
+/// The entry that counts for each node in foca's list.
+type Entries = HashMap<NodeId, Entry>;
+
 fn has_apps(member: &Member) -> bool {
     member.offer.as_ref().is_some_and(|offer| !offer.apps.is_empty())
 }
 
 impl Core {
     pub(super) fn schedule_publish(&mut self, now: Instant) {
-        if !self.publish_due {
-            self.publish_due = true;
+        if !self.published.is_due {
+            self.published.is_due = true;
             self.schedule(now, PUBLISH_DELAY, Timer::Publish);
         }
     }
 
     pub(super) fn publish(&mut self, now: Instant) {
-        self.publish_due = false;
+        self.published.is_due = false;
+
         let roster = Arc::new(self.roster(now));
-        if self.published.0.as_ref() != Some(&roster) {
+        if self.published.roster.as_ref() != Some(&roster) {
             self.effects.push_back(Effect::Roster(Arc::clone(&roster)));
-            self.published.0 = Some(roster);
+            self.published.roster = Some(roster);
         }
         let join = Arc::new(self.join_report());
-        if self.published.1.as_ref() != Some(&join) {
+        if self.published.join.as_ref() != Some(&join) {
             self.effects.push_back(Effect::Join(Arc::clone(&join)));
-            self.published.1 = Some(join);
+            self.published.join = Some(join);
         }
         self.publish_indexes();
         self.publish_keys();
@@ -55,20 +77,45 @@ impl Core {
     /// Adds members that are gone. Their records have version 0, so the real record of one that returns is newer.
     pub(super) fn remember(&mut self, now: Instant, vanished: Vec<Member>) {
         for Member { id: node, name, role, address, state, since, version, deploys, offer, .. } in vanished {
-            let (Some(name), Some(role), false) = (name, role, self.peers.contains_key(&node)) else { continue };
+            let (Some(name), Some(role)) = (name, role) else { continue };
+            if self.peers.contains_key(&node) {
+                continue;
+            }
+
             let peer = self.peer_entry(now, node, address);
             let presence = if state == MemberState::Left { Presence::Leaving } else { Presence::Staying };
             peer.record = Some(Record { scrimp_version: version, presence, deploys, ..Record::new(node, name, role) });
             peer.offer = offer;
-            (peer.state, peer.was_in_roster) = ((state, since), true);
+            peer.state = state;
+            peer.state_since = since;
+            peer.was_in_roster = true;
         }
         self.schedule_publish(now);
     }
 
     fn roster(&mut self, now: Instant) -> Roster {
-        let wall = self.wall_time(now);
-        let me = *self.foca.identity();
-        let mut seen: HashMap<NodeId, (Identity, MemberState)> = HashMap::new();
+        let entries = self.entries();
+        for (node, entry) in &entries {
+            self.peer_entry(now, *node, entry.id.addr).set_identity(entry.id);
+        }
+
+        let taken = self.taken_member_keys(&entries);
+        self.forget_peers(now, &entries, &taken);
+
+        let mut members = self.update_members(self.wall_time(now), &entries, &taken);
+        hide_former_runs(&mut members);
+        members.push(self.own_member());
+        self.keep_predecessors(now, &entries, &mut members);
+        members.sort_by(|a, b| (&a.name, a.address, a.id).cmp(&(&b.name, b.address, b.id)));
+
+        Roster { cluster: self.settings.cluster.clone(), me: self.foca.identity().node, members }
+    }
+
+    /// Returns one entry of foca's list for each other node.
+    fn entries(&self) -> Entries {
+        let me = self.foca.identity();
+        let mut entries = Entries::new();
+
         for member in self.foca.iter_membership_state() {
             let id = *member.id();
             // foca lists former identities of this node as down.
@@ -80,45 +127,44 @@ impl Core {
                 foca::State::Suspect => MemberState::Suspect,
                 foca::State::Down => MemberState::Down,
             };
-            // A node that moved has several identities. An active one counts, then one with its proved pass, then the newest.
-            let pass = self.peers.get(&id.node).and_then(|peer| peer.trust.invited());
+            let entry = Entry { id, state };
+
+            // A node that has moved has several entries. Prefer an active one, then the one with the pass that the node
+            // has proved, then the newest.
+            let proved_pass = self.peers.get(&id.node).and_then(|peer| peer.trust.invited());
             let rank =
-                |id: Identity, state: MemberState| (state.is_active(), pass.is_some() && id.pass == pass, id.epoch);
-            let best = seen.entry(id.node).or_insert((id, state));
-            if rank(id, state) > rank(best.0, best.1) {
-                *best = (id, state);
+                |Entry { id, state }| (state.is_active(), proved_pass.is_some() && id.pass == proved_pass, id.epoch);
+            let best = entries.entry(id.node).or_insert(entry);
+            if rank(entry) > rank(*best) {
+                *best = entry;
             }
         }
-        for (node, (id, _)) in &seen {
-            self.peer_entry(now, *node, id.addr).set_identity(*id);
-        }
-        let taken = self.taken_member_keys(&seen);
-        self.forget_peers(now, &seen, &taken);
-        let is_lost = |node: &NodeId, peer: &Peer| !seen.contains_key(node) && !peer.is_replaced(&taken);
-        let lost: Vec<NodeId> =
-            self.peers.iter().filter(|(node, peer)| is_lost(node, peer)).map(|(node, _)| *node).collect();
-        let mut members = vec![self.own_member()];
-        for (&node, &(_, state)) in &seen {
-            members.extend(self.update_member(wall, node, state));
-        }
-        for node in lost {
-            members.extend(self.update_member(wall, node, MemberState::Down));
-        }
-        // A machine may come back with another pass or role.
-        let is_active = |member: &&Member| member.state.is_active();
-        let in_use: HashSet<SocketAddr> = members[1..].iter().filter(is_active).map(|member| member.address).collect();
-        members.retain(|member| {
-            is_active(&member)
-                || member.id == me.node
-                || member.reach == Reach::Answers
-                || !in_use.contains(&member.address)
-        });
-        let mut predecessors = self.predecessors(wall, &seen);
-        // After an upgrade, the new run has no offer for a round trip, and an empty one until its first health checks.
-        // The old run keeps its place until then, or a balancer would cut the node's open connections.
+
+        entries
+    }
+
+    /// Updates the state of all peers, and returns those that belong in the roster. A peer that foca does not list
+    /// counts as down, unless another run has replaced it.
+    fn update_members(&mut self, wall: SystemTime, entries: &Entries, taken: &HashSet<MemberKey>) -> Vec<Member> {
+        let is_unlisted = |node: &NodeId, peer: &Peer| !entries.contains_key(node) && !peer.is_replaced(taken);
+        let unlisted: Vec<NodeId> =
+            self.peers.iter().filter(|(node, peer)| is_unlisted(node, peer)).map(|(node, _)| *node).collect();
+
+        let listed = entries.iter().map(|(node, entry)| (*node, entry.state));
+        let states = listed.chain(unlisted.into_iter().map(|node| (node, MemberState::Down)));
+        states.filter_map(|(node, state)| self.update_member(wall, node, state)).collect()
+    }
+
+    /// Replaces each new run that has no applications yet by the run that it has replaced, for up to [`HANDOVER_MAX`].
+    ///
+    /// After an upgrade, the new run has no offer for a round trip, and an empty one until its first health checks.
+    /// Without the old run's offer, a balancer would close the node's open connections.
+    fn keep_predecessors(&mut self, now: Instant, entries: &Entries, members: &mut [Member]) {
+        let mut predecessors = self.predecessors(self.wall_time(now), entries);
+
         for member in members.iter_mut().filter(|member| member.state.is_active() && !has_apps(member)) {
-            let Some((id, _)) = seen.get(&member.id) else { continue };
-            let keys = [id.member_key(), MemberKey::Address(member.address)];
+            let Some(entry) = entries.get(&member.id) else { continue };
+            let keys = [entry.id.member_key(), MemberKey::Address(member.address)];
             let Some(old) = keys.iter().find_map(|key| predecessors.remove(key)) else { continue };
             // The old entry must not hide that the new run has died, or that it has ended a silence.
             let reach = match member.reach {
@@ -130,38 +176,44 @@ impl Core {
             // No event marks the end of its time.
             self.schedule_publish(now);
         }
-        members.sort_by(|a, b| (&a.name, a.address, a.id).cmp(&(&b.name, b.address, b.id)));
-        Roster { cluster: self.settings.cluster.clone(), me: me.node, members }
     }
 
-    /// Returns a balancer's last entries of the runs with applications that were replaced within [`HANDOVER_MAX`].
-    fn predecessors(
-        &self,
-        wall: SystemTime,
-        seen: &HashMap<NodeId, (Identity, MemberState)>,
-    ) -> HashMap<MemberKey, Member> {
-        let Some(last) = self.published.0.as_ref().filter(|_| self.settings.role == Role::Balancer) else {
+    /// Returns the members of the last roster that had applications, and that another run has replaced within
+    /// [`HANDOVER_MAX`]. Returns none on a backend.
+    fn predecessors(&self, wall: SystemTime, entries: &Entries) -> HashMap<MemberKey, Member> {
+        if self.settings.role != Role::Balancer {
             return HashMap::new();
-        };
+        }
+        let Some(last_roster) = &self.published.roster else { return HashMap::new() };
+
         let recent_entry = |old: &Member| {
             let peer = self.peers.get(&old.id).filter(|peer| !peer.trust.is_expelled)?;
-            let age = wall.duration_since(peer.state.1).ok()?;
+            let age = wall.duration_since(peer.state_since).ok()?;
             (age < HANDOVER_MAX).then(|| (peer.member_key(), old.clone()))
         };
-        let gone = last.members.iter().filter(|old| old.state.is_active() && !seen.contains_key(&old.id));
+        let gone = last_roster.members.iter().filter(|old| old.state.is_active() && !entries.contains_key(&old.id));
         gone.filter(|old| has_apps(old)).filter_map(recent_entry).collect()
     }
 
-    /// Returns the keys in foca's list, and the addresses at which their nodes are reached. An expelled node replaces
-    /// no other: a thief may have taken the entry of a balancer that still runs. Nor does a run that died before its
-    /// record arrived. It has no name, so only the former run can show that the node is down.
-    fn taken_member_keys(&self, seen: &HashMap<NodeId, (Identity, MemberState)>) -> HashSet<MemberKey> {
-        let known = seen.values().filter_map(|(id, state)| {
-            let peer = self.peers.get(&id.node)?;
-            (state.is_active() || peer.record.is_some()).then_some((id, peer))
-        });
-        let accepted = known.filter(|(_, peer)| !peer.trust.is_expelled);
-        accepted.flat_map(|(id, peer)| [id.member_key(), MemberKey::Address(peer.address())]).collect()
+    /// Returns the keys in foca's list, and the addresses at which their nodes are reached. An unlisted peer with one
+    /// of these keys counts as replaced by a newer run.
+    fn taken_member_keys(&self, entries: &Entries) -> HashSet<MemberKey> {
+        let mut taken = HashSet::new();
+
+        for Entry { id, state } in entries.values() {
+            let Some(peer) = self.peers.get(&id.node) else { continue };
+
+            // A run that died before its record arrived has no name. It replaces nothing, so that the roster can show
+            // the former run as down.
+            let died_nameless = !state.is_active() && peer.record.is_none();
+            // An expelled node replaces nothing either: with a stolen key, it may have taken a running balancer's
+            // entry.
+            if !died_nameless && !peer.trust.is_expelled {
+                taken.extend([id.member_key(), MemberKey::Address(peer.address())]);
+            }
+        }
+
+        taken
     }
 
     /// Updates the state of a node and returns its entry for the roster. Returns `None` for a node that has been down
@@ -175,8 +227,9 @@ impl Core {
             return None;
         }
         peer.was_in_roster = true;
-        if peer.state.0 != state {
-            peer.state = (state, wall);
+        if peer.state != state {
+            peer.state = state;
+            peer.state_since = wall;
         }
         if !state.is_active() && (peer.record.is_none() || peer.is_expired(wall)) {
             peer.echo = None;
@@ -185,24 +238,23 @@ impl Core {
         Some(peer.member(node, needs_verification))
     }
 
-    /// Forgets nodes that are no longer members. Nodes that sent a message just now stay, because foca may not know
-    /// them yet. After this node has joined again, former members stay until another node has their entry.
-    fn forget_peers(
-        &mut self,
-        now: Instant,
-        seen: &HashMap<NodeId, (Identity, MemberState)>,
-        taken: &HashSet<MemberKey>,
-    ) {
+    /// Forgets the peers that are no longer members. Keeps those that have just sent a message, because foca may not
+    /// know them yet. Also keeps former members of the roster until they expire or another run replaces them, because a
+    /// rejoin empties foca's list.
+    fn forget_peers(&mut self, now: Instant, entries: &Entries, taken: &HashSet<MemberKey>) {
         let wall = self.wall_time(now);
         self.peers.retain(|node, peer| {
             let is_recent = peer.last_heard.is_some_and(|heard| now - heard < KEPT_AFTER_MESSAGE);
             let is_remembered = peer.was_in_roster && !peer.is_replaced(taken) && !peer.is_expired(wall);
-            seen.contains_key(node) || is_recent || is_remembered
+            entries.contains_key(node) || is_recent || is_remembered
         });
-        // Another run has replaced these nodes. Nothing may wait for their answers.
-        let replaced = self.peers.iter_mut().filter(|(node, peer)| !seen.contains_key(node) && peer.is_replaced(taken));
-        for (_, peer) in replaced.filter(|(_, peer)| peer.state.0.is_active()) {
-            peer.state = (MemberState::Down, wall);
+
+        // Mark the peers that another run has replaced as down, so that nothing waits for their replies.
+        for (node, peer) in &mut self.peers {
+            if peer.state.is_active() && !entries.contains_key(node) && peer.is_replaced(taken) {
+                peer.state = MemberState::Down;
+                peer.state_since = wall;
+            }
         }
     }
 
@@ -217,7 +269,7 @@ impl Core {
             role: Some(self.record.role),
             address: self.foca.identity().addr,
             state: if self.record.presence == Presence::Leaving { MemberState::Left } else { MemberState::Alive },
-            since: self.started.1,
+            since: self.started.wall,
             reach: Reach::Unknown,
             distance: Some(Duration::ZERO),
             is_stopping: self.record.presence == Presence::Stopping,
@@ -228,6 +280,17 @@ impl Core {
             offer: build_offer(apps, &self.record.states),
         }
     }
+}
+
+/// Removes each member that is gone if an active member has its address. A machine that comes back
+/// with another pass or role gets another entry in foca's list, and would otherwise appear twice.
+fn hide_former_runs(members: &mut Vec<Member>) {
+    let active = members.iter().filter(|member| member.state.is_active());
+    let in_use: HashSet<SocketAddr> = active.map(|member| member.address).collect();
+
+    members.retain(|member| {
+        member.state.is_active() || member.reach == Reach::Answers || !in_use.contains(&member.address)
+    });
 }
 
 impl Peer {
@@ -242,7 +305,7 @@ impl Peer {
     }
 
     fn is_expired(&self, wall: SystemTime) -> bool {
-        wall.duration_since(self.state.1).is_ok_and(|age| age > SHOWN_AFTER_DOWN)
+        wall.duration_since(self.state_since).is_ok_and(|age| age > SHOWN_AFTER_DOWN)
     }
 
     /// Returns the node's entry for the roster. A balancer sends requests to the address in it, so with
@@ -250,17 +313,17 @@ impl Peer {
     /// wrong address by mistake or on purpose.
     fn member(&self, node: NodeId, needs_verification: bool) -> Member {
         let reach = self.echo.as_ref().map(|echo| echo.reach);
-        let is_verified = self.route.is_verified || (self.route.has_answered && self.translated().is_some());
-        // The workers of a remembered node lead no traffic to its address.
-        let is_harmless = |offer: &Arc<scrimp_model::app::Offer>| offer.apps.is_empty() && !self.state.0.is_active();
+        let is_verified = self.route.is_verified || (self.route.has_replied && self.translated().is_some());
+        // A node that is gone and has only workers gets no traffic, so its offer needs no verified address.
+        let is_harmless = |offer: &Arc<scrimp_model::app::Offer>| offer.apps.is_empty() && !self.state.is_active();
         let offer = self.offer.clone().filter(|offer| is_verified || !needs_verification || is_harmless(offer));
         Member {
             id: node,
             name: self.record.as_ref().map(|record| record.name.clone()),
             role: self.record.as_ref().map(|record| record.role),
             address: self.address(),
-            state: self.state.0,
-            since: self.state.1,
+            state: self.state,
+            since: self.state_since,
             reach: reach.unwrap_or_default(),
             distance: self.echo.as_ref().and_then(|echo| echo.distance.get()),
             is_stopping: self.record.as_ref().is_some_and(|record| record.presence == Presence::Stopping),

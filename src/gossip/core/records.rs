@@ -15,8 +15,8 @@ use scrimp_model::wire;
 use scrimp_report::problem::Problem;
 
 use super::{
-    App, Apps, AppsDigest, Core, Dropped, Echo, Effect, Identity, MEMBERS_MAX, Message, NodeId, Offer, Peer, Record,
-    Role, Stamp, Timer,
+    App, Apps, AppsDigest, Core, Dropped, Effect, Identity, Lifecycle, Message, NodeId, Offer, Peer, Record, Role,
+    Stamp, Timer,
 };
 use crate::record::{Catalog, build_offer};
 
@@ -34,9 +34,40 @@ const PUSH_ATTEMPTS: u32 = 6;
 /// A change is sent to this many members at once, and to the next group 10 ms later.
 const PUSH_BURST: u32 = 64;
 
+/// Delay between two bursts of [`PUSH_BURST`] records.
+const PUSH_BURST_INTERVAL: Duration = Duration::from_millis(10);
+
+/// This node's record, encoded once for each kind of receiver.
+pub(super) struct EncodedRecord {
+    /// The record for balancers.
+    full: Vec<u8>,
+    /// The record for backends, without the domains and settings of the applications.
+    outline: Vec<u8>,
+}
+
+impl EncodedRecord {
+    pub(super) fn of(record: &Record) -> Self {
+        Self { full: record.encode(), outline: record.encode_outline() }
+    }
+}
+
+/// The progress of exchanging records with one peer, in both directions.
+#[derive(Debug, Default)]
+pub(super) struct RecordExchange {
+    /// How often this node's record was sent to the peer without an acknowledgement. `None` if nothing is left to send.
+    pub(super) push_attempts: Option<u32>,
+    /// Whether the peer has left all [`PUSH_ATTEMPTS`] unacknowledged.
+    pub(super) ignores_record: bool,
+    /// The highest version of the peer's record that the headers of its messages have announced.
+    pub(super) announced_version: u32,
+    /// The backoff before the peer's record is requested again. `None` if no request is scheduled.
+    pub(super) request_delay: Option<Duration>,
+}
+
 impl Core {
     pub(super) fn send_record(&mut self, addr: SocketAddr, node: NodeId) {
-        let bytes = if self.may_see_offer(node) { self.record_bytes.clone() } else { self.outline_bytes.clone() };
+        let EncodedRecord { full, outline } = &self.encoded_record;
+        let bytes = if self.may_see_offer(node) { full.clone() } else { outline.clone() };
         self.send(addr, node, Message::Record(&bytes));
     }
 
@@ -44,13 +75,14 @@ impl Core {
     pub(super) fn member_up(&mut self, now: Instant, id: Identity) {
         let peer = self.peer_entry(now, id.node, id.addr);
         peer.set_identity(id);
-        let is_unknown = peer.record.is_none() && peer.request_delay.is_none();
-        if is_unknown {
-            peer.request_delay = Some(REQUEST_BACKOFF.initial);
+        let needs_request = peer.record.is_none() && peer.exchange.request_delay.is_none();
+        if needs_request {
+            peer.exchange.request_delay = Some(REQUEST_BACKOFF.initial);
         }
-        peer.push_attempts = Some(0);
+        peer.exchange.push_attempts = Some(0);
+
         self.schedule(now, Duration::ZERO, Timer::PushRecord(id.node));
-        if is_unknown {
+        if needs_request {
             self.schedule(now, REQUEST_BACKOFF.initial, Timer::RequestRecord(id.node));
         }
         self.offer_mesh(now, id.node);
@@ -61,30 +93,47 @@ impl Core {
     /// Handles a record. Accepts it only from its owner, and only if it is newer than the known one.
     pub(super) fn handle_record(&mut self, now: Instant, stamp: Stamp, bytes: &[u8]) -> Result<(), Dropped> {
         let record = Record::decode(bytes);
-        if let Some(peer) = self.peers.get_mut(&stamp.node) {
-            peer.unreadable.head = wire::decode(bytes);
-            if std::mem::replace(&mut peer.unreadable.record, record.is_none()) != record.is_none() {
-                self.schedule_publish(now);
-            }
-        }
-        let record = record.filter(|record| record.node == stamp.node).and_then(|record| self.verify_record(record));
-        let record = record.ok_or(Dropped::Invalid)?;
-        if !self.peers.contains_key(&stamp.node) && self.peers.len() >= 2 * MEMBERS_MAX {
+        self.note_readability(now, stamp.node, bytes, record.is_none());
+
+        let record = record.filter(|record| record.node == stamp.node).ok_or(Dropped::Invalid)?;
+        let record = self.verify_record(record).ok_or(Dropped::Invalid)?;
+        if !self.has_room_for_peer(stamp.node) {
             return Err(Dropped::Excess);
         }
         // A machine that was restored from a memory snapshot reuses versions that the others have already seen.
         let is_balancer = self.settings.role == Role::Balancer;
-        let known = match &self.peer_entry(now, stamp.node, stamp.addr).record {
+        let known_version = match &self.peer_entry(now, stamp.node, stamp.addr).record {
+            // A machine that was restored from a memory snapshot reuses versions for different content. Acknowledge a
+            // higher version, which makes it send the record again under a new one.
             Some(known) if is_balancer && known.version == record.version && *known != record => {
                 Some(record.version.saturating_add(1))
             }
             known => known.as_ref().map(|known| known.version),
         };
-        self.send(stamp.addr, stamp.node, Message::RecordAck(known.unwrap_or_default().max(record.version)));
-        if known.is_some_and(|known| known >= record.version) {
-            return Ok(());
+        self.send(stamp.addr, stamp.node, Message::RecordAck(known_version.unwrap_or_default().max(record.version)));
+
+        if known_version.is_none_or(|known| known < record.version) {
+            self.store_record(now, stamp.addr, record);
         }
-        let peer = self.peer_entry(now, stamp.node, stamp.addr);
+        Ok(())
+    }
+
+    /// Remembers whether a peer's last record could be decoded, so that the status can report a version mismatch.
+    fn note_readability(&mut self, now: Instant, node: NodeId, bytes: &[u8], is_unreadable: bool) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        peer.unreadable.head = wire::decode(bytes);
+
+        if peer.unreadable.record != is_unreadable {
+            peer.unreadable.record = is_unreadable;
+            self.schedule_publish(now);
+        }
+    }
+
+    /// Stores the new, verified record of the node at `addr`, and updates everything that depends on it.
+    fn store_record(&mut self, now: Instant, addr: SocketAddr, record: Record) {
+        let node = record.node;
+        let peer = self.peer_entry(now, node, addr);
+
         if let Some(apps) = record.contained_apps() {
             peer.apps = Some((AppsDigest::default(), apps));
         }
@@ -92,37 +141,43 @@ impl Core {
             peer.trust.pass = Some(Arc::new(holder.pass.clone()));
         }
         let is_first = peer.record.replace(record).is_none();
-        peer.request_delay = peer.request_delay.filter(|_| peer.is_record_outdated());
+        if !peer.is_record_outdated() {
+            peer.exchange.request_delay = None;
+        }
         peer.refresh_offer();
-        self.begin_requesting_apps(now, stamp.node);
-        self.start_echo(now, stamp.node);
-        self.send_feedback(stamp.node, false);
-        self.send_index(stamp.node);
+
+        self.begin_requesting_apps(now, node);
+        self.start_echo(now, node);
+        self.send_feedback(node);
+        self.send_index(node);
         if is_first {
-            self.offer_mesh(now, stamp.node);
+            self.offer_mesh(now, node);
         }
         self.schedule_publish(now);
-        Ok(())
     }
 
     /// Requests a node's record, and schedules the next request.
     pub(super) fn request_record(&mut self, now: Instant, node: NodeId) {
-        let Some(peer) = self.peers.get_mut(&node) else {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(delay) = peer.exchange.request_delay else { return };
+        if !peer.is_record_outdated() {
+            peer.exchange.request_delay = None;
             return;
-        };
-        let Some(delay) = peer.request_delay.filter(|_| peer.is_record_outdated()) else {
-            peer.request_delay = None;
-            return;
-        };
-        let (addr, next, was_silent) = (peer.addr, REQUEST_BACKOFF.after(delay), peer.is_silent());
+        }
+
+        // A long backoff makes the peer count as silent, which changes the reported firewall problems.
+        let was_silent = peer.is_silent();
+        let next_delay = REQUEST_BACKOFF.after(delay);
         let is_member = self.foca.iter_members().any(|member| member.id().node == node);
-        peer.request_delay = is_member.then_some(next);
-        let has_changed = peer.is_silent() != was_silent;
+        peer.exchange.request_delay = is_member.then_some(next_delay);
+        let has_silence_changed = peer.is_silent() != was_silent;
+
+        let addr = peer.addr;
         self.send(addr, node, Message::RecordRequest);
         if is_member {
-            self.schedule(now, next, Timer::RequestRecord(node));
+            self.schedule(now, next_delay, Timer::RequestRecord(node));
         }
-        if has_changed {
+        if has_silence_changed {
             self.schedule_publish(now);
         }
     }
@@ -142,7 +197,7 @@ impl Core {
 
     /// Changes the deploys of this node and tells all members. The last record of a node that leaves stays as it is.
     pub(super) fn set_deploys(&mut self, now: Instant, deploys: Deploys) {
-        if self.leaving.is_none() && self.record.deploys != deploys {
+        if !self.is_leaving() && self.record.deploys != deploys {
             self.record.deploys = deploys;
             self.distribute_record(now);
         }
@@ -151,17 +206,22 @@ impl Core {
     /// Sends this node's record to all members under a new version.
     pub(super) fn distribute_record(&mut self, now: Instant) {
         self.record.version += 1;
-        (self.record_bytes, self.outline_bytes) = (self.record.encode(), self.record.encode_outline());
-        // A timer left over from the last version would count as an attempt for this one.
-        self.timers.retain(|_, timer| !matches!(*timer, Timer::PushRecord(_)));
-        self.peers.values_mut().for_each(|peer| peer.push_attempts = None);
+        self.encoded_record = EncodedRecord::of(&self.record);
+
+        // Cancel the retries of the previous version. Their timers would use up attempts of the new one.
+        self.timers.cancel(|timer| matches!(timer, Timer::PushRecord(_)));
+        for peer in self.peers.values_mut() {
+            peer.exchange.push_attempts = None;
+        }
+
+        // Send to the balancers first, because the record decides where they route requests.
         let mut nodes: Vec<NodeId> = self.foca.iter_members().map(|member| member.id().node).collect();
         // Balancers come first, because they send the requests.
         nodes.sort_by_key(|node| !self.peers.get(node).is_some_and(Peer::is_balancer));
         for (node, position) in nodes.into_iter().zip(0_u32..) {
             if let Some(peer) = self.peers.get_mut(&node) {
-                peer.push_attempts = Some(0);
-                self.schedule(now, Duration::from_millis(10) * (position / PUSH_BURST), Timer::PushRecord(node));
+                peer.exchange.push_attempts = Some(0);
+                self.schedule(now, PUSH_BURST_INTERVAL * (position / PUSH_BURST), Timer::PushRecord(node));
             }
         }
         self.schedule_publish(now);
@@ -169,16 +229,14 @@ impl Core {
 
     /// Sends this node's record to a member that has not acknowledged it, and schedules a retry.
     pub(super) fn push_record(&mut self, now: Instant, node: NodeId) {
-        let Some(peer) = self.peers.get_mut(&node) else {
-            return;
-        };
-        let Some(attempts) = peer.push_attempts else {
-            return;
-        };
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let Some(attempts) = peer.exchange.push_attempts else { return };
+
         let addr = peer.addr;
         let is_last = attempts + 1 == PUSH_ATTEMPTS;
-        peer.push_attempts = (!is_last).then_some(attempts + 1);
-        peer.ignores_record |= is_last;
+        peer.exchange.push_attempts = (!is_last).then_some(attempts + 1);
+        peer.exchange.ignores_record |= is_last;
+
         self.send_record(addr, node);
         if is_last {
             self.schedule_publish(now);
@@ -190,36 +248,41 @@ impl Core {
     /// Sends this node's record again to members that have ignored it, to find out whether they still do.
     pub(super) fn repeat_ignored_record(&mut self) {
         let members = self.foca.iter_members().map(|member| *member.id());
-        let ignores = |id: &Identity| self.peers.get(&id.node).is_some_and(|peer| peer.ignores_record);
+        let ignores = |id: &Identity| self.peers.get(&id.node).is_some_and(|peer| peer.exchange.ignores_record);
         let ignoring: Vec<Identity> = members.filter(ignores).collect();
-        ignoring.into_iter().for_each(|id| self.send_record(id.addr, id.node));
+        for id in ignoring {
+            self.send_record(id.addr, id.node);
+        }
     }
 
     /// Handles an acknowledgement. It names a higher version if this machine was restored from a memory snapshot: then
     /// the member ignores the record until it has a new version.
     pub(super) fn handle_record_ack(&mut self, now: Instant, node: NodeId, version: u32) {
-        let own = self.record.version;
-        if version > own && version - own <= VERSION_JUMP_MAX && self.is_from_holder(node) {
+        // If this machine was restored from a memory snapshot, the member knows a higher version and ignores the
+        // current record. Continue from the member's version.
+        let own_version = self.record.version;
+        let is_member_ahead = version > own_version && version - own_version <= VERSION_JUMP_MAX;
+        if is_member_ahead && self.is_from_holder(node) {
             self.record.version = version;
             self.distribute_record(now);
         }
         if version == self.record.version
             && let Some(peer) = self.peers.get_mut(&node)
         {
-            peer.push_attempts = None;
-            if std::mem::take(&mut peer.ignores_record) {
+            peer.exchange.push_attempts = None;
+            if std::mem::take(&mut peer.exchange.ignores_record) {
                 self.schedule_publish(now);
             }
         }
         self.report_delivery();
-        if self.leaving == Some(false) && self.is_record_delivered() {
+        if self.lifecycle == Lifecycle::SendingLastRecord && self.is_record_delivered() {
             self.leave_foca(now);
         }
     }
 
     /// Emits [`Effect::RecordDelivered`] once all members have acknowledged the newest record or did not answer.
     pub(super) fn report_delivery(&mut self) {
-        if !self.is_record_delivered() && self.peers.values().all(|peer| peer.push_attempts.is_none()) {
+        if !self.is_record_delivered() && self.peers.values().all(|peer| peer.exchange.push_attempts.is_none()) {
             self.delivered_version = self.record.version;
             self.effects.push_back(Effect::RecordDelivered);
         }
@@ -229,7 +292,7 @@ impl Core {
 impl Peer {
     /// Returns whether the node's record is missing or older than the version that its messages name.
     pub(super) fn is_record_outdated(&self) -> bool {
-        self.record.as_ref().is_none_or(|record| record.version < self.announced_version)
+        self.record.as_ref().is_none_or(|record| record.version < self.exchange.announced_version)
     }
 
     /// Returns the digest of applications that still have to be fetched.
@@ -249,15 +312,16 @@ impl Peer {
 
     /// Returns why the applications of this node cannot be fetched.
     pub(super) fn fetch_error(&self) -> Option<&Failure> {
-        self.apps_error.as_ref().filter(|_| self.state.0.is_active() && self.missing_apps().is_some())
+        let error = self.apps_fetch.error.as_ref()?;
+        (self.state.is_active() && self.missing_apps().is_some()).then_some(error)
     }
 
     /// Describes for the user why the applications of this node cannot be fetched.
     pub(super) fn fetch_problem(&self) -> Option<Problem> {
-        let addr = self.addr;
-        let name = || self.record.as_ref().map_or_else(String::new, |record| format!("{} at ", record.name));
         let error = self.fetch_error()?;
-        Some(Problem::new(addr, error.context(format!("cannot fetch the offer of {}{addr}", name()))))
+        let addr = self.addr;
+        let name = self.record.as_ref().map_or_else(String::new, |record| format!("{} at ", record.name));
+        Some(Problem::new(addr, error.context(format!("cannot fetch the offer of {name}{addr}"))))
     }
 
     /// Sets the node's identity in foca's list. That may be unverified, so an address that the node has proved stays.
@@ -271,7 +335,9 @@ impl Peer {
         if self.addr != addr {
             self.addr = addr;
             self.route.forget_address();
-            self.echo.iter_mut().for_each(Echo::drop_request);
+            if let Some(echo) = &mut self.echo {
+                echo.drop_request();
+            }
         }
     }
 

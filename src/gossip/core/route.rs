@@ -19,6 +19,7 @@ use super::forward::Link;
 use super::{Core, Identity, MemberState, Message, NodeId, Peer, Role, Stamp, Tag, message};
 use crate::codec::shorten;
 use crate::identity::MemberKey;
+use crate::keyring::Sender;
 
 /// After this many unanswered probes, datagrams go to the source address too. One probe is usually on its way.
 const PROBES_IN_DOUBT: u32 = 2;
@@ -36,27 +37,58 @@ const KEEPALIVE_AFTER: Duration = Duration::from_millis(1100);
 /// The same limit for a backend that gets no echo requests. Some NAT routers forget a flow after 20 s.
 const IDLE_KEEPALIVE_AFTER: Duration = Duration::from_secs(8);
 
-/// How this node reaches another one.
+/// If a balancer stays silent for this long after the first keepalive was due, the backend also searches for it.
+const SEARCH_AFTER: Duration = Duration::from_millis(500);
+
+/// The state of routing and forwarding that does not belong to one peer.
+#[derive(Debug, Default)]
+pub(super) struct Routing {
+    /// The balancer that this node has heard last. It is the default choice for forwarding to another backend.
+    pub(super) forwarder: Option<NodeId>,
+    /// The number of the last of foca's probes that this node has repeated through a balancer.
+    pub(super) repeated_probe: Option<u8>,
+    /// Counts the calls of [`Core::maintain_routes`].
+    rounds: u32,
+}
+
+/// How this node reaches a peer.
 #[derive(Debug, Default)]
 pub(super) struct Route {
     /// The key of its entry in foca's list, once foca knows it.
     pub(super) member_key: Option<MemberKey>,
-    /// The source of its newest datagram, and when that arrived. Forwarded datagrams do not count.
-    pub(super) source: Option<(SocketAddr, Instant)>,
-    /// Whether it has echoed a nonce that was sent only to its advertised address.
+    /// The source of the peer's newest datagram. Forwarded datagrams do not count.
+    pub(super) source: Option<Source>,
+    /// Whether the peer has echoed a nonce that was sent only to its advertised address.
     pub(super) is_verified: bool,
-    /// Whether it has echoed a nonce at any address.
-    pub(super) has_answered: bool,
-    /// The number of unanswered probes of its advertised address, and their nonce.
-    probes: (u32, u32),
+    /// Whether the peer has echoed a nonce at any address.
+    pub(super) has_replied: bool,
+    probes: Probes,
     pub(super) link: Link,
 }
 
-/// The message that is being handled. Replies take its route, also if its sender is not known yet.
+/// Where a datagram came from, and when it arrived.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Source {
+    addr: SocketAddr,
+    pub(super) heard: Instant,
+}
+
+/// The echo requests that test whether a peer is reachable at its advertised address.
+#[derive(Debug, Clone, Copy, Default)]
+struct Probes {
+    /// The number of probes since the last reply.
+    unanswered: u32,
+    /// The nonce that all unanswered probes share.
+    nonce: u32,
+}
+
+/// The message that is being handled. Replies take its route, even if its sender is not a peer yet.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Arrival {
     pub(super) node: NodeId,
     pub(super) path: Path,
+    /// What the key of the message proves. `None` until the message is authorized, and for a forwarded message.
+    pub(super) sender: Option<Sender>,
 }
 
 /// How a message has arrived.
@@ -71,7 +103,8 @@ pub(super) enum Path {
 impl Route {
     /// Forgets what is known about the advertised address, because that has changed.
     pub(super) fn forget_address(&mut self) {
-        (self.is_verified, self.probes) = (false, (0, 0));
+        self.is_verified = false;
+        self.probes = Probes::default();
     }
 }
 
@@ -83,13 +116,13 @@ impl Peer {
 
     /// Returns the source of its datagrams if that is not its advertised address.
     fn other_source(&self) -> Option<SocketAddr> {
-        self.route.source.map(|(source, _)| source).filter(|source| *source != self.addr)
+        self.route.source.map(|source| source.addr).filter(|source| *source != self.addr)
     }
 
     /// Returns the source of its datagrams if it is reached there and not at its advertised address.
     pub(super) fn translated(&self) -> Option<SocketAddr> {
         self.other_source().filter(|source| {
-            !self.route.is_verified && (self.route.probes.0 >= PROBES_FIRST || is_hidden(self.addr, *source))
+            !self.route.is_verified && (self.route.probes.unanswered >= PROBES_FIRST || is_hidden(self.addr, *source))
         })
     }
 
@@ -100,8 +133,11 @@ impl Peer {
 
     /// Returns whether its address is that of a router, or may be. A balancer's address of the other IP family is not.
     pub(super) fn is_behind_nat(&self) -> bool {
-        let own = self.record.as_ref().and_then(|record| record.other_address).filter(|_| self.is_balancer());
-        !self.route.is_verified && self.other_source().is_some_and(|source| Some(source) != own)
+        let own_address = match &self.record {
+            Some(record) if self.is_balancer() => record.other_address,
+            _ => None,
+        };
+        !self.route.is_verified && self.other_source().is_some_and(|source| Some(source) != own_address)
     }
 
     /// Returns whether datagrams go only to its advertised address, so that a reply proves that address.
@@ -146,17 +182,20 @@ impl Core {
 
     /// Returns the advertised address and the source address of a node, each only if datagrams should go there.
     fn addresses(&self, addr: SocketAddr, node: NodeId) -> [Option<SocketAddr>; 2] {
-        let (peer, unknown) = (self.peers.get(&node), Route::default());
+        let peer = self.peers.get(&node);
+        let unknown = Route::default();
         let route = peer.map_or(&unknown, |peer| &peer.route);
         let source = match self.arrival {
-            Some(Arrival { node: sender, path: Path::Direct(from) }) if sender == node => Some(from),
-            _ => route.source.map(|(source, _)| source),
+            Some(Arrival { node: origin, path: Path::Direct(from), .. }) if origin == node => Some(from),
+            _ => route.source.map(|source| source.addr),
         };
         match source {
             Some(source) if source == addr => [Some(addr), None],
-            Some(source) if route.is_verified => [Some(addr), (route.probes.0 >= PROBES_IN_DOUBT).then_some(source)],
+            Some(source) if route.is_verified => {
+                [Some(addr), (route.probes.unanswered >= PROBES_IN_DOUBT).then_some(source)]
+            }
             Some(source) => {
-                let may_work = route.probes.0 < PROBES_FIRST && self.is_probed_at(addr, source, peer);
+                let may_work = route.probes.unanswered < PROBES_FIRST && self.is_probed_at(addr, source, peer);
                 [may_work.then_some(addr), Some(source)]
             }
             None if peer.is_some_and(Peer::is_backend) => [self.may_reach(addr).then_some(addr), None],
@@ -184,17 +223,18 @@ impl Core {
 
     /// Remembers the route of the message that was just accepted.
     pub(super) fn note_arrival(&mut self, now: Instant) {
-        let Some(Arrival { node, path }) = self.arrival else { return };
+        let Some(Arrival { node, path, .. }) = self.arrival else { return };
         let Some(peer) = self.peers.get_mut(&node) else { return };
         peer.route.link.note(path);
         let Path::Direct(from) = path else { return };
-        let last = peer.route.source.replace((from, now)).map_or(peer.addr, |(last, _)| last);
-        let is_first_probe = peer.route.probes.0 == 0;
+        let last_source =
+            peer.route.source.replace(Source { addr: from, heard: now }).map_or(peer.addr, |last| last.addr);
         if peer.is_balancer() {
-            self.forwarder = Some(node);
+            self.routing.forwarder = Some(node);
         }
-        if last != from {
-            if is_first_probe {
+
+        if last_source != from {
+            if peer.route.probes.unanswered == 0 {
                 self.probe_address(now, node);
             }
             self.schedule_publish(now);
@@ -202,10 +242,12 @@ impl Core {
     }
 
     /// Sends the probes and keepalives that are due. Runs with each of foca's probes: every 500 ms.
-    pub(super) fn tend_routes(&mut self, now: Instant) {
-        self.route_rounds = self.route_rounds.wrapping_add(1);
-        let is_tended = |peer: &Peer| peer.other_source().is_some() || !peer.is_backend();
-        let mut nodes: Vec<NodeId> = self.peers.iter().filter(|(_, peer)| is_tended(peer)).map(|(id, _)| *id).collect();
+    pub(super) fn maintain_routes(&mut self, now: Instant) {
+        self.routing.rounds = self.routing.rounds.wrapping_add(1);
+
+        let needs_care = |peer: &Peer| peer.other_source().is_some() || !peer.is_backend();
+        let mut nodes: Vec<NodeId> =
+            self.peers.iter().filter(|(_, peer)| needs_care(peer)).map(|(id, _)| *id).collect();
         nodes.sort();
         for node in nodes {
             self.probe_address(now, node);
@@ -215,27 +257,42 @@ impl Core {
 
     /// Sends a nonce to the advertised address of a node whose datagrams come from another one.
     fn probe_address(&mut self, now: Instant, node: NodeId) {
-        let Some(peer) = self.peers.get(&node).filter(|peer| peer.state.0.is_active()) else { return };
-        let Some(source) = peer.other_source().filter(|_| !self.is_between_backends(peer)) else { return };
-        let (addr, before, (count, nonce)) = (peer.addr, peer.translated(), peer.route.probes);
-        let may_answer = peer.route.is_verified || self.is_probed_at(addr, source, Some(peer));
-        let nonce = if count == 0 { self.rng.random_range(1..=u32::MAX) } else { nonce };
-        if may_answer && (count < PROBES_MAX || self.route_rounds.is_multiple_of(SLOW_ROUNDS)) {
+        let Some(peer) = self.peers.get(&node).filter(|peer| peer.state.is_active()) else { return };
+        let Some(source) = peer.other_source() else { return };
+        if self.is_between_backends(peer) {
+            return;
+        }
+
+        let addr = peer.addr;
+        let translated_before = peer.translated();
+        let Probes { unanswered, nonce } = peer.route.probes;
+        let may_reply = peer.route.is_verified || self.is_probed_at(addr, source, Some(peer));
+        let is_due = unanswered < PROBES_MAX || self.is_slow_round();
+
+        let nonce = if unanswered == 0 { self.rng.random_range(1..=u32::MAX) } else { nonce };
+        if may_reply && is_due {
             self.send_at(addr, node, Message::EchoRequest(nonce));
         }
         let Some(peer) = self.peers.get_mut(&node) else { return };
-        peer.route.probes = (count.saturating_add(1), nonce);
-        peer.route.is_verified &= count < PROBES_MAX;
-        if peer.translated() != before {
+        peer.route.probes = Probes { unanswered: unanswered.saturating_add(1), nonce };
+        peer.route.is_verified &= unanswered < PROBES_MAX;
+        if peer.translated() != translated_before {
             self.schedule_publish(now);
         }
     }
 
-    /// Handles an echo reply that may answer a probe of the advertised address.
-    pub(super) fn handle_probe_reply(&mut self, now: Instant, node: NodeId, number: u32) {
+    /// Returns whether this is the one round in [`SLOW_ROUNDS`] in which the slow probes and keepalives are sent.
+    fn is_slow_round(&self) -> bool {
+        self.routing.rounds.is_multiple_of(SLOW_ROUNDS)
+    }
+
+    /// Marks a peer's advertised address as verified, if an echo reply has the nonce of the probes that were sent
+    /// there.
+    pub(super) fn handle_probe_reply(&mut self, now: Instant, node: NodeId, nonce: u32) {
         let Some(route) = self.peers.get_mut(&node).map(|peer| &mut peer.route) else { return };
-        if route.probes.0 > 0 && route.probes.1 == number {
-            route.probes = (0, 0);
+
+        if route.probes.unanswered > 0 && route.probes.nonce == nonce {
+            route.probes = Probes::default();
             if !std::mem::replace(&mut route.is_verified, true) {
                 self.schedule_publish(now);
             }
@@ -244,44 +301,63 @@ impl Core {
 
     /// Sends a keepalive from a backend to a balancer that it has not heard for a while.
     fn keep_alive(&mut self, now: Instant, node: NodeId) {
-        let is_backend = self.settings.role == Role::Backend && self.leaving.is_none();
-        let Some(peer) = self.peers.get(&node).filter(|peer| is_backend && !peer.is_backend()) else { return };
-        let is_due = match peer.state.0 {
+        if self.settings.role != Role::Backend || self.is_leaving() {
+            return;
+        }
+        let Some(peer) = self.peers.get(&node).filter(|peer| !peer.is_backend()) else { return };
+
+        let is_due = match peer.state {
             MemberState::Alive | MemberState::Suspect => peer.route.member_key.is_some(),
-            MemberState::Down => peer.is_balancer() && self.route_rounds.is_multiple_of(SLOW_ROUNDS),
+            MemberState::Down => peer.is_balancer() && self.is_slow_round(),
             MemberState::Left => false,
         };
         let limit = if self.record.states.is_empty() { IDLE_KEEPALIVE_AFTER } else { KEEPALIVE_AFTER };
-        let silence = peer.route.source.map_or(Duration::MAX, |(_, heard)| now - heard);
+        let silence = peer.route.source.map_or(Duration::MAX, |source| now - source.heard);
         if !is_due || silence < limit {
             return;
         }
-        let (addr, reached_at) = (peer.addr, peer.address());
-        self.send(addr, node, Message::EchoRequest(0));
-        // The balancer may have restarted, have a new address, or be reachable only in the other IP family.
-        if silence - limit >= Duration::from_millis(500) {
-            self.announce(Identity::unknown_at(reached_at));
-            let helper = self.forwarder.filter(|helper| *helper != node);
-            if let Some((helper, addr)) = helper.and_then(|id| Some((id, self.peers.get(&id)?.addr))) {
-                self.send(addr, helper, Message::AddressRequest(node));
-            }
+
+        let reached_at = peer.address();
+        self.send(peer.addr, node, Message::EchoRequest(0));
+        if silence - limit >= SEARCH_AFTER {
+            self.search_balancer(node, reached_at);
         }
     }
 
-    /// Tells a backend the addresses of another balancer: where this node reaches it, and that in the other IP family.
-    pub(super) fn answer_address_request(&mut self, stamp: &Stamp, about: NodeId) {
+    /// Looks for a balancer that no longer replies at `addr`.
+    fn search_balancer(&mut self, node: NodeId, addr: SocketAddr) {
+        // The balancer may have restarted with a new id. Only a join request reaches it then.
+        self.announce(Identity::unknown_at(addr));
+
+        // It may also have moved, or be reachable only in the other IP family. Another balancer knows its addresses.
+        if let Some(helper) = self.routing.forwarder
+            && helper != node
+            && let Some(peer) = self.peers.get(&helper)
+        {
+            self.send(peer.addr, helper, Message::AddressRequest(node));
+        }
+    }
+
+    /// Sends a backend the addresses of the balancer `about`: the one at which this node reaches it, and its address in
+    /// the other IP family.
+    pub(super) fn handle_address_request(&mut self, stamp: &Stamp, about: NodeId) {
         let Some(peer) = self.peers.get(&about).filter(|peer| peer.is_balancer()) else { return };
-        let present = peer.state.0.is_active().then(|| peer.address());
+        let current = peer.state.is_active().then(|| peer.address());
         let other = peer.record.as_ref().and_then(|record| record.other_address);
-        for addr in present.into_iter().chain(other.filter(|other| Some(*other) != present)) {
+
+        for addr in current.into_iter().chain(other.filter(|other| Some(*other) != current)) {
             self.send(stamp.addr, stamp.node, Message::OtherAddress(about, addr));
         }
     }
 
     /// Tries another address of a balancer. Only the balancer's own reply changes its route.
     pub(super) fn handle_other_address(&mut self, sender: NodeId, about: NodeId, addr: SocketAddr) {
-        let is_from_balancer = self.peers.get(&sender).is_some_and(Peer::is_balancer);
-        let Some(peer) = self.peers.get(&about).filter(|peer| is_from_balancer && !peer.is_backend()) else { return };
+        if !self.peers.get(&sender).is_some_and(Peer::is_balancer) {
+            return;
+        }
+        let Some(peer) = self.peers.get(&about).filter(|peer| !peer.is_backend()) else { return };
+
+        // Skip the known address, because the keepalives already go there.
         let known = peer.address();
         // The keepalives go to the known address.
         if addr == known || !self.may_reach(addr) {

@@ -58,12 +58,14 @@ impl Core {
             }
             foca::Timer::ProbeRandomMember(_) if self.is_isolated(now, ISOLATED_AFTER) => self.rejoin(now),
             foca::Timer::ProbeRandomMember(_) => {
-                drop(self.foca.handle_timer(timer, &mut self.runtime));
-                self.tend_routes(now);
+                let _ = self.foca.handle_timer(timer, &mut self.runtime);
+                self.maintain_routes(now);
                 self.check_balancers(now);
             }
-            // foca recognises late and repeated timers itself and only reports them as errors.
-            _ => drop(self.foca.handle_timer(timer, &mut self.runtime)),
+            _ => {
+                // Ignore the result: foca's errors here only report late or repeated timers, which it has skipped.
+                let _ = self.foca.handle_timer(timer, &mut self.runtime);
+            }
         }
     }
 
@@ -71,8 +73,9 @@ impl Core {
     pub(super) fn handle_packet(&mut self, now: Instant, stamp: &Stamp, packet: &[u8]) -> Result<(), Dropped> {
         let mut updates = packet;
         let header = read_header(stamp, &mut updates)?;
-        let (header_bytes, packet) =
-            (packet.len() - updates.len(), self.filter_updates(now, &header.src, packet, updates)?);
+        let header_bytes = packet.len() - updates.len();
+
+        let packet = self.filter_updates(now, &header.src, packet, updates)?;
         let new_members = self.find_new_members(&header.src, &packet[header_bytes..])?;
         if header.message == foca::Message::Announce {
             self.report_newer_epoch(&header.src);
@@ -116,8 +119,9 @@ impl Core {
             }
             // This timer runs for a day, and unverified updates can put one dead identity after another into an entry.
             if let foca::Timer::RemoveDown(id) = &timer {
-                self.timers.retain(|_, other| {
-                    !matches!(other, Timer::Foca(foca::Timer::RemoveDown(last)) if last.member_key() == id.member_key())
+                self.timers.cancel(|other| match other {
+                    Timer::Foca(foca::Timer::RemoveDown(last)) => last.member_key() == id.member_key(),
+                    _ => false,
                 });
             }
             let after = after * self.joining.delay_factor(now, &timer);
@@ -175,7 +179,7 @@ impl Core {
         match notification {
             OwnedNotification::MemberUp(id) | OwnedNotification::Rename(_, id) => {
                 self.joining.last_new_member = now;
-                self.askers.clear();
+                self.tcp_probes.clear();
                 self.member_up(now, *id);
             }
             OwnedNotification::Active => self.note_joined(now),
@@ -194,6 +198,6 @@ impl Core {
 /// Decodes the header of foca's packet. Refuses a header whose source is not the sender of the message.
 pub(super) fn read_header(stamp: &Stamp, packet: &mut &[u8]) -> Result<foca::Header<Identity>, Dropped> {
     let header = Codec.decode_header(packet).map_err(|_| Dropped::Invalid)?;
-    let is_its_own = header.src.node == stamp.node && header.src.addr == stamp.addr;
-    if is_its_own { Ok(header) } else { Err(Dropped::Invalid) }
+    let is_authentic = header.src.node == stamp.node && header.src.addr == stamp.addr;
+    if is_authentic { Ok(header) } else { Err(Dropped::Invalid) }
 }

@@ -80,7 +80,7 @@ pub(super) fn record_of(id: Identity, version: u32, apps: &Offer) -> Record {
 /// Returns the newest roster after 30 ms.
 pub(super) fn roster(core: &mut Core, now: Instant) -> Arc<Roster> {
     core.handle(now + Duration::from_millis(30), Input::Wake).unwrap();
-    let mut found = core.published.0.clone();
+    let mut found = core.published.roster.clone();
     while let Some(effect) = core.next_effect() {
         if let Effect::Roster(roster) = effect {
             found = Some(roster);
@@ -141,7 +141,7 @@ fn member_that_is_down_before_its_first_roster_is_no_firewall_problem() {
     let down = packet_with_states(one, foca::Message::Gossip, &[Member::new(dead, 0, State::Down)]);
     receive(&mut core, start, one, Message::Swim(&down)).unwrap();
     roster(&mut core, start);
-    core.peers.values_mut().for_each(|peer| peer.ignores_record = true);
+    core.peers.values_mut().for_each(|peer| peer.exchange.ignores_record = true);
     let problems = format!("{:?}", core.join_report().problems);
     assert!(problems.contains(&one.addr.to_string()) && !problems.contains(&dead.addr.to_string()), "{problems}");
 }
@@ -285,7 +285,7 @@ fn balancer_uses_offer_only_after_reply_from_its_address() {
     let record = record_of(web, 2, &offer(1, 1, 1)).encode();
     receive(&mut core, now, web, Message::Record(&record)).unwrap();
     let has_offer = |core: &Core| {
-        let roster = core.published.0.clone().unwrap();
+        let roster = core.published.roster.clone().unwrap();
         roster.members.iter().any(|member| member.id == web.node && member.offer.is_some())
     };
     let mut number = 0;
@@ -413,7 +413,7 @@ fn large_offer_is_taken_by_its_digest_and_only_once() {
     let (mut core, web, large) = (balancer(now), identity(1, 1), offer(256, 4, 1));
     introduce(&mut core, now, web, &[]).unwrap();
     receive(&mut core, now, web, Message::Record(&record_of(web, 2, &large).encode())).unwrap();
-    let is_waiting = |core: &Core| core.peers[&web.node].apps_delay.is_some();
+    let is_waiting = |core: &Core| core.peers[&web.node].apps_fetch.delay.is_some();
     core.handle(now, Input::Apps(&encoded(offer(256, 4, 2)))).unwrap();
     assert!(is_waiting(&core), "applications with another digest were taken");
     core.handle(now, Input::Apps(&encoded(large.clone()))).unwrap();
@@ -594,7 +594,7 @@ fn balancer_without_applications_is_silent_within_2_seconds() {
     while let Some(now) = core.next_deadline().filter(|deadline| *deadline < end) {
         core.handle(now, Input::Wake).unwrap();
     }
-    let roster = core.published.0.unwrap();
+    let roster = core.published.roster.unwrap();
     let seen = roster.members.iter().find(|member| member.id == other.node).unwrap();
     assert!(seen.reach == Reach::Silent && seen.state.is_active(), "{seen:?}");
 }

@@ -118,7 +118,7 @@ fn dead_identities_in_one_entry_share_a_timer() {
     let mut core = balancer(now);
     let thief = Backend::new(1).join(&mut core, now);
     (1..100).for_each(|epoch| thief.tell(&mut core, now, State::Down, &[identity(1000, epoch)]));
-    let timers = core.timers.values();
+    let timers = core.timers.queue.values();
     assert_eq!(timers.filter(|timer| matches!(timer, Timer::Foca(foca::Timer::RemoveDown(_)))).count(), 1);
 }
 

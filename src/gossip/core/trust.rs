@@ -14,7 +14,7 @@ use scrimp_model::pass::{Pass, PassDigest};
 
 use super::route::{Arrival, Path};
 use super::updates::HINTED_EPOCH_MAX;
-use super::{Core, Dropped, Effect, Identity, MEMBERS_MAX, Message, NodeId, Peer, Role, Stamp, Tag};
+use super::{Core, Dropped, Effect, Identity, Message, NodeId, Peer, PeerFeedback, Role, Stamp, Tag};
 use crate::identity::{MemberKey, RunSecret};
 use crate::keyring::{Seal, Sender};
 use crate::message::{self, Refusal};
@@ -23,7 +23,16 @@ use crate::record::{Apps, Record};
 /// Maximum number of runs with one pass that a balancer remembers.
 const RUNS_MAX: usize = 4;
 /// Minimum time between two join requests that unauthenticated datagrams cause.
-const UNDECRYPTABLE_PAUSE: Duration = Duration::from_millis(50);
+const UNDECRYPTABLE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The state of an invited backend's greetings. A greeting is its pass followed by a join request.
+#[derive(Debug, Default)]
+pub(super) struct Greetings {
+    /// When this node last greeted a balancer because of a datagram that it could not decrypt.
+    last_undecryptable: Option<Instant>,
+    /// The address and the id of the balancer that has last requested this node's pass.
+    pass_requester: Option<(SocketAddr, NodeId)>,
+}
 
 /// What another node has proved.
 #[derive(Debug, Default)]
@@ -51,7 +60,7 @@ impl PeerTrust {
 
     /// Returns the advertised address that its key proves. Updates from other members do not change it.
     pub(super) fn address(&self) -> Option<SocketAddr> {
-        self.advertised.filter(|_| self.is_proved())
+        if self.is_proved() { self.advertised } else { None }
     }
 
     /// Whether it has used a key that other backends do not have.
@@ -122,8 +131,12 @@ impl Core {
     /// Takes the address of a node from the message that is being handled, if its key proves the sender. Where all
     /// members have the cluster key, their word about each other is as good.
     pub(super) fn note_address(&mut self, now: Instant, stamp: &Stamp) {
-        let is_proof = self.has_mesh() && self.present_sender(stamp.node).is_some_and(|sender| sender != Sender::Mesh);
-        let Some(peer) = self.peers.get_mut(&stamp.node).filter(|_| is_proof) else { return };
+        let is_proof = self.has_mesh() && self.current_sender(stamp.node).is_some_and(|sender| sender != Sender::Mesh);
+        if !is_proof {
+            return;
+        }
+        let Some(peer) = self.peers.get_mut(&stamp.node) else { return };
+
         peer.trust.advertised = Some(stamp.addr);
         if peer.addr != stamp.addr {
             peer.set_address(stamp.addr);
@@ -131,14 +144,14 @@ impl Core {
         }
     }
 
-    /// Returns the key of the message that is being handled, if that message is from `node`.
-    pub(super) fn present_sender(&self, node: NodeId) -> Option<Sender> {
-        self.present.filter(|(from, _)| *from == node).map(|(_, sender)| sender)
+    /// Returns what the key of the message that is being handled proves, if that message came directly from `node`.
+    pub(super) fn current_sender(&self, node: NodeId) -> Option<Sender> {
+        self.arrival.filter(|arrival| arrival.node == node)?.sender
     }
 
     /// Whether the message that is being handled is from `node`, and that node has the cluster key.
     pub(super) fn is_from_holder(&self, node: NodeId) -> bool {
-        self.present_sender(node).is_some_and(Sender::is_trusted)
+        self.current_sender(node).is_some_and(Sender::is_trusted)
     }
 
     /// Replaces the claims in a received record by what the sender's key proves. Returns `None` if the key does not
@@ -148,7 +161,8 @@ impl Core {
             return None;
         }
         if !self.is_from_holder(record.node) {
-            (record.role, record.holder) = (Role::Backend, None);
+            record.role = Role::Backend;
+            record.holder = None;
             if let Some(pass) = self.peers.get(&record.node).and_then(|peer| peer.trust.pass.as_ref()) {
                 record.name = pass.node.name.clone();
             }
@@ -171,8 +185,9 @@ impl Core {
             return Err(Dropped::Misaddressed);
         };
         let (secret, pass) = bytes.split_first_chunk().ok_or(Dropped::Invalid)?;
-        let is_its_own = |pass: &Pass| pass.digest() == digest && RunSecret(*secret).node() == stamp.node;
-        let pass = Pass::decode_first(pass).filter(is_its_own).ok_or(Dropped::Invalid)?;
+        let is_authentic = |pass: &Pass| pass.digest() == digest && RunSecret(*secret).node() == stamp.node;
+        let pass = Pass::decode_first(pass).filter(is_authentic).ok_or(Dropped::Invalid)?;
+
         if self.peers.get(&stamp.node).is_some_and(|peer| peer.trust.sender == Some(sender)) {
             return Ok(());
         }
@@ -189,12 +204,21 @@ impl Core {
             }
             return Ok(());
         }
-        if !self.peers.contains_key(&stamp.node) && self.peers.len() >= 2 * MEMBERS_MAX {
+
+        if !self.has_room_for_peer(stamp.node) {
             return Err(Dropped::Excess);
         }
         self.limit_runs(digest);
+        self.admit(now, from, sender, stamp, pass);
+        Ok(())
+    }
+
+    /// Accepts the sender of a message as the invited backend with this verified pass.
+    fn admit(&mut self, now: Instant, from: SocketAddr, sender: Sender, stamp: &Stamp, pass: Pass) {
         let peer = self.peer_entry(now, stamp.node, stamp.addr);
-        peer.record.iter_mut().for_each(|record| record.name = pass.node.name.clone());
+        if let Some(record) = &mut peer.record {
+            record.name = pass.node.name.clone();
+        }
         peer.trust = PeerTrust {
             sender: Some(sender),
             pass: Some(Arc::new(pass)),
@@ -203,7 +227,9 @@ impl Core {
             advertised: Some(stamp.addr),
         };
         peer.set_address(stamp.addr);
-        (peer.last_heard, peer.introducer) = (Some(now), None);
+        peer.last_heard = Some(now);
+        peer.introducer = None;
+
         self.note_arrival(now);
         self.offer_mesh(now, stamp.node);
         // Until now the two could not read each other's records.
@@ -213,7 +239,6 @@ impl Core {
             self.send_sealed(plain(from), id.node, sender.reply_seal(), Message::RecordRequest);
         }
         self.schedule_publish(now);
-        Ok(())
     }
 
     /// Makes room for another run with this pass: forgets the one that has been silent longest, but never the one that has
@@ -221,34 +246,41 @@ impl Core {
     fn limit_runs(&mut self, pass: PassDigest) {
         let runs = self.peers.iter().filter(|(_, peer)| peer.trust.invited() == Some(pass));
         let runs: Vec<_> = runs.map(|(node, peer)| (peer.last_heard, *node)).collect();
+        if runs.len() < RUNS_MAX {
+            return;
+        }
+
         let listed = self.listed_identity(MemberKey::Pass(pass)).map(|id| id.node);
         let others = runs.iter().filter(|(_, node)| Some(*node) != listed);
-        if let Some((_, oldest)) = others.min().filter(|_| runs.len() >= RUNS_MAX) {
+        if let Some((_, oldest)) = others.min() {
             self.peers.remove(oldest);
         }
     }
 
     /// Shows this backend's pass to the balancer at an address, and asks to join.
     pub(super) fn greet(&mut self, addr: SocketAddr) {
-        if self.keyring.is_invited() && self.leaving.is_none() {
+        if self.keyring.is_invited() && !self.is_leaving() {
             self.announce(Identity::unknown_at(addr));
         }
     }
 
-    /// Greets a balancer that asks for the pass. Retries go to the same run, which saves their first round trip.
-    pub(super) fn answer_pass_request(&mut self, from: SocketAddr, balancer: NodeId) {
-        self.pass_asker = Some((from, balancer));
+    /// Greets a balancer that has requested the pass. Remembers its id, so that retries are addressed to its run and
+    /// need no further pass request.
+    pub(super) fn handle_pass_request(&mut self, from: SocketAddr, balancer: NodeId) {
+        self.greetings.pass_requester = Some((from, balancer));
         self.greet(from);
     }
 
-    /// Greets a balancer that seems to have restarted. It does not know this backend's key until it sees the pass.
-    pub(super) fn answer_undecryptable(&mut self, now: Instant, from: SocketAddr) {
+    /// Greets the balancer at `from`, which has sent a datagram under the cluster key and so seems to have restarted.
+    /// It does not know this backend's key until it sees the pass.
+    pub(super) fn handle_undecryptable(&mut self, now: Instant, from: SocketAddr) {
         let addr = plain(from);
-        let is_there = |peer: &Peer| peer.addr == addr || peer.address() == addr;
-        if self.last_undecryptable.is_none_or(|last| now - last >= UNDECRYPTABLE_PAUSE)
-            && self.peers.values().any(|peer| is_there(peer) && peer.trust.sender == Some(Sender::Balancer))
-        {
-            self.last_undecryptable = Some(now);
+        let is_due = self.greetings.last_undecryptable.is_none_or(|last| now - last >= UNDECRYPTABLE_INTERVAL);
+        let is_balancer_at_addr =
+            |peer: &Peer| (peer.addr == addr || peer.address() == addr) && peer.trust.sender == Some(Sender::Balancer);
+
+        if is_due && self.peers.values().any(is_balancer_at_addr) {
+            self.greetings.last_undecryptable = Some(now);
             self.greet(addr);
         }
     }
@@ -259,14 +291,24 @@ impl Core {
     /// unknown. The pass of an invited backend precedes each of its join requests.
     pub(super) fn emit(&mut self, to: SocketAddr, node: NodeId, message: &[u8]) {
         let is_join_request = message::decode(message).is_some_and(|(stamp, _)| stamp.to == Tag::ANY);
-        for seal in if is_join_request { self.seals_to_join(to) } else { self.seals(node) } {
+        let seals = if is_join_request { self.seals_to_join(to) } else { self.seals(node) };
+
+        for seal in seals {
             if is_join_request && seal == Seal::ToBalancer {
-                let proof = [&self.settings.secret.0[..], &self.keyring.credentials.pass.encode()].concat();
-                let balancer = self.pass_asker.filter(|(addr, _)| *addr == to).map_or(NodeId(0), |(_, node)| node);
-                self.send_sealed(to, balancer, seal, Message::Pass(&proof));
+                self.send_pass(to);
             }
             self.effects.push_back(Effect::Send { to, seal, message: message.to_vec() });
         }
+    }
+
+    /// Sends this backend's pass and the secret of its run to the balancer at an address.
+    fn send_pass(&mut self, to: SocketAddr) {
+        let proof = [&self.settings.secret.0[..], &self.keyring.credentials.pass.encode()].concat();
+        let balancer = match self.greetings.pass_requester {
+            Some((addr, node)) if addr == to => node,
+            _ => NodeId(0),
+        };
+        self.send_sealed(to, balancer, Seal::ToBalancer, Message::Pass(&proof));
     }
 
     fn send_sealed(&mut self, to: SocketAddr, node: NodeId, seal: Seal, message: Message<'_>) {
@@ -277,26 +319,32 @@ impl Core {
     /// the key of its request.
     fn seals(&self, node: NodeId) -> Vec<Seal> {
         let peer = self.peers.get(&node);
-        let known = self.present_sender(node).map(Sender::reply_seal).or_else(|| self.seal_of(peer?));
+        let known = self.current_sender(node).map(Sender::reply_seal).or_else(|| self.seal_of(peer?));
         let is_invited = self.keyring.is_invited();
         match known {
             Some(Seal::Mesh) | None if is_invited && self.is_known_balancer(node) => vec![Seal::ToBalancer],
             Some(seal) => vec![seal],
             None if is_invited && peer.is_some_and(Peer::is_backend) => vec![Seal::Mesh],
-            None => self.seals_for_strangers(),
+            None => self.seals_for_unknown_node(),
         }
     }
 
-    fn seals_for_strangers(&self) -> Vec<Seal> {
+    fn seals_for_unknown_node(&self) -> Vec<Seal> {
         if self.keyring.is_invited() { vec![Seal::ToBalancer] } else { self.keyring.ids().map(Seal::Cluster).collect() }
     }
 
     /// Returns the keys for a join request. It may reach a stranger, or the node that was last heard at the address.
     fn seals_to_join(&self, to: SocketAddr) -> Vec<Seal> {
-        let mut seals = self.seals_for_strangers();
+        let mut seals = self.seals_for_unknown_node();
+
         let runs = self.peers.iter().filter(|(_, peer)| peer.address() == to);
-        let last = runs.max_by_key(|(node, peer)| (peer.last_heard, **node)).and_then(|(_, peer)| self.seal_of(peer));
-        seals.extend(last.filter(|seal| !seals.contains(seal)));
+        if let Some((_, last_run)) = runs.max_by_key(|(node, peer)| (peer.last_heard, **node))
+            && let Some(seal) = self.seal_of(last_run)
+            && !seals.contains(&seal)
+        {
+            seals.push(seal);
+        }
+
         seals
     }
 
@@ -323,8 +371,14 @@ impl Core {
 impl Peer {
     /// Forgets all that the node has said about itself.
     pub(super) fn forget_claims(&mut self) {
-        (self.record, self.apps, self.offer, self.echo, self.trust.pass) = (None, None, None, None, None);
-        (self.announced_version, self.feedback) = Default::default();
+        self.record = None;
+        self.apps = None;
+        self.offer = None;
+        self.exchange.announced_version = 0;
+
+        self.trust.pass = None;
+        self.echo = None;
+        self.feedback = PeerFeedback::default();
         self.indexes.clear();
     }
 }

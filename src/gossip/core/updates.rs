@@ -36,7 +36,7 @@ impl Core {
         if src.epoch > epoch_max {
             return Err(Dropped::Invalid);
         }
-        let is_its_entry = match self.present_sender(src.node) {
+        let is_its_entry = match self.current_sender(src.node) {
             Some(Sender::Holder(_) | Sender::Balancer) => true,
             Some(Sender::Invited(pass, _)) => src.pass == Some(pass),
             Some(Sender::Mesh) | None => src.pass.is_some() && self.may_take_entry(now, src),

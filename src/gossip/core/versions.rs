@@ -80,7 +80,7 @@ impl Peer {
     /// Returns the problem of an active member whose record or feedback cannot be read.
     pub(super) fn version_problem(&self) -> Option<Problem> {
         let Unreadable { record, feedback, head } = &self.unreadable;
-        (self.state.0.is_active() && (*record || *feedback)).then(|| {
+        (self.state.is_active() && (*record || *feedback)).then(|| {
             let proved = self.trust.pass.as_ref().map(|pass| &pass.node.name);
             let name = proved.or_else(|| head.as_ref().map(|head| &head.name));
             let name = name.map_or_else(|| self.addr.to_string(), ToString::to_string);
